@@ -206,14 +206,15 @@ def choosing() -> Figure:
 
 def layers() -> Figure:
     """Draw the architecture."""
-    figure = Figure(760, 516, "The layers of the code, with arrows that point down")
+    figure = Figure(760, 570, "The layers of the code, with arrows that point down")
     rows = [
         ("python/redlock", "the interface: names, types, exceptions, logging, the command", NOTE),
         ("src/python", "the binding: converts arguments, results and errors", NOTE),
         ("src/host", "waits: with poll(2), or in an event loop. No other layer waits", HELD),
         ("src/engine", "acquire, extend, release and inspect on N masters, as async functions", HELD),
-        ("src/master", "one server: connection, TLS, login, health; redis-rs for the protocol", HELD),
-        ("claim fence script", "the commands, what their replies mean, and where a lock was sent", PURE),
+        ("src/master", "one server: connection, login, health; redis-rs for the protocol", HELD),
+        ("src/wire", "the commands, what their replies mean, and where a lock was sent", PURE),
+        ("src/net", "byte streams: sockets and TLS", HELD),
         ("src/runtime", "the executor: runs until it must wait, and says what for", HELD),
         ("address backoff clock error key lease quorum", "the rules, tested with exact values", PURE),
         ("os sync", "what differs between Linux, macOS and Windows, and what threads share", HELD),

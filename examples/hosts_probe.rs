@@ -16,7 +16,6 @@ use std::thread;
 use std::time::Duration;
 
 use redlock::address::Address;
-use redlock::claim::Claim;
 use redlock::clock::{BootClock, Clock};
 use redlock::engine::Masters;
 use redlock::engine::acquire::{Cancel, Held, Progress, Request, Vote};
@@ -29,6 +28,7 @@ use redlock::lease::{Lease, Reason, Ttl};
 use redlock::master::endpoint::Endpoint;
 use redlock::master::quarantine::Guards;
 use redlock::quorum;
+use redlock::wire::claim::Claim;
 
 const TTL: Ttl = Ttl { ms: 10_000, drift_ms: 102 };
 const SHORT_TTL: Ttl = Ttl { ms: 900, drift_ms: 11 };

@@ -8,26 +8,25 @@
 //! 3. read the replies as they arrive; the lock is held as soon as a majority has replied `OK`
 //!    and `ttl − elapsed − drift > 0`, which is its validity ([`quorum`]);
 //! 4. otherwise release on every master, pause for a random time ([`backoff`]) and try again with a new key ([`key`]);
-//! 5. to release, delete the key on every master if its value is still ours ([`script`]).
+//! 5. to release, delete the key on every master if its value is still ours ([`wire::script`]).
 //!
 //! The engine never blocks, never sleeps and never starts a thread: it says which descriptors and which instant it is
 //! waiting for ([`engine::Session`]), and a [`host`] does the waiting.
 
 pub mod address;
 pub mod backoff;
-pub mod claim;
 pub mod clock;
 pub mod engine;
 pub mod error;
-pub mod fence;
 pub mod host;
 pub mod key;
 pub mod lease;
 pub mod master;
+pub mod net;
 pub mod os;
 #[cfg(feature = "python")]
 mod python;
 pub mod quorum;
 pub mod runtime;
-pub mod script;
 mod sync;
+pub mod wire;

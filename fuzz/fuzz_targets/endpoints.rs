@@ -8,7 +8,7 @@
 use futures_util::FutureExt;
 use libfuzzer_sys::fuzz_target;
 use redlock::master::endpoint::{Address, Endpoint};
-use redlock::master::tls::{self, Tls, TlsSettings};
+use redlock::net::tls::{self, Tls, TlsSettings};
 
 const SECRET: &str = "canary-of-the-fuzzer";
 

@@ -9,7 +9,6 @@ use futures_util::FutureExt;
 use futures_util::future::{Fuse, FusedFuture, select};
 use tokio::sync::oneshot;
 
-use crate::claim::Claim;
 use crate::clock::Instant;
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, What};
@@ -17,12 +16,13 @@ use crate::engine::release::{ReleaseMode, is_unconfirmed, owe_releases, release_
 use crate::engine::waiting::Waiting;
 use crate::engine::{Masters, ask_holder, fencing, for_all_resources, take};
 use crate::error::Error;
-use crate::fence::{self, Ballot, Reply};
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::Sleep;
-use crate::script::{Grant, UnlockScript};
+use crate::wire::claim::Claim;
+use crate::wire::fence::{self, Ballot, Reply};
+use crate::wire::script::{Grant, UnlockScript};
 
 /// A request to take a lock.
 #[derive(Debug, Clone)]

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
 
-use crate::claim::{Claim, Decision};
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::fanout::Fanout;
@@ -19,7 +18,8 @@ use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
-use crate::script::{self, Extension};
+use crate::wire::claim::{Claim, Decision};
+use crate::wire::script::{self, Extension};
 
 /// A request to extend a lock.
 #[derive(Debug, Clone)]

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::claim::Claim;
 use crate::engine::fanout::Fanout;
 use crate::engine::for_all_resources;
 use crate::error::Error;
-use crate::fence::{self, Call, Reply};
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum::Verdict;
-use crate::script::{self, BadReply};
+use crate::wire::claim::Claim;
+use crate::wire::fence::{self, Call, Reply};
+use crate::wire::script::{self, BadReply};
 
 /// Sends `call` over `connection`, in the form that the master accepts. `sent_claim` is the claim that the call takes,
 /// if it takes one. `still_needed` says whether to try another form after the master has refused one.

@@ -8,7 +8,7 @@ use crate::engine::{Masters, ask_holder, queue};
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
-use crate::script;
+use crate::wire::script;
 
 /// The holder of a lock, as one master knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -41,7 +41,7 @@ use crate::master::endpoint::Endpoint;
 use crate::master::health::Health;
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Effects, Executor, Handle, Wait, lock};
-use crate::script::{self, BadReply, Grant, Reply};
+use crate::wire::script::{self, BadReply, Grant, Reply};
 
 /// The masters of one session.
 #[derive(Debug)]

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::claim::{Claim, PoolId};
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::master::Master;
 use crate::runtime::lock;
+use crate::wire::claim::{Claim, PoolId};
 
 /// The shortest time between two reads of the answers in sessions that no caller uses. Each read goes through all of
 /// these sessions, so all debts share it. A debt waits this long for what a read has found.
@@ -336,7 +336,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::claim::Decision;
+    use crate::wire::claim::Decision;
 
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
 

@@ -22,7 +22,7 @@ use crate::key;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
-use crate::script;
+use crate::wire::script;
 
 /// How long a waiter that has died keeps its place.
 const TICKET_TTL_MS: u64 = 3000;

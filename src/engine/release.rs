@@ -9,7 +9,6 @@ use futures_util::StreamExt;
 use futures_util::future::select;
 use redis::{Cmd, Value};
 
-use crate::claim::Claim;
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, What};
 use crate::engine::{Masters, for_all_resources};
@@ -19,7 +18,8 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum;
 use crate::runtime::Handle;
-use crate::script::{self, BadReply, CompareAndDelete, Release, Reply};
+use crate::wire::claim::Claim;
+use crate::wire::script::{self, BadReply, CompareAndDelete, Release, Reply};
 
 /// What one master answered to a release.
 pub type Answer = Result<Release, Error>;

@@ -15,13 +15,13 @@ use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 
-use crate::claim::Claim;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::extend;
 use crate::engine::release::{self, release};
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
+use crate::wire::claim::Claim;
 
 /// Receives the events of a lease while it is renewed. The methods run in the thread that renews, so they must not wait
 /// for anything.

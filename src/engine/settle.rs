@@ -11,16 +11,16 @@ use futures_util::{FutureExt, StreamExt};
 use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
-use crate::claim::Claim;
 use crate::engine::owed::{AtWork, Debt, READ_INTERVAL, Unfinished, What};
 use crate::engine::release::tell;
 use crate::engine::{Masters, ask_holder, fencing, for_all_resources, forgiven, take};
 use crate::error::Error;
-use crate::fence::{self, Call};
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum;
-use crate::script::{self, Extension, Grant};
+use crate::wire::claim::Claim;
+use crate::wire::fence::{self, Call};
+use crate::wire::script::{self, Extension, Grant};
 
 /// How many debts to one master are worked on at the same time, at most.
 const MOST_DEBTS: usize = 10_000;
@@ -327,7 +327,7 @@ async fn prolong(masters: &Masters, master: &Master, debt: &Debt, resource: &[u8
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::claim::Decision;
+    use crate::wire::claim::Decision;
 
     #[test]
     fn the_other_masters_know_whether_a_lock_is_still_held() {

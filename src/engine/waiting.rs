@@ -23,7 +23,7 @@ use crate::engine::{Masters, contention, for_all_resources, queue};
 use crate::error::Error;
 use crate::master::Master;
 use crate::runtime::{Handle, lock};
-use crate::script::Grant;
+use crate::wire::script::Grant;
 
 /// How long a waiter relies on notifications, at most. A server may lose one.
 const LONGEST_TRUST: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
-use crate::script;
+use crate::wire::script;
 
 /// What one master knows about one key.
 #[derive(Debug)]

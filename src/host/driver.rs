@@ -571,9 +571,9 @@ impl Lane {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::claim::Claim;
     use crate::engine::renew::Listener;
     use crate::lease::{Lease, Ttl};
+    use crate::wire::claim::Claim;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     const LONG: Duration = Duration::from_secs(60);

@@ -28,7 +28,7 @@ use rand::rngs::SysRng;
 
 use crate::address::{Address, Keepalive};
 use crate::clock::{self, BootClock, Clock, Instant};
-use crate::master::socket::{self, Unreached};
+use crate::net::socket::{self, Unreached};
 use crate::runtime::{self, Alarm, Effects, Handle, Stream};
 
 /// The real world: the machine's clock, its random numbers and its sockets. Clones share what they know about

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use redis::ServerError;
 
-use crate::claim::Claim;
 use crate::master::node::Node;
+use crate::wire::claim::Claim;
 
 /// How many nodes are remembered: a server could invent any number of redirections. The cluster specification
 /// recommends no more nodes.

@@ -9,15 +9,16 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, Value, cmd};
 
 use crate::error::{Error, PASSING};
-use crate::master::bounded::{Bounded, Outstanding};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
 use crate::master::identity::identify;
 use crate::master::invalidations::Invalidations;
-use crate::master::{sentinel, tls};
+use crate::master::sentinel;
+use crate::net::bounded::{Bounded, Outstanding};
+use crate::net::tls;
 use crate::runtime::{Handle, Stream};
-use crate::script::{CompareAndDelete, UnlockScript, is_unknown_command, unexpected};
+use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, unexpected};
 
 /// How many commands can be queued on one connection. There must be room for the releases of all claims when it is
 /// given up.

@@ -11,14 +11,14 @@ use futures_util::task::AtomicWaker;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value};
 
-use crate::claim::{Claim, Decision};
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::fence::Form;
-use crate::master::bounded::Outstanding;
 use crate::master::invalidations::{Invalidations, KeyInvalidated};
+use crate::net::bounded::Outstanding;
 use crate::runtime::{Handle, lock};
-use crate::script::{self, BadReply, CompareAndDelete, Reply};
+use crate::wire::claim::{Claim, Decision};
+use crate::wire::fence::Form;
+use crate::wire::script::{self, BadReply, CompareAndDelete, Reply};
 
 const UNTRACKED: u8 = 0;
 const ASKED: u8 = 1;

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 
 pub use crate::address::{Address, Keepalive};
-use crate::master::tls::Tls;
+use crate::net::tls::Tls;
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::Handle;
 

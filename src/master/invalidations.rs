@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use redis::{PushInfo, PushKind, Value};
 use tokio::sync::oneshot;
 
-use crate::master::bounded::Expected;
+use crate::net::bounded::Expected;
 use crate::runtime::lock;
 
 /// The keys whose changes are waited for on one connection. They are sorted, so that a simulated run can be repeated:
@@ -82,7 +82,7 @@ impl Drop for KeyInvalidated {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::master::bounded::Outstanding;
+    use crate::net::bounded::Outstanding;
     use futures_util::FutureExt;
 
     fn watch_key(invalidations: &Arc<Invalidations>, key: &[u8]) -> KeyInvalidated {

@@ -1,6 +1,5 @@
 //! One Redis master: its connections, its health and its answers.
 
-pub mod bounded;
 mod cluster;
 mod connect;
 pub mod connection;
@@ -11,8 +10,6 @@ pub mod invalidations;
 mod node;
 pub mod quarantine;
 mod sentinel;
-pub mod socket;
-pub mod tls;
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
@@ -20,12 +17,12 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use crate::claim::Claim;
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason, is_read_only};
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
-use crate::script::{BadReply, Reply};
+use crate::wire::claim::Claim;
+use crate::wire::script::{BadReply, Reply};
 use cluster::Routes;
 use connection::Connection;
 use endpoint::Endpoint;

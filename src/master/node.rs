@@ -8,7 +8,6 @@ use futures_util::FutureExt;
 use futures_util::future::Shared;
 use tokio::sync::oneshot;
 
-use crate::claim::Claim;
 use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::connect;
@@ -16,6 +15,7 @@ use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
 use crate::runtime::{Handle, lock};
+use crate::wire::claim::Claim;
 
 /// A server with at most one connection, so that commands are carried out in the order in which they were sent.
 #[derive(Debug)]

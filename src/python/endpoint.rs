@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use crate::master::endpoint::{self, Address, Keepalive};
-use crate::master::tls::{Tls, TlsSettings};
+use crate::net::tls::{Tls, TlsSettings};
 use crate::python::credentials::CredentialProvider;
 
 /// Where one Redis master is and how to log in to it.

@@ -12,7 +12,6 @@ use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::sync::Notify;
 
-use crate::claim::Claim;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Masters;
 use crate::engine::acquire::Cancel;
@@ -26,6 +25,7 @@ use crate::python::engine::Engine;
 use crate::python::outcome::Held;
 use crate::python::waiting::{self, Caller};
 use crate::runtime::lock;
+use crate::wire::claim::Claim;
 
 /// The upper bounds of the buckets of [`Renewals`], in seconds. They are the same as `BOUNDS` in `_stats.py`.
 const BOUNDS: [f64; 15] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];

@@ -11,7 +11,7 @@ mod rules;
 mod waiting;
 
 use crate::clock::{BootClock, Clock};
-use crate::script;
+use crate::wire::script;
 use pyo3::prelude::*;
 
 /// The Rust engine of `redlock`. It is private: the public names are in the package.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use crate::claim::Claim;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::acquire::{self, Cancel, acquire};
@@ -18,7 +17,8 @@ use crate::engine::renew::{SharedLease, TurnPolicy, extend_lease, release_lease}
 use crate::lease::Ttl;
 use crate::python::lease::LeaseState;
 use crate::python::outcome::Outcome;
-use crate::script::UnlockScript;
+use crate::wire::claim::Claim;
+use crate::wire::script::UnlockScript;
 
 /// Something to do at the masters. It can be run several times.
 #[pyclass(frozen, module = "redlock._redlock")]

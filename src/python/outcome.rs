@@ -6,7 +6,6 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyString};
 
-use crate::claim::Claim;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::acquire::{self, Token};
 use crate::engine::extend::{self, Extended};
@@ -15,7 +14,8 @@ use crate::engine::release;
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::python::lease::word;
-use crate::script::{Extension, Grant, Release};
+use crate::wire::claim::Claim;
+use crate::wire::script::{Extension, Grant, Release};
 
 /// The result of any operation.
 pub(super) enum Outcome {

@@ -19,7 +19,7 @@ use redlock::engine::{Masters, Session};
 use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
 use redlock::quorum::majority;
-use redlock::script::{Grant, UnlockScript};
+use redlock::wire::script::{Grant, UnlockScript};
 use tokio::sync::oneshot;
 use world::{Command, Connection, World};
 

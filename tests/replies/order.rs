@@ -1,12 +1,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use redlock::claim::{Claim, Decision};
 use redlock::clock::Instant;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::release;
 use redlock::error::Error;
-use redlock::script::Release;
+use redlock::wire::claim::{Claim, Decision};
+use redlock::wire::script::Release;
 
 const MS: Duration = Duration::from_millis(1);
 

@@ -1,6 +1,6 @@
 //! The fencing scripts on a simulated server, which recognises them by their text.
 
-use redlock::fence::{ACQUIRE, BUMP};
+use redlock::wire::fence::{ACQUIRE, BUMP};
 
 use super::master::{Did, Master};
 use super::resp::{bulk, integer};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redlock::script::{EXTEND, PROLONG, UNLOCK, UnlockScript};
+use redlock::wire::script::{EXTEND, PROLONG, UNLOCK, UnlockScript};
 
 use super::fencing::Script;
 use super::plain::WRONG_TYPE;

@@ -12,7 +12,7 @@ use redlock::engine::release::Answer;
 use redlock::engine::renew::SharedLease;
 use redlock::error::Error;
 use redlock::quorum;
-use redlock::script::{Grant, Release};
+use redlock::wire::script::{Grant, Release};
 
 use super::leases::extending;
 use super::master::{Did, Kind};

@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rand::RngExt;
 use rand::seq::SliceRandom;
-use redlock::claim::Claim;
 use redlock::engine::acquire::{Call, Held, Request, Vote, acquire};
 use redlock::engine::release::{Answer, release};
 use redlock::engine::renew::{TurnPolicy, release_lease};
 use redlock::host::pool::{self, Idle};
 use redlock::quorum;
+use redlock::wire::claim::Claim;
 use tokio::sync::oneshot;
 
 use super::extending::Hold;

@@ -13,7 +13,7 @@ use redis::{Cmd, ServerError, Value, cmd};
 
 use crate::error::Error;
 use crate::quorum::{Tally, Verdict};
-use crate::script::{BadReply, is_unknown_command};
+use crate::wire::script::{BadReply, is_unknown_command};
 
 /// How long a master keeps a fence after the last use of its lock, at least: 24 h in milliseconds.
 ///
@@ -275,7 +275,7 @@ mod tests {
     use crate::error::server_error;
 
     fn answer(line: &[u8]) -> Result<Reply, Error> {
-        crate::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(why_not)
+        crate::wire::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(why_not)
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::clock::Instant;
 use crate::runtime::lock;
-use crate::script::UnlockScript;
+use crate::wire::script::UnlockScript;
 
 /// The lock that one attempt asks for, and what is needed to release it. All sessions that work on this lock share it.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ use tokio_rustls::rustls::{ALL_VERSIONS, RootCertStore, ServerConfig, SupportedP
 use tokio_rustls::server::TlsStream as ServerStream;
 
 use super::*;
-use crate::master::tls::roots::SystemStore;
+use crate::net::tls::roots::SystemStore;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 type Outcome = (io::Result<TlsStream<DuplexStream>>, io::Result<ServerStream<DuplexStream>>);

@@ -17,7 +17,7 @@ const PER_COMMAND: u64 = 1024;
 /// Compares what is read with what was asked for, so that no reply can fill the memory. The replies to our commands are
 /// short.
 #[derive(Debug)]
-pub(super) struct Bounded<S> {
+pub(crate) struct Bounded<S> {
     inner: S,
     allowance: u64,
     outstanding: Outstanding,
@@ -29,17 +29,17 @@ pub struct Outstanding(Arc<AtomicU64>);
 
 /// One expected reply. It counts until it is dropped.
 #[derive(Debug)]
-pub(super) struct Expected(Outstanding);
+pub(crate) struct Expected(Outstanding);
 
 impl Outstanding {
     /// Counts one more, until the result is dropped.
-    pub(super) fn expect(&self) -> Expected {
+    pub(crate) fn expect(&self) -> Expected {
         self.0.fetch_add(1, Ordering::Relaxed);
         Expected(self.clone())
     }
 
     /// Whether no reply is expected.
-    pub(super) fn is_none(&self) -> bool {
+    pub(crate) fn is_none(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
@@ -56,7 +56,7 @@ impl Drop for Expected {
 
 impl<S> Bounded<S> {
     /// Reads and writes `inner`, with a bound for what is read that follows `outstanding`.
-    pub(super) const fn new(inner: S, outstanding: Outstanding) -> Self {
+    pub(crate) const fn new(inner: S, outstanding: Outstanding) -> Self {
         Self { inner, allowance: BASE, outstanding }
     }
 }
