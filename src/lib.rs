@@ -1,7 +1,7 @@
 //! Redlock: a distributed lock over N independent Redis masters.
 //!
-//! The algorithm (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>), as one round of
-//! [`engine::acquire`] runs it:
+//! The algorithm (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>), as
+//! `engine/round.rs` runs it:
 //!
 //! 1. read the clock;
 //! 2. send `SET resource key NX PX ttl` to every master at once;

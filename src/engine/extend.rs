@@ -10,9 +10,9 @@ use futures_util::future::{join_all, select};
 
 use crate::clock::Instant;
 use crate::engine::Masters;
+use crate::engine::exchange::compare_and;
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, What};
-use crate::engine::release::compare_and;
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::engine::exchange::for_all_resources;
 use crate::engine::fanout::Fanout;
-use crate::engine::for_all_resources;
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};

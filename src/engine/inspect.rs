@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
 
-use crate::engine::{Masters, ask_holder, queue};
+use crate::engine::exchange::ask_holder;
+use crate::engine::{Masters, queue};
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};

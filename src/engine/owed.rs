@@ -11,10 +11,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
-use crate::engine::Masters;
 use crate::master::Master;
 use crate::runtime::lock;
-use crate::wire::claim::{Claim, PoolId};
+use crate::wire::claim::Claim;
 
 /// The shortest time between two reads of the answers in sessions that no caller uses. Each read goes through all of
 /// these sessions, so all debts share it. A debt waits this long for what a read has found.
@@ -316,18 +315,6 @@ impl Drop for AtWork {
         if !self.is_over {
             lock(&self.owed.ledger).is_worked_on = false;
         }
-    }
-}
-
-impl Masters {
-    /// Tells these masters from those of other pools.
-    pub(super) fn pool(&self) -> PoolId {
-        Arc::as_ptr(&self.contention).addr()
-    }
-
-    /// Returns what is known about a lock here. The caller may know only its key, and the ledger more.
-    pub(super) fn known(&self, claim: &Arc<Claim>) -> Arc<Claim> {
-        self.owed.known(claim).unwrap_or_else(|| claim.seen_from(self.pool()))
     }
 }
 

@@ -15,8 +15,10 @@ use futures_util::future::{Either, join, join4, pending, select};
 use redis::{Cmd, FromRedisValue, Value, cmd};
 
 use crate::clock::Instant;
+use crate::engine::Masters;
+use crate::engine::exchange::forgiven;
+use crate::engine::masters::queue_name;
 use crate::engine::watch::KeyWatch;
-use crate::engine::{Masters, forgiven, queue_name};
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::Connection;

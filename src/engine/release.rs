@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::select;
-use redis::{Cmd, Value};
 
+use crate::engine::Masters;
+use crate::engine::exchange::{compare_and, for_all_resources, tell};
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, What};
-use crate::engine::{Masters, for_all_resources};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
@@ -19,7 +19,7 @@ use crate::master::{Master, Purpose};
 use crate::quorum;
 use crate::runtime::Handle;
 use crate::wire::claim::Claim;
-use crate::wire::script::{self, BadReply, CompareAndDelete, Release, Reply};
+use crate::wire::script::{self, CompareAndDelete, Release};
 
 /// What one master answered to a release.
 pub type Answer = Result<Release, Error>;
@@ -264,47 +264,6 @@ async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, sending: &Send
     };
     let answer = master.call(Purpose::Release, resource, exchange, || !claim.is_forgotten()).await?;
     script::release(answer.reply?)
-}
-
-/// Releases the lock on one master when no caller waits for the answer. This always sends the whole script, since no
-/// caller could react to a `NOSCRIPT`.
-pub(super) async fn tell(master: Arc<Master>, claim: Arc<Claim>, index: usize) -> Result<(), Error> {
-    for_all_resources(&claim.resources, |resource| tell_of(resource, &master, &claim, index)).await?;
-    claim.note_released(index);
-    Ok(())
-}
-
-async fn tell_of(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Answer {
-    let exchange = |connection: Connection| {
-        connection.note_release(claim);
-        claim.note_told(index);
-        let release = connection.compare_command().release_in_full(&claim.script, resource, &claim.key);
-        async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
-    };
-    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_forgotten()).await?.reply?)
-}
-
-/// Sends `command` in the cheapest form that the master has and allows, starting with `compare_command`. Stops when
-/// `still_needed` returns `false`. `read` reads the reply.
-pub(super) async fn compare_and<T>(
-    connection: Connection,
-    mut compare_command: CompareAndDelete,
-    still_needed: impl Fn() -> bool,
-    command: impl Fn(CompareAndDelete) -> Cmd,
-    read: impl Fn(Value) -> Result<T, Error>,
-) -> Result<Reply<T>, Error> {
-    loop {
-        if !still_needed() {
-            return Err(Error::NotSent);
-        }
-        let reply = connection.ask(&command(compare_command), None, &read).await?;
-        let Err(BadReply::Refused(error)) = &reply else { return Ok(reply) };
-        let Some(next) = compare_command.fallback(error) else { return Ok(reply) };
-        if error.code() != "NOSCRIPT" {
-            connection.set_compare_command(next);
-        }
-        compare_command = next;
-    }
 }
 
 #[cfg(test)]

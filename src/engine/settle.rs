@@ -11,9 +11,9 @@ use futures_util::{FutureExt, StreamExt};
 use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
+use crate::engine::exchange::{ask_holder, for_all_resources, forgiven, take, tell};
 use crate::engine::owed::{AtWork, Debt, READ_INTERVAL, Unfinished, What};
-use crate::engine::release::tell;
-use crate::engine::{Masters, ask_holder, fencing, for_all_resources, forgiven, take};
+use crate::engine::{Masters, fencing};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
@@ -45,10 +45,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 impl Masters {
     /// Has these debts settled.
     pub(super) fn owe(&self, debts: Vec<Debt>) {
-        if self.owed.add(debts, self.handle.now())
+        if self.owed.add(debts, self.handle().now())
             && let Some(masters) = self.me.upgrade()
         {
-            self.handle.spawn(settle(masters));
+            self.handle().spawn(settle(masters));
         }
     }
 
@@ -63,8 +63,8 @@ impl Masters {
         if rest.is_empty() {
             return;
         }
-        let (me, unfinished) = (Weak::clone(&self.me), self.owed.unfinished(claim, self.handle.now()));
-        self.handle.spawn(async move {
+        let (me, unfinished) = (Weak::clone(&self.me), self.owed.unfinished(claim, self.handle().now()));
+        self.handle().spawn(async move {
             while let Some((index, answer)) = rest.next().await {
                 let debt = owes(index, answer).filter(|debt| !debt.claim.is_over());
                 if let (Some(debt), Some(masters)) = (debt, me.upgrade()) {

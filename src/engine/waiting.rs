@@ -13,13 +13,15 @@ use futures_util::future::{Either, FusedFuture, join_all, pending, select};
 use futures_util::stream::FuturesUnordered;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::backoff::{self, Pauses};
 use crate::clock::Instant;
-use crate::engine::acquire::{Cancel, Request, Vote};
+use crate::engine::exchange::for_all_resources;
+use crate::engine::masters::Neighbours;
+use crate::engine::request::{Cancel, Request, Vote};
 use crate::engine::watch::KeyWatch;
-use crate::engine::{Masters, contention, for_all_resources, queue};
+use crate::engine::{Masters, contention, queue};
 use crate::error::Error;
 use crate::master::Master;
 use crate::runtime::{Handle, lock};
@@ -36,10 +38,6 @@ const LEAST_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// How many round trips a pause takes at least, if a call has many tries.
 const PAUSE_ROUND_TRIPS: u32 = 3;
-
-/// The calls of one session that wait for the same lock. The first to come has the mutex, and only this call asks. So a
-/// process that is stopped has only one place in the queue, and the next process watches the lock as well.
-pub(super) type Neighbours = AsyncMutex<()>;
 
 /// The waits of one call. They decide when its next round is due, and which master that round asks first.
 pub(super) struct Waiting<'a> {

@@ -5,7 +5,7 @@ use std::pin::pin;
 use futures_util::future::{Either, join, pending, select};
 
 use crate::clock::Instant;
-use crate::engine::forgiven;
+use crate::engine::exchange::forgiven;
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;

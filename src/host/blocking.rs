@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::clock::{BootClock, Clock};
-use crate::engine::acquire::Cancel;
+use crate::engine::request::Cancel;
 use crate::engine::{Masters, Session};
 use crate::os::{self, Pid, getpid};
 use crate::runtime::{Alarm, Source};

@@ -11,7 +11,8 @@ use futures_util::future::{Either, select};
 use tokio::sync::oneshot;
 
 use crate::engine::Masters;
-use crate::engine::acquire::{Call, Cancel, Held, Request, Vote};
+use crate::engine::acquire::Call;
+use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use crate::clock::Instant;
-use crate::engine::acquire::Cancel;
 use crate::engine::contention::ContentionTracker;
 use crate::engine::owed::{Background, Owed};
+use crate::engine::request::Cancel;
 use crate::engine::{Masters, Session};
 use crate::host::System;
 use crate::host::blocking::{self, Completion};

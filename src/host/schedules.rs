@@ -9,7 +9,7 @@ use shuttle::{Config, MaxSteps, Runner};
 use tokio::sync::oneshot;
 
 use crate::engine::Masters;
-use crate::engine::acquire::Cancel;
+use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion, alarm, poll};
 use crate::host::driver::Driver;
 use crate::host::pool::{Pool, ProcessPool};

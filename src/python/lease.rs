@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Masters;
-use crate::engine::acquire::Cancel;
 use crate::engine::renew::{Listener, SharedLease, TurnPolicy};
+use crate::engine::request::Cancel;
 use crate::host::blocking::Completion;
 use crate::host::driver;
 use crate::host::pool::Pool;

@@ -9,11 +9,12 @@ use pyo3::prelude::*;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::acquire::{self, Cancel, acquire};
+use crate::engine::acquire::acquire;
 use crate::engine::extend::{self, extend};
 use crate::engine::inspect::inspect;
 use crate::engine::release::release;
 use crate::engine::renew::{SharedLease, TurnPolicy, extend_lease, release_lease};
+use crate::engine::request::{Cancel, Request};
 use crate::lease::Ttl;
 use crate::python::lease::LeaseState;
 use crate::python::outcome::Outcome;
@@ -26,7 +27,7 @@ pub(super) struct Operation(Kind, Option<Py<LeaseState>>);
 
 #[derive(Clone)]
 pub(super) enum Kind {
-    Acquire(Arc<acquire::Request>),
+    Acquire(Arc<Request>),
     Release(Arc<Claim>),
     Extend(Arc<extend::Request>),
     ReleaseLease(Arc<SharedLease>, TurnPolicy),
@@ -53,7 +54,7 @@ impl Operation {
         fencing: bool,
         owner: Option<Vec<u8>>,
     ) -> PyResult<Self> {
-        let request = acquire::Request {
+        let request = Request {
             resources: some(resources)?,
             ttl_ms,
             drift_ms,

@@ -7,10 +7,10 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyString};
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::acquire::{self, Token};
 use crate::engine::extend::{self, Extended};
 use crate::engine::inspect::{Known, MasterView};
 use crate::engine::release;
+use crate::engine::request::{self, Token};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::python::lease::word;
@@ -19,7 +19,7 @@ use crate::wire::script::{Extension, Grant, Release};
 
 /// The result of any operation.
 pub(super) enum Outcome {
-    Acquired(Result<acquire::Held, Vec<acquire::Vote>>),
+    Acquired(Result<request::Held, Vec<request::Vote>>),
     Released(Vec<release::Answer>),
     Extended(Result<Extended, Vec<extend::Answer>>),
     /// `Err` says why the lease was not extended.
@@ -80,7 +80,7 @@ pub(super) struct Held {
 }
 
 enum Votes {
-    Granted(Vec<acquire::Vote>),
+    Granted(Vec<request::Vote>),
     Extended(Vec<extend::Answer>),
 }
 
@@ -127,9 +127,9 @@ impl Held {
     }
 }
 
-impl From<acquire::Held> for Held {
-    fn from(held: acquire::Held) -> Self {
-        let acquire::Held { expires_at, claim, votes, token, .. } = held;
+impl From<request::Held> for Held {
+    fn from(held: request::Held) -> Self {
+        let request::Held { expires_at, claim, votes, token, .. } = held;
         Self { expires_at, claim, votes: Votes::Granted(votes), token }
     }
 }
@@ -268,7 +268,7 @@ impl Vote {
         matches!(self.0, Ok(Answer::Granted | Answer::Extended))
     }
 
-    pub(super) fn grant(&self) -> acquire::Vote {
+    pub(super) fn grant(&self) -> request::Vote {
         self.0.clone().map(|answer| Grant::from(answer == Answer::Granted))
     }
 

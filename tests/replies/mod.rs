@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use redlock::clock::Clock;
-use redlock::engine::acquire::{Held, Request, acquire};
+use redlock::engine::acquire::acquire;
 use redlock::engine::owed::{Background, Owed};
 use redlock::engine::release::release;
+use redlock::engine::request::{Held, Request};
 use redlock::engine::{Masters, Session};
 use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};

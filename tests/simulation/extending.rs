@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use rand::RngExt;
 use redlock::clock::Instant;
-use redlock::engine::acquire::Held;
 use redlock::engine::extend::{Answer, Extended, Request, extend};
 use redlock::engine::renew::{SharedLease, TurnPolicy, extend_lease};
+use redlock::engine::request::Held;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
 use redlock::wire::claim::Claim;

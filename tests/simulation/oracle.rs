@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redlock::clock::Instant;
-use redlock::engine::acquire::{self, Held, Token, Vote};
 use redlock::engine::release::Answer;
 use redlock::engine::renew::SharedLease;
+use redlock::engine::request::{self, Held, Token, Vote};
 use redlock::error::Error;
 use redlock::quorum;
 use redlock::wire::script::{Grant, Release};
@@ -138,7 +138,7 @@ pub struct Op {
     pub resources: Vec<Vec<u8>>,
     pub ttl_ms: u64,
     fenced: bool,
-    progress: Arc<acquire::Progress>,
+    progress: Arc<request::Progress>,
     pub began: Nanos,
     pub began_local: Nanos,
     paused_before: Nanos,
@@ -307,7 +307,7 @@ impl World {
         &mut self,
         worker: usize,
         session: usize,
-        request: &acquire::Request,
+        request: &request::Request,
         bound: Nanos,
     ) -> usize {
         let (resources, ttl_ms, fenced) = (request.resources.clone(), request.ttl_ms, request.fencing);

@@ -1,0 +1,100 @@
+//! The exchanges with one master that several operations have in common.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use redis::{Cmd, Value};
+
+use crate::error::Error;
+use crate::master::connection::{Connection, SentClaim};
+use crate::master::{Master, Purpose};
+use crate::wire::claim::Claim;
+use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
+
+/// How many resources of one claim are asked for at once, at most. The rest follows only after these have answered, so
+/// the deadline of a round limits how much is sent.
+const MOST_AT_ONCE: usize = 1000;
+
+/// Calls `ask` for each resource, for up to [`MOST_AT_ONCE`] of them at the same time. Returns all answers, or the
+/// first error.
+pub(super) async fn for_all_resources<'a, T, F>(
+    resources: &'a [Vec<u8>],
+    ask: impl Fn(&'a [u8]) -> F,
+) -> Result<Vec<T>, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    // Wait for every answer, even after an error. If a grant arrived after this had returned, it would not be undone.
+    let mut replies = Vec::new();
+    for some in resources.chunks(MOST_AT_ONCE) {
+        replies.extend(join_all(some.iter().map(|resource| ask(resource))).await);
+    }
+    replies.into_iter().collect()
+}
+
+/// Makes an error of the server the answer of an exchange, so that it does not count against the health of the master.
+/// A master that may not be asked about a key still votes as well as any other. `MOVED` stays as it is, since it says
+/// where to ask instead.
+pub(super) fn forgiven<T>(reply: Reply<T>) -> Reply<Reply<T>> {
+    match reply {
+        Err(BadReply::Refused(error)) if error.code() == "MOVED" => Err(BadReply::Refused(error)),
+        other => Ok(other),
+    }
+}
+
+/// Asks for the key of the holder of a resource.
+pub(super) async fn ask_holder(connection: Connection, resource: &[u8]) -> Result<Reply<Option<Vec<u8>>>, Error> {
+    Ok(script::read(connection.call(&script::get(resource), None).await?, script::holder))
+}
+
+/// Sends the `SET` that takes a resource for `ttl_ms` milliseconds.
+pub(super) async fn take(
+    connection: Connection,
+    resource: &[u8],
+    sent_claim: SentClaim,
+    ttl_ms: u64,
+) -> Result<Reply<Grant>, Error> {
+    let set = script::set(resource, &sent_claim.claim.key, ttl_ms);
+    connection.ask(&set, Some(sent_claim), script::grant).await
+}
+
+/// Sends `command` in the cheapest form that the master has and allows, starting with `compare_command`. Stops when
+/// `still_needed` returns `false`. `read` reads the reply.
+pub(super) async fn compare_and<T>(
+    connection: Connection,
+    mut compare_command: CompareAndDelete,
+    still_needed: impl Fn() -> bool,
+    command: impl Fn(CompareAndDelete) -> Cmd,
+    read: impl Fn(Value) -> Result<T, Error>,
+) -> Result<Reply<T>, Error> {
+    loop {
+        if !still_needed() {
+            return Err(Error::NotSent);
+        }
+        let reply = connection.ask(&command(compare_command), None, &read).await?;
+        let Err(BadReply::Refused(error)) = &reply else { return Ok(reply) };
+        let Some(next) = compare_command.fallback(error) else { return Ok(reply) };
+        if error.code() != "NOSCRIPT" {
+            connection.set_compare_command(next);
+        }
+        compare_command = next;
+    }
+}
+
+/// Releases the lock on one master when no caller waits for the answer. This always sends the whole script, since no
+/// caller could react to a `NOSCRIPT`.
+pub(super) async fn tell(master: Arc<Master>, claim: Arc<Claim>, index: usize) -> Result<(), Error> {
+    for_all_resources(&claim.resources, |resource| tell_of(resource, &master, &claim, index)).await?;
+    claim.note_released(index);
+    Ok(())
+}
+
+async fn tell_of(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Result<Release, Error> {
+    let exchange = |connection: Connection| {
+        connection.note_release(claim);
+        claim.note_told(index);
+        let release = connection.compare_command().release_in_full(&claim.script, resource, &claim.key);
+        async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
+    };
+    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_forgotten()).await?.reply?)
+}

@@ -1,0 +1,338 @@
+//! The masters of one session, and what their state decides: which of them a round waits for, and which it asks first.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use futures_util::future::select;
+use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
+
+use crate::clock::Instant;
+use crate::engine::contention::{ContentionTracker, WaiterGuard};
+use crate::engine::owed::Owed;
+use crate::error::Error;
+use crate::key::{self, Key};
+use crate::master::Master;
+use crate::quorum::{self, Verdict};
+use crate::runtime::{Handle, lock};
+use crate::wire::claim::{Claim, PoolId};
+use crate::wire::script::Grant;
+
+/// How many rounds of one call may end with a grant from the first master but without a quorum. After that, the call
+/// asks another master first.
+const MOST_SPLITS: usize = 2;
+
+/// How much time the masters that were slower than the quorum get in the last call of a process.
+const LEAST_FINISH: Duration = Duration::from_millis(10);
+const LONGEST_FINISH: Duration = Duration::from_millis(100);
+
+/// How many leases are renewed at the same time, at most. After a pause of the process, all leases are due at once. The
+/// last answer must arrive before the first renewal that waits for it gives up. At 300 µs each, that takes 80 ms.
+const MOST_RENEWALS: usize = 256;
+
+/// The calls of one session that wait for the same lock. The first to come has the mutex, and only this call asks. So a
+/// process that is stopped has only one place in the queue, and the next process watches the lock as well.
+pub(super) type Neighbours = AsyncMutex<()>;
+
+/// The masters of one session.
+#[derive(Debug)]
+pub struct Masters {
+    list: Vec<Arc<Master>>,
+    handle: Handle,
+    neighbours: Mutex<HashMap<Vec<u8>, Weak<Neighbours>>>,
+    contention: Arc<ContentionTracker>,
+    pub(super) owed: Arc<Owed>,
+    pub(super) me: Weak<Self>,
+    renewals: Semaphore,
+    /// Whether the process ends after this call. Then the call also finishes what a quorum has decided.
+    is_last_call: AtomicBool,
+}
+
+impl Deref for Masters {
+    type Target = [Arc<Master>];
+
+    fn deref(&self) -> &Self::Target {
+        &self.list
+    }
+}
+
+impl Masters {
+    pub(super) fn new(
+        list: Vec<Arc<Master>>,
+        handle: Handle,
+        contention: Arc<ContentionTracker>,
+        owed: Arc<Owed>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|me| Self {
+            list,
+            handle,
+            neighbours: Mutex::default(),
+            contention,
+            owed,
+            me: Weak::clone(me),
+            renewals: Semaphore::new(MOST_RENEWALS),
+            is_last_call: AtomicBool::new(false),
+        })
+    }
+
+    /// The timers, the tasks and the outside world of this session.
+    #[must_use]
+    pub const fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// Notes whether the process ends after this call. If it does, the call returns only after the other masters have
+    /// the decision of the quorum, too, unless they are much slower.
+    pub fn expect_last_call(&self, is_last_call: bool) {
+        self.is_last_call.store(is_last_call, Ordering::Relaxed);
+    }
+
+    /// Returns a key that no other client has.
+    #[must_use]
+    pub fn fresh_key(&self) -> Key {
+        key::generate(|bytes| self.handle.effects().fill_random(bytes))
+    }
+
+    /// Waits until the masters may be asked to renew one more lease. Waiting tasks continue in the order in which they
+    /// came.
+    pub(super) async fn may_renew(&self) -> Option<SemaphorePermit<'_>> {
+        self.renewals.acquire().await.ok()
+    }
+
+    /// The longest time that a round waits for masters that do not answer.
+    pub(super) fn round_timeout(&self, ttl_ms: u64) -> Duration {
+        let allowed = self.iter().map(|master| master.answer_timeout()).max();
+        quorum::round_timeout(ttl_ms, allowed.unwrap_or_default())
+    }
+
+    /// The longest TTL of any lock, as far as known.
+    pub(super) fn longest_ttl(&self) -> Duration {
+        self.first().map(|master| master.longest_ttl()).unwrap_or_default()
+    }
+
+    /// Whether there is no quorum without suspect masters.
+    pub(super) fn needs_suspects(&self, quorum: usize) -> bool {
+        self.iter().filter(|master| master.is_well()).count() < quorum
+    }
+
+    /// Waits for the slower masters if the process ends after this call, since nothing else would tell them the
+    /// decision. They have as much time again as the quorum took since `start`, but at least [`LEAST_FINISH`] and at
+    /// most [`LONGEST_FINISH`].
+    pub(super) async fn finish(&self, start: Instant, rest: impl Future<Output = ()>) {
+        if self.is_last_call.load(Ordering::Relaxed) {
+            let took = self.handle.now().since(start);
+            select(pin!(rest), self.handle.sleep(took.clamp(LEAST_FINISH, LONGEST_FINISH))).await;
+        }
+    }
+
+    /// Which masters a round that needs `quorum` of them asks and waits for, including connections that must be made
+    /// first.
+    ///
+    /// If there is no quorum without suspect masters, these are all masters, since only an answer shows that a master
+    /// is well again. Otherwise a suspect master is left out until it is its turn.
+    pub(super) fn awaited(&self, quorum: usize) -> Vec<bool> {
+        let all = self.needs_suspects(quorum);
+        self.iter().map(|master| all || master.is_due()).collect()
+    }
+
+    /// The calls of this session that wait for these resources.
+    pub(super) fn neighbours(&self, resources: &[Vec<u8>]) -> Arc<Neighbours> {
+        let mut all = lock(&self.neighbours);
+        if all.len() == all.capacity() {
+            all.retain(|_, neighbours| neighbours.strong_count() > 0);
+        }
+        let neighbours = all.entry(queue_name(resources).into_owned()).or_default();
+        neighbours.upgrade().unwrap_or_else(|| {
+            let fresh = Arc::default();
+            *neighbours = Arc::downgrade(&fresh);
+            fresh
+        })
+    }
+
+    /// Counts the caller among those in this process who wait for these resources.
+    pub(super) fn join(&self, resources: &[Vec<u8>]) -> WaiterGuard {
+        self.contention.join(&queue_name(resources), self.handle.now())
+    }
+
+    /// Whether others are known to wait for these resources.
+    pub(super) fn is_contended(&self, resources: &[Vec<u8>]) -> bool {
+        self.contention.is_contended(&queue_name(resources), self.handle.now())
+    }
+
+    /// The answers that the masters would probably give to a call that has never asked them, since others were ahead of
+    /// it.
+    pub(super) fn presumed(&self) -> Vec<Result<Grant, Error>> {
+        self.iter().map(|master| master.failure().map_or(Ok(Grant::Refused), Err)).collect()
+    }
+
+    /// Completes the answers of a round for error messages. If a master was not needed, this returns its last known
+    /// failure, since the caller may want to know why there was no quorum. If the round ended undecided, a master that
+    /// has not answered yet has timed out.
+    pub(super) fn explained<T>(&self, verdict: Verdict, replies: Vec<Result<T, Error>>) -> Vec<Result<T, Error>> {
+        let explained = |(master, one): (&Arc<Master>, Result<T, Error>)| match one {
+            Err(Error::NotAwaited) if verdict == Verdict::Open => Err(Error::Timeout),
+            Err(error @ (Error::NotAwaited | Error::NotSent)) => Err(master.failure().unwrap_or(error)),
+            replies => replies,
+        };
+        self.iter().zip(replies).map(explained).collect()
+    }
+
+    /// The master that all contenders for these resources ask first, in all processes. If that master is suspect, it is
+    /// the next one. Returns `None` if too few masters are well: then a round cannot wait for one master before it asks
+    /// the others.
+    ///
+    /// Callers whose sets of names overlap only in part may start at different masters and split the votes repeatedly.
+    /// After [`MOST_SPLITS`] such `splits`, the first master is the same for all names.
+    pub(super) fn first_master(&self, resources: &[Vec<u8>], quorum: usize, splits: usize) -> Option<usize> {
+        let hash = if splits < MOST_SPLITS { fnv1a(least_of(resources)) } else { 0 };
+        let first = usize::try_from(hash % self.len().max(1) as u64).unwrap_or_default();
+        let mut in_turn = (0..self.len()).map(|step| (first + step) % self.len());
+        in_turn.find(|&index| self[index].is_well()).filter(|_| !self.needs_suspects(quorum))
+    }
+
+    /// Tells these masters from those of other pools.
+    pub(super) fn pool(&self) -> PoolId {
+        Arc::as_ptr(&self.contention).addr()
+    }
+
+    /// Returns what is known about a lock here. The caller may know only its key, and the ledger more.
+    pub(super) fn known(&self, claim: &Arc<Claim>) -> Arc<Claim> {
+        self.owed.known(claim).unwrap_or_else(|| claim.seen_from(self.pool()))
+    }
+}
+
+/// The least of some resources. Sets that overlap often have it in common.
+fn least_of(resources: &[Vec<u8>]) -> &[u8] {
+    resources.iter().min().map_or(&[], Vec::as_slice)
+}
+
+/// The name of the queue for these resources, in whatever order they are given: the resource itself, or the least of
+/// several, and a hash of all. In a common queue, a caller would wait for a free lock behind one that also wants a lock
+/// that is held.
+pub(super) fn queue_name(resources: &[Vec<u8>]) -> Cow<'_, [u8]> {
+    if let [only] = resources {
+        return Cow::Borrowed(only);
+    }
+    let mut sorted: Vec<&[u8]> = resources.iter().map(Vec::as_slice).collect();
+    sorted.sort_unstable();
+    let hash = fnv1a(&sorted.join(&0));
+    [least_of(resources), format!("::{hash:016x}").as_bytes()].concat().into()
+}
+
+/// The FNV-1a hash. It is the same in every process and every release, and contenders must agree on it.
+fn fnv1a(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use futures_util::FutureExt;
+    use futures_util::future::BoxFuture;
+    use rand::{SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    use crate::engine::tests::session;
+
+    use crate::master::health::Health;
+
+    fn fail(health: &Health, masters: &Masters) {
+        let now = masters.handle().now();
+        health.failed(&Error::Closed, now, now, &mut StdRng::seed_from_u64(1));
+    }
+
+    fn names(names: &[&str]) -> Vec<Vec<u8>> {
+        names.iter().map(|name| name.as_bytes().to_vec()).collect()
+    }
+
+    #[test]
+    fn a_round_waits_for_suspect_masters_only_if_it_needs_them() {
+        let (session, health) = session();
+        let masters = &session.masters;
+        assert!(!masters.needs_suspects(3));
+        fail(&health[1], masters);
+        assert!(!masters.needs_suspects(2));
+        assert_eq!(masters.awaited(2), [true, false, true]);
+        fail(&health[0], masters);
+        assert!(masters.needs_suspects(2));
+        assert_eq!(masters.awaited(2), [true; 3]);
+    }
+
+    #[test]
+    fn contenders_agree_on_the_master_that_they_ask_first() {
+        let (session, health) = session();
+        let masters = &session.masters;
+        let first = |resources: &[&str], splits| masters.first_master(&names(resources), 2, splits);
+        // Modulo 3, the hashes of these names are 0, 1 and 2.
+        let first_of_each = |splits| ["c", "a", "g"].map(|name| first(&[name], splits));
+        assert_eq!(first_of_each(0), [Some(0), Some(1), Some(2)]);
+        assert_eq!(first_of_each(MOST_SPLITS), [Some(0); 3]);
+        assert_eq!([first(&["c", "a"], 0), first(&["a", "g"], 0)], [Some(1); 2]);
+        fail(&health[0], masters);
+        assert_eq!(first_of_each(0), [Some(1), Some(1), Some(2)]);
+        fail(&health[2], masters);
+        assert_eq!(first_of_each(0), [None; 3]);
+    }
+
+    #[test]
+    fn a_queue_belongs_to_one_set_of_names() {
+        assert_eq!(*queue_name(&names(&["only"])), *b"only");
+        let both = queue_name(&names(&["b", "a"])).into_owned();
+        assert!(both.starts_with(b"a::"));
+        assert_eq!(both, *queue_name(&names(&["a", "b"])));
+        assert_ne!(both, *queue_name(&names(&["a", "c"])));
+        assert_ne!(both, *queue_name(&names(&["a", "b", "c"])));
+    }
+
+    #[test]
+    fn the_hash_is_fnv_1a() {
+        // From the reference: http://www.isthe.com/chongo/tech/comp/fnv/
+        assert_eq!(
+            [&b""[..], b"a", b"foobar"].map(fnv1a),
+            [0xcbf2_9ce4_8422_2325, 0xaf63_dc4c_8601_ec8c, 0x8594_4171_f739_67e8]
+        );
+    }
+
+    #[test]
+    fn calls_for_the_same_names_are_neighbours() {
+        let (session, _) = session();
+        let masters = &session.masters;
+        let one = masters.neighbours(&names(&["a", "b"]));
+        for number in 0..100 {
+            let other = masters.neighbours(&names(&[&number.to_string()]));
+            assert!(!Arc::ptr_eq(&one, &other));
+        }
+        assert!(Arc::ptr_eq(&one, &masters.neighbours(&names(&["b", "a"]))));
+        assert!(lock(&masters.neighbours).len() < 20, "calls that have ended are forgotten");
+    }
+
+    #[test]
+    fn missing_answers_are_explained() {
+        let (session, health) = session();
+        let masters = &session.masters;
+        fail(&health[1], masters);
+        assert_eq!(masters.presumed(), [Ok(Grant::Refused), Err(Error::Closed), Ok(Grant::Refused)]);
+        let votes = || vec![Err(Error::NotAwaited), Err(Error::NotSent), Ok(Grant::Granted)];
+        let explained = masters.explained(Verdict::Open, votes());
+        assert_eq!(explained, [Err(Error::Timeout), Err(Error::Closed), Ok(Grant::Granted)]);
+        let explained = masters.explained(Verdict::Denied, votes());
+        assert_eq!(explained, [Err(Error::NotAwaited), Err(Error::Closed), Ok(Grant::Granted)]);
+    }
+
+    #[test]
+    fn the_last_call_of_a_process_waits_for_slower_masters() {
+        let (session, _) = session();
+        let masters = &session.masters;
+        let returns_before =
+            |rest: BoxFuture<'_, ()>| masters.finish(masters.handle().now(), rest).now_or_never().is_some();
+        assert!(returns_before(pending().boxed()));
+        session.expect_last_call(true);
+        assert!(!returns_before(pending().boxed()) && returns_before(ready(()).boxed()));
+    }
+}

@@ -1,0 +1,118 @@
+//! The session, which runs the operations. A host drives it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::oneshot;
+
+use crate::clock::Instant;
+use crate::engine::Masters;
+use crate::engine::contention::ContentionTracker;
+use crate::engine::owed::Owed;
+use crate::master::Master;
+use crate::master::endpoint::Endpoint;
+use crate::master::health::Health;
+use crate::runtime::{Effects, Executor, Handle, Wait};
+
+/// The connections to N masters, and the operations in progress on them. A session belongs to one caller, or one event
+/// loop, at a time.
+#[derive(Debug)]
+pub struct Session {
+    executor: Executor,
+    pub(super) masters: Arc<Masters>,
+}
+
+impl Session {
+    /// Makes a session without connections. `masters` are the endpoints and their health. Other sessions may share the
+    /// health, `contention` and `owed`.
+    #[must_use]
+    pub fn new(
+        masters: &[(Arc<Endpoint>, Arc<Health>)],
+        contention: Arc<ContentionTracker>,
+        owed: Arc<Owed>,
+        effects: Arc<dyn Effects>,
+    ) -> Self {
+        let executor = Executor::new(effects);
+        let handle = executor.handle().clone();
+        let list = masters
+            .iter()
+            .map(|(endpoint, health)| Master::new(Arc::clone(endpoint), Arc::clone(health), handle.clone()))
+            .collect();
+        Self { executor, masters: Masters::new(list, handle, contention, owed) }
+    }
+
+    /// The timers, the tasks and the outside world of this session.
+    #[must_use]
+    pub fn handle(&self) -> &Handle {
+        self.masters.handle()
+    }
+
+    /// See [`Masters::expect_last_call`].
+    pub fn expect_last_call(&self, is_last_call: bool) {
+        self.masters.expect_last_call(is_last_call);
+    }
+
+    /// Starts `operation`. It makes progress in each [`Session::turn`], whether a caller waits for it or not.
+    pub fn spawn<F>(&self, operation: impl FnOnce(Arc<Masters>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.handle().spawn(operation(Arc::clone(&self.masters)));
+    }
+
+    /// Starts `operation`, and returns a channel for its result.
+    pub fn start<T, F>(&self, operation: impl FnOnce(Arc<Masters>) -> F) -> oneshot::Receiver<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let (done, result) = oneshot::channel();
+        self.spawn(|masters| operation(masters).map(|value| _ = done.send(value)));
+        result
+    }
+
+    /// Runs all tasks until each of them waits for something.
+    pub fn turn(&mut self) {
+        self.executor.run_until_stalled();
+    }
+
+    /// Whether a master has not yet answered a claim: the one with this key, or any if `key` is `None`.
+    #[must_use]
+    pub fn awaits(&self, key: Option<&[u8]>) -> bool {
+        self.masters.iter().any(|master| master.awaits(key))
+    }
+
+    /// Whether a task of this session settles debts to masters, or a master has not yet answered a claim.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.masters.owed.is_worked_on() || self.awaits(None)
+    }
+
+    /// Notes that the caller is back and calls [`Session::turn`] again.
+    pub fn unpark(&self) {
+        self.executor.unpark();
+    }
+
+    /// Notes that the caller leaves. Until it is back, no task can continue.
+    pub fn park(&self) {
+        self.executor.park();
+    }
+
+    /// Since when the caller has been away. `None` if it is not away.
+    #[must_use]
+    pub fn parked_at(&self) -> Option<Instant> {
+        self.executor.parked_at()
+    }
+
+    /// Notes that the caller was away for the time `absent` without having called [`Session::park`].
+    pub fn note_stall(&self, absent: Duration) {
+        self.executor.note_stall(absent);
+    }
+
+    /// What the tasks of this session wait for.
+    #[must_use]
+    pub fn wait(&self) -> Wait {
+        self.executor.wait()
+    }
+}
