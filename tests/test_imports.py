@@ -59,13 +59,17 @@ def rust_layers() -> dict[str, int]:
     return {name: depth for depth, row in enumerate(rows) for name in re.findall(r"\w+", row.removeprefix("src/"))}
 
 
+def rust_code(path: Path) -> str:
+    """A Rust file without its comments and its tests."""
+    return re.sub("//.*", "", path.read_text()).partition("#[cfg(test)]\nmod tests {")[0]
+
+
 def rust_imports() -> dict[str, set[str]]:
     """The other modules that each Rust module uses, except in its tests."""
     graph: dict[str, set[str]] = {}
     for path in (path for path in (REPOSITORY / "src").rglob("*.rs") if path.name != "tests.rs"):
         name = path.relative_to(REPOSITORY / "src").parts[0].removesuffix(".rs")
-        code, _, _ = re.sub("//.*", "", path.read_text()).partition("#[cfg(test)]\nmod tests {")
-        graph.setdefault(name, set()).update(re.findall(r"\bcrate::(\w+)", code))
+        graph.setdefault(name, set()).update(re.findall(r"\bcrate::(\w+)", rust_code(path)))
     return {name: used - {name} for name, used in graph.items() if name != "lib"}
 
 
@@ -74,3 +78,12 @@ def test_rust_modules_use_only_lower_layers():
     assert graph["engine"] > {"master", "quorum"}
     assert [(name, each) for name, used in graph.items() for each in used if layers[each] < layers[name]] == []
     TopologicalSorter(graph).prepare()  # raises CycleError if modules of one layer use each other
+
+
+@pytest.mark.parametrize("folder", ["engine", "master", "wire", "net/tls", "runtime"])
+def test_rust_files_below_the_hosts_have_no_cycle(folder):
+    files = {path.stem: rust_code(path) for path in (REPOSITORY / "src" / folder).glob("*.rs")}
+    siblings = rf"\b(?:super|crate::{folder.replace('/', '::')})::(\w+|{{[^}}]*}})"
+    graph = {name: re.findall(r"\w+", " ".join(re.findall(siblings, code))) for name, code in files.items()}
+    assert any(files.keys() & used for used in graph.values())
+    TopologicalSorter(graph).prepare()  # raises CycleError if there is a cycle

@@ -14,7 +14,6 @@ use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
 use crate::master::identity::identify;
 use crate::master::invalidations::Invalidations;
-use crate::master::sentinel;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls;
 use crate::runtime::{Handle, Stream};
@@ -23,16 +22,6 @@ use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, un
 /// How many commands can be queued on one connection. There must be room for the releases of all claims when it is
 /// given up.
 const MOST_QUEUED: usize = 1 << 20;
-
-/// Finds the master, connects and logs in. The caller sets a deadline for all of it.
-pub(super) async fn connect(endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<Connection, Error> {
-    match &endpoint.address {
-        Address::Sentinel { service, sentinels } => {
-            sentinel::connect(endpoint, service, sentinels, handle, health).await
-        }
-        Address::Tcp { .. } | Address::Unix(_) => connect_to(endpoint, handle, health).await,
-    }
-}
 
 /// What a server is asked during the login. Some servers can do all that a lock needs, but answer other commands with
 /// an error or close the connection.

@@ -10,10 +10,11 @@ use tokio::sync::oneshot;
 
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::master::connect;
+use crate::master::connect::connect_to;
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
+use crate::master::sentinel;
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::Claim;
 
@@ -199,7 +200,15 @@ impl Node {
 
     /// Makes a connection with one deadline for resolving, connecting, TLS and the handshake.
     async fn connect_in_time(&self) -> Result<Connection, Error> {
-        let connect = std::pin::pin!(connect::connect(&self.endpoint, &self.handle, &self.health));
-        self.handle.within(self.endpoint.connection_timeout(), connect).await.unwrap_or(Err(Error::Timeout))
+        let Self { endpoint, handle, health, .. } = self;
+        let connect = std::pin::pin!(async {
+            match &endpoint.address {
+                Address::Sentinel { service, sentinels } => {
+                    sentinel::connect(endpoint, service, sentinels, handle, health).await
+                }
+                Address::Tcp { .. } | Address::Unix(_) => connect_to(endpoint, handle, health).await,
+            }
+        });
+        handle.within(endpoint.connection_timeout(), connect).await.unwrap_or(Err(Error::Timeout))
     }
 }

@@ -1,5 +1,6 @@
 //! Credentials from a provider in Python, which runs in a thread of its own.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{io, mem, thread};
 
@@ -11,7 +12,6 @@ use pyo3::types::{PyCFunction, PyModule};
 
 use crate::host::per_process::PerProcess;
 use crate::master::endpoint::{Credentials, Login};
-use crate::python::waiting;
 use crate::runtime::{Bell, Handle, bell, lock};
 
 type Answer = Arc<Mutex<io::Result<Login>>>;
@@ -34,6 +34,9 @@ struct Question {
     done: Arc<Bell>,
 }
 
+/// Whether gevent or eventlet had patched `select` at the last call.
+pub(super) static HAS_GREENLETS: AtomicBool = AtomicBool::new(false);
+
 /// The questions for the next thread that can run greenlets.
 static QUESTIONS: PerProcess<Mutex<Vec<Question>>> = PerProcess::new();
 
@@ -42,7 +45,7 @@ impl Credentials for CredentialProvider {
         let answer = Arc::new(Mutex::new(unanswered()));
         let begun = bell(handle).and_then(|(done, rung)| {
             let question = Question { ask: Arc::clone(&self.0), answer: Arc::clone(&answer), done: Arc::new(done) };
-            if waiting::has_greenlets() {
+            if HAS_GREENLETS.load(Ordering::Relaxed) {
                 lock(QUESTIONS.here()).push(question);
             } else {
                 thread::Builder::new().name("redlock-login".into()).spawn(|| question.put())?;
@@ -65,7 +68,7 @@ impl CredentialProvider {
 
 /// Asks the providers, in greenlets of this thread.
 pub(super) fn start_greenlets() {
-    if waiting::has_greenlets() {
+    if HAS_GREENLETS.load(Ordering::Relaxed) {
         let questions = mem::take(&mut *lock(QUESTIONS.here()));
         questions.into_iter().for_each(Question::put);
     }

@@ -22,7 +22,7 @@ use crate::host::pool::Pool;
 use crate::lease::{Lease, Reason, Ttl};
 use crate::os::{Pid, getpid};
 use crate::python::engine::Engine;
-use crate::python::outcome::Held;
+use crate::python::outcome::{Held, reason_of, word};
 use crate::python::waiting::{self, Caller};
 use crate::runtime::lock;
 use crate::wire::claim::Claim;
@@ -385,22 +385,4 @@ pub(super) fn resume_driver(py: Python<'_>) -> PyResult<()> {
 
 fn cannot_renew(error: &io::Error) -> PyErr {
     PyRuntimeError::new_err(format!("can't start the thread that renews leases: {error}"))
-}
-
-pub(super) const fn word(reason: Reason) -> &'static str {
-    match reason {
-        Reason::Expired => "expired",
-        Reason::TakenOver => "taken over",
-        Reason::Unavailable => "unavailable",
-        Reason::Released => "released",
-    }
-}
-
-fn reason_of(word: &str) -> Reason {
-    match word {
-        "taken over" => Reason::TakenOver,
-        "unavailable" => Reason::Unavailable,
-        "released" => Reason::Released,
-        _ => Reason::Expired,
-    }
 }

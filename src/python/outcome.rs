@@ -13,7 +13,6 @@ use crate::engine::release;
 use crate::engine::request::{self, Token};
 use crate::error::Error;
 use crate::lease::Reason;
-use crate::python::lease::word;
 use crate::wire::claim::Claim;
 use crate::wire::script::{Extension, Grant, Release};
 
@@ -298,5 +297,25 @@ fn master_view(master_view: MasterView) -> (Option<Vec<u8>>, Option<u64>, Option
         Ok(Known { holder: Some(holder), waiting }) => (Some(holder.key), holder.ttl_ms, None, waiting),
         Ok(Known { holder: None, waiting }) => (None, None, None, waiting),
         Err(error) => (None, None, Some(error.to_string()), 0),
+    }
+}
+
+/// The name of a reason in Python.
+pub(super) const fn word(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Expired => "expired",
+        Reason::TakenOver => "taken over",
+        Reason::Unavailable => "unavailable",
+        Reason::Released => "released",
+    }
+}
+
+/// The reason with this name.
+pub(super) fn reason_of(word: &str) -> Reason {
+    match word {
+        "taken over" => Reason::TakenOver,
+        "unavailable" => Reason::Unavailable,
+        "released" => Reason::Released,
+        _ => Reason::Expired,
     }
 }

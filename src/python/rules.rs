@@ -10,9 +10,8 @@ use crate::clock::Instant;
 use crate::engine::acquire::{self, Refusal};
 use crate::engine::{extend, release};
 use crate::host::System;
-use crate::python::lease::word;
 use crate::python::operation::seconds;
-use crate::python::outcome::Vote;
+use crate::python::outcome::{Vote, word};
 use crate::runtime::Effects;
 use crate::{backoff, key, quorum};
 

@@ -1,6 +1,6 @@
 //! How a Python thread waits: with `poll(2)`, or through `select` if gevent or eventlet have patched that.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -37,9 +37,6 @@ pub(super) struct Caller<'a> {
 
 /// A function that does nothing, and `sys.is_finalizing`. They are looked up while the interpreter can still do that.
 static TOOLS: PyOnceLock<(Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
-
-/// See [`has_greenlets`].
-static HAS_GREENLETS: AtomicBool = AtomicBool::new(false);
 
 /// Looks up what is needed from the interpreter later.
 pub(super) fn prepare(py: Python<'_>) -> PyResult<()> {
@@ -154,13 +151,8 @@ pub(super) fn patched_select(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>
     let module = SELECT.get_or_try_init(py, || py.import("select").map(Bound::unbind))?.bind(py);
     let select = module.getattr("select")?;
     let is_patched = !select.is_instance_of::<PyCFunction>();
-    HAS_GREENLETS.store(is_patched, Ordering::Relaxed);
+    credentials::HAS_GREENLETS.store(is_patched, Ordering::Relaxed);
     Ok(is_patched.then_some(select))
-}
-
-/// Whether `select` was patched when it was last looked at.
-pub(super) fn has_greenlets() -> bool {
-    HAS_GREENLETS.load(Ordering::Relaxed)
 }
 
 fn numbers(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<RawFd> {

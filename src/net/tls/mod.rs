@@ -2,13 +2,15 @@
 //!
 //! rustls does the handshake, on the I/O traits of tokio, without a runtime and without a process-wide crypto provider.
 //!
-//! - `settings`: what callers ask for, and rustls's configuration for it
+//! - `settings`: what callers ask for
+//! - `config`: the configuration of rustls for it
 //! - `roots`: which certificates are trusted, and where they are
 //! - `verifier`: whether a master's certificate is accepted, by `chain` and `rules`
 //! - `certificate`: what is in one certificate, read by `der`
 
 mod certificate;
 mod chain;
+mod config;
 mod der;
 mod roots;
 mod rules;
@@ -26,7 +28,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-pub use settings::{Tls, TlsError, TlsSettings};
+pub use config::Tls;
+pub use settings::{TlsError, TlsSettings};
 
 /// Does the TLS handshake over `stream`, with a master called `server_name`: a DNS name or an IP address without
 /// brackets.

@@ -1,0 +1,134 @@
+//! The configuration of rustls that follows from the settings.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, DEFAULT_VERSIONS, Error, InconsistentKeys, SupportedProtocolVersion,
+};
+
+use super::certificate::Certificate;
+use super::roots::{self, SystemStore, at, pem_certificates, read};
+use super::rules::Rules;
+use super::settings::{TlsError, TlsSettings};
+use super::verifier::{Unverified, Verifier};
+
+/// TLS to one master, by settings that were checked.
+///
+/// Their files are read again for each connection, as redis-py reads them: certificates are replaced while programs
+/// run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tls {
+    pub(super) settings: TlsSettings,
+    pub(super) system: SystemStore,
+}
+
+impl Tls {
+    /// Checks the settings, and reads once what they name.
+    pub fn new(settings: TlsSettings) -> Result<Self, TlsError> {
+        let tls = Self { settings, system: SystemStore::find() };
+        tls.config()?;
+        Ok(tls)
+    }
+
+    /// Reads what the settings name, and makes the configuration of one connection.
+    ///
+    /// Sessions are not resumed, as in Python's `ssl`. Their cache would have a mutex, which another thread may hold
+    /// when the process forks.
+    pub(super) fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
+        let provider = Arc::new(ring::default_provider());
+        let verifier = self.verifier(&provider)?;
+        let own = self.own_certificate(&provider)?;
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(self.versions())
+            .map_err(TlsError::Provider)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
+        let mut config = match own {
+            None => builder.with_no_client_auth(),
+            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        };
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
+    }
+
+    fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
+        static NEWEST: &[&SupportedProtocolVersion] = &[&TLS13];
+        if self.settings.tls13_only { NEWEST } else { DEFAULT_VERSIONS }
+    }
+
+    /// Trusts the CAs of the settings beside the system's, as redis-py does: it calls `load_verify_locations` on a
+    /// default context. The CAs of the settings are read even if nothing is verified, so that a wrong path is always an
+    /// error, as it is in Python.
+    fn verifier(&self, provider: &CryptoProvider) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
+        let settings = &self.settings;
+        let named = roots::named(settings)?;
+        let algorithms = provider.signature_verification_algorithms;
+        if !settings.verify {
+            return Ok(Arc::new(Unverified { algorithms }));
+        }
+        if named.is_empty() && self.system.trusted().is_empty() {
+            return Err(TlsError::NoRoots { places: self.system.places() });
+        }
+        Ok(Arc::new(Verifier {
+            named,
+            system: self.system.clone(),
+            check_name: settings.check_hostname,
+            rules: Rules { partial_chain: settings.partial_chain, strict: settings.strict },
+            algorithms,
+        }))
+    }
+
+    fn own_certificate(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, TlsError> {
+        let Some(cert_file) = &self.settings.cert_file else {
+            return match &self.settings.key_file {
+                Some(file) => Err(TlsError::KeyWithoutCertificate { place: at("client key file", file) }),
+                None => Ok(None),
+            };
+        };
+        let place = at("client certificate file", cert_file);
+        let chain = pem_certificates(&read(cert_file, &place)?, &place)?;
+        let key = private_key(self.settings.key_file.as_ref().unwrap_or(cert_file))?;
+        let unusable = |source| TlsError::Unusable { place, source };
+        let key = match provider.key_provider.load_private_key(key) {
+            Ok(key) => key,
+            Err(source) => return Err(unusable(source)),
+        };
+        let own = CertifiedKey::new(chain, key);
+        match belong_together(&own) {
+            Ok(()) => Ok(Some(own)),
+            Err(source) => Err(unusable(source)),
+        }
+    }
+}
+
+/// Does what rustls's own check does, which refuses a certificate of X.509 version 1. Servers accept one from a client.
+fn belong_together(own: &CertifiedKey) -> Result<(), Error> {
+    let certificate = own.end_entity_cert()?;
+    let certificate = Certificate::read(certificate).ok_or(CertificateError::BadEncoding)?;
+    match own.key.public_key() {
+        Some(key) if key.as_ref() != certificate.key => Err(InconsistentKeys::KeyMismatch.into()),
+        _ => Ok(()),
+    }
+}
+
+fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    // PKCS#8 has it in its header (`BEGIN ENCRYPTED PRIVATE KEY`), the older formats in a line of its own.
+    const ENCRYPTED: &[u8] = b"ENCRYPTED";
+    let place = at("client key file", file);
+    let pem = read(file, &place)?;
+    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| {
+        if pem.windows(ENCRYPTED.len()).any(|window| window == ENCRYPTED) {
+            TlsError::EncryptedKey { place }
+        } else {
+            TlsError::NoKey { place }
+        }
+    })
+}
