@@ -156,11 +156,11 @@ SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
 sim: planted ## thousands of simulated worlds; SEED=n replays one (BUG=LateSet, BROKEN=Forgets)
-	$(SIM) $(if $(SEED),nothing_lies) -- --nocapture
+	$(SIM) $(if $(SEED),no_world_breaks_a_rule) -- --nocapture
 
 soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; FIRST_SEED=n repeats a run
 	env FIRST_SEED=$(or $(FIRST_SEED),$$(date +%s%N)) $(if $(SEEDS),SEEDS=$(SEEDS),SECONDS=$(or $(SECONDS),600)) \
-		$(SOAK) --test simulation nothing_lies -- --nocapture
+		$(SOAK) --test simulation no_world_breaks_a_rule -- --nocapture
 
 # The rules, and the engine that follows them.
 MUTATED ?= src/{backoff,key,lease,quorum}.rs src/{engine,wire}/*.rs

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-# The first colour is for this library. This is Wong's palette, which is also suitable for colour-blind readers.
+# The first color is for this library. This is Wong's palette, which is also suitable for color-blind readers.
 COLOURS = ("#D55E00", "#0072B2", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#808080")
 INK = (
     ":root{color:#2b2b2b}text{fill:currentColor}"
@@ -52,7 +52,7 @@ def draw(results: Results, directory: Path) -> None:
 
 
 def adapt(svg: str) -> str:
-    """Draw lines and text in a colour that suits light and dark pages."""
+    """Draw lines and text in a color that suits light and dark pages."""
     return svg.replace("#000000", "currentColor").replace("</style>", f"{INK}</style>", 1)
 
 
@@ -106,9 +106,9 @@ def _dot(axis: Any, place: int, record: Record) -> None:
         axis.text(0.05, place, short(record.trouble), transform=axis.get_yaxis_transform(), va="center", fontsize=7)
         return
     micro = {"µs": 1, "ms": 1e3}[record.unit]
-    colour = COLOURS[0 if record.contender.startswith(OURS) else -1]
-    axis.plot([record.low * micro, record.high * micro], [place, place], color=colour, alpha=0.5, linewidth=3)
-    axis.plot([record.median * micro], [place], "o", color=colour, markersize=5)
+    color = COLOURS[0 if record.contender.startswith(OURS) else -1]
+    axis.plot([record.low * micro, record.high * micro], [place, place], color=color, alpha=0.5, linewidth=3)
+    axis.plot([record.median * micro], [place], "o", color=color, markersize=5)
     label = time(record.median, record.unit) + (" (some fail)" if record.trouble else "")
     axis.annotate(label, (record.median * micro, place), (0, 5), textcoords="offset points", ha="center", fontsize=7)
 
@@ -136,16 +136,16 @@ def _curves(title: str, callers: str, records: Sequence[Record]) -> Figure:
     axis.set_xlabel(callers)
     axis.set_title(title)
     axis.grid(alpha=0.3)
-    for name, colour in zip(contenders(records), COLOURS, strict=False):
-        _line(axis, [record for record in records if record.contender == name], colour)
+    for name, color in zip(contenders(records), COLOURS, strict=False):
+        _line(axis, [record for record in records if record.contender == name], color)
     axis.legend(frameon=False, loc="upper left", bbox_to_anchor=(1, 1))
     return figure
 
 
-def _line(axis: Any, records: Sequence[Record], colour: str) -> None:
+def _line(axis: Any, records: Sequence[Record], color: str) -> None:
     callers = [record.callers for record in records]
     values = [record.rate or record.median or 0 for record in records]
     low, high = ([getattr(record, end) or 0 for record in records] for end in ("low", "high"))
     if any(high):
-        axis.fill_between(callers, low, high, color=colour, alpha=0.15, linewidth=0)
-    axis.plot(callers, values, "o-", color=colour, label=records[0].contender)
+        axis.fill_between(callers, low, high, color=color, alpha=0.15, linewidth=0)
+    axis.plot(callers, values, "o-", color=color, label=records[0].contender)

@@ -44,31 +44,29 @@ class Figure:
             _style(),
         ]
 
-    def text(self, x: float, y: float, words: str, colour: str = INK, anchor: str = "start", size: int = 14) -> None:
+    def text(self, x: float, y: float, words: str, color: str = INK, anchor: str = "start", size: int = 14) -> None:
         """Draw text. Its base line begins, is centred or ends at the given point."""
         self._parts.append(
-            f'<text x="{x:g}" y="{y:g}" fill="{colour}" text-anchor="{anchor}" font-size="{size}">'
-            f"{escape(words)}</text>"
+            f'<text x="{x:g}" y="{y:g}" fill="{color}" text-anchor="{anchor}" font-size="{size}">{escape(words)}</text>'
         )
 
     def line(
-        self, x1: float, y1: float, x2: float, y2: float, colour: str = FAINT, width: float = 1.5, dash: str = ""
+        self, x1: float, y1: float, x2: float, y2: float, color: str = FAINT, width: float = 1.5, dash: str = ""
     ) -> None:
         """Draw a line between two points."""
         dashes = f' stroke-dasharray="{dash}"' if dash else ""
         self._parts.append(
-            f'<line x1="{x1:g}" y1="{y1:g}" x2="{x2:g}" y2="{y2:g}" '
-            f'stroke="{colour}" stroke-width="{width:g}"{dashes}/>'
+            f'<line x1="{x1:g}" y1="{y1:g}" x2="{x2:g}" y2="{y2:g}" stroke="{color}" stroke-width="{width:g}"{dashes}/>'
         )
 
-    def arrow(self, x1: float, y1: float, x2: float, y2: float, colour: str = INK) -> None:
+    def arrow(self, x1: float, y1: float, x2: float, y2: float, color: str = INK) -> None:
         """Draw a line with a head at its second point."""
-        self.line(x1, y1, x2, y2, colour)
+        self.line(x1, y1, x2, y2, color)
         length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5
         along, across = (x2 - x1) / length * 8, (y2 - y1) / length * 8
         points = f"{x2:g},{y2:g} {x2 - along - across / 2:.1f},{y2 - across + along / 2:.1f} "
         points += f"{x2 - along + across / 2:.1f},{y2 - across - along / 2:.1f}"
-        self._parts.append(f'<polygon points="{points}" fill="{colour}"/>')
+        self._parts.append(f'<polygon points="{points}" fill="{color}"/>')
 
     def box(self, x: float, y: float, width: float, height: float, fill: str, stroke: str = "none") -> None:
         """Draw a rectangle, given its upper left corner."""

@@ -97,7 +97,7 @@ impl Listener for Holder {
         println!("the lease is lost: {reason:?}");
     }
     fn renew(&self, _: Ttl) {}
-    fn give_back(&self) {}
+    fn release(&self) {}
     fn news(&self) {}
 }
 

@@ -50,14 +50,14 @@ impl<R: Rng> Iterator for Pauses<R> {
 
 /// The range of [`wake_jitter`] in microseconds. A waiter that knows of no other only has to change the order in which
 /// the servers notify. Several waiters must be further apart than one round trip within a data centre takes.
-const JITTER_ALONE: u64 = 500;
-const JITTER_AMONG_OTHERS: u64 = 3500;
+const JITTER_ALONE_MICROS: u64 = 500;
+const JITTER_CONTENDED_MICROS: u64 = 3500;
 
 /// One in this many waiters that know of others does not wait at all.
 const ONE_AT_ONCE_IN: u32 = 6;
 
 /// How often the range of [`wake_jitter`] doubles, at most. It ends at 0.2 s, which is `retry_delay` by default.
-const MOST_DOUBLINGS: u32 = 6;
+const MAX_DOUBLINGS: u32 = 6;
 
 /// A random time to wait before the next try, after a notification that a lock is free. Many waiters may get it at
 /// once.
@@ -69,11 +69,11 @@ const MOST_DOUBLINGS: u32 = 6;
 /// The range doubles with each of the waiter's `defeats`, as in Ethernet. So it grows with the number of waiters, and
 /// they ask the masters no more often together than a few do.
 pub fn wake_jitter(contended: bool, defeats: u32, random: &mut impl Rng) -> Duration {
-    let factor = 1 << defeats.min(MOST_DOUBLINGS);
+    let factor = 1 << defeats.min(MAX_DOUBLINGS);
     match contended {
-        false => Duration::from_micros(random.random_range(0..JITTER_ALONE)),
+        false => Duration::from_micros(random.random_range(0..JITTER_ALONE_MICROS)),
         true if random.random_ratio(1, ONE_AT_ONCE_IN * factor) => Duration::ZERO,
-        true => Duration::from_micros(random.random_range(0..JITTER_AMONG_OTHERS)) * factor,
+        true => Duration::from_micros(random.random_range(0..JITTER_CONTENDED_MICROS)) * factor,
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redis::RedisError;
 
 /// How many characters of a server's error are logged.
-const LONGEST_TEXT: usize = 300;
+const MAX_TEXT_CHARS: usize = 300;
 
 /// The codes of errors that will pass: the server loads its data, a script keeps it busy, its cluster changes, too few
 /// replicas follow it, its disk is full.
@@ -144,7 +144,7 @@ pub(crate) fn is_read_only(error: &redis::ServerError) -> bool {
 /// Makes `text` fit into one line of a log. A bulk error may have several lines, and be very long.
 fn one_line(text: &str) -> String {
     let plain = |c: char| if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') { ' ' } else { c };
-    text.chars().map(plain).take(LONGEST_TEXT).collect()
+    text.chars().map(plain).take(MAX_TEXT_CHARS).collect()
 }
 
 /// The error that a server sends in this line.

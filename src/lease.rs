@@ -12,14 +12,14 @@ use crate::quorum;
 /// A lease is renewed when the TTL divided by this has passed.
 const RENEWAL_PART: u32 = 3;
 
-/// The pause before another try is the TTL divided by this, but no longer than [`LONGEST_PAUSE`].
+/// The pause before another try is the TTL divided by this, but no longer than [`MAX_PAUSE`].
 const RETRY_PART: u32 = 20;
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The holder is notified of a loss before the validity ends: by the TTL divided by this, but at least by
-/// [`LEAST_NOTICE`].
+/// [`MIN_NOTICE`].
 const NOTICE_PART: u32 = 20;
-const LEAST_NOTICE: Duration = Duration::from_millis(50);
+const MIN_NOTICE: Duration = Duration::from_millis(50);
 
 /// A TTL, and the part of it that allows for the drift between the clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub enum Step {
     /// Notify the holder that the lease is lost.
     Lose(Reason),
     /// Release it at this instant, when it has been held as long as it may be.
-    GiveBackAt(Instant),
+    ReleaseAt(Instant),
     /// Nothing: the lease has ended.
     Over,
 }
@@ -82,7 +82,7 @@ pub struct Lease {
     end: Option<Reason>,
     is_notified: bool,
     release: Option<bool>,
-    is_given_back: bool,
+    has_release_ended: bool,
 }
 
 /// When a lease is renewed, and until when it may be held.
@@ -105,7 +105,7 @@ impl Lease {
             end: None,
             is_notified: false,
             release: None,
-            is_given_back: false,
+            has_release_ended: false,
         }
     }
 
@@ -166,8 +166,8 @@ impl Lease {
 
     /// Whether the masters have answered its release.
     #[must_use]
-    pub const fn is_given_back(&self) -> bool {
-        self.is_given_back
+    pub const fn has_release_ended(&self) -> bool {
+        self.has_release_ended
     }
 
     /// Whether it was still valid when it was released. `None` if it was not released.
@@ -183,7 +183,7 @@ impl Lease {
         if self.end.is_some() {
             // The masters would keep the lock for longer than the lease may be held.
             let is_kept = self.is_notified && self.release.is_none() && renewal.hold_until == Some(self.expires_at);
-            return if is_kept { Step::GiveBackAt(self.expires_at) } else { Step::Over };
+            return if is_kept { Step::ReleaseAt(self.expires_at) } else { Step::Over };
         }
         if now >= renewal.lost_at {
             return Step::Lose(self.why_lost(now, renewal));
@@ -259,7 +259,7 @@ impl Lease {
             let end = renewal.hold_until.map_or(expires_at, |end| end.min(expires_at));
             self.expires_at = end;
             let full = ttl.duration();
-            let notice = (full / NOTICE_PART).max(LEAST_NOTICE).min(full / RENEWAL_PART);
+            let notice = (full / NOTICE_PART).max(MIN_NOTICE).min(full / RENEWAL_PART);
             renewal.lost_at = end.before(notice);
             renewal.renew_at = expires_at.before(full.saturating_sub(full / RENEWAL_PART));
         }
@@ -273,7 +273,7 @@ impl Lease {
         if reason != Reason::Unavailable {
             return self.lose(reason);
         }
-        let pause = (self.ttl.duration() / RETRY_PART).min(LONGEST_PAUSE);
+        let pause = (self.ttl.duration() / RETRY_PART).min(MAX_PAUSE);
         if let Some(renewal) = &mut self.renewal {
             renewal.renew_at = now.after(pause);
         }
@@ -304,7 +304,7 @@ impl Lease {
     /// Notes that the masters have answered the release, and whether a quorum still had the lock.
     pub fn end_release(&mut self, was_held: bool) {
         self.release = self.release.map(|in_time| in_time && was_held);
-        self.is_given_back = true;
+        self.has_release_ended = true;
     }
 }
 
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!(lease.next(at(9000)), Step::Wait(lease.lost_at()));
         assert_eq!(lease.next(lease.lost_at()), Step::Lose(Reason::Expired));
         assert!(lease.lose(Reason::Expired));
-        assert_eq!(lease.next(at(9800)), Step::GiveBackAt(at(10_000)));
+        assert_eq!(lease.next(at(9800)), Step::ReleaseAt(at(10_000)));
         assert_eq!(lease.remaining(at(9800)), Duration::ZERO);
         assert!(lease.begin_release(at(10_000)));
         assert_eq!(lease.next(at(10_000)), Step::Over);
@@ -406,7 +406,7 @@ mod tests {
         assert_eq!(lease.remaining(at(0)), Duration::from_secs(2));
         assert_eq!(lease.next(at(0)), Step::Wait(at(1550)));
         lease.lose(Reason::Expired);
-        assert_eq!(lease.next(at(1550)), Step::GiveBackAt(at(2000)));
+        assert_eq!(lease.next(at(1550)), Step::ReleaseAt(at(2000)));
     }
 
     #[test]
@@ -453,9 +453,9 @@ mod tests {
             assert_eq!(lease.released_in_time(), None);
             assert!(!lease.has_ended() && !lease.is_released());
             assert!(lease.begin_release(at(now)) && !lease.begin_release(at(now)));
-            assert!(lease.has_ended() && lease.is_released() && !lease.is_given_back());
+            assert!(lease.has_ended() && lease.is_released() && !lease.has_release_ended());
             lease.end_release(was_held);
-            assert!(lease.is_given_back());
+            assert!(lease.has_release_ended());
             assert!(!lease.is_notified());
             (lease.released_in_time().unwrap(), lease.why_not(at(now)).unwrap())
         };

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_is_half_the_ttl_capped() {
+    fn the_timeout_of_a_round_is_half_the_ttl_up_to_a_limit() {
         assert_eq!(round_timeout(100, ms(0)), ms(50));
         assert_eq!(round_timeout(1000, ms(0)), ms(500));
         assert_eq!(round_timeout(u64::MAX, ms(100)), ms(500));

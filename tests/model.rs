@@ -1,5 +1,5 @@
 //! Model checks of fencing tokens, and of the queue of waiting clients. Each test covers all states within its bounds,
-//! or the first [`MOST_STATES`]. See `docs/fencing.md` and `docs/simulation.md`.
+//! or the first [`MAX_STATES`]. See `docs/fencing.md` and `docs/simulation.md`.
 //!
 //! `LARGE=1` uses the bounds that need minutes (`make model`).
 #![allow(clippy::print_stdout, reason = "a report")]
@@ -32,7 +32,7 @@ fn threads() -> usize {
 }
 
 /// The most states that one check visits. They fit in 4 GiB, and take minutes.
-const MOST_STATES: usize = 200_000_000;
+const MAX_STATES: usize = 200_000_000;
 
 /// A model that can be checked and printed.
 trait Checked:
@@ -50,8 +50,8 @@ impl Checked for Queue {}
 
 /// Checks that all properties hold in every state. States that take the fewest steps are visited first.
 fn holds(what: &str, model: &impl Checked) {
-    let checker = model.clone().checker().threads(threads()).target_state_count(MOST_STATES).spawn_bfs().join();
-    let is_whole = checker.state_count() < MOST_STATES;
+    let checker = model.clone().checker().threads(threads()).target_state_count(MAX_STATES).spawn_bfs().join();
+    let is_whole = checker.state_count() < MAX_STATES;
     let which = if is_whole { "all" } else { "the first" };
     println!("model: {what}: holds in {which} {} states ({model:?})", checker.unique_state_count());
     for property in checker.model().properties() {
@@ -93,7 +93,7 @@ fn tokens_follow_the_order_of_the_grants() {
 }
 
 #[test]
-fn more_than_a_majority_bears_a_master_that_forgets() {
+fn a_larger_quorum_tolerates_a_master_that_loses_data() {
     let all_of_three = |attempts, hints| Protocol { quorum: 3, forgets: 1, ..protocol(attempts, hints) };
     holds("one of three forgets, all three asked", &all_of_three(2, 1..=1));
     if is_large() {
@@ -103,7 +103,7 @@ fn more_than_a_majority_bears_a_master_that_forgets() {
 
 /// Shows what goes wrong without each rule of the protocol.
 #[test]
-fn every_rule_is_needed() {
+fn every_rule_of_fencing_is_needed() {
     let counting = |hints| Protocol { rule: Rule::MaximumOfCounters, ..protocol(2, hints) };
     is_refuted("INCR on each, maximum of a quorum", UNIQUE, &counting(0..=0));
     is_refuted("INCR on each, maximum of a quorum", REAL_TIME, &counting(0..=0));
@@ -116,7 +116,7 @@ fn every_rule_is_needed() {
 }
 
 #[test]
-fn counters_do_not_bear_a_master_that_forgets() {
+fn counters_do_not_tolerate_a_master_that_loses_data() {
     let counter = Protocol { forgets: 1, ..protocol(2, 1..=1) };
     is_refuted("counter hints, one of three forgets", UNIQUE, &counter);
     is_refuted("counter hints, one of three forgets", REAL_TIME, &counter);
@@ -128,7 +128,7 @@ const fn line(mishaps: u8, rule: queue::Rule) -> Queue {
 }
 
 #[test]
-fn one_who_waits_is_always_woken() {
+fn a_waiter_is_always_woken() {
     holds("a queue without faults", &line(0, queue::Rule::Decided));
     holds("a queue, one fault", &line(1, queue::Rule::Decided));
     holds("waiters that delete their ticket before they leave", &line(0, queue::Rule::TicketFirst));

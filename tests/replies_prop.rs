@@ -72,12 +72,12 @@ fn all(masters: u8, times: usize, act: &Act) -> Vec<Step> {
 }
 
 #[test]
-fn a_plain_yes_of_everyone_is_a_grant() {
+fn the_lock_is_granted_if_all_masters_reply_ok() {
     assert_eq!(play(3, &all(3, 6, &Act::Answer(Says::Yes))), [true, true]);
 }
 
 #[test]
-fn a_plain_no_of_everyone_is_none() {
+fn the_lock_is_refused_if_all_masters_refuse() {
     assert_eq!(play(3, &all(3, 9, &Act::Answer(Says::No))), [false, false]);
 }
 
@@ -97,7 +97,7 @@ fn a_flood_grants_nothing_and_ends() {
 }
 
 #[test]
-fn what_the_fuzzer_found_worth_keeping() {
+fn the_corpus_of_the_fuzzer_breaks_no_rule() {
     let seeds = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz_corpus/replies");
     let mut played = 0;
     for seed in std::fs::read_dir(seeds).unwrap() {

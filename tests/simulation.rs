@@ -204,7 +204,7 @@ const FAILED: [(u64, &str); 54] = [
 ];
 
 #[test]
-fn what_once_failed_does_not() {
+fn seeds_that_once_failed_pass() {
     for (seed, what) in FAILED {
         let violations = runner::one(seed, None, None, false).violations;
         assert!(violations.is_empty(), "SEED={seed}: {what}: {violations:#?}");
@@ -212,7 +212,7 @@ fn what_once_failed_does_not() {
 }
 
 #[test]
-fn nothing_lies() {
+fn no_world_breaks_a_rule() {
     if let Some(seed) = runner::from_environment("SEED") {
         return report::replay(seed);
     }
@@ -264,7 +264,7 @@ fn every_planted_bug_is_found() {
 }
 
 #[test]
-fn broken_assumptions_show() {
+fn broken_assumptions_lead_to_two_holders() {
     let rows = report::broken(Seeds::range(first(), runner::from_environment("BROKEN_SEEDS").unwrap_or(100)));
     println!("{}", report::broken_table(&rows));
     for (broken, run) in &rows {

@@ -588,7 +588,7 @@ def test_a_closed_loop_leaves_no_connection(masters, loop):
 def test_connections_close_some_time_after_their_last_manager_is_collected(masters, loop_kind, monkeypatch):
     """Managers that are made for each request share one connection to each master. A lease keeps it open."""
     servers = masters(3)
-    monkeypatch.setattr(_loop, "LONGEST_UNUSED", 1.0)
+    monkeypatch.setattr(_loop, "UNUSED_TIMEOUT", 1.0)
 
     def connections():
         return [[each["id"] for each in server.connections()] for server in servers]

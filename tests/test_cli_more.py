@@ -445,7 +445,7 @@ def test_watch_prints_no_traceback_if_its_output_is_closed(masters):
         assert process.stderr.read() == ""
 
 
-# -- durations, colours and help ---------------------------------------------------------------------------------------
+# -- durations, colors and help ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -487,15 +487,15 @@ def test_durations_are_formatted(ms, text):
     assert durations.format_duration(ms) == text
 
 
-@pytest.mark.parametrize("env, colourful", [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)])
-def test_colours_are_used_only_if_the_environment_allows_them(monkeypatch, env, colourful):
+@pytest.mark.parametrize("env, colorful", [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)])
+def test_colors_are_used_only_if_the_environment_allows_them(monkeypatch, env, colorful):
     for name in ("NO_COLOR", "TERM"):
         monkeypatch.delenv(name, raising=False)
     for name, value in env.items():
         monkeypatch.setenv(name, value)
     controller, terminal = os.openpty()
     with open(terminal, "w") as stream:  # noqa: PTH123 - a descriptor
-        assert output.use_colour(stream) is colourful
+        assert output.use_color(stream) is colorful
     os.close(controller)
 
 

@@ -272,7 +272,7 @@ def test_engine_reads_the_address_from_each_form_of_item(item, name):
 
 def connect_all(dlm):
     """Send a release, which goes to all masters. A lock skips those that connect after the others have decided."""
-    dlm.unlock(Lock(0, "r", b"nobody's"))
+    dlm.unlock(Lock(0, "r", b"unknown"))
 
 
 def test_items_of_different_forms_work_together(masters):

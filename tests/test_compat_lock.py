@@ -100,7 +100,7 @@ def test_start_and_end_of_an_outage_are_logged_once(masters, manage, caplog):
 def test_redis_key_is_the_resource_and_its_value_is_the_lock_key(masters, manage):
     servers = masters(3)
     dlm = manage(servers)
-    dlm.unlock(Lock(0, "r", b"nobody's"))  # connects to all; a lock may skip masters that are not connected
+    dlm.unlock(Lock(0, "r", b"unknown"))  # connects to all; a lock may skip masters that are not connected
     lock = dlm.lock("r", TTL)
     wait_until(lambda: held(servers) == [lock.key] * 3)
     assert [server.keys() for server in servers] == [{b"r"}] * 3

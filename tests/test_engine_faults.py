@@ -855,7 +855,7 @@ def test_master_that_is_busy_with_a_script_has_no_vote(masters, caplog):
     dlm.unlock(dlm.lock("warm", TTL))
     server.admin.config_set("lua-time-limit", 10)
     busy = server.client(socket_timeout=30)
-    thread = threading.Thread(target=_run_for_ever, args=(busy,))
+    thread = threading.Thread(target=_run_endlessly, args=(busy,))
     thread.start()
     try:
         wait_until(lambda: "BUSY" in _answer(server.admin))
@@ -868,7 +868,7 @@ def test_master_that_is_busy_with_a_script_has_no_vote(masters, caplog):
     assert dlm.lock("r", TTL)
 
 
-def _run_for_ever(client):
+def _run_endlessly(client):
     with pytest.raises(redis.ResponseError, match="killed"):
         client.eval("while true do end", 0)
 

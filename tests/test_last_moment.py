@@ -228,7 +228,7 @@ def take_over(servers, name):
 @pytest.mark.parametrize("error", [OSError, SystemExit])
 @pytest.mark.parametrize("is_own", [False, True], ids=["engine", "own clients"])
 def test_holder_is_told_of_a_loss_even_if_a_log_handler_fails(masters, handler, is_own, error):
-    """The keeper thread continues: it reports later losses, and extends the leases of custom clients."""
+    """The renewer thread continues: it reports later losses, and extends the leases of custom clients."""
     servers, told = masters(3), queue.SimpleQueue()
     clients = [Own(host=server.host, port=server.port) for server in servers]
     dlm = Redlock(clients) if is_own else manager(servers)

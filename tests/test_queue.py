@@ -20,7 +20,7 @@ from support.servers import wait_until
 pytestmark = pytest.mark.once
 
 QUEUE = "r::rlqueue"
-KEEPER = 2  # the index of the master that keeps this queue, if there are three
+QUEUE_MASTER = 2  # the index of the master that keeps this queue, if there are three
 TICKET = 3.0  # seconds: how long a dead waiter keeps its place
 
 
@@ -202,8 +202,8 @@ def test_the_queue_moves_to_another_master_when_its_master_dies(servers):
     lock, order = manager(servers).lock("r", TTL), []
     waiters = [Waiter(servers, name, order) for name in range(9)]
     wait_until(lambda: waiting(servers) == 9)
-    servers[KEEPER].kill()
-    others = [server for server in servers if server is not servers[KEEPER]]
+    servers[QUEUE_MASTER].kill()
+    others = [server for server in servers if server is not servers[QUEUE_MASTER]]
     wait_until(lambda: waiting(others) == 9)
     manager(servers).unlock(lock)
     [waiter.join(PROMPT) for waiter in waiters]
@@ -342,7 +342,7 @@ def test_the_first_waiter_does_not_wait_for_the_master_of_its_queue(masters, scr
     """This master may be far away. Here it does not confirm that the waiter is the first now."""
 
     def script(command):
-        own = [push.words[2] for push in keeper.named("RPUSH")]
+        own = [push.words[2] for push in queue_master.named("RPUSH")]
         if command.name == "LRANGE":
             return tickets(b"gone", *own) if command.words[2] == b"-2" else tickets(*own)
         if command.name == "PEXPIRE" and command.words[1] != QUEUE.encode():
@@ -351,12 +351,12 @@ def test_the_first_waiter_does_not_wait_for_the_master_of_its_queue(masters, scr
             return b":%d\r\n" % TTL  # otherwise the waiter would ask before the other two masters have released it
         return NIL if command.name == "SET" else IN_QUEUE.get(command.name)
 
-    servers, keeper = masters(2), scripted(script)
+    servers, queue_master = masters(2), scripted(script)
     lock, order = manager(servers).lock("r", TTL), []
     urls = [server.url for server in servers]
-    urls.insert(KEEPER, f"{keeper.url}?socket_timeout=60")
+    urls.insert(QUEUE_MASTER, f"{queue_master.url}?socket_timeout=60")
     waiter = Waiter([], "waiter", order, Redlock(urls))
-    wait_until(lambda: len(keeper.named("PEXPIRE")) > 1)
+    wait_until(lambda: len(queue_master.named("PEXPIRE")) > 1)
     manager(servers).unlock(lock)
     waiter.join(PROMPT)
     assert order == ["waiter"]

@@ -286,7 +286,7 @@ def test_every_master_is_released_after_a_lost_vote(scripted):
     wait_until(lambda: not servers[0].keys, 2)
 
 
-def test_one_designated_master_is_asked_first_after_a_refusal(scripted):
+def test_one_master_is_asked_first_after_a_refusal(scripted):
     """Contenders that ask all masters at once split the vote. Only the first attempt is one round trip to all."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
     assert manager(servers, retry_count=4, retry_delay=0.001).lock("r", TTL) is False
@@ -296,7 +296,7 @@ def test_one_designated_master_is_asked_first_after_a_refusal(scripted):
     assert sum(others) >= 2  # the masters that were connected when the first attempt was decided
 
 
-def test_designated_master_is_the_same_for_all_managers(scripted):
+def test_first_master_is_the_same_for_all_managers(scripted):
     """Two managers must ask the same master first. Otherwise it could not decide between them."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
     for _ in range(2):
@@ -306,7 +306,7 @@ def test_designated_master_is_the_same_for_all_managers(scripted):
     assert max(others) <= 2
 
 
-def test_other_masters_are_asked_after_the_designated_master_grants(scripted):
+def test_other_masters_are_asked_after_the_first_master_grants(scripted):
     """All masters refuse the lock once and then grant it."""
     servers = [scripted(on("SET", NIL)) for _ in range(3)]
     lock = manager(servers, retry_count=10, retry_delay=0.001).lock("r", TTL)

@@ -37,7 +37,7 @@ from redlock._redlock import (
     why_not_released,
 )
 from redlock._stats import Activity
-from redlock._types import Encodable, Lock, NotDone, Reason, Sighting, SupportsUnlock
+from redlock._types import Encodable, Lock, NotDone, RawView, Reason, SupportsUnlock
 from redlock.instrumentation import Call, Hook, OperationName, reported
 
 T = TypeVar("T")
@@ -354,7 +354,7 @@ class Backend(BaseBackend[E], ABC):
     def _release(self, resources: Sequence[Encodable], key: Encodable) -> list[Vote]: ...
 
     @abstractmethod
-    def inspect(self, resource: Encodable) -> list[Sighting]:
+    def inspect(self, resource: Encodable) -> list[RawView]:
         """Ask every master which client holds it.
 
         Raises:
@@ -480,7 +480,7 @@ class EngineBackend(Backend[Engine]):
         names = self.encoded(resources)
         return self.engine.run(Operation.extend(names, encode("key", key), ttl, self.quorum, drift))
 
-    def inspect(self, resource: Encodable) -> list[Sighting]:
+    def inspect(self, resource: Encodable) -> list[RawView]:
         return self.engine.run(Operation.inspect(*self.encoded((resource,))))
 
     def health(self) -> list[tuple[str | None, int, int]]:

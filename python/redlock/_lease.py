@@ -20,7 +20,7 @@ from redlock._exceptions import LockContended
 from redlock._options import Request, names_of
 from redlock._outcomes import digest, loss, refusal
 from redlock._redlock import Held, LeaseState, Vote, now
-from redlock._renewer import LONGEST_WAIT, start_thread
+from redlock._renewer import MAX_WAIT, start_thread
 from redlock._types import Encodable, Reason, Self, SupportsUnlock
 
 logger = logging.getLogger("redlock")
@@ -71,7 +71,7 @@ class Latch:
     def wait(self, timeout: float) -> None:
         """Wait at most this many seconds."""
         # Not for long: a signal that comes just before the wait does not interrupt it.
-        if self._closed.acquire(timeout=min(max(0.0, timeout), LONGEST_WAIT)):
+        if self._closed.acquire(timeout=min(max(0.0, timeout), MAX_WAIT)):
             self.open()  # for the next thread that waits
 
 
@@ -184,14 +184,14 @@ class LeaseBase:
         if not self._is_first("released"):
             return
         in_time = self.released_in_time is not False
-        if not self._state.is_told:
+        if not self._state.is_notified:
             self._activity.end(lost=not in_time)
         if not in_time:
             logger.warning("%r was released too late: its validity was over, or the masters no longer had it", self)
 
     def _tell_loss(self) -> None:
         """If the lease is lost, count that, tell the holder and log it, once."""
-        if not self._state.is_told or not self._is_first("told"):
+        if not self._state.is_notified or not self._is_first("told"):
             return
         self._end()
         self._activity.end(lost=True)
@@ -389,7 +389,7 @@ class Lease(LeaseBase):
         """Wait until the lease has ended, or has expired by the local clock, or ``timeout`` seconds are over."""
         latch: Latch = vars(self).setdefault("_over", Latch())
         if self._why_not() is None:  # checked again: an end before this line did not open the latch
-            latch.wait(min(timeout, self._state.expires_at - now(), LONGEST_WAIT))
+            latch.wait(min(timeout, self._state.expires_at - now(), MAX_WAIT))
 
     def _end_release(self) -> None:
         self._open_latch()
@@ -412,7 +412,7 @@ class Lease(LeaseBase):
 
         A lease without ``auto_extend`` whose validity is over raises nothing: the end of the block only logs it.
         """
-        if self._state.is_told or self._state.is_kept or self._is_inherited():
+        if self._state.is_notified or self._state.is_kept or self._is_inherited():
             return self.lost.reason
         return None
 

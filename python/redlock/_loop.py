@@ -29,7 +29,7 @@ from redlock._redlock import (
     why_not_extended,
     why_not_released,
 )
-from redlock._types import Encodable, Reason, Sighting
+from redlock._types import Encodable, RawView, Reason
 
 T = TypeVar("T")
 
@@ -40,10 +40,10 @@ Undo: TypeAlias = "Callable[[T], Operation[Any] | None]"
 # stops waiting for masters that do not answer sooner than this.
 GRACE = 1.0
 # Seconds after which the engine reads its clock again: the loop's clock stops while the machine is suspended.
-LONGEST_WAIT = 0.5
+MAX_WAIT = 0.5
 # Seconds for which a host keeps its connections after the last manager is gone, and how many such hosts a loop keeps.
-LONGEST_UNUSED = 60
-MOST_UNUSED = 8
+UNUSED_TIMEOUT = 60
+MAX_UNUSED = 8
 A_DAY = 86_400.0
 
 
@@ -51,7 +51,7 @@ class LoopHost:
     """Waits for the engine's sockets and deadlines with a reader and the timers of one loop.
 
     Only the loop's reader, timers and tasks refer to a host, so it ends with its loop, and its connections with it.
-    Managers of the same masters share it. When the last of them is gone, the host is kept for :data:`LONGEST_UNUSED`
+    Managers of the same masters share it. When the last of them is gone, the host is kept for :data:`UNUSED_TIMEOUT`
     and then ends when its connections have nothing left to do.
 
     The reader and the timers run without context variables: those of the first caller would stay alive, and appear in
@@ -82,8 +82,8 @@ class LoopHost:
         loop = asyncio.get_running_loop()
         self.unused_since = loop.time()
         if not self._is_timed:
-            self._age_in(LONGEST_UNUSED)
-        for host in _unused(loop)[:-MOST_UNUSED]:
+            self._age_in(UNUSED_TIMEOUT)
+        for host in _unused(loop)[:-MAX_UNUSED]:
             host.close()
 
     def _age_in(self, seconds: float) -> None:
@@ -95,7 +95,7 @@ class LoopHost:
         self._is_timed = False
         if self.unused_since is None:
             return
-        left = self.unused_since + LONGEST_UNUSED - asyncio.get_running_loop().time()
+        left = self.unused_since + UNUSED_TIMEOUT - asyncio.get_running_loop().time()
         if left > 0:
             self._age_in(left)
         else:
@@ -112,7 +112,7 @@ class LoopHost:
         """Close the connections as soon as they have nothing left to do."""
         loop = asyncio.get_running_loop()
         if self._calls or self._session.is_busy():
-            loop.call_later(LONGEST_WAIT, self._close_when_done)
+            loop.call_later(MAX_WAIT, self._close_when_done)
             return
         self._due = None  # so that a timer that is still set does nothing
         if self._thread and (thread := self._thread()):
@@ -167,7 +167,7 @@ class LoopHost:
             Context().run(self._watch, queue)
         if pause is None and len(self._calls) > len(finished):
             # A call waits for another thread, which cannot wake the loop if no descriptor was free for that.
-            pause = LONGEST_WAIT
+            pause = MAX_WAIT
         if pause is not None:
             self._wake_in(pause)
         for number, outcome in finished:
@@ -182,7 +182,7 @@ class LoopHost:
 
     def _wake_in(self, pause: float) -> None:
         loop = asyncio.get_running_loop()
-        due = loop.time() + min(pause, LONGEST_WAIT)
+        due = loop.time() + min(pause, MAX_WAIT)
         # A timer that goes off too early costs one turn. A new timer for each operation would cost more.
         if self._due is None or due < self._due:
             self._due = due
@@ -440,7 +440,7 @@ class AsyncBackend(BaseBackend[E], ABC):
         """Send the release to the masters that are connected, without waiting for their answers."""
 
     @abstractmethod
-    async def inspect(self, resource: Encodable) -> list[Sighting]: ...
+    async def inspect(self, resource: Encodable) -> list[RawView]: ...
 
     @abstractmethod
     def health(self) -> list[tuple[str | None, int, int]]: ...
@@ -558,7 +558,7 @@ class AsyncEngineBackend(AsyncBackend[Engine]):
         outcome: Held | list[Vote] = await self._hosts.current().run(operation)
         return outcome
 
-    async def inspect(self, resource: Encodable) -> list[Sighting]:
+    async def inspect(self, resource: Encodable) -> list[RawView]:
         return await self._hosts.current().run(Operation.inspect(*self.encoded((resource,))))
 
     def health(self) -> list[tuple[str | None, int, int]]:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from redlock._exceptions import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._redlock import Vote, why_not_granted
-from redlock._types import Encodable, Lock, NotDone, NotObtained, Reason, Sighting
+from redlock._types import Encodable, Lock, NotDone, NotObtained, RawView, Reason
 
 logger = logging.getLogger("redlock")
 
@@ -46,8 +46,8 @@ def refusal(resource: Any, masters: Sequence[tuple[str, Vote]], quorum: int, *, 
     """
     votes, failed = in_words(masters), in_words(failures(masters))
     kind: type[CannotObtainLock]
-    said = [vote for _, vote in masters]
-    why, reason = why_not_granted(said, quorum), why_not_obtained(said, quorum, is_timeout=is_timeout)
+    replies = [vote for _, vote in masters]
+    why, reason = why_not_granted(replies, quorum), why_not_obtained(replies, quorum, is_timeout=is_timeout)
     if why == "unfenced":
         kind, what = FencingUnavailable, f"no fencing token for {resource!r:.80}"
     elif why == "contended":
@@ -135,7 +135,7 @@ class MasterView(NamedTuple):
     owner: str | None = None
 
 
-def views(names: Iterable[str], found: Iterable[Sighting]) -> list[MasterView]:
+def views(names: Iterable[str], found: Iterable[RawView]) -> list[MasterView]:
     """Return what the masters know, with their names and without keys."""
     return [
         MasterView(name, None if key is None else digest(key), ttl_ms, error, waiting, owner_of(key))
@@ -165,7 +165,7 @@ def is_locked(resource: Encodable, masters: Sequence[MasterView], quorum: int) -
     return bool(held_on(masters, quorum))
 
 
-def keys_of(found: Iterable[Sighting]) -> list[bytes]:
+def keys_of(found: Iterable[RawView]) -> list[bytes]:
     """Return the different keys that masters have for a lock."""
     return list({key: None for key, *_ in found if key is not None})
 

@@ -7,7 +7,7 @@ in seconds. Deadlines are on the clock of :func:`now`.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Generic, TypeVar, final
 
-from redlock._types import NotExtended, NotGranted, NotReleased, Reason, Sighting
+from redlock._types import NotExtended, NotGranted, NotReleased, RawView, Reason
 
 __all__ = [
     "UNLOCK_SCRIPT",
@@ -330,7 +330,7 @@ class Operation(Generic[_T_co]):
         """
 
     @staticmethod
-    def inspect(resource: bytes) -> Operation[list[Sighting]]:
+    def inspect(resource: bytes) -> Operation[list[RawView]]:
         """Ask every master which client holds ``resource``.
 
         Returns:
@@ -416,7 +416,7 @@ class LeaseState:
         """Return whether the master with this index has the lock, by its last answer to the engine."""
 
     @property
-    def is_told(self) -> bool:
+    def is_notified(self) -> bool:
         """Whether it was found to be lost, so that its holder must be told."""
 
     @property
@@ -613,12 +613,12 @@ def pause(delay: float, left: float) -> tuple[float, bool]:
     """
 
 def validity(
-    said: Sequence[Vote], quorum: int, ttl_ms: int, drift_ms: int, start: float, now: float
+    replies: Sequence[Vote], quorum: int, ttl_ms: int, drift_ms: int, start: float, now: float
 ) -> tuple[int, float] | None:
     """Return the validity of a lock that was granted or extended.
 
     Args:
-        said: the masters' votes.
+        replies: the masters' votes.
         quorum: how many masters must agree.
         ttl_ms: how long the masters keep the lock, in milliseconds.
         drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
@@ -630,7 +630,7 @@ def validity(
         a quorum, or if the validity is over.
     """
 
-def why_not_granted(said: Sequence[Vote], quorum: int) -> NotGranted:
+def why_not_granted(replies: Sequence[Vote], quorum: int) -> NotGranted:
     """Return why a lock was not granted, given the votes of the last round.
 
     Returns:
@@ -639,7 +639,7 @@ def why_not_granted(said: Sequence[Vote], quorum: int) -> NotGranted:
         scripts).
     """
 
-def why_not_released(said: Sequence[Vote], quorum: int) -> NotReleased | None:
+def why_not_released(replies: Sequence[Vote], quorum: int) -> NotReleased | None:
     """Return why a lock was not released, given the masters' answers.
 
     Returns:
@@ -647,7 +647,7 @@ def why_not_released(said: Sequence[Vote], quorum: int) -> NotReleased | None:
         if a master still had it and a quorum no longer has it.
     """
 
-def why_not_extended(said: Sequence[Vote], quorum: int) -> NotExtended:
+def why_not_extended(replies: Sequence[Vote], quorum: int) -> NotExtended:
     """Return why a lock was not extended, given the masters' answers.
 
     Returns:

@@ -20,7 +20,7 @@ logger = logging.getLogger("redlock")
 T = TypeVar("T")
 
 # Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
-LONGEST_WAIT = 1.0
+MAX_WAIT = 1.0
 
 
 class _Renewed(ref[Any]):
@@ -113,7 +113,7 @@ class Renewer:
             except BaseException:
                 with contextlib.suppress(BaseException):
                     logger.exception("Error releasing a lease that nothing refers to any more")
-        events = self._events.wait(LONGEST_WAIT)
+        events = self._events.wait(MAX_WAIT)
         # Losses come first: their holders must know in time.
         for number, event, ttl in sorted(events, key=lambda each: each[1] != "lost"):
             renewed = self._renewed.get(number)

@@ -62,7 +62,7 @@ class SupportsUnlock(Protocol):
         """The lock's key."""
 
 
-Sighting: TypeAlias = tuple[bytes | None, int | None, str | None, int]
+RawView: TypeAlias = tuple[bytes | None, int | None, str | None, int]
 """What one master knows about a lock: the holder's key, the milliseconds until it expires, the master's error, and how
 many calls wait in the queue that it keeps."""
 

@@ -29,7 +29,7 @@ from redlock._options import (
 from redlock._outcomes import Attempt, MasterView, is_locked, is_released, keys_of, loss, views
 from redlock._redis_py import AsyncClientBackend, Masters
 from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key, why_not_granted
-from redlock._renewer import LONGEST_WAIT
+from redlock._renewer import MAX_WAIT
 from redlock._stats import Activity, Stats, snapshot
 from redlock._types import Encodable, Item, Lock, Reason, Resource, Self, SupportsUnlock
 from redlock.instrumentation import Hook
@@ -252,7 +252,7 @@ class AsyncLease(LeaseBase):
     async def _wait_over(self) -> None:
         """Wait until the lease has ended, or has expired by the local clock, or for a while."""
         self._over = self._over or self._loop.create_future()
-        await asyncio.wait((self._over,), timeout=min(self._state.expires_at - now(), LONGEST_WAIT))
+        await asyncio.wait((self._over,), timeout=min(self._state.expires_at - now(), MAX_WAIT))
 
     def _end_waits(self) -> None:
         if self._over and not self._over.done():
@@ -261,7 +261,7 @@ class AsyncLease(LeaseBase):
     def _set_alarm(self) -> None:
         """Have the loop check the lease when its validity ends, so that the block is cancelled then."""
         # At least a millisecond: the loop's timers are less precise than the deadline.
-        pause = min(max(self._state.expires_at - now(), 0.001), LONGEST_WAIT)
+        pause = min(max(self._state.expires_at - now(), 0.001), MAX_WAIT)
         self._loop.call_later(pause, _call, WeakMethod(self._check))
 
     def _check(self) -> None:
@@ -285,7 +285,7 @@ class AsyncLease(LeaseBase):
 
     def _cancel_if_lost(self) -> None:
         """Cancel the block if the lease was already lost before it could be cancelled."""
-        if self._state.is_told:
+        if self._state.is_notified:
             # Not at once: if the task did not wait again within the block, this would cancel the release.
             self._loop.call_soon(self._cancel_scope)
 

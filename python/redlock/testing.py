@@ -49,7 +49,7 @@ _RELEASE, _EXTEND = UNLOCK_SCRIPT.split(), EXTEND_SCRIPT.split()
 # Seconds for which a call that skips its pauses lets other threads go on.
 BREATH = 0.0005
 # The longest pause that it skips at once, in seconds.
-LONGEST_SKIP = 3600.0
+MAX_SKIP = 3600.0
 
 
 # -- masters -----------------------------------------------------------------------------------------------------------
@@ -331,7 +331,7 @@ class _World:
         """Return in how many seconds a key expires on any master, or after which to try again if none does."""
         with self.mutex:
             ends = [end - self.now() for master in self._masters for _, end in master._values.values()]
-        return min((end + 0.001 for end in ends if 0 < end < LONGEST_SKIP), default=LONGEST_SKIP)
+        return min((end + 0.001 for end in ends if 0 < end < MAX_SKIP), default=MAX_SKIP)
 
 
 def _age(lease: LeaseBase, duration: float) -> None:

@@ -47,7 +47,7 @@ impl Call {
     /// Asks once, without waiting. Returns `None` if the caller has to wait.
     ///
     /// If others are known to wait, this does not ask at all. Otherwise a newcomer could take a lock that is free for a
-    /// moment, ahead of those who wait. But if no quorum is known to be well, only an answer can show that it is again.
+    /// moment, ahead of those who wait. But if no quorum is known to be healthy, only an answer can show that it is again.
     pub async fn begin(
         &mut self,
         masters: &Masters,
@@ -101,7 +101,7 @@ impl Call {
                 self.is_reconnected = true;
                 continue;
             }
-            if cancel.is_terminated() || request.tries <= 1 || is_hopeless(&votes, request.quorum) {
+            if cancel.is_terminated() || request.tries <= 1 || lacks_fencing_quorum(&votes, request.quorum) {
                 return Some(Err(votes));
             }
             self.votes = Some(votes);
@@ -118,7 +118,7 @@ fn was_forgotten(votes: &[Vote], request: &Request) -> bool {
 }
 
 /// Whether too few masters run scripts for a fencing token. Another try would not change that.
-fn is_hopeless(votes: &[Vote], quorum: usize) -> bool {
+fn lacks_fencing_quorum(votes: &[Vote], quorum: usize) -> bool {
     votes.iter().filter(|vote| !matches!(vote, Err(Error::Unfenced(_)))).count() < quorum
 }
 
@@ -140,7 +140,7 @@ pub enum Refusal {
 #[must_use]
 pub fn why_not(votes: &[Vote], quorum: usize) -> Refusal {
     let failed = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_failure)).count();
-    if is_hopeless(votes, quorum) {
+    if lacks_fencing_quorum(votes, quorum) {
         Refusal::Unfenced
     } else if failed + quorum > votes.len() {
         Refusal::Unavailable

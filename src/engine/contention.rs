@@ -8,7 +8,7 @@ use crate::clock::Instant;
 use crate::runtime::lock;
 
 /// How long contention is remembered. The other clients may be in other processes.
-const LATELY: Duration = Duration::from_secs(10);
+const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
 
 /// The calls that wait, by resource. The sessions of one manager share it.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ impl WaiterGuard {
 
     /// Notes that others competed for the resource.
     pub fn was_contended(&self, now: Instant) {
-        *lock(&self.0.0) = Some(now.after(LATELY));
+        *lock(&self.0.0) = Some(now.after(CONTENTION_MEMORY));
     }
 
     /// Notes that the resource was free and that no other call waited for it.
@@ -80,7 +80,7 @@ mod tests {
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
 
     #[test]
-    fn two_are_a_crowd_and_one_is_none() {
+    fn a_resource_with_two_waiters_is_contended() {
         let tracker = ContentionTracker::default();
         let first = tracker.join(b"r", START);
         let other = tracker.join(b"another", START);
@@ -92,16 +92,16 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_is_remembered_for_a_while_by_whoever_comes_next() {
+    fn the_next_waiter_knows_of_recent_contention() {
         let tracker = ContentionTracker::default();
         tracker.join(b"r", START).was_contended(START);
         let next = tracker.join(b"r", START);
-        assert!(next.is_contended(START) && next.is_contended(START.after(LATELY * 99 / 100)));
-        assert!(!next.is_contended(START.after(LATELY)));
+        assert!(next.is_contended(START) && next.is_contended(START.after(CONTENTION_MEMORY * 99 / 100)));
+        assert!(!next.is_contended(START.after(CONTENTION_MEMORY)));
     }
 
     #[test]
-    fn what_nobody_waits_for_is_forgotten() {
+    fn resources_without_waiters_are_removed() {
         let tracker = ContentionTracker::default();
         for number in 0..10_000_u32 {
             drop(tracker.join(&number.to_le_bytes(), START));

@@ -13,9 +13,9 @@ use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Repl
 
 /// How many resources of one claim are asked for at once, at most. The rest follows only after these have answered, so
 /// the deadline of a round limits how much is sent.
-const MOST_AT_ONCE: usize = 1000;
+const MAX_AT_ONCE: usize = 1000;
 
-/// Calls `ask` for each resource, for up to [`MOST_AT_ONCE`] of them at the same time. Returns all answers, or the
+/// Calls `ask` for each resource, for up to [`MAX_AT_ONCE`] of them at the same time. Returns all answers, or the
 /// first error.
 pub(super) async fn for_all_resources<'a, T, F>(
     resources: &'a [Vec<u8>],
@@ -26,7 +26,7 @@ where
 {
     // Wait for every answer, even after an error. If a grant arrived after this had returned, it would not be undone.
     let mut replies = Vec::new();
-    for some in resources.chunks(MOST_AT_ONCE) {
+    for some in resources.chunks(MAX_AT_ONCE) {
         replies.extend(join_all(some.iter().map(|resource| ask(resource))).await);
     }
     replies.into_iter().collect()
@@ -35,7 +35,7 @@ where
 /// Makes an error of the server the answer of an exchange, so that it does not count against the health of the master.
 /// A master that may not be asked about a key still votes as well as any other. `MOVED` stays as it is, since it says
 /// where to ask instead.
-pub(super) fn forgiven<T>(reply: Reply<T>) -> Reply<Reply<T>> {
+pub(super) fn tolerate_error<T>(reply: Reply<T>) -> Reply<Reply<T>> {
     match reply {
         Err(BadReply::Refused(error)) if error.code() == "MOVED" => Err(BadReply::Refused(error)),
         other => Ok(other),
@@ -83,18 +83,18 @@ pub(super) async fn compare_and<T>(
 
 /// Releases the lock on one master when no caller waits for the answer. This always sends the whole script, since no
 /// caller could react to a `NOSCRIPT`.
-pub(super) async fn tell(master: Arc<Master>, claim: Arc<Claim>, index: usize) -> Result<(), Error> {
-    for_all_resources(&claim.resources, |resource| tell_of(resource, &master, &claim, index)).await?;
+pub(super) async fn release_unawaited(master: Arc<Master>, claim: Arc<Claim>, index: usize) -> Result<(), Error> {
+    for_all_resources(&claim.resources, |resource| release_resource(resource, &master, &claim, index)).await?;
     claim.note_released(index);
     Ok(())
 }
 
-async fn tell_of(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Result<Release, Error> {
+async fn release_resource(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Result<Release, Error> {
     let exchange = |connection: Connection| {
         connection.note_release(claim);
-        claim.note_told(index);
+        claim.note_release_sent(index);
         let release = connection.compare_command().release_in_full(&claim.script, resource, &claim.key);
         async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
     };
-    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_forgotten()).await?.reply?)
+    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_superseded()).await?.reply?)
 }

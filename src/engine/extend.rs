@@ -12,7 +12,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::exchange::compare_and;
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::{Debt, What};
+use crate::engine::owed::{Debt, DebtKind};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
@@ -116,13 +116,15 @@ fn ask_all(
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
     // Once the lock is released, no further master is asked to extend it. If it was released before this began, the
     // masters are asked, and their answers show it.
-    let was_released = claim.is_given_back();
+    let was_released = claim.has_release_begun();
     for (index, master) in masters.iter().enumerate() {
         let (handle, known, has_failed) = (masters.handle().clone(), Arc::clone(claim), Arc::clone(has_failed));
         // After the deadline no master is asked either: a later extension over another connection may have set a longer
         // TTL.
         let still_needed = move || {
-            handle.now() < deadline && !has_failed.load(Ordering::Relaxed) && (was_released || !known.is_given_back())
+            handle.now() < deadline
+                && !has_failed.load(Ordering::Relaxed)
+                && (was_released || !known.has_release_begun())
         };
         fanout.ask(index, ask(Arc::clone(master), index, Arc::clone(claim), request.ttl_ms, still_needed));
     }
@@ -158,7 +160,8 @@ fn close(
         }
     };
     masters.owe(fanout.answers.iter().enumerate().filter_map(|(master, answer)| owes(master, answer)).collect());
-    masters.hear_out(claim, fanout.rest, move |master, answer| owes(master, &answer).filter(|debt| !debt.is_sent));
+    masters
+        .read_remaining(claim, fanout.rest, move |master, answer| owes(master, &answer).filter(|debt| !debt.is_sent));
     masters.explained(verdict, fanout.answers)
 }
 
@@ -168,17 +171,17 @@ fn debt(request: &Request, claim: &Arc<Claim>, master: usize, answer: &Answer) -
     let is_lost = *answer == Ok(Extension::Absent);
     match answer {
         Ok(Extension::Absent) => claim.lost_at(master),
-        Err(error) if *error != Error::Withdrawn => claim.note_doubtful(master),
+        Err(error) if *error != Error::Withdrawn => claim.note_unknown(master),
         _ => return None,
     }
     // If the lock may have expired before, no master gets it again. A master that still has it keeps it.
-    let what = match request.valid_until {
-        Some(_) => What::Lock(None),
+    let kind = match request.valid_until {
+        Some(_) => DebtKind::Lock(None),
         None if is_lost => return None,
-        None => What::Extension,
+        None => DebtKind::Extension,
     };
     let drift = Duration::from_millis(request.drift_ms);
-    Some(Debt { claim: Arc::clone(claim), master, what, is_sent: !is_lost, until: claim.until()?, drift })
+    Some(Debt { claim: Arc::clone(claim), master, kind, is_sent: !is_lost, until: claim.until()?, drift })
 }
 
 /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer. Otherwise
@@ -199,7 +202,7 @@ async fn ask(
     };
     let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
     if answer != Ok(Extension::Extended) {
-        claim.note_doubtful(index);
+        claim.note_unknown(index);
         return answer;
     }
     claim.note_at(index);
@@ -276,12 +279,16 @@ mod tests {
         let owed = |valid_until, answer: Answer| {
             let request = Request { claim: Arc::clone(&claim), ttl_ms: 1000, drift_ms: 12, quorum: 2, valid_until };
             claim.note_at(1);
-            let debt = debt(&request, &claim, 1, &answer).map(|debt| (debt.what, debt.is_sent));
+            let debt = debt(&request, &claim, 1, &answer).map(|debt| (debt.kind, debt.is_sent));
             (debt, claim.is_at(1))
         };
         for (answer, of_known_lock, of_key) in [
-            (Ok(Absent), (Some((What::Lock(None), false)), false), (None, false)),
-            (Err(Error::Timeout), (Some((What::Lock(None), true)), false), (Some((What::Extension, true)), false)),
+            (Ok(Absent), (Some((DebtKind::Lock(None), false)), false), (None, false)),
+            (
+                Err(Error::Timeout),
+                (Some((DebtKind::Lock(None), true)), false),
+                (Some((DebtKind::Extension, true)), false),
+            ),
             (Err(Error::Withdrawn), (None, true), (None, true)),
             (Ok(Taken), (None, true), (None, true)),
             (Ok(Extended), (None, true), (None, true)),

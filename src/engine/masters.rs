@@ -24,26 +24,26 @@ use crate::wire::script::Grant;
 
 /// How many rounds of one call may end with a grant from the first master but without a quorum. After that, the call
 /// asks another master first.
-const MOST_SPLITS: usize = 2;
+const MAX_SPLITS: usize = 2;
 
 /// How much time the masters that were slower than the quorum get in the last call of a process.
-const LEAST_FINISH: Duration = Duration::from_millis(10);
-const LONGEST_FINISH: Duration = Duration::from_millis(100);
+const MIN_FINISH: Duration = Duration::from_millis(10);
+const MAX_FINISH: Duration = Duration::from_millis(100);
 
 /// How many leases are renewed at the same time, at most. After a pause of the process, all leases are due at once. The
 /// last answer must arrive before the first renewal that waits for it gives up. At 300 µs each, that takes 80 ms.
-const MOST_RENEWALS: usize = 256;
+const MAX_RENEWALS: usize = 256;
 
 /// The calls of one session that wait for the same lock. The first to come has the mutex, and only this call asks. So a
 /// process that is stopped has only one place in the queue, and the next process watches the lock as well.
-pub(super) type Neighbours = AsyncMutex<()>;
+pub(super) type LocalQueue = AsyncMutex<()>;
 
 /// The masters of one session.
 #[derive(Debug)]
 pub struct Masters {
     list: Vec<Arc<Master>>,
     handle: Handle,
-    neighbours: Mutex<HashMap<Vec<u8>, Weak<Neighbours>>>,
+    local_queues: Mutex<HashMap<Vec<u8>, Weak<LocalQueue>>>,
     contention: Arc<ContentionTracker>,
     pub(super) owed: Arc<Owed>,
     pub(super) me: Weak<Self>,
@@ -70,11 +70,11 @@ impl Masters {
         Arc::new_cyclic(|me| Self {
             list,
             handle,
-            neighbours: Mutex::default(),
+            local_queues: Mutex::default(),
             contention,
             owed,
             me: Weak::clone(me),
-            renewals: Semaphore::new(MOST_RENEWALS),
+            renewals: Semaphore::new(MAX_RENEWALS),
             is_last_call: AtomicBool::new(false),
         })
     }
@@ -116,16 +116,16 @@ impl Masters {
 
     /// Whether there is no quorum without suspect masters.
     pub(super) fn needs_suspects(&self, quorum: usize) -> bool {
-        self.iter().filter(|master| master.is_well()).count() < quorum
+        self.iter().filter(|master| master.is_healthy()).count() < quorum
     }
 
     /// Waits for the slower masters if the process ends after this call, since nothing else would tell them the
-    /// decision. They have as much time again as the quorum took since `start`, but at least [`LEAST_FINISH`] and at
-    /// most [`LONGEST_FINISH`].
+    /// decision. They have as much time again as the quorum took since `start`, but at least [`MIN_FINISH`] and at
+    /// most [`MAX_FINISH`].
     pub(super) async fn finish(&self, start: Instant, rest: impl Future<Output = ()>) {
         if self.is_last_call.load(Ordering::Relaxed) {
             let took = self.handle.now().since(start);
-            select(pin!(rest), self.handle.sleep(took.clamp(LEAST_FINISH, LONGEST_FINISH))).await;
+            select(pin!(rest), self.handle.sleep(took.clamp(MIN_FINISH, MAX_FINISH))).await;
         }
     }
 
@@ -133,22 +133,22 @@ impl Masters {
     /// first.
     ///
     /// If there is no quorum without suspect masters, these are all masters, since only an answer shows that a master
-    /// is well again. Otherwise a suspect master is left out until it is its turn.
+    /// is healthy again. Otherwise a suspect master is left out until it is its turn.
     pub(super) fn awaited(&self, quorum: usize) -> Vec<bool> {
         let all = self.needs_suspects(quorum);
         self.iter().map(|master| all || master.is_due()).collect()
     }
 
     /// The calls of this session that wait for these resources.
-    pub(super) fn neighbours(&self, resources: &[Vec<u8>]) -> Arc<Neighbours> {
-        let mut all = lock(&self.neighbours);
+    pub(super) fn local_queue(&self, resources: &[Vec<u8>]) -> Arc<LocalQueue> {
+        let mut all = lock(&self.local_queues);
         if all.len() == all.capacity() {
-            all.retain(|_, neighbours| neighbours.strong_count() > 0);
+            all.retain(|_, local_queue| local_queue.strong_count() > 0);
         }
-        let neighbours = all.entry(queue_name(resources).into_owned()).or_default();
-        neighbours.upgrade().unwrap_or_else(|| {
+        let local_queue = all.entry(queue_name(resources).into_owned()).or_default();
+        local_queue.upgrade().unwrap_or_else(|| {
             let fresh = Arc::default();
-            *neighbours = Arc::downgrade(&fresh);
+            *local_queue = Arc::downgrade(&fresh);
             fresh
         })
     }
@@ -182,16 +182,16 @@ impl Masters {
     }
 
     /// The master that all contenders for these resources ask first, in all processes. If that master is suspect, it is
-    /// the next one. Returns `None` if too few masters are well: then a round cannot wait for one master before it asks
+    /// the next one. Returns `None` if too few masters are healthy: then a round cannot wait for one master before it asks
     /// the others.
     ///
     /// Callers whose sets of names overlap only in part may start at different masters and split the votes repeatedly.
-    /// After [`MOST_SPLITS`] such `splits`, the first master is the same for all names.
+    /// After [`MAX_SPLITS`] such `splits`, the first master is the same for all names.
     pub(super) fn first_master(&self, resources: &[Vec<u8>], quorum: usize, splits: usize) -> Option<usize> {
-        let hash = if splits < MOST_SPLITS { fnv1a(least_of(resources)) } else { 0 };
+        let hash = if splits < MAX_SPLITS { fnv1a(least_of(resources)) } else { 0 };
         let first = usize::try_from(hash % self.len().max(1) as u64).unwrap_or_default();
         let mut in_turn = (0..self.len()).map(|step| (first + step) % self.len());
-        in_turn.find(|&index| self[index].is_well()).filter(|_| !self.needs_suspects(quorum))
+        in_turn.find(|&index| self[index].is_healthy()).filter(|_| !self.needs_suspects(quorum))
     }
 
     /// Tells these masters from those of other pools.
@@ -272,7 +272,7 @@ mod tests {
         // Modulo 3, the hashes of these names are 0, 1 and 2.
         let first_of_each = |splits| ["c", "a", "g"].map(|name| first(&[name], splits));
         assert_eq!(first_of_each(0), [Some(0), Some(1), Some(2)]);
-        assert_eq!(first_of_each(MOST_SPLITS), [Some(0); 3]);
+        assert_eq!(first_of_each(MAX_SPLITS), [Some(0); 3]);
         assert_eq!([first(&["c", "a"], 0), first(&["a", "g"], 0)], [Some(1); 2]);
         fail(&health[0], masters);
         assert_eq!(first_of_each(0), [Some(1), Some(1), Some(2)]);
@@ -300,16 +300,16 @@ mod tests {
     }
 
     #[test]
-    fn calls_for_the_same_names_are_neighbours() {
+    fn calls_for_the_same_names_share_a_local_queue() {
         let (session, _) = session();
         let masters = &session.masters;
-        let one = masters.neighbours(&names(&["a", "b"]));
+        let one = masters.local_queue(&names(&["a", "b"]));
         for number in 0..100 {
-            let other = masters.neighbours(&names(&[&number.to_string()]));
+            let other = masters.local_queue(&names(&[&number.to_string()]));
             assert!(!Arc::ptr_eq(&one, &other));
         }
-        assert!(Arc::ptr_eq(&one, &masters.neighbours(&names(&["b", "a"]))));
-        assert!(lock(&masters.neighbours).len() < 20, "calls that have ended are forgotten");
+        assert!(Arc::ptr_eq(&one, &masters.local_queue(&names(&["b", "a"]))));
+        assert!(lock(&masters.local_queues).len() < 20, "calls that have ended are forgotten");
     }
 
     #[test]

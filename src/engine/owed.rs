@@ -27,7 +27,7 @@ pub struct Debt {
     /// The index of the master.
     pub master: usize,
     /// What the master is to get.
-    pub what: What,
+    pub kind: DebtKind,
     /// Whether this was already sent to the master, so that the caller's own session may still receive the answer.
     pub is_sent: bool,
     /// When the debt ends. By then the master has forgotten the lock by itself, or the holder may no longer rely on it.
@@ -38,7 +38,7 @@ pub struct Debt {
 
 /// The kind of a debt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum DebtKind {
     /// The lock with its fencing token, for the rest of its validity.
     Lock(Option<u64>),
     /// An extension: a master that has the lock keeps it for the rest of its validity.
@@ -50,9 +50,9 @@ pub enum What {
 impl Debt {
     /// Until when the debt exists. A lock is owed for as long as its holder may rely on it.
     pub(super) fn until(&self) -> Instant {
-        match self.what {
-            What::Lock(_) | What::Extension => self.claim.until().unwrap_or(self.until),
-            What::Release => self.until,
+        match self.kind {
+            DebtKind::Lock(_) | DebtKind::Extension => self.claim.until().unwrap_or(self.until),
+            DebtKind::Release => self.until,
         }
     }
 
@@ -68,15 +68,15 @@ impl Debt {
 
     /// Whether this is a release that no session has sent to the master yet.
     fn is_unsent(&self) -> bool {
-        self.what == What::Release && !self.is_sent
+        self.kind == DebtKind::Release && !self.is_sent
     }
 
     pub(super) fn is_settled(&self, now: Instant) -> bool {
         now >= self.until()
-            || self.claim.is_forgotten()
-            || match self.what {
-                What::Lock(_) | What::Extension => self.claim.is_over() || self.claim.is_at(self.master),
-                What::Release => self.claim.is_released_at(self.master) || self.claim.cannot_be_at(self.master),
+            || self.claim.is_superseded()
+            || match self.kind {
+                DebtKind::Lock(_) | DebtKind::Extension => self.claim.is_over() || self.claim.is_at(self.master),
+                DebtKind::Release => self.claim.is_released_at(self.master) || self.claim.cannot_be_at(self.master),
             }
     }
 }
@@ -88,7 +88,7 @@ pub trait Background: Send + Sync {
     fn settle(&self) -> bool;
 
     /// Has the sessions that no caller uses read what has arrived.
-    fn look(&self);
+    fn drain(&self);
 }
 
 /// The debts of one manager in one process, or in one event loop.
@@ -111,7 +111,7 @@ struct Ledger {
     claims: HashMap<Vec<u8>, Vec<(Arc<Claim>, usize)>>,
     is_worked_on: bool,
     unsent: usize,
-    looked_at: Instant,
+    drained_at: Instant,
 }
 
 /// A lock about which something is still to be done or to be heard. While this exists, a release finds the lock by its
@@ -198,10 +198,10 @@ impl Owed {
     }
 
     /// Stops all work on earlier locks with this key and a name in common, since another lock is about to use the key.
-    pub fn forget(&self, another: &Claim) {
+    pub fn supersede(&self, another: &Claim) {
         let mut ledger = lock(&self.ledger);
         let Some(claims) = ledger.claims.get_mut(&another.key) else { return };
-        claims.extract_if(.., |(claim, _)| claim.meets(another)).for_each(|(claim, _)| claim.forget());
+        claims.extract_if(.., |(claim, _)| claim.meets(another)).for_each(|(claim, _)| claim.supersede());
         if claims.is_empty() {
             ledger.claims.remove(&another.key);
         }
@@ -236,12 +236,12 @@ impl Owed {
     pub(super) fn add(self: &Arc<Self>, mut debts: Vec<Debt>, now: Instant) -> bool {
         // If the master is already owed this lock, one debt is enough: the master gets the lock for the time that is
         // left then.
-        debts.retain(|debt| debt.what == What::Release || debt.claim.owe(debt.master));
+        debts.retain(|debt| debt.kind == DebtKind::Release || debt.claim.owe(debt.master));
         if debts.is_empty() {
             return false;
         }
         let unfinished = |debt: &Debt| {
-            let gets = (debt.what != What::Release).then_some(debt.master);
+            let gets = (debt.kind != DebtKind::Release).then_some(debt.master);
             self.unfinished_with(&debt.claim, now, debt.is_unsent(), gets)
         };
         let unfinished: Vec<_> = debts.iter().map(unfinished).collect();
@@ -266,16 +266,16 @@ impl Owed {
     }
 
     /// Has the sessions that no caller uses read their answers, unless that was just done.
-    pub(super) fn look(&self, now: Instant) {
+    pub(super) fn drain(&self, now: Instant) {
         let Some(background) = &self.background else { return };
         let mut ledger = lock(&self.ledger);
-        let is_due = now.since(ledger.looked_at) > READ_INTERVAL;
+        let is_due = now.since(ledger.drained_at) > READ_INTERVAL;
         if is_due {
-            ledger.looked_at = now;
+            ledger.drained_at = now;
         }
         drop(ledger);
         if is_due {
-            background.look();
+            background.drain();
         }
     }
 
@@ -351,7 +351,7 @@ mod tests {
             drop(owed.unfinished(claim, START));
             assert!(owed.known(claim).is_some());
         }
-        claims[0].give_back();
+        claims[0].begin_release();
         lock(&owed.ledger).tidy(START);
         assert!(owed.known(&claims[0]).is_none() && owed.known(&claims[1]).is_some());
         lock(&owed.ledger).tidy(START.after(Duration::from_secs(2)));
@@ -362,7 +362,7 @@ mod tests {
     #[derive(Default)]
     struct Counting {
         settled: Arc<AtomicUsize>,
-        looked: Arc<AtomicUsize>,
+        drained: Arc<AtomicUsize>,
         can_settle: bool,
     }
 
@@ -372,26 +372,26 @@ mod tests {
             self.can_settle
         }
 
-        fn look(&self) {
-            self.looked.fetch_add(1, Ordering::Relaxed);
+        fn drain(&self) {
+            self.drained.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn debt(claim: &Arc<Claim>, what: What, is_sent: bool) -> Vec<Debt> {
+    fn debt(claim: &Arc<Claim>, kind: DebtKind, is_sent: bool) -> Vec<Debt> {
         let until = START.after(Duration::from_secs(9));
-        vec![Debt { claim: Arc::clone(claim), master: 1, what, is_sent, until, drift: Duration::ZERO }]
+        vec![Debt { claim: Arc::clone(claim), master: 1, kind, is_sent, until, drift: Duration::ZERO }]
     }
 
     #[test]
     fn only_the_first_debt_needs_a_task() {
         let (owed, claim) = (Arc::new(Owed::default()), claim("key"));
-        assert!(owed.add(debt(&claim, What::Release, true), START));
-        assert!(!owed.add(debt(&claim, What::Release, true), START));
+        assert!(owed.add(debt(&claim, DebtKind::Release, true), START));
+        assert!(!owed.add(debt(&claim, DebtKind::Release, true), START));
         let mut at_work = AtWork::new(&owed);
         assert!(!at_work.is_over() && owed.is_worked_on());
         assert_eq!(owed.take().len(), 2);
         assert!(at_work.is_over() && !owed.is_worked_on());
-        assert!(owed.add(debt(&claim, What::Release, true), START));
+        assert!(owed.add(debt(&claim, DebtKind::Release, true), START));
         drop(at_work); // it is over, so the new debt has a task of its own
         assert!(owed.is_worked_on());
         drop(AtWork::new(&owed));
@@ -401,25 +401,25 @@ mod tests {
     #[test]
     fn a_master_is_owed_a_lock_once() {
         let (owed, claim) = (Arc::new(Owed::default()), claim("key"));
-        assert!(owed.add(debt(&claim, What::Lock(None), false), START));
-        assert!(!owed.add(debt(&claim, What::Extension, false), START));
+        assert!(owed.add(debt(&claim, DebtKind::Lock(None), false), START));
+        assert!(!owed.add(debt(&claim, DebtKind::Extension, false), START));
         let mut debts = owed.take();
         assert_eq!(debts.len(), 1);
         debts[0].1.stop_owing();
-        owed.add(debt(&claim, What::Extension, false), START);
+        owed.add(debt(&claim, DebtKind::Extension, false), START);
         assert_eq!(owed.take().len(), 1);
     }
 
     #[test]
     fn releases_that_no_session_has_sent_are_counted() {
         let (owed, claim) = (Arc::new(Owed::default()), claim("key"));
-        for (what, is_sent, unsent) in [
-            (What::Release, false, 1),
-            (What::Release, true, 1),
-            (What::Lock(None), false, 1),
-            (What::Release, false, 2),
+        for (kind, is_sent, unsent) in [
+            (DebtKind::Release, false, 1),
+            (DebtKind::Release, true, 1),
+            (DebtKind::Lock(None), false, 1),
+            (DebtKind::Release, false, 2),
         ] {
-            owed.add(debt(&claim, what, is_sent), START);
+            owed.add(debt(&claim, kind, is_sent), START);
             assert_eq!(owed.unsent(), unsent);
         }
         drop(owed.take());
@@ -428,20 +428,20 @@ mod tests {
 
     #[test]
     fn a_debt_ends_with_its_reason() {
-        let at = |what| debt(&claim("key"), what, false).remove(0);
+        let at = |kind| debt(&claim("key"), kind, false).remove(0);
         let (held, gone) = (START, START.after(Duration::from_secs(2)));
-        for what in [What::Lock(None), What::Extension] {
-            assert!(!at(what).is_settled(held) && at(what).is_settled(gone));
-            for settle in [Claim::give_back, Claim::forget, |claim: &Claim| claim.note_at(1)] {
-                let debt = at(what);
+        for kind in [DebtKind::Lock(None), DebtKind::Extension] {
+            assert!(!at(kind).is_settled(held) && at(kind).is_settled(gone));
+            for settle in [Claim::begin_release, Claim::supersede, |claim: &Claim| claim.note_at(1)] {
+                let debt = at(kind);
                 settle(&debt.claim);
                 assert!(debt.is_settled(held));
             }
         }
-        let release = at(What::Release);
+        let release = at(DebtKind::Release);
         release.claim.sent_to(1);
         release.claim.note_at(1);
-        release.claim.give_back();
+        release.claim.begin_release();
         assert!(!release.is_settled(gone) && release.is_settled(START.after(Duration::from_secs(9))));
         release.claim.note_released(1);
         assert!(release.is_settled(held));
@@ -452,19 +452,19 @@ mod tests {
         let owed = Arc::new(Owed::default());
         let (last, other) = (claim("key"), claim("other"));
         let _unfinished = [&last, &other].map(|claim| owed.unfinished(claim, START));
-        owed.forget(&claim("key"));
-        assert!(last.is_forgotten() && owed.known(&last).is_none());
-        assert!(!other.is_forgotten() && owed.known(&other).is_some());
+        owed.supersede(&claim("key"));
+        assert!(last.is_superseded() && owed.known(&last).is_none());
+        assert!(!other.is_superseded() && owed.known(&other).is_some());
     }
 
     #[test]
-    fn other_sessions_look_once_in_an_interval() {
+    fn idle_sessions_are_drained_once_in_an_interval() {
         let background = Counting::default();
-        let looked = Arc::clone(&background.looked);
+        let drained = Arc::clone(&background.drained);
         let owed = Owed::new(Box::new(background));
         for (millis, count) in [(0, 1), (10, 1), (11, 2), (15, 2), (30, 3)] {
-            owed.look(START.after(Duration::from_millis(millis)));
-            assert_eq!(looked.load(Ordering::Relaxed), count, "{millis} ms");
+            owed.drain(START.after(Duration::from_millis(millis)));
+            assert_eq!(drained.load(Ordering::Relaxed), count, "{millis} ms");
         }
         assert!(owed.is_free());
         let _ledger = lock(&owed.ledger);
@@ -478,7 +478,7 @@ mod tests {
             let settled = Arc::clone(&background.settled);
             let (owed, claim) = (Arc::new(Owed::new(Box::new(background))), claim("key"));
             for _ in 0..2 {
-                assert!(!owed.add(debt(&claim, What::Release, true), START));
+                assert!(!owed.add(debt(&claim, DebtKind::Release, true), START));
             }
             assert_eq!(settled.load(Ordering::Relaxed), asked);
         }

@@ -16,7 +16,7 @@ use redis::{Cmd, FromRedisValue, Value, cmd};
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::forgiven;
+use crate::engine::exchange::tolerate_error;
 use crate::engine::masters::queue_name;
 use crate::engine::watch::KeyWatch;
 use crate::error::Error;
@@ -33,16 +33,16 @@ const TICKET_TTL_MS: u64 = 3000;
 const LIST_TTL_MS: u64 = 2 * TICKET_TTL_MS;
 
 /// How often a waiter refreshes its ticket.
-const REFRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much later than the first waiter the second one asks for the lock: this many round trips of the slower of both.
 const DELAY_ROUND_TRIPS: u32 = 4;
-const LEAST_DELAY: Duration = Duration::from_millis(5);
-const LONGEST_DELAY: Duration = Duration::from_millis(500);
+const MIN_DELAY: Duration = Duration::from_millis(5);
+const MAX_DELAY: Duration = Duration::from_millis(500);
 
 /// By how many places a ticket may move up while the queue is searched for it. If it moves farther, the search begins
 /// again.
-const MOST_MOVED: isize = 100;
+const MAX_MOVED: isize = 100;
 
 /// The queue for one resource, and the master that keeps it.
 #[derive(Debug, Clone)]
@@ -90,7 +90,7 @@ impl Queue {
             let rank: Option<isize> = self.ask(&self.list, cmd("LPOS").arg(&self.list).arg(ticket)).await?;
             let Some(rank) = rank else { return Ok(None) };
             // The ticket may have moved up between the two commands.
-            let first = (rank - MOST_MOVED).max(0);
+            let first = (rank - MAX_MOVED).max(0);
             let mut around = self.range(first, rank).await?;
             match around.iter().position(|other| other == ticket) {
                 Some(0) if first == 0 => return Ok(Some((0, Vec::new()))),
@@ -124,7 +124,7 @@ impl Queue {
         let read =
             |reply| redis::from_redis_value(reply).map_err(|_| Error::Reply("unexpected reply about a queue".into()));
         let exchange = |connection: Connection| async move {
-            Ok(forgiven(script::read(connection.call(command, None).await?, read)))
+            Ok(tolerate_error(script::read(connection.call(command, None).await?, read)))
         };
         Ok(self.master.call(Purpose::Ask, key, exchange, || true).await?.reply??)
     }
@@ -170,8 +170,8 @@ impl Place {
     /// How much later than the first waiter the second one asks for the lock. It asks in case the first is dead or
     /// stopped. A first one that is only far away must have enough time, or it would never get the lock.
     pub(super) fn delay(&self) -> Duration {
-        let round_trip = self.queue.master.usual_answer().max(round_trip_of(&self.ahead));
-        (round_trip * DELAY_ROUND_TRIPS).clamp(LEAST_DELAY, LONGEST_DELAY)
+        let round_trip = self.queue.master.round_trip_time().max(round_trip_of(&self.ahead));
+        (round_trip * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY)
     }
 
     /// Waits until the rank has changed, and refreshes the ticket meanwhile.
@@ -213,7 +213,7 @@ impl Place {
     /// No ticket is used twice. Otherwise a waiter could come back behind one that still watches its ticket, and the
     /// two would wait for each other.
     async fn enlist(&mut self) -> Result<(), Error> {
-        if self.queue.master.usual_answer().is_zero() {
+        if self.queue.master.round_trip_time().is_zero() {
             self.queue.range(0, 0).await?; // the first connection shows how far away the master is
         }
         let start = self.handle.now();
@@ -233,7 +233,7 @@ impl Place {
         set?;
         kept?;
         let (length, mut last) = (length?, last?);
-        self.refresh_at = start.after(REFRESH);
+        self.refresh_at = start.after(REFRESH_INTERVAL);
         let found = if last.pop().as_ref() == Some(&self.ticket) {
             Some((length.saturating_sub(1), last.pop().unwrap_or_default()))
         } else {
@@ -246,7 +246,7 @@ impl Place {
     /// A random name, and how many milliseconds a round trip of this client takes.
     fn new_ticket(&self) -> Vec<u8> {
         let name = key::generate(|bytes| self.handle.effects().fill_random(bytes));
-        let round_trip = self.queue.master.usual_answer().as_millis();
+        let round_trip = self.queue.master.round_trip_time().as_millis();
         [&name[..], b"-", round_trip.to_string().as_bytes()].concat()
     }
 
@@ -278,7 +278,7 @@ impl Place {
     }
 
     async fn refresh(&mut self) -> Result<(), Error> {
-        self.refresh_at = self.handle.now().after(REFRESH);
+        self.refresh_at = self.handle.now().after(REFRESH_INTERVAL);
         if !self.queue.keep(&self.ticket).await? {
             self.enlist().await?; // the process was stopped for longer than the TTL of the ticket
         }

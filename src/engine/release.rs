@@ -9,9 +9,9 @@ use futures_util::StreamExt;
 use futures_util::future::select;
 
 use crate::engine::Masters;
-use crate::engine::exchange::{compare_and, for_all_resources, tell};
+use crate::engine::exchange::{compare_and, for_all_resources, release_unawaited};
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::{Debt, What};
+use crate::engine::owed::{Debt, DebtKind};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
@@ -57,15 +57,15 @@ pub enum ReleaseMode {
 
 /// After a quorum has answered, a release waits a little for the other masters that usually answer within this many times
 /// what the quorum took. To wait in vain costs an event loop a millisecond, the shortest time that it sleeps.
-const NEAR: u32 = 8;
+const NEAR_FACTOR: u32 = 8;
 
 /// The pause between two checks whether a master has confirmed a release to another session. A caller waits for it.
-const CONFIRMED_CHECK: Duration = Duration::from_millis(5);
+const CONFIRMED_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The pause between two checks whether another session has sent a release, and how long the caller waits for that at
 /// most. The process may end right after the release.
-const SENT_CHECK: Duration = Duration::from_millis(1);
-const LONGEST_SENDING: Duration = Duration::from_millis(100);
+const SENT_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Releases `claim` on every master. Returns when a quorum has confirmed it.
 ///
@@ -79,7 +79,7 @@ const LONGEST_SENDING: Duration = Duration::from_millis(100);
 /// the Redis documentation.
 pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
     let claim = &masters.known(claim);
-    claim.give_back();
+    claim.begin_release();
     let release_mode = release_mode(masters, claim);
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
     let is_elsewhere = |index: usize, master: &Master| claim.unanswered_at(index) > master.unanswered(claim);
@@ -94,13 +94,13 @@ pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
     if elsewhere.contains(&true) {
         let handle = masters.handle();
         let is_sent =
-            || elsewhere.iter().enumerate().all(|(index, is_elsewhere)| !is_elsewhere || claim.is_told(index));
+            || elsewhere.iter().enumerate().all(|(index, is_elsewhere)| !is_elsewhere || claim.is_release_sent(index));
         let sent = async {
             while !is_sent() {
-                handle.sleep(SENT_CHECK).await;
+                handle.sleep(SENT_CHECK_INTERVAL).await;
             }
         };
-        select(pin!(sent), handle.sleep(LONGEST_SENDING)).await;
+        select(pin!(sent), handle.sleep(SEND_TIMEOUT)).await;
     }
     answers
 }
@@ -111,7 +111,7 @@ pub(super) fn owe_releases(masters: &Masters, claim: &Arc<Claim>, is_sent: impl 
     let until = masters.handle().now().after(masters.longest_ttl());
     let debt = |master| {
         let claim = Arc::clone(claim);
-        Some(Debt { claim, master, what: What::Release, is_sent: is_sent(master)?, until, drift: Duration::ZERO })
+        Some(Debt { claim, master, kind: DebtKind::Release, is_sent: is_sent(master)?, until, drift: Duration::ZERO })
     };
     masters.owe((0..masters.len()).filter_map(debt).collect());
 }
@@ -155,11 +155,11 @@ pub(super) async fn release_where(
         match release_mode(index, &master) {
             ReleaseMode::Wait => {
                 let sending = Sending::new(claim.resources.len(), &unsent);
-                fanout.ask(index, ask_or_tell(master, claim, index, handle.clone(), sending));
+                fanout.ask(index, release_at(master, claim, index, handle.clone(), sending));
             }
             ReleaseMode::FireAndForget => {
                 fanout.answers[index] = Err(Error::Timeout);
-                handle.spawn(async move { _ = tell(master, claim, index).await });
+                handle.spawn(async move { _ = release_unawaited(master, claim, index).await });
             }
             ReleaseMode::OtherSession => elsewhere.push(index),
             ReleaseMode::Skip => {}
@@ -175,14 +175,14 @@ pub(super) async fn release_where(
     }
     // A confirmation to another session wakes no task of this one, so look for it regularly.
     while !is_confirmed(&fanout) && !fanout.rest.is_empty() {
-        select(pin!(fanout.take_until(is_confirmed)), handle.sleep(CONFIRMED_CHECK)).await;
+        select(pin!(fanout.take_until(is_confirmed)), handle.sleep(CONFIRMED_CHECK_INTERVAL)).await;
     }
     if !fanout.rest.is_empty() {
         // Masters that are as near as the quorum answer in half the time again. The caller does not wait for one that
         // is far away or does not answer.
         let took = handle.now().since(start);
         let is_near = |(answer, master): (&Answer, &Arc<Master>)| {
-            *answer == Err(Error::NotAwaited) && master.usual_answer() <= took * NEAR
+            *answer == Err(Error::NotAwaited) && master.round_trip_time() <= took * NEAR_FACTOR
         };
         let are_near_done = |fanout: &Fanout<Release>| !fanout.answers.iter().zip(masters.iter()).any(is_near);
         select(pin!(fanout.take_until(are_near_done)), handle.sleep(took / 2)).await;
@@ -222,14 +222,14 @@ impl Drop for Sending {
 
 /// Releases the lock on one master and waits for the answer. If there is no connection in time, the release is sent
 /// when the connection is ready.
-async fn ask_or_tell(master: Arc<Master>, claim: Arc<Claim>, index: usize, handle: Handle, sending: Sending) -> Answer {
+async fn release_at(master: Arc<Master>, claim: Arc<Claim>, index: usize, handle: Handle, sending: Sending) -> Answer {
     let answer = ask(&master, &claim, &sending).await;
     drop(sending);
     if answer.is_ok() {
         claim.note_released(index);
     }
     if answer == Err(Error::Timeout) && master.is_connecting() {
-        handle.spawn(async move { _ = tell(master, claim, index).await });
+        handle.spawn(async move { _ = release_unawaited(master, claim, index).await });
     }
     answer
 }
@@ -262,7 +262,7 @@ async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, sending: &Send
         }
         reply
     };
-    let answer = master.call(Purpose::Release, resource, exchange, || !claim.is_forgotten()).await?;
+    let answer = master.call(Purpose::Release, resource, exchange, || !claim.is_superseded()).await?;
     script::release(answer.reply?)
 }
 

@@ -37,7 +37,7 @@ pub trait Listener: Send + Sync {
     fn renew(&self, ttl: Ttl);
 
     /// The lease must be released through the clients' own methods.
-    fn give_back(&self);
+    fn release(&self);
 
     /// There is something to log about the masters.
     fn news(&self);
@@ -68,7 +68,7 @@ struct Change {
 }
 
 impl Change {
-    fn tell(&self) {
+    fn notify(&self) {
         self.is_new.store(true, Ordering::SeqCst);
         self.waker.wake();
     }
@@ -123,10 +123,10 @@ impl SharedLease {
     /// Returns whether it must still be released.
     pub fn abandon(&self) -> bool {
         self.is_abandoned.store(true, Ordering::Relaxed);
-        let is_held = self.with(|state| !state.is_given_back());
+        let is_held = self.with(|state| !state.has_release_ended());
         if is_held {
-            self.claim.give_back();
-            self.changed.tell();
+            self.claim.begin_release();
+            self.changed.notify();
         }
         is_held
     }
@@ -142,14 +142,14 @@ impl SharedLease {
     /// Notes that the lease is lost, and tells the holder once.
     pub fn lose(&self, reason: Reason) {
         if self.with(|state| state.lose(reason)) {
-            self.claim.give_back();
+            self.claim.begin_release();
             self.listener.lost(reason);
         }
-        self.changed.tell();
+        self.changed.notify();
     }
 
     /// Tells the listener that there is something to log about the masters.
-    pub fn tell_news(&self) {
+    pub fn notify_of_log(&self) {
         self.listener.news();
     }
 
@@ -205,10 +205,10 @@ impl SharedLease {
             (None, Err(reason)) => (Err(reason), state.extension_failed(now, reason)),
         });
         if let (Err(reason), true) = (result, is_lost) {
-            self.claim.give_back();
+            self.claim.begin_release();
             self.listener.lost(reason);
         }
-        self.changed.tell();
+        self.changed.notify();
         result
     }
 
@@ -221,7 +221,7 @@ impl SharedLease {
             (state.extension_sent(now, ttl), state.lost_at() < before)
         });
         if is_sooner {
-            self.changed.tell();
+            self.changed.notify();
             self.hurry.get().inspect(|hurry| hurry());
         }
         until
@@ -239,10 +239,10 @@ impl SharedLease {
 
     /// Notes that the lease is about to be released. Returns `false` if a release has begun before.
     pub fn begin_release(&self, now: Instant) -> bool {
-        self.claim.give_back();
+        self.claim.begin_release();
         let is_first = self.with(|state| state.begin_release(now));
         if is_first {
-            self.changed.tell();
+            self.changed.notify();
         }
         is_first
     }
@@ -267,12 +267,12 @@ pub async fn keep(masters: Arc<Masters>, lease: Arc<SharedLease>) -> bool {
             // On the heap, since only a few of thousands of leases are renewed at the same time.
             Step::Renew(ttl) => Box::pin(renew(&lease, &masters, ttl)).await,
             Step::Lose(reason) => lease.lose(reason),
-            Step::GiveBackAt(at) if handle.now() < at => wait(&lease, handle, at).await,
-            Step::GiveBackAt(_) if masters.is_empty() => {
-                lease.listener.give_back();
+            Step::ReleaseAt(at) if handle.now() < at => wait(&lease, handle, at).await,
+            Step::ReleaseAt(_) if masters.is_empty() => {
+                lease.listener.release();
                 return false;
             }
-            Step::GiveBackAt(_) => return true,
+            Step::ReleaseAt(_) => return true,
             Step::Over => return false,
         }
     }
@@ -304,8 +304,8 @@ async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
         return wait(lease, handle, lease.with(|state| state.lost_at())).await;
     }
     let lost_at = lease.with(|state| state.lost_at());
-    let patience = lost_at.since(handle.now()) * 2 / 3;
-    let ready = async { (masters.may_renew().await, handle.within(patience, pin!(lease.turn(handle))).await) };
+    let timeout = lost_at.since(handle.now()) * 2 / 3;
+    let ready = async { (masters.may_renew().await, handle.within(timeout, pin!(lease.turn(handle))).await) };
     let Either::Left((ready, _)) = select(pin!(ready), handle.sleep_until(lost_at)).await else { return };
     // Another caller may just have extended the lease.
     if let Step::Renew(ttl) = lease.next(handle.now()) {
@@ -364,7 +364,7 @@ pub async fn release_lease(
         TurnPolicy::Interrupt => None,
     };
     lease.is_interrupted.store(turn_policy == TurnPolicy::Interrupt, Ordering::Relaxed);
-    if lease.with(|state| state.is_given_back()) {
+    if lease.with(|state| state.has_release_ended()) {
         return None;
     }
     let answers = release(masters, &lease.claim).await;
@@ -396,7 +396,7 @@ mod tests {
 
         fn renew(&self, _: Ttl) {}
 
-        fn give_back(&self) {}
+        fn release(&self) {}
 
         fn news(&self) {}
     }
@@ -422,7 +422,7 @@ mod tests {
         let (lease, _) = lease();
         assert!(!lease.is_over() && !has_changed(&lease));
         assert!(lease.abandon());
-        assert!(lease.is_over() && has_changed(&lease) && lease.claim().is_given_back());
+        assert!(lease.is_over() && has_changed(&lease) && lease.claim().has_release_begun());
         assert!(lease.begin_release(START) && !lease.begin_release(START));
         lease.end_release(true);
         assert!(!lease.abandon());
@@ -433,7 +433,7 @@ mod tests {
     fn a_released_lease_is_over() {
         let (lease, _) = lease();
         assert!(lease.begin_release(START));
-        assert!(lease.is_over() && has_changed(&lease) && !has_changed(&lease) && lease.claim().is_given_back());
+        assert!(lease.is_over() && has_changed(&lease) && !has_changed(&lease) && lease.claim().has_release_begun());
     }
 
     #[test]
@@ -444,7 +444,7 @@ mod tests {
         assert_eq!(lease.foreign_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
         lease.lose(Reason::Expired);
         assert_eq!(*lock(&losses.0), [Reason::TakenOver]);
-        assert!(lease.claim().is_given_back() && !lease.is_over(), "its holder still has to release it");
+        assert!(lease.claim().has_release_begun() && !lease.is_over(), "its holder still has to release it");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use futures_util::future::{FusedFuture, select};
 use crate::clock::Instant;
 use crate::engine::exchange::{ask_holder, for_all_resources, take};
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::{Debt, What};
+use crate::engine::owed::{Debt, DebtKind};
 use crate::engine::release::{ReleaseMode, is_unconfirmed, owe_releases, release_where};
 use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::engine::{Masters, fencing};
@@ -160,15 +160,15 @@ impl<'a> Round<'a> {
         let verdict = if is_complete { fanout.verdict() } else { Verdict::Denied };
         for (index, answer) in fanout.answers.iter().enumerate() {
             if fanout.awaits(index) && matches!(answer, Err(Error::NotSent)) {
-                masters[index].give_back();
+                masters[index].yield_probe();
             }
         }
         let (claim, drift) = (Arc::clone(&attempt.claim), Duration::from_millis(drift_ms));
-        let what = What::Lock(token.map(|token| token.number));
-        masters.hear_out(&attempt.claim, fanout.rest, move |master, answer| {
+        let kind = DebtKind::Lock(token.map(|token| token.number));
+        masters.read_remaining(&attempt.claim, fanout.rest, move |master, answer| {
             let is_missing = !matches!(answer, Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)));
             let until = claim.until().filter(|_| is_missing)?;
-            Some(Debt { claim: Arc::clone(&claim), master, what, is_sent: false, until, drift })
+            Some(Debt { claim: Arc::clone(&claim), master, kind, is_sent: false, until, drift })
         });
         let votes = fanout.answers.into_iter().map(|answer| answer.map(|(grant, _)| grant)).collect();
         (verdict, attempt, votes, token)
@@ -191,7 +191,7 @@ impl Attempt {
         let key = request.key.clone().unwrap_or_else(|| [&request.owner[..], &masters.fresh_key()].concat());
         let claim = Claim::new(request.resources.clone(), key, Arc::clone(&request.script)).in_pool(masters.pool());
         if request.key.is_some() {
-            masters.owed.forget(&claim);
+            masters.owed.supersede(&claim);
         }
         let not_yet = || AtomicBool::new(false);
         Self {
@@ -289,15 +289,15 @@ impl Attempt {
             let is_sent = *vote == Err(Error::NotAwaited) && !self.claim.cannot_be_at(index);
             !is_sent && !self.claim.is_at(index) && !matches!(vote, Err(Error::Unfenced(_)))
         };
-        let what = What::Lock(token.map(|token| token.number));
-        let debt = |(master, _)| Debt { claim: Arc::clone(&self.claim), master, what, is_sent: false, until, drift };
+        let kind = DebtKind::Lock(token.map(|token| token.number));
+        let debt = |(master, _)| Debt { claim: Arc::clone(&self.claim), master, kind, is_sent: false, until, drift };
         votes.iter().enumerate().filter(is_missing).map(debt).collect()
     }
 
     /// Releases the key on every master that was asked, also on those that refused or have not answered. An answer may
     /// be wrong or late, but a release does no harm.
     async fn undo(&self, masters: &Masters, votes: &[Vote]) {
-        self.claim.give_back();
+        self.claim.begin_release();
         let answers = release_where(masters, &self.claim, |index, _| match &votes[index] {
             _ if self.claim.cannot_be_at(index) => ReleaseMode::Skip,
             // A master that has answered for some of many resources is working, not hung.

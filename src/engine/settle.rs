@@ -11,8 +11,8 @@ use futures_util::{FutureExt, StreamExt};
 use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
-use crate::engine::exchange::{ask_holder, for_all_resources, forgiven, take, tell};
-use crate::engine::owed::{AtWork, Debt, READ_INTERVAL, Unfinished, What};
+use crate::engine::exchange::{ask_holder, for_all_resources, release_unawaited, take, tolerate_error};
+use crate::engine::owed::{AtWork, Debt, DebtKind, READ_INTERVAL, Unfinished};
 use crate::engine::{Masters, fencing};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
@@ -23,24 +23,24 @@ use crate::wire::fence::{self, Call};
 use crate::wire::script::{self, Extension, Grant};
 
 /// How many debts to one master are worked on at the same time, at most.
-const MOST_DEBTS: usize = 10_000;
+const MAX_DEBTS: usize = 10_000;
 
 /// How many of them are tried at the same time, at most. When a master comes back, thousands may be due at once, and the
 /// last answer must arrive in time.
-const MOST_TRIES: usize = 256;
+const MAX_TRIES: usize = 256;
 
 /// How long the caller's own session has for an answer. After that, the master is asked once more.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How often the task looks for new debts that are not urgent.
-const SWEEP: Duration = Duration::from_millis(50);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// When to ask whether a lock is still held, after a master has got it.
 const CHECK_DELAY: Duration = Duration::from_millis(50);
 
 /// The first and the longest pause before a master is tried again.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 impl Masters {
     /// Has these debts settled.
@@ -54,7 +54,7 @@ impl Masters {
 
     /// Takes the remaining answers about a lock, for which the caller does not wait. For each of them, `owes` returns
     /// what the master is owed: a lock that was granted or extended, and that this master does not have.
-    pub(super) fn hear_out<A: Send + 'static>(
+    pub(super) fn read_remaining<A: Send + 'static>(
         &self,
         claim: &Arc<Claim>,
         mut rest: FuturesUnordered<BoxFuture<'static, (usize, A)>>,
@@ -87,7 +87,7 @@ pub async fn settle(masters: Arc<Masters>) {
         for (debt, unfinished) in owed.take() {
             let master = debt.master;
             // Drop the debts above the limit: the master forgets those locks by itself when they expire.
-            if counts[master] < MOST_DEBTS {
+            if counts[master] < MAX_DEBTS {
                 counts[master] += 1;
                 unpaid.push(pay(&masters, debt, unfinished, &gates[master]).map(move |()| master));
             }
@@ -98,15 +98,15 @@ pub async fn settle(masters: Arc<Masters>) {
         // Debts whose command was already sent are picked up only now and then. To wake another thread for each would
         // cost more than the call.
         let mut news = pin!(owed.news.notified());
-        let news = select(&mut news, masters.handle().sleep(SWEEP));
+        let news = select(&mut news, masters.handle().sleep(SWEEP_INTERVAL));
         if let Either::Left((Some(master), _)) = select(unpaid.next(), news).await {
             counts[master] -= 1;
         }
     }
 }
 
-/// Lets one debt at a time try a master that has no connection or that answers with errors, and [`MOST_TRIES`] try one
-/// that is well.
+/// Lets one debt at a time try a master that has no connection or that answers with errors, and [`MAX_TRIES`] try one
+/// that is healthy.
 struct Gate {
     /// How long to pause after the next failed try. The debt that holds this mutex is the one that tries.
     pause: AsyncMutex<Duration>,
@@ -117,7 +117,7 @@ struct Gate {
 
 impl Default for Gate {
     fn default() -> Self {
-        Self { pause: AsyncMutex::new(FIRST_PAUSE), refuses: AtomicBool::new(false), tries: Semaphore::new(MOST_TRIES) }
+        Self { pause: AsyncMutex::new(FIRST_PAUSE), refuses: AtomicBool::new(false), tries: Semaphore::new(MAX_TRIES) }
     }
 }
 
@@ -127,12 +127,12 @@ async fn pay(masters: &Masters, mut debt: Debt, mut unfinished: Unfinished, gate
     if debt.is_sent {
         handle.sleep(ANSWER_TIMEOUT).await;
         if !debt.is_settled(handle.now()) {
-            masters.owed.look(handle.now());
+            masters.owed.drain(handle.now());
             handle.sleep(READ_INTERVAL).await;
         }
     }
     let is_paid = try_until_paid(masters, &debt, gate).await;
-    if debt.what == What::Release {
+    if debt.kind == DebtKind::Release {
         return;
     }
     if is_paid {
@@ -141,7 +141,7 @@ async fn pay(masters: &Masters, mut debt: Debt, mut unfinished: Unfinished, gate
     }
     if debt.claim.is_over() {
         // The release left this master to us, since our connection may have carried the lock there.
-        debt.what = What::Release;
+        debt.kind = DebtKind::Release;
         debt.until = handle.now().after(masters.longest_ttl());
         try_until_paid(masters, &debt, gate).await;
     }
@@ -156,7 +156,7 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
     let mut own_pause = FIRST_PAUSE;
     while !debt.is_settled(handle.now()) {
         // If the lock itself has no answer yet, its release follows on the same connection at once.
-        let follows = debt.what == What::Release && master.unanswered(claim) > 0;
+        let follows = debt.kind == DebtKind::Release && master.unanswered(claim) > 0;
         let mut turn = if follows || is_open() { None } else { Some(gate.pause.lock().await) };
         let permit = gate.tries.acquire().await;
         if debt.is_settled(handle.now()) {
@@ -167,15 +167,16 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
         }
         // A release must not overtake what another session has sent. A lock must not be sent twice either, since the
         // second `SET` could arrive after the release. The answer may have arrived already, and only has to be read.
-        let is_early = debt.what != What::Extension && claim.unanswered_at(debt.master) > master.unanswered(claim);
+        let is_early = debt.kind != DebtKind::Extension && claim.unanswered_at(debt.master) > master.unanswered(claim);
         let mut is_paid = false;
         if is_early {
-            masters.owed.look(handle.now());
+            masters.owed.drain(handle.now());
         } else if may_be_sent(masters, debt).await {
             let result = try_once(masters, debt).await;
             let error = result.as_ref().err().filter(|error| matches!(error, Error::Reply(_)));
             gate.refuses.store(error.is_some(), Ordering::Relaxed);
-            is_paid = result.is_ok() || debt.what == What::Release && error.is_some_and(|error| !error.is_passing());
+            is_paid =
+                result.is_ok() || debt.kind == DebtKind::Release && error.is_some_and(|error| !error.is_passing());
         } else {
             turn = None; // another debt may try the master meanwhile
         }
@@ -190,7 +191,7 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
         }
         let pause = turn.as_deref_mut().unwrap_or(&mut own_pause);
         handle.sleep(*pause).await;
-        *pause = (*pause * 2).min(LONGEST_PAUSE);
+        *pause = (*pause * 2).min(MAX_PAUSE);
     }
     false
 }
@@ -199,7 +200,7 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
 /// the lock must still be held.
 async fn may_be_sent(masters: &Masters, debt: &Debt) -> bool {
     let confirmed = masters.handle().now().since(debt.claim.confirmed_at());
-    debt.what == What::Release
+    debt.kind == DebtKind::Release
         || masters[debt.master].quarantine().is_none()
             && (confirmed < CHECK_DELAY || is_still_held(masters, debt).await)
 }
@@ -210,11 +211,11 @@ async fn watch_late_grant(masters: &Masters, debt: &Debt, gate: &Gate) {
     loop {
         handle.sleep(pause.min(debt.until().since(handle.now()))).await;
         let _permit = gate.tries.acquire().await;
-        let is_over = handle.now() >= debt.until() || claim.is_over() || claim.is_forgotten();
+        let is_over = handle.now() >= debt.until() || claim.is_over() || claim.is_superseded();
         if is_over || is_still_held(masters, debt).await {
             return;
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_PAUSE);
     }
 }
 
@@ -245,19 +246,19 @@ fn is_held_by(claim: &Claim, others: &[(usize, Result<bool, Error>)]) -> bool {
 /// Sends a master once what it is owed.
 async fn try_once(masters: &Masters, debt: &Debt) -> Result<(), Error> {
     let (claim, until, master) = (&debt.claim, debt.until(), &masters[debt.master]);
-    let has_it = match debt.what {
-        What::Release => return tell(Arc::clone(master), Arc::clone(claim), debt.master).await,
-        What::Lock(token) => {
+    let has_it = match debt.kind {
+        DebtKind::Release => return release_unawaited(Arc::clone(master), Arc::clone(claim), debt.master).await,
+        DebtKind::Lock(token) => {
             for_all_resources(&claim.resources, |resource| give(masters, master, debt, token, resource)).await?
         }
-        What::Extension => {
+        DebtKind::Extension => {
             for_all_resources(&claim.resources, |resource| prolong(masters, master, debt, resource)).await?
         }
     };
-    match (debt.what, has_it.iter().all(|&has_it| has_it)) {
+    match (debt.kind, has_it.iter().all(|&has_it| has_it)) {
         (_, true) if debt.until() > until => return Err(Error::NotSent), // the lock was extended meanwhile
         (_, true) => claim.note_at(debt.master),
-        (What::Extension, false) => {}
+        (DebtKind::Extension, false) => {}
         (_, false) => return Err(Error::NotSent),
     }
     Ok(())
@@ -266,7 +267,7 @@ async fn try_once(masters: &Masters, debt: &Debt) -> Result<(), Error> {
 /// Whether a master has all resources of a lock.
 async fn has(master: &Master, claim: &Claim) -> Result<bool, Error> {
     let has_one = |resource| async move {
-        let exchange = |connection| async move { Ok(forgiven(ask_holder(connection, resource).await?)) };
+        let exchange = |connection| async move { Ok(tolerate_error(ask_holder(connection, resource).await?)) };
         let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply?;
         match holder.map_err(Error::from) {
             Ok(holder) => Ok(holder.as_ref() == Some(&claim.key)),

@@ -18,7 +18,7 @@ use tokio::sync::OwnedMutexGuard;
 use crate::backoff::{self, Pauses};
 use crate::clock::Instant;
 use crate::engine::exchange::for_all_resources;
-use crate::engine::masters::Neighbours;
+use crate::engine::masters::LocalQueue;
 use crate::engine::request::{Cancel, Request, Vote};
 use crate::engine::watch::KeyWatch;
 use crate::engine::{Masters, contention, queue};
@@ -28,13 +28,13 @@ use crate::runtime::{Handle, lock};
 use crate::wire::script::Grant;
 
 /// How long a waiter relies on notifications, at most. A server may lose one.
-const LONGEST_TRUST: Duration = Duration::from_secs(1);
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often one wait joins a queue. After that, it does without a queue.
-const MOST_PLACES: usize = 3;
+const MAX_JOINS: usize = 3;
 
 /// The least `retry_delay`. Without any, a call would ask as fast as the processor can, and nothing else could run.
-const LEAST_RETRY_DELAY: Duration = Duration::from_millis(2);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// How many round trips a pause takes at least, if a call has many tries.
 const PAUSE_ROUND_TRIPS: u32 = 3;
@@ -46,12 +46,12 @@ pub(super) struct Waiting<'a> {
     pauses: Pauses<StdRng>,
     pause_ends_at: Instant,
     timeout_at: Instant,
-    line: Line,
+    position: Position,
     news: News,
     /// The calls of this session that wait for the same lock.
-    neighbours: Arc<Neighbours>,
+    local_queue: Arc<LocalQueue>,
     /// The calls of this process that wait for the same lock.
-    rivals: contention::WaiterGuard,
+    contention: contention::WaiterGuard,
     /// Whether other clients asked although it was this waiter's turn, so that the votes were split.
     is_challenged: bool,
     /// How many rounds had the vote of the master that was asked first, but no quorum.
@@ -62,7 +62,7 @@ pub(super) struct Waiting<'a> {
 
 /// Where a waiter stands.
 #[derive(Default)]
-struct Line {
+struct Position {
     /// Its place in the queue that all processes share. It has none if no master keeps a queue.
     place: Option<queue::Place>,
     /// Shows that it is the first of its session. The others wait until this is dropped.
@@ -91,13 +91,13 @@ impl<'a> Waiting<'a> {
         Self {
             masters,
             request,
-            pauses: Pauses::new(request.tries, request.retry_delay.max(LEAST_RETRY_DELAY), random),
+            pauses: Pauses::new(request.tries, request.retry_delay.max(MIN_RETRY_DELAY), random),
             pause_ends_at: start,
             timeout_at: request.timeout_at(start),
-            line: Line::default(),
+            position: Position::default(),
             news: News::Nothing,
-            neighbours: masters.neighbours(&request.resources),
-            rivals: masters.join(&request.resources),
+            local_queue: masters.local_queue(&request.resources),
+            contention: masters.join(&request.resources),
             is_challenged: false,
             splits: 0,
             defeats: 0,
@@ -121,7 +121,7 @@ impl<'a> Waiting<'a> {
     }
 
     fn is_contended(&self) -> bool {
-        self.rivals.is_contended(self.masters.handle().now())
+        self.contention.is_contended(self.masters.handle().now())
     }
 
     /// Waits until it is time for the next round. `votes` are the answers of the round before, if there was one.
@@ -131,23 +131,23 @@ impl<'a> Waiting<'a> {
     /// would know that the lock is free, the end of a pause is no reason to ask, and the next pause follows. So a call
     /// takes the time that its tries allow.
     pub(super) async fn for_next_round(&mut self, votes: Option<&[Vote]>, cancel: &mut Cancel) -> bool {
-        if !self.pauses_on() {
+        if !self.continue_pausing() {
             return false;
         }
         votes.inspect(|votes| self.learn(votes));
         let is_refused = votes.is_none_or(|votes| votes.contains(&Ok(Grant::Refused)));
         if !is_refused || !self.request.may_wait() {
-            return self.stay_outside(cancel).await;
+            return self.pause_outside_queue(cancel).await;
         }
-        let mut line = std::mem::take(&mut self.line);
+        let mut position = std::mem::take(&mut self.position);
         let coverage = Coverage::default();
-        let news = self.wait(votes, &coverage, &mut line, cancel).await;
+        let news = self.wait(votes, &coverage, &mut position, cancel).await;
         let has_waited = votes.is_some() || coverage.has_waited.load(Ordering::Relaxed);
-        self.line = line;
-        if self.line.place.is_some() {
+        self.position = position;
+        if self.position.place.is_some() {
             // If this call found no other waiter when it came, the next call asks at once.
             let now = self.masters.handle().now();
-            if has_waited { self.rivals.was_contended(now) } else { self.rivals.was_alone() }
+            if has_waited { self.contention.was_contended(now) } else { self.contention.was_alone() }
         }
         self.news = news.unwrap_or(News::Nothing);
         news.is_some()
@@ -155,25 +155,25 @@ impl<'a> Waiting<'a> {
 
     /// Only pauses. A waiter that finds no quorum must not hold up those that have one. Returns `false` if the call has
     /// ended.
-    async fn stay_outside(&mut self, cancel: &mut Cancel) -> bool {
-        (self.line, self.news) = (Line::default(), News::Nothing);
+    async fn pause_outside_queue(&mut self, cancel: &mut Cancel) -> bool {
+        (self.position, self.news) = (Position::default(), News::Nothing);
         let handle = self.masters.handle();
         select(handle.sleep_until(self.pause_ends_at.min(self.timeout_at)), &mut *cancel).await;
         !cancel.is_terminated() && handle.now() < self.timeout_at
     }
 
     /// Whether the current pause goes on or another one begins.
-    fn pauses_on(&mut self) -> bool {
+    fn continue_pausing(&mut self) -> bool {
         let now = self.masters.handle().now();
-        let least = self.least_pause();
+        let least = self.min_pause();
         now < self.pause_ends_at
             || self.pauses.next().map(|pause| self.pause_ends_at = now.after(pause.max(least))).is_some()
     }
 
     /// How long a pause must be so that this client can join the queue and watch the lock. Without this, a client that is
     /// far away would never do so. If the call has few tries, they are more important.
-    fn least_pause(&self) -> Duration {
-        let round_trip = self.masters.iter().map(|master| master.usual_answer()).max().unwrap_or_default();
+    fn min_pause(&self) -> Duration {
+        let round_trip = self.masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
         (round_trip * PAUSE_ROUND_TRIPS).min(self.pauses.rest() / 1000)
     }
 
@@ -185,7 +185,7 @@ impl<'a> Waiting<'a> {
         self.defeats += u32::from(is_refused && self.news == News::Free);
         self.is_challenged = is_granted && is_refused && self.news == News::OurTurn;
         if is_refused && (is_granted || self.news == News::Free) {
-            self.rivals.was_contended(self.masters.handle().now());
+            self.contention.was_contended(self.masters.handle().now());
         }
     }
 
@@ -194,14 +194,14 @@ impl<'a> Waiting<'a> {
         &mut self,
         votes: Option<&[Vote]>,
         coverage: &Coverage,
-        line: &mut Line,
+        position: &mut Position,
         cancel: &mut Cancel,
     ) -> Option<News> {
         let handle = self.masters.handle();
         let wait = Wait {
             masters: self.masters,
             request: self.request,
-            neighbours: Arc::clone(&self.neighbours),
+            local_queue: Arc::clone(&self.local_queue),
             votes,
             coverage,
             is_contended: self.is_contended(),
@@ -209,7 +209,7 @@ impl<'a> Waiting<'a> {
             splits: self.splits,
             defeats: self.defeats,
         };
-        let mut turn = pin!(wait.for_turn(line));
+        let mut turn = pin!(wait.for_turn(position));
         loop {
             let pause = handle.sleep_until(self.pause_ends_at.min(self.timeout_at));
             let turn = match select(&mut turn, select(pause, &mut *cancel)).await {
@@ -223,7 +223,7 @@ impl<'a> Waiting<'a> {
                 return turn;
             }
             let coverage = coverage.now();
-            if !coverage.is_clear(self.request.quorum) || !self.pauses_on() {
+            if !coverage.is_clear(self.request.quorum) || !self.continue_pausing() {
                 // If others are still ahead of this waiter, it would ask in vain.
                 return (!coverage.is_behind).then(|| coverage.news());
             }
@@ -285,7 +285,7 @@ impl Covered {
 struct Wait<'a> {
     masters: &'a Masters,
     request: &'a Request,
-    neighbours: Arc<Neighbours>,
+    local_queue: Arc<LocalQueue>,
     votes: Option<&'a [Vote]>,
     coverage: &'a Coverage,
     is_contended: bool,
@@ -301,24 +301,24 @@ impl Wait<'_> {
     }
 
     /// Waits until it is this waiter's turn to ask, and the lock may be free.
-    async fn for_turn(&self, line: &mut Line) -> News {
-        if line.first.is_none() {
-            line.first = Some(self.first_of_session().await);
+    async fn for_turn(&self, position: &mut Position) -> News {
+        if position.first.is_none() {
+            position.first = Some(self.acquire_local_turn().await);
         }
-        for _ in 0..MOST_PLACES {
-            if line.place.is_none() {
-                let Some(master) = self.keeper() else { break };
+        for _ in 0..MAX_JOINS {
+            if position.place.is_none() {
+                let Some(master) = self.queue_master() else { break };
                 match queue::Place::join(self.masters, master, &self.request.resources).await {
-                    Ok(place) => line.place = Some(self.note_place(place)),
+                    Ok(place) => position.place = Some(self.note_place(place)),
                     Err(why) => master.cannot_queue(&why),
                 }
             }
-            if let Some(place) = &mut line.place {
+            if let Some(place) = &mut position.place {
                 match self.in_queue(place).await {
                     Ok(news) => return news,
                     Err(why) => place.master().cannot_queue(&why),
                 }
-                line.place = None;
+                position.place = None;
                 self.coverage.restart(false);
             }
         }
@@ -326,7 +326,7 @@ impl Wait<'_> {
     }
 
     /// The master that keeps the queue, if there is one. It is the master that all contenders ask first.
-    fn keeper(&self) -> Option<&Arc<Master>> {
+    fn queue_master(&self) -> Option<&Arc<Master>> {
         let master = &self.masters[self.first_master()?];
         master.can_queue().then_some(master)
     }
@@ -363,12 +363,12 @@ impl Wait<'_> {
     }
 
     /// Waits until no other call of this session is ahead of this one.
-    async fn first_of_session(&self) -> OwnedMutexGuard<()> {
-        if let Ok(first) = Arc::clone(&self.neighbours).try_lock_owned() {
+    async fn acquire_local_turn(&self) -> OwnedMutexGuard<()> {
+        if let Ok(first) = Arc::clone(&self.local_queue).try_lock_owned() {
             return first;
         }
         self.coverage.restart(true);
-        let first = Arc::clone(&self.neighbours).lock_owned().await;
+        let first = Arc::clone(&self.local_queue).lock_owned().await;
         self.coverage.restart(false);
         // The call before this one leaves the queue now. Let it do so before this one joins.
         self.masters.handle().sleep(Duration::ZERO).await;
@@ -393,7 +393,7 @@ impl Wait<'_> {
         let asks_one_first = if news == News::OurTurn { self.is_challenged } else { self.is_contended };
         let first = self.first_master().filter(|_| asks_one_first);
         let trust = async {
-            self.masters.handle().sleep(LONGEST_TRUST).await;
+            self.masters.handle().sleep(NOTIFICATION_TIMEOUT).await;
             if self.coverage.now().watched == 0 {
                 pending::<()>().await;
             }
@@ -433,9 +433,9 @@ impl Wait<'_> {
     fn may_grant(&self, index: usize, master: &Master) -> bool {
         use Error::{Forgotten, NotAwaited, NotSent, Timeout};
         let vote = self.votes.map(|votes| &votes[index]);
-        let is_well = matches!(vote, None | Some(Ok(_) | Err(NotSent | NotAwaited | Timeout | Forgotten)));
+        let is_healthy = matches!(vote, None | Some(Ok(_) | Err(NotSent | NotAwaited | Timeout | Forgotten)));
         let is_there = || self.request.resources.iter().all(|resource| master.is_connected(resource));
-        is_well && (master.is_well() || is_there())
+        is_healthy && (master.is_healthy() || is_there())
     }
 
     /// Waits until all resources may be free at this master, or without end if that cannot be known. Returns whether
@@ -483,7 +483,7 @@ mod tests {
         };
         let learned = |news, is_challenged, votes: Vec<Vote>| {
             let mut waiting = Waiting::new(masters, &request, masters.handle().now());
-            waiting.rivals.was_alone();
+            waiting.contention.was_alone();
             (waiting.news, waiting.is_challenged) = (news, is_challenged);
             waiting.learn(&votes);
             (waiting.splits, waiting.defeats, waiting.is_challenged, waiting.is_contended())

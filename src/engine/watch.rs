@@ -5,7 +5,7 @@ use std::pin::pin;
 use futures_util::future::{Either, join, pending, select};
 
 use crate::clock::Instant;
-use crate::engine::exchange::forgiven;
+use crate::engine::exchange::tolerate_error;
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;
@@ -33,7 +33,7 @@ impl KeyWatch {
                 master.cannot_be_watched(why);
             }
             let change = change.filter(|_| tracked.is_ok());
-            Ok(forgiven(script::read(ttl?, script::expiry)).map(|expiry| (expiry, change)))
+            Ok(tolerate_error(script::read(ttl?, script::expiry)).map(|expiry| (expiry, change)))
         };
         let (expiry, change) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;
         let expiry = expiry.map_err(Error::from).inspect_err(|why| master.cannot_be_watched(why))?;

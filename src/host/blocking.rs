@@ -19,10 +19,10 @@ use crate::sync::{self, thread};
 /// The longest single wait. While the machine is suspended, the wait stands still, but the clock of the deadlines goes
 /// on. So the clock is read at least this often. This is also how often exceptions for the waiting thread are looked
 /// for.
-const LONGEST_WAIT: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// Most answers take less time than this. During a longer wait, it is worth checking for signals.
-const GLANCE: Duration = Duration::from_millis(20);
+const SHORT_WAIT: Duration = Duration::from_millis(20);
 
 /// How an operation ended.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ pub fn drain(session: &mut Session) {
 fn wait_once<E>(session: &Session, wait: &mut impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>) -> Result<(), E> {
     let all = session.wait();
     let now = BootClock.now();
-    let timeout = all.deadline.map_or(LONGEST_WAIT, |deadline| deadline.since(now).min(LONGEST_WAIT));
+    let timeout = all.deadline.map_or(MAX_WAIT, |deadline| deadline.since(now).min(MAX_WAIT));
     wait(&all.sources, timeout)
 }
 
@@ -113,12 +113,12 @@ pub fn attentive<E>(
     let mut looked = BootClock.now();
     let mut is_long = false;
     move |sources, timeout| {
-        let ready = wait(sources, timeout.min(if is_long { longest } else { GLANCE }))?;
+        let ready = wait(sources, timeout.min(if is_long { longest } else { SHORT_WAIT }))?;
         // Return before the long wait, so that the caller looks for its result. A parked thread that is woken just at
         // the end of a short wait cannot tell that from the end.
         is_long = !ready;
         let now = BootClock.now();
-        if ready && now.since(looked) < GLANCE {
+        if ready && now.since(looked) < SHORT_WAIT {
             return Ok(());
         }
         looked = now;
@@ -226,7 +226,7 @@ mod tests {
                 if waits.len() < 3 { Ok(()) } else { Err("enough") }
             });
             assert!(matches!(ended, Completion::Interrupted((), "enough")));
-            assert_eq!(waits, [LONGEST_WAIT; 3]);
+            assert_eq!(waits, [MAX_WAIT; 3]);
         }
     }
 }

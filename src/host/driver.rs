@@ -30,20 +30,20 @@ use crate::sync::{Condvar, Mutex, lock};
 
 /// The longest wait. The clock may jump during a wait, and new leases that are due later are picked up at its end. In
 /// tests it is much longer, to show that everything else ends the wait itself.
-const LONGEST_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
+const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
 
 /// At the end of a process, the release of all leases may take this many times the timeout of one answer. Leases that
 /// are not released by then are left behind.
-const LONGEST_END: u32 = 10;
+const EXIT_TIMEOUT_FACTOR: u32 = 10;
 
 /// If a wait ends this much too late, that is not the masters' fault: the process was stopped, or had no processor.
-const LATE: Duration = Duration::from_millis(20);
+const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// How long a session that has nothing to do is kept, so that the next lease finds its connections.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// How long the system may still list a thread that has ended, at most. It does not list the threads of shuttle.
-const LONGEST_LISTED: Duration =
+const THREAD_EXIT_TIMEOUT: Duration =
     if cfg!(all(test, feature = "schedules")) { Duration::ZERO } else { Duration::from_millis(10) };
 
 /// The data of the engine is on the heap. A TLS handshake takes most of the stack.
@@ -57,7 +57,7 @@ const STACK_SIZE: usize = 512 * 1024;
 pub fn renew(pool: &Pool, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
     let due = match lease.with(|state| state.next(now)) {
-        Step::Wait(at) | Step::GiveBackAt(at) => at,
+        Step::Wait(at) | Step::ReleaseAt(at) => at,
         Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),
     };
@@ -110,7 +110,7 @@ pub fn resume() -> io::Result<()> {
 pub fn forget_parents() {
     let left = |driver: &Arc<Driver>| driver.mailbox.try_lock().ok()?.left.take();
     for lanes in DRIVERS.before().filter_map(left) {
-        let sessions = lanes.list.iter().map(|lane| &lane.session).chain([&lanes.ear]);
+        let sessions = lanes.list.iter().map(|lane| &lane.session).chain([&lanes.wake_session]);
         sessions.flat_map(|session| session.wait().sources).for_each(|source| source.close_inherited());
         std::mem::forget(lanes);
     }
@@ -279,7 +279,7 @@ impl Driver {
         _ = thread.join();
         // Linux lists a thread for a moment longer, and the interpreter counts the threads in that list.
         let listed = format!("/proc/self/task/{}", self.thread_id.load(Ordering::Relaxed));
-        let end = BootClock.now().after(LONGEST_LISTED);
+        let end = BootClock.now().after(THREAD_EXIT_TIMEOUT);
         while Path::new(&listed).exists() && BootClock.now() < end {
             thread::yield_now();
         }
@@ -301,7 +301,7 @@ impl Driver {
         }
         mailbox.finish = Finish::Asked;
         mailbox.wake();
-        let end = BootClock.now().after(answer_timeout * LONGEST_END);
+        let end = BootClock.now().after(answer_timeout * EXIT_TIMEOUT_FACTOR);
         let mut goes_on = true;
         while goes_on {
             let before = mailbox.at_work;
@@ -326,7 +326,7 @@ impl Driver {
 struct Lanes {
     driver: Arc<Driver>,
     alarm: Alarm,
-    ear: Session,
+    wake_session: Session,
     list: Vec<Lane>,
 }
 
@@ -347,20 +347,20 @@ struct Lane {
     /// the thread does not stay, since a process that forks would be warned of it.
     lingers: Duration,
     idle_since: Option<Instant>,
-    has_told_news: bool,
+    has_notified: bool,
 }
 
 impl Lanes {
     fn new(driver: &Arc<Driver>) -> io::Result<Self> {
-        let mut ear = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
-        let (bell, sleeper) = (ear.handle().effects().alarm(ear.handle())?, Arc::clone(driver));
-        ear.turn(); // otherwise the first wait would miss the bell
+        let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
+        let (bell, sleeper) = (wake_session.handle().effects().alarm(wake_session.handle())?, Arc::clone(driver));
+        wake_session.turn(); // otherwise the first wait would miss the bell
         let alarm: Alarm = Arc::new(move || {
             if sleeper.is_asleep.swap(false, Ordering::SeqCst) {
                 bell();
             }
         });
-        Ok(Self { driver: Arc::clone(driver), alarm, ear, list: Vec::new() })
+        Ok(Self { driver: Arc::clone(driver), alarm, wake_session, list: Vec::new() })
     }
 
     /// Runs the thread until there is nothing left to do, or until the process is about to fork. The next job starts
@@ -387,12 +387,12 @@ impl Lanes {
 
     fn attend(&mut self) {
         self.wait();
-        self.take_up();
+        self.start_jobs();
         self.list.iter_mut().for_each(Lane::turn);
         self.sweep();
     }
 
-    fn take_up(&mut self) {
+    fn start_jobs(&mut self) {
         let mut mailbox = lock(&self.driver.mailbox);
         let is_asked = mailbox.finish == Finish::Asked;
         if is_asked {
@@ -463,16 +463,16 @@ impl Lanes {
         // If this fails, the next turn looks at the descriptors again.
         _ = blocking::poll_then(&sources, timeout, woke);
         let late = BootClock.now().since(now.after(timeout));
-        if late > LATE {
+        if late > STALL_THRESHOLD {
             self.list.iter().for_each(|lane| lane.session.note_stall(late));
         }
-        self.ear.turn();
+        self.wake_session.turn();
     }
 
     /// What all sessions wait for, and when to go on at the latest.
     fn awaited(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
-        let mut sources = self.ear.wait().sources;
-        let mut deadline = now.after(LONGEST_WAIT);
+        let mut sources = self.wake_session.wait().sources;
+        let mut deadline = now.after(MAX_WAIT);
         for lane in &self.list {
             let wait = lane.session.wait();
             sources.extend(wait.sources);
@@ -488,7 +488,7 @@ impl Lane {
         session.handle().let_others_wake((!is_lent).then(|| Arc::clone(alarm)));
         let (leases, at_work, settles, waits) = Default::default();
         let (lingers, idle_since) = (Duration::ZERO, None);
-        Self { home, session, leases, at_work, settles, waits, is_lent, lingers, idle_since, has_told_news: false }
+        Self { home, session, leases, at_work, settles, waits, is_lent, lingers, idle_since, has_notified: false }
     }
 
     fn begin(&mut self, task: Task) {
@@ -537,10 +537,10 @@ impl Lane {
     fn turn(&mut self) {
         self.session.turn();
         let has_events = self.home.event_log().has_events();
-        if has_events && !self.has_told_news {
-            self.leases.iter().find_map(Weak::upgrade).inspect(|lease| lease.tell_news());
+        if has_events && !self.has_notified {
+            self.leases.iter().find_map(Weak::upgrade).inspect(|lease| lease.notify_of_log());
         }
-        self.has_told_news = has_events;
+        self.has_notified = has_events;
     }
 
     fn at_work(&self) -> usize {
@@ -596,7 +596,7 @@ mod tests {
             (self.on_renewal)();
         }
 
-        fn give_back(&self) {
+        fn release(&self) {
             _ = self.told.send("give back");
         }
 
@@ -725,7 +725,7 @@ mod tests {
         lanes.begin(Job { home: Arc::clone(Pool::default().here()), task: Task::Keep(Kept::new(lease)) });
         lanes.list.iter_mut().for_each(Lane::turn);
         let now = BootClock.now();
-        assert_eq!(lanes.awaited(now).1, now.after(LONGEST_WAIT));
+        assert_eq!(lanes.awaited(now).1, now.after(MAX_WAIT));
     }
 
     /// Such a session has sent something about the lock, so the release must not overtake it. Then it goes back.

@@ -103,7 +103,7 @@ impl ProcessPool {
         let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
         let operation = |masters| operation(masters, cancelled.fuse()).map(|value| _ = done.send(value)).boxed();
         driver.run(Arc::clone(self), Box::new(operation)).ok()?;
-        let hear = |_, interrupted: Cancel| async move {
+        let await_result = |_, interrupted: Cancel| async move {
             match select(result, interrupted).await {
                 Either::Left((result, _)) => result,
                 Either::Right((_, result)) => {
@@ -112,9 +112,9 @@ impl ProcessPool {
                 }
             }
         };
-        let mut ear = self.ear();
-        ear.handle().let_others_wake(alarm());
-        match blocking::run(&mut ear, self.pid, hear, wait) {
+        let mut wake_session = self.wake_session();
+        wake_session.handle().let_others_wake(alarm());
+        match blocking::run(&mut wake_session, self.pid, await_result, wait) {
             Completion::Finished(result) => result.ok().map(Completion::Finished),
             Completion::Interrupted(Ok(value), why) => Some(Completion::Interrupted(value, why)),
             Completion::Interrupted(Err(_), why) | Completion::Forked(why) => Some(Completion::Forked(why)),

@@ -24,17 +24,17 @@ use crate::sync::thread::{self, ThreadId};
 use crate::sync::{Condvar, Mutex, lock};
 
 /// How many unused sessions are kept for the next callers. Further ones are closed when they come back.
-const MOST_IDLE: usize = 64;
+const MAX_IDLE_SESSIONS: usize = 64;
 
 /// How long an unused session is kept. A burst of threads leaves one session per thread.
-const LONGEST_IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many unused sessions may become older than that if there are no calls. They cost less than a thread that would
 /// close them.
-const MOST_OLD: usize = 4;
+const MIN_IDLE_SESSIONS: usize = 4;
 
 /// How often the driver looks for old sessions if there are more.
-const OLD_CHECK: Duration = Duration::from_secs(2);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The connections of threads at work may use one in this many of the descriptors that the process may have.
 const DESCRIPTORS_SHARE: u64 = 4;
@@ -182,8 +182,8 @@ impl Sessions {
     /// session that still waits for answers stays, since no release may overtake what it has sent.
     fn take_old(&mut self, now: Instant) -> Option<Session> {
         let parked_at = self.idle.first()?.parked_at();
-        let is_old = parked_at.is_some_and(|parked_at| now.since(parked_at) > LONGEST_IDLE);
-        ((is_old || self.idle.len() > MOST_IDLE) && is_free(&mut self.idle, 0)).then(|| self.idle.remove(0))
+        let is_old = parked_at.is_some_and(|parked_at| now.since(parked_at) > IDLE_TIMEOUT);
+        ((is_old || self.idle.len() > MAX_IDLE_SESSIONS) && is_free(&mut self.idle, 0)).then(|| self.idle.remove(0))
     }
 }
 
@@ -216,7 +216,7 @@ impl Background for Home {
         self.0.upgrade().is_some_and(|home| driver::settle(home).is_ok())
     }
 
-    fn look(&self) {
+    fn drain(&self) {
         if let Some(home) = self.0.upgrade() {
             let idle = &mut lock(&home.sessions).idle;
             (0..idle.count()).for_each(|index| idle.drain_session(index));
@@ -261,7 +261,7 @@ impl ProcessPool {
     /// Whether one more thread may work with connections of its own.
     pub(super) fn has_room(&self) -> bool {
         let needs = |sessions: usize| (sessions * self.masters.len()) as u64;
-        let allowed = || os::most_descriptors() / DESCRIPTORS_SHARE;
+        let allowed = || os::max_descriptors() / DESCRIPTORS_SHARE;
         !lock(&self.sessions).idle.is_empty() || needs(Arc::strong_count(&self.at_work)) <= allowed()
     }
 
@@ -313,7 +313,7 @@ impl ProcessPool {
         let mut sessions = lock(&self.sessions);
         sessions.idle.push(session);
         let old: Vec<_> = std::iter::from_fn(|| sessions.take_old(now)).collect();
-        let needs_closer = sessions.idle.len() > MOST_OLD && sessions.closer.strong_count() == 0;
+        let needs_closer = sessions.idle.len() > MIN_IDLE_SESSIONS && sessions.closer.strong_count() == 0;
         let closer = needs_closer.then(Arc::default);
         if let Some(closer) = &closer {
             sessions.closer = Arc::downgrade(closer);
@@ -331,23 +331,23 @@ impl ProcessPool {
         let home = Arc::clone(self);
         let close = async move |masters: Arc<Masters>| {
             while home.close_old(masters.handle().now()) {
-                masters.handle().sleep(OLD_CHECK).await;
+                masters.handle().sleep(IDLE_CHECK_INTERVAL).await;
             }
             drop(closer);
         };
         _ = driver::current().run(Arc::clone(self), Box::new(|masters| close(masters).boxed()));
     }
 
-    /// Closes old sessions, except for the last [`MOST_OLD`]. Returns whether there are more than these.
+    /// Closes old sessions, except for the last [`MIN_IDLE_SESSIONS`]. Returns whether there are more than these.
     fn close_old(&self, now: Instant) -> bool {
         let mut sessions = lock(&self.sessions);
         let mut old = Vec::new();
-        while sessions.idle.len() > MOST_OLD
+        while sessions.idle.len() > MIN_IDLE_SESSIONS
             && let Some(session) = sessions.take_old(now)
         {
             old.push(session);
         }
-        let goes_on = sessions.idle.len() > MOST_OLD;
+        let goes_on = sessions.idle.len() > MIN_IDLE_SESSIONS;
         if !goes_on {
             sessions.closer = Weak::new();
         }
@@ -414,7 +414,7 @@ impl ProcessPool {
     }
 
     /// Makes a session without masters, for a thread that waits for another one.
-    pub(super) fn ear(&self) -> Session {
+    pub(super) fn wake_session(&self) -> Session {
         Session::new(&[], Arc::default(), Arc::default(), Arc::new(self.system.clone()))
     }
 
@@ -497,8 +497,8 @@ mod tests {
         home.take_back(other);
         let mut sessions = lock(&home.sessions);
         let parked_at = sessions.idle[0].parked_at().unwrap();
-        assert!(sessions.take_old(parked_at.after(LONGEST_IDLE)).is_none());
-        let old = sessions.take_old(parked_at.after(LONGEST_IDLE + Duration::from_nanos(1))).unwrap();
+        assert!(sessions.take_old(parked_at.after(IDLE_TIMEOUT)).is_none());
+        let old = sessions.take_old(parked_at.after(IDLE_TIMEOUT + Duration::from_nanos(1))).unwrap();
         assert_eq!(old.parked_at(), Some(parked_at));
         assert_eq!(sessions.idle.len(), 1);
     }
@@ -506,31 +506,31 @@ mod tests {
     #[test]
     fn of_too_many_sessions_those_that_were_used_first_are_closed() {
         let home = ProcessPool::new(&[], &Arc::default());
-        let sessions: Vec<_> = (0..MOST_IDLE + 3).map(|_| home.new_session()).collect();
+        let sessions: Vec<_> = (0..MAX_IDLE_SESSIONS + 3).map(|_| home.new_session()).collect();
         lock(&home.sessions).idle.extend(sessions);
         home.take_back(home.new_session());
-        assert_eq!(lock(&home.sessions).idle.len(), MOST_IDLE);
+        assert_eq!(lock(&home.sessions).idle.len(), MAX_IDLE_SESSIONS);
         assert!(lock(&home.sessions).idle.last().unwrap().parked_at().is_some(), "the one that came last");
     }
 
     #[test]
     fn the_driver_closes_old_sessions_until_few_are_left() {
         let home = ProcessPool::new(&[], &Arc::default());
-        let sessions: Vec<_> = (0..MOST_OLD + 2).map(|_| home.new_session()).collect();
+        let sessions: Vec<_> = (0..MIN_IDLE_SESSIONS + 2).map(|_| home.new_session()).collect();
         for session in sessions {
             home.take_back(session);
         }
         let closer = lock(&home.sessions).closer.clone();
         assert_eq!(closer.strong_count(), 1);
-        assert!(!home.close_old(BootClock.now().after(2 * LONGEST_IDLE)));
-        assert_eq!(lock(&home.sessions).idle.len(), MOST_OLD);
+        assert!(!home.close_old(BootClock.now().after(2 * IDLE_TIMEOUT)));
+        assert_eq!(lock(&home.sessions).idle.len(), MIN_IDLE_SESSIONS);
         while closer.strong_count() > 0 {
             thread::yield_now(); // until the driver looks again
         }
     }
 
     #[test]
-    fn who_has_no_patience_does_not_wait() {
+    fn a_caller_with_a_zero_timeout_does_not_wait_for_a_session() {
         let other = thread::spawn(|| thread::current().id()).join().unwrap();
         let home = owing(b"key", other);
         assert!(home.take(Some(b"key"), Duration::ZERO).0.is_none());

@@ -62,7 +62,7 @@ impl Queue {
     }
 
     /// Reads all events, without waiting for more, and notes them in the sources. Returns whether there were any.
-    pub fn take_in(&mut self) -> bool {
+    pub fn read_events(&mut self) -> bool {
         let mut anything = false;
         // If it fails, the next turn reads the events.
         while let Some(Own(poll)) = self.poll.get_mut()
@@ -72,7 +72,7 @@ impl Queue {
                 // The token identifies the source. The number of its descriptor may have belonged to another one
                 // before.
                 if let Some(watched) = self.watched.iter().find(|watched| watched.token == event.token()) {
-                    watched.tell(event);
+                    watched.notify(event);
                     anything = true;
                 }
             }
@@ -129,7 +129,7 @@ impl Watched {
         }
     }
 
-    fn tell(&self, event: &Event) {
+    fn notify(&self, event: &Event) {
         if event.is_read_closed() {
             self.source.ended();
         }

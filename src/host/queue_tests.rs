@@ -31,7 +31,7 @@ impl Loop {
     }
 
     fn turn(&mut self) -> bool {
-        let anything = self.queue.take_in();
+        let anything = self.queue.read_events();
         self.executor.run_until_stalled();
         self.queue.watch(&self.executor.wait().sources);
         anything

@@ -24,7 +24,7 @@ pub struct Queue {
     sources: Vec<Arc<Source>>,
     watched: Arc<Mutex<Vec<Watched>>>,
     /// Whether the thread waits for the loop.
-    is_told: bool,
+    is_notified: bool,
 }
 
 /// A source, and what its tasks wait for.
@@ -52,7 +52,7 @@ impl Queue {
         let (theirs, other) = (Arc::clone(&watched), TcpStream::from(other));
         let builder = thread::Builder::new().name("redlock-loop".into());
         os::without_signals(|| builder.spawn(move || while wait(&theirs, &other) {}))??;
-        Ok(Self { end: end.into(), sources: Vec::new(), watched, is_told: false })
+        Ok(Self { end: end.into(), sources: Vec::new(), watched, is_notified: false })
     }
 
     /// The event loop watches this descriptor for reading.
@@ -62,9 +62,9 @@ impl Queue {
     }
 
     /// Notes in the sources what they are ready for, without waiting for more. Returns whether any is.
-    pub fn take_in(&mut self) -> bool {
+    pub fn read_events(&mut self) -> bool {
         while (&self.end).read(&mut [0; 64]).is_ok_and(|count| count > 0) {
-            self.is_told = true;
+            self.is_notified = true;
         }
         // If this fails, the next turn looks again.
         !self.sources.is_empty() && poll_then(&self.sources, Duration::ZERO, || ()).unwrap_or(false)
@@ -76,9 +76,9 @@ impl Queue {
         let watched = |source: &Arc<Source>| Watched { source: Arc::clone(source), interest: interest(source) };
         let now: Vec<_> = sources.iter().map(watched).filter(|watched| !watched.interest.is_empty()).collect();
         let mut before = lock(&self.watched);
-        if self.is_told || *before != now {
+        if self.is_notified || *before != now {
             *before = now;
-            self.is_told = false;
+            self.is_notified = false;
             // Still with the lock: a thread that knows the new list would take this byte for the answer to its next one.
             _ = (&self.end).write(&[1]);
         }

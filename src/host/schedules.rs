@@ -57,7 +57,7 @@ fn call(driver: &Arc<Driver>, home: &Arc<ProcessPool>, number: u32) {
 /// Waits in this thread until another thread has sent a value. That thread calls `alarm`.
 fn receive(alarm: Option<Alarm>, wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), rustix::io::Errno>) {
     let (send, receiver) = oneshot::channel();
-    let mut session = home().ear();
+    let mut session = home().wake_session();
     session.handle().let_others_wake(alarm);
     let other = thread::spawn(move || send.send(()));
     let ended = blocking::run(&mut session, getpid(), |_, _| receiver, wait);

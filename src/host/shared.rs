@@ -13,13 +13,13 @@ use crate::master::quarantine::Guards;
 use crate::runtime::lock;
 
 /// How long a pool is kept that no manager uses. Some programs make a manager for each request or task, and drop it.
-const LONGEST_UNUSED: Duration = Duration::from_secs(60);
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many of these are kept at most.
-const MOST_UNUSED: usize = 8;
+const MAX_UNUSED: usize = 8;
 
 /// How many sessions each of them keeps at most.
-const MOST_SESSIONS: usize = 4;
+const MAX_SESSIONS: usize = 4;
 
 static POOLS: PerProcess<Pools> = PerProcess::new();
 
@@ -52,7 +52,7 @@ impl Pools {
     }
 
     /// Notes that one manager does not use a pool any more.
-    fn give_back(&self, pool: &Arc<Pool>, now: Instant, is_kept: bool) {
+    fn put_back(&self, pool: &Arc<Pool>, now: Instant, is_kept: bool) {
         let mut list = lock(&self.list);
         // The pool is not shared, or this is a forked child and the pool is that of its parent.
         let Some(place) = list.iter().position(|entry| Arc::ptr_eq(&entry.pool, pool)) else { return };
@@ -67,12 +67,12 @@ impl Pools {
         if is_kept {
             list.push(entry);
             drop(list);
-            pool.here().keep_sessions(MOST_SESSIONS);
+            pool.here().keep_sessions(MAX_SESSIONS);
         } else {
             drop(list);
             drop(entry);
         }
-        self.close_unused(now, MOST_UNUSED);
+        self.close_unused(now, MAX_UNUSED);
     }
 
     /// Closes the pools that no manager has used for long. If more than `most` are left, the oldest are closed, too.
@@ -81,7 +81,7 @@ impl Pools {
         let count = list.iter().filter(|entry| entry.users == 0).count();
         let mut too_many = count.saturating_sub(most);
         let mut is_closed = |entry: &mut Entry| {
-            let is_closed = entry.users == 0 && (too_many > 0 || now.since(entry.unused_since) > LONGEST_UNUSED);
+            let is_closed = entry.users == 0 && (too_many > 0 || now.since(entry.unused_since) > UNUSED_TIMEOUT);
             too_many = too_many.saturating_sub(usize::from(is_closed));
             is_closed
         };
@@ -132,14 +132,14 @@ impl Deref for SharedPool {
 
 impl Drop for SharedPool {
     fn drop(&mut self) {
-        POOLS.here().give_back(&self.pool, BootClock.now(), self.is_kept.load(Ordering::Relaxed));
+        POOLS.here().put_back(&self.pool, BootClock.now(), self.is_kept.load(Ordering::Relaxed));
     }
 }
 
 /// Closes the pools that no manager has used for long. If there are none, it costs one atomic read.
 pub(super) fn close_unused(now: Instant) {
     if ARE_SOME_UNUSED.load(Ordering::Relaxed) {
-        POOLS.here().close_unused(now, MOST_UNUSED);
+        POOLS.here().close_unused(now, MAX_UNUSED);
     }
 }
 
@@ -204,35 +204,35 @@ mod tests {
     fn a_pool_is_kept_for_a_while_after_its_last_manager() {
         let pools = Pools::default();
         let (one, other) = (take(&pools, endpoint(1)), take(&pools, endpoint(1)));
-        pools.give_back(&one, NOW, true);
-        pools.close_unused(NOW.after(LONGEST_UNUSED * 2), MOST_UNUSED);
+        pools.put_back(&one, NOW, true);
+        pools.close_unused(NOW.after(UNUSED_TIMEOUT * 2), MAX_UNUSED);
         assert_eq!(count(&pools), 1, "the other manager uses it");
-        pools.give_back(&other, NOW, true);
-        pools.close_unused(NOW.after(LONGEST_UNUSED), MOST_UNUSED);
+        pools.put_back(&other, NOW, true);
+        pools.close_unused(NOW.after(UNUSED_TIMEOUT), MAX_UNUSED);
         assert!(Arc::ptr_eq(&one, &take(&pools, endpoint(1))));
-        pools.give_back(&one, NOW, true);
-        pools.close_unused(NOW.after(LONGEST_UNUSED + Duration::from_nanos(1)), MOST_UNUSED);
+        pools.put_back(&one, NOW, true);
+        pools.close_unused(NOW.after(UNUSED_TIMEOUT + Duration::from_nanos(1)), MAX_UNUSED);
         assert_eq!(count(&pools), 0);
     }
 
     #[test]
     fn the_pool_that_is_unused_for_longest_is_closed_first() {
         let pools = Pools::default();
-        let ports: Vec<u16> = (1..).take(MOST_UNUSED + 1).collect();
+        let ports: Vec<u16> = (1..).take(MAX_UNUSED + 1).collect();
         let used: Vec<_> = ports.iter().map(|&port| take(&pools, endpoint(port))).collect();
-        used.iter().rev().for_each(|pool| pools.give_back(pool, NOW, true));
-        assert_eq!(count(&pools), MOST_UNUSED);
+        used.iter().rev().for_each(|pool| pools.put_back(pool, NOW, true));
+        assert_eq!(count(&pools), MAX_UNUSED);
         assert!(Arc::ptr_eq(&used[0], &take(&pools, endpoint(ports[0]))));
-        assert!(!Arc::ptr_eq(&used[MOST_UNUSED], &take(&pools, endpoint(ports[MOST_UNUSED]))));
+        assert!(!Arc::ptr_eq(&used[MAX_UNUSED], &take(&pools, endpoint(ports[MAX_UNUSED]))));
     }
 
     #[test]
     fn the_pool_of_replaced_masters_is_closed_if_no_other_manager_uses_it() {
         let pools = Pools::default();
         let (one, other) = (take(&pools, endpoint(1)), take(&pools, endpoint(1)));
-        pools.give_back(&one, NOW, false);
+        pools.put_back(&one, NOW, false);
         assert_eq!(count(&pools), 1);
-        pools.give_back(&other, NOW, false);
+        pools.put_back(&other, NOW, false);
         assert_eq!(count(&pools), 0);
     }
 }

@@ -11,7 +11,7 @@ use crate::wire::claim::Claim;
 
 /// How many nodes are remembered: a server could invent any number of redirections. The cluster specification
 /// recommends no more nodes.
-const MOST_NODES: usize = 1000;
+const MAX_NODES: usize = 1000;
 
 /// The nodes that redirections have named so far. They are never dropped, so that a release follows its `SET` on the
 /// same connection.
@@ -45,8 +45,8 @@ impl Routes {
     }
 
     /// How long the quickest node usually takes to answer.
-    pub(super) fn usual_answer(&self) -> Duration {
-        self.nodes.iter().map(|node| node.usual_answer()).min().unwrap_or_default()
+    pub(super) fn round_trip_time(&self) -> Duration {
+        self.nodes.iter().map(|node| node.round_trip_time()).min().unwrap_or_default()
     }
 
     /// Whether a connection to any node is being made.
@@ -62,7 +62,7 @@ impl Routes {
         let known = self.nodes.iter().find(|node| node.endpoint().address == endpoint.address);
         let node = match known {
             Some(node) => Arc::clone(node),
-            None if self.nodes.len() >= MOST_NODES => return None,
+            None if self.nodes.len() >= MAX_NODES => return None,
             None => {
                 self.nodes.push(Arc::new(asked.elsewhere(endpoint)));
                 Arc::clone(self.nodes.last()?)

@@ -21,7 +21,7 @@ use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, un
 
 /// How many commands can be queued on one connection. There must be room for the releases of all claims when it is
 /// given up.
-const MOST_QUEUED: usize = 1 << 20;
+const MAX_QUEUED: usize = 1 << 20;
 
 /// What a server is asked during the login. Some servers can do all that a lock needs, but answer other commands with
 /// an error or close the connection.
@@ -88,7 +88,7 @@ async fn connect_over(
     })?;
     let greeted = match handshake {
         Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await,
-        Handshake::Bare => greet_barely(&connection, health, handle).await,
+        Handshake::Bare => greet_minimally(&connection, health, handle).await,
     };
     match greeted {
         Ok(()) => Ok(connection),
@@ -121,7 +121,7 @@ async fn log_in_over(
 ) -> Result<Connection, RedisError> {
     // The deadlines are our own. Without any here, redis-rs needs no runtime.
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
-    let mut config = config.set_pipeline_buffer_size(MOST_QUEUED);
+    let mut config = config.set_pipeline_buffer_size(MAX_QUEUED);
     let invalidations = (protocol != ProtocolVersion::RESP2).then(Arc::<Invalidations>::default);
     if let Some(invalidations) = invalidations.clone() {
         config = config.set_push_sender(move |push| {
@@ -163,7 +163,7 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
 }
 
 /// Asks only whether the server is there. It is not asked for more later, either.
-async fn greet_barely(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+async fn greet_minimally(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     connection.ask_nothing();
     if !health.is_identified() {
         health.identify(None, handle.now());

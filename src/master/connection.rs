@@ -25,12 +25,12 @@ const ASKED: u8 = 1;
 const REFUSED: u8 = 2;
 
 /// After this time without an answer, a NAT on the way may have forgotten the connection.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How long such a connection has for its next answer before a new one is made beside it: the usual time of an answer
-/// multiplied by [`USUAL_TIMES`], but at least this.
-const LEAST_GRACE: Duration = Duration::from_millis(50);
-const USUAL_TIMES: u32 = 4;
+/// multiplied by [`GRACE_ROUND_TRIPS`], but at least this.
+const MIN_GRACE: Duration = Duration::from_millis(50);
+const GRACE_ROUND_TRIPS: u32 = 4;
 
 /// A connection after its handshake. Clones are the same connection.
 #[derive(Clone)]
@@ -162,8 +162,8 @@ impl Connection {
     /// not idle for long, so that no NAT can have forgotten it.
     #[must_use]
     pub fn grace(&self, check_interval: Option<Duration>, now: Instant) -> Option<Duration> {
-        let grace = (lock(&self.0.last_reply).usual * USUAL_TIMES).max(LEAST_GRACE);
-        let idle = check_interval.map_or(IDLE, |interval| interval.min(IDLE));
+        let grace = (lock(&self.0.last_reply).usual * GRACE_ROUND_TRIPS).max(MIN_GRACE);
+        let idle = check_interval.map_or(IDLE_THRESHOLD, |interval| interval.min(IDLE_THRESHOLD));
         (grace < self.0.timeout && self.is_idle_for(idle, now)).then_some(grace)
     }
 
@@ -175,7 +175,7 @@ impl Connection {
 
     /// How long its answers usually take.
     #[must_use]
-    pub fn usual_answer(&self) -> Duration {
+    pub fn round_trip_time(&self) -> Duration {
         lock(&self.0.last_reply).usual
     }
 

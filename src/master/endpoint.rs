@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn shown_without_secrets() {
+    fn an_endpoint_is_shown_without_secrets() {
         let mut endpoint = at("::1");
         endpoint.password = Some("canary".into());
         endpoint.username = Some("user".into());
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn its_own_timeouts_shorten_and_lengthen() {
+    fn the_timeouts_of_an_endpoint_replace_the_defaults() {
         let (short, long) = (Some(Duration::from_millis(100)), Some(Duration::from_secs(30)));
         let timeouts = |socket_timeout, connect_timeout| {
             let endpoint = Endpoint { socket_timeout, connect_timeout, ..at("redis") };

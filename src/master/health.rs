@@ -14,14 +14,14 @@ use crate::master::quarantine::{Guards, MasterHistory, Quarantine, Reading, Serv
 use crate::runtime::lock;
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The least time between two readings of a master's clock, with and without the clock guard.
-const GUARDED_CLOCK: Duration = Duration::from_secs(1);
-const CLOCK: Duration = Duration::from_secs(30);
+const GUARDED_CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a master that has refused to keep a queue is not asked for one.
-const QUEUE_REFUSED: Duration = Duration::from_secs(30);
+const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The log level of an event. The values are those of Python's `logging`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,7 +112,7 @@ pub struct Summary {
 }
 
 impl Health {
-    /// A master that was not asked yet. It is assumed to be well.
+    /// A master that was not asked yet. It is assumed to be healthy.
     #[must_use]
     pub fn new(name: String, event_log: Arc<EventLog>, guards: Arc<Guards>) -> Self {
         Self { name, event_log, guards, record: Mutex::default(), history: Mutex::default() }
@@ -126,13 +126,13 @@ impl Health {
 
     /// Whether it answered the last time, as far as known. A master that did not is suspect.
     #[must_use]
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         lock(&self.record).failures == 0
     }
 
-    /// Whether to wait for it although there is a quorum without it: it is well, or it is time to try it again. Only
+    /// Whether to wait for it although there is a quorum without it: it is healthy, or it is time to try it again. Only
     /// one caller tries a suspect master again, and the others wait for their turn, unless that caller [gives its turn
-    /// back](Self::give_back).
+    /// back](Self::yield_probe).
     pub fn is_due(&self, now: Instant, random: &mut impl Rng) -> bool {
         let mut record = lock(&self.record);
         let has_turn = record.failures > 0 && now >= record.retry_at;
@@ -143,7 +143,7 @@ impl Health {
     }
 
     /// Gives the turn to the next caller, since nothing was sent to the master.
-    pub fn give_back(&self, now: Instant) {
+    pub fn yield_probe(&self, now: Instant) {
         let mut record = lock(&self.record);
         record.retry_at = record.retry_at.min(now);
     }
@@ -227,7 +227,7 @@ impl Health {
     /// Whether it keeps such queues, as far as is known. One that has refused is asked again after a while.
     #[must_use]
     pub fn can_queue(&self, now: Instant) -> bool {
-        lock(&self.record).queue_refused_at.is_none_or(|at| now.since(at) > QUEUE_REFUSED)
+        lock(&self.record).queue_refused_at.is_none_or(|at| now.since(at) > QUEUE_RETRY_DELAY)
     }
 
     /// How often it has failed so far.
@@ -285,7 +285,7 @@ impl Health {
         let mut record = lock(&self.record);
         let is_due = now >= record.clock_due;
         if is_due {
-            record.clock_due = now.after(if self.guards.clock { GUARDED_CLOCK } else { CLOCK });
+            record.clock_due = now.after(if self.guards.clock { GUARDED_CLOCK_INTERVAL } else { CLOCK_INTERVAL });
         }
         is_due
     }
@@ -303,7 +303,7 @@ impl Health {
 
 fn backoff(failures: u32, random: &mut impl Rng) -> Duration {
     let doubled = FIRST_BACKOFF.saturating_mul(1 << failures.saturating_sub(1).min(10));
-    jittered(doubled.min(LONGEST_BACKOFF), random)
+    jittered(doubled.min(MAX_BACKOFF), random)
 }
 
 #[cfg(test)]
@@ -399,14 +399,14 @@ mod tests {
     #[test]
     fn one_caller_at_a_time_tries_a_suspect_again() {
         let (health, _, mut random) = health();
-        assert!(health.is_well() && health.is_due(at(0), &mut random));
+        assert!(health.is_healthy() && health.is_due(at(0), &mut random));
         health.failed(&Error::Timeout, at(0), at(0), &mut random);
-        assert!(!health.is_well() && health.is_hung() && !health.is_due(at(1), &mut random));
+        assert!(!health.is_healthy() && health.is_hung() && !health.is_due(at(1), &mut random));
         assert_eq!([101, 102].map(|millis| health.is_due(at(millis), &mut random)), [true, false]);
         health.failed(&Error::Closed, at(101), at(103), &mut random);
         assert!(!health.is_hung() && !health.is_due(at(104), &mut random));
         health.answered();
-        assert!(health.is_well() && health.is_due(at(105), &mut random));
+        assert!(health.is_healthy() && health.is_due(at(105), &mut random));
     }
 
     #[test]
@@ -414,7 +414,7 @@ mod tests {
         let (health, _, mut random) = health();
         health.failed(&Error::Timeout, at(0), at(0), &mut random);
         assert!(health.is_due(at(101), &mut random));
-        health.give_back(at(102));
+        health.yield_probe(at(102));
         assert!(health.is_due(at(102), &mut random));
         assert!(!health.is_due(at(103), &mut random));
     }

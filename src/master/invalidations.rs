@@ -31,8 +31,8 @@ impl Invalidations {
     /// Registers for a change of `key`. The server sends it once, after the key was read on this connection.
     #[must_use]
     pub(super) fn watch_key(self: &Arc<Self>, key: &[u8], expected: Expected) -> KeyInvalidated {
-        let (tell, notified) = oneshot::channel();
-        lock(&self.0).entry(key.to_vec()).or_default().push(tell);
+        let (sender, notified) = oneshot::channel();
+        lock(&self.0).entry(key.to_vec()).or_default().push(sender);
         KeyInvalidated { notified, key: key.to_vec(), invalidations: Arc::clone(self), _expected: expected }
     }
 

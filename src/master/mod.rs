@@ -30,7 +30,7 @@ use health::Health;
 use node::Node;
 
 /// How many redirections of one command are followed. One is usual; there are two while a slot moves.
-const MOST_REDIRECTIONS: usize = 4;
+const MAX_REDIRECTIONS: usize = 4;
 
 /// One master in one session. It has at most one connection to each node, so that commands are carried out in the order
 /// in which they were sent.
@@ -69,7 +69,7 @@ pub enum Purpose {
 
 /// What a master replied, and whether the command was sent twice.
 #[derive(Debug)]
-pub struct Answer<T> {
+pub struct Response<T> {
     /// The reply.
     pub reply: Reply<T>,
     /// The exchange was repeated over a new connection. The master may have carried out the first command, too.
@@ -87,20 +87,20 @@ impl Master {
 
     /// Whether it answered the last time, as far as known. A master that did not is suspect.
     #[must_use]
-    pub fn is_well(&self) -> bool {
-        self.health.is_well()
+    pub fn is_healthy(&self) -> bool {
+        self.health.is_healthy()
     }
 
-    /// Whether to wait for it although there is a quorum without it: it is well, or it is time to try it again. Then
+    /// Whether to wait for it although there is a quorum without it: it is healthy, or it is time to try it again. Then
     /// this caller has the turn to do so.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        self.is_well() || self.handle.with_random(|random| self.health.is_due(self.handle.now(), random))
+        self.is_healthy() || self.handle.with_random(|random| self.health.is_due(self.handle.now(), random))
     }
 
     /// Gives the turn to the next caller, since nothing was sent to the master.
-    pub fn give_back(&self) {
-        self.health.give_back(self.handle.now());
+    pub fn yield_probe(&self) {
+        self.health.yield_probe(self.handle.now());
     }
 
     /// Notes that it has granted or refused a lock, so that no error is left.
@@ -172,8 +172,8 @@ impl Master {
 
     /// How long it usually takes to answer over its present connections.
     #[must_use]
-    pub fn usual_answer(&self) -> Duration {
-        lock(&self.routes).usual_answer()
+    pub fn round_trip_time(&self) -> Duration {
+        lock(&self.routes).round_trip_time()
     }
 
     /// Whether a connection to it is being made.
@@ -211,7 +211,7 @@ impl Master {
         resource: &[u8],
         exchange: impl Fn(Connection) -> F + Send + Sync,
         still_needed: impl Fn() -> bool + Send + Sync,
-    ) -> Result<Answer<T>, Error>
+    ) -> Result<Response<T>, Error>
     where
         F: Future<Output = Result<Reply<T>, Error>> + Send,
         T: Send,
@@ -227,7 +227,7 @@ impl Master {
         let repeated = is_over && (request.still_needed)();
         let result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
         self.note(&result, start);
-        result.map(|reply| Answer { reply, repeated })
+        result.map(|reply| Response { reply, repeated })
     }
 
     /// Asks the node that last had the key, and follows its redirections.
@@ -249,7 +249,7 @@ impl Master {
             node = Arc::clone(&self.seed);
             result = self.ask(&node, request, self.handle.now()).await;
         }
-        for _ in 0..MOST_REDIRECTIONS {
+        for _ in 0..MAX_REDIRECTIONS {
             let Ok(Err(BadReply::Refused(error))) = &result else { break };
             let Some(next) = lock(&self.routes).learn(resource, error, &node) else { break };
             let now = self.handle.now();
@@ -329,7 +329,7 @@ impl Master {
                 self.health.answered_with(&error.clone().into());
             }
             Ok(_) => self.health.answered(),
-            Err(Error::NotSent | Error::Forgotten) => self.give_back(),
+            Err(Error::NotSent | Error::Forgotten) => self.yield_probe(),
             Err(error) => self.handle.with_random(|random| self.health.failed(error, start, self.handle.now(), random)),
         }
     }

@@ -92,9 +92,9 @@ impl Node {
     }
 
     /// How long it usually takes to answer. Zero if that is not known.
-    pub(super) fn usual_answer(&self) -> Duration {
+    pub(super) fn round_trip_time(&self) -> Duration {
         match &*lock(&self.state) {
-            State::Connected(connection) => connection.usual_answer(),
+            State::Connected(connection) => connection.round_trip_time(),
             _ => Duration::ZERO,
         }
     }

@@ -29,7 +29,7 @@ pub struct Guards {
 }
 
 /// The least that is assumed for the longest TTL. A process that only releases locks does not know their TTL.
-const LEAST_LONGEST: Duration = Duration::from_secs(10);
+const MIN_ASSUMED_TTL: Duration = Duration::from_secs(10);
 
 impl Guards {
     /// Guards as the caller chose them. `ttl_ms` is the longest TTL that other programs use.
@@ -60,7 +60,7 @@ impl Guards {
     /// The longest TTL of any lock, as far as known.
     #[must_use]
     pub fn longest_ttl(&self) -> Duration {
-        Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed)).max(LEAST_LONGEST)
+        Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed)).max(MIN_ASSUMED_TTL)
     }
 
     /// How long a lock that a master has lost may still be held.
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_started_a_while_ago_is_not_doubted() {
+    fn a_master_that_started_a_while_ago_is_not_quarantined() {
         let quarantine = MasterHistory::default().check_server(&server("a", 500, false), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards(10_000), at(1000)));
     }
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_server_that_restarts_is_not_doubted() {
+    fn a_durable_server_that_restarts_is_not_quarantined() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, true), at(1000));
         assert_eq!(history.check_server(&server("b", 2, true), at(1010)), None);
     }
 
     #[test]
-    fn another_server_is_doubted_even_if_it_is_durable() {
+    fn another_server_is_quarantined_even_if_it_is_durable() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, true), at(1000));
         let quarantine = history.check_server(&server("b", 900, true), at(1010)).unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_server_raises_no_doubt() {
+    fn the_same_server_is_not_quarantined() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, false), at(1000));
         assert_eq!(history.check_server(&server("a", 510, false), at(1010)), None);

@@ -9,10 +9,10 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// How many bytes a server may send in any case. The longest reply that we ask for is that to `INFO server`.
-const BASE: u64 = 64 * 1024;
+const BASE_BYTES: u64 = 64 * 1024;
 
 /// How many more bytes it may send for each command without an answer, and for each key that it watches.
-const PER_COMMAND: u64 = 1024;
+const BYTES_PER_COMMAND: u64 = 1024;
 
 /// Compares what is read with what was asked for, so that no reply can fill the memory. The replies to our commands are
 /// short.
@@ -44,7 +44,7 @@ impl Outstanding {
     }
 
     fn allowance(&self) -> u64 {
-        BASE.saturating_add(PER_COMMAND.saturating_mul(self.0.load(Ordering::Relaxed)))
+        BASE_BYTES.saturating_add(BYTES_PER_COMMAND.saturating_mul(self.0.load(Ordering::Relaxed)))
     }
 }
 
@@ -57,7 +57,7 @@ impl Drop for Expected {
 impl<S> Bounded<S> {
     /// Reads and writes `inner`, with a bound for what is read that follows `outstanding`.
     pub(crate) const fn new(inner: S, outstanding: Outstanding) -> Self {
-        Self { inner, allowance: BASE, outstanding }
+        Self { inner, allowance: BASE_BYTES, outstanding }
     }
 }
 
@@ -127,6 +127,6 @@ mod tests {
     fn an_answered_command_allows_for_nothing() {
         let outstanding = Outstanding::default();
         drop(outstanding.expect());
-        assert_eq!(outstanding.allowance(), BASE);
+        assert_eq!(outstanding.allowance(), BASE_BYTES);
     }
 }

@@ -19,7 +19,7 @@ use crate::runtime::{Handle, Socket, Source, lock, race};
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// How many addresses are remembered. Names whose addresses change all the time must not fill the memory.
-const MOST_REMEMBERED: usize = 1000;
+const MAX_REMEMBERED: usize = 1000;
 
 /// The addresses to which the last attempt to connect failed, for all names.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Unreached {
         let Ok(mut unreached) = self.0.try_lock() else { return };
         if is_reached {
             unreached.remove(&address);
-        } else if unreached.len() < MOST_REMEMBERED {
+        } else if unreached.len() < MAX_REMEMBERED {
             unreached.insert(address);
         }
     }

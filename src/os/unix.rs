@@ -47,17 +47,17 @@ fn identify(number: u32, last_forked: Pid) -> Pid {
 #[must_use]
 pub fn since_boot() -> Duration {
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    const CLOCK: ClockId = ClockId::Boottime;
+    const CLOCK_INTERVAL: ClockId = ClockId::Boottime;
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    const CLOCK: ClockId = ClockId::Monotonic;
-    let now = clock_gettime(CLOCK);
+    const CLOCK_INTERVAL: ClockId = ClockId::Monotonic;
+    let now = clock_gettime(CLOCK_INTERVAL);
     let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
     Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
 /// How many descriptors the process may have.
 #[must_use]
-pub fn most_descriptors() -> u64 {
+pub fn max_descriptors() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 

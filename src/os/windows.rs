@@ -35,7 +35,7 @@ pub fn since_boot() -> Duration {
 
 /// How many sockets the process may have. There is no limit.
 #[must_use]
-pub const fn most_descriptors() -> u64 {
+pub const fn max_descriptors() -> u64 {
     u64::MAX
 }
 

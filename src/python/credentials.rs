@@ -14,7 +14,7 @@ use crate::host::per_process::PerProcess;
 use crate::master::endpoint::{Credentials, Login};
 use crate::runtime::{Bell, Handle, bell, lock};
 
-type Answer = Arc<Mutex<io::Result<Login>>>;
+type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 
 /// A Python function that gets a callback, and calls it with a username, a password and an error.
 ///
@@ -30,7 +30,7 @@ pub(super) struct CredentialProvider(Arc<Py<PyAny>>);
 /// A provider that is to be asked, and the place for its answer.
 struct Question {
     ask: Arc<Py<PyAny>>,
-    answer: Answer,
+    answer: LoginSlot,
     done: Arc<Bell>,
 }
 
@@ -90,7 +90,7 @@ impl Question {
     fn start_thread(&self, py: Python<'_>) -> PyResult<()> {
         let (answer, done) = (Arc::clone(&self.answer), Arc::clone(&self.done));
         // This runs no bytecode in this thread, and so no signal handler.
-        let tell = PyCFunction::new_closure(py, None, None, move |arguments, _| -> PyResult<()> {
+        let callback = PyCFunction::new_closure(py, None, None, move |arguments, _| -> PyResult<()> {
             let (username, password, failure): (_, _, Option<String>) = arguments.extract()?;
             *lock(&answer) = match failure {
                 None => Ok(Login { username, password }),
@@ -99,7 +99,7 @@ impl Question {
             done.ring();
             Ok(())
         })?;
-        threads(py)?.getattr("start_new_thread")?.call1((&*self.ask, (tell,))).map(drop)
+        threads(py)?.getattr("start_new_thread")?.call1((&*self.ask, (callback,))).map(drop)
     }
 }
 

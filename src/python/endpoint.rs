@@ -130,7 +130,7 @@ fn seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
 
 /// redis-py passes these options to `setsockopt` by number. The numbers are those of Linux and of Apple's systems.
 fn keepalive(enabled: bool, options: HashMap<i64, i64>) -> PyResult<Keepalive> {
-    const IDLE: i64 = if cfg!(target_vendor = "apple") { 0x10 } else { 4 };
+    const IDLE_THRESHOLD: i64 = if cfg!(target_vendor = "apple") { 0x10 } else { 4 };
     const INTERVAL: i64 = if cfg!(target_vendor = "apple") { 0x101 } else { 5 };
     const COUNT: i64 = if cfg!(target_vendor = "apple") { 0x102 } else { 6 };
     const USER_TIMEOUT: Option<i64> = if cfg!(target_os = "linux") { Some(18) } else { None };
@@ -141,7 +141,7 @@ fn keepalive(enabled: bool, options: HashMap<i64, i64>) -> PyResult<Keepalive> {
             PyValueError::new_err(format!("socket_keepalive_options {option}: {value}: expected more than 0"))
         })?;
         match option {
-            IDLE => keepalive.idle = Some(Duration::from_secs(value.into())),
+            IDLE_THRESHOLD => keepalive.idle = Some(Duration::from_secs(value.into())),
             INTERVAL => keepalive.interval = Some(Duration::from_secs(value.into())),
             COUNT => keepalive.count = Some(value),
             option if Some(option) == USER_TIMEOUT => keepalive.user_timeout = Some(value),

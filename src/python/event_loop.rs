@@ -24,7 +24,7 @@ use crate::python::outcome::Outcome;
 use crate::runtime::{Source, lock};
 
 /// If a turn is late by more than this, the event loop was busy with something else.
-const LATE: Duration = Duration::from_millis(20);
+const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// One session of one event loop, and the operations in progress on it.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -157,9 +157,9 @@ impl State {
     /// Answers that have arrived are read first. When the loop was busy for long, deadlines have passed, too, but an
     /// answer that is there comes before its deadline.
     fn turn(&mut self) -> Turn<Option<Outcome>> {
-        let anything = self.queue.as_mut().is_some_and(Queue::take_in);
+        let anything = self.queue.as_mut().is_some_and(Queue::read_events);
         let now = BootClock.now();
-        if anything && self.due.is_some_and(|due| now.since(due) > LATE) {
+        if anything && self.due.is_some_and(|due| now.since(due) > STALL_THRESHOLD) {
             self.session.note_stall(now.since(self.last_turn));
         }
         self.last_turn = now;

@@ -60,7 +60,7 @@ impl Renewals {
 enum Event {
     Lost,
     Renew(Ttl),
-    GiveBack,
+    Release,
     News,
 }
 
@@ -78,7 +78,7 @@ struct Notifier {
 }
 
 impl Notifier {
-    fn tell(&self, event: Event) {
+    fn notify(&self, event: Event) {
         if let Some((inbox, number)) = &*lock(&self.inbox) {
             lock(&inbox.events).push((*number, event));
             inbox.news.notify_one();
@@ -93,19 +93,19 @@ impl Listener for Notifier {
     }
 
     fn lost(&self, _: Reason) {
-        self.tell(Event::Lost);
+        self.notify(Event::Lost);
     }
 
     fn renew(&self, ttl: Ttl) {
-        self.tell(Event::Renew(ttl));
+        self.notify(Event::Renew(ttl));
     }
 
-    fn give_back(&self) {
-        self.tell(Event::GiveBack);
+    fn release(&self) {
+        self.notify(Event::Release);
     }
 
     fn news(&self) {
-        self.tell(Event::News);
+        self.notify(Event::News);
     }
 }
 
@@ -151,7 +151,7 @@ impl Events {
         let in_words = |(number, event)| match event {
             Event::Lost => (number, "lost", 0),
             Event::Renew(ttl) => (number, "renew", ttl.ms),
-            Event::GiveBack => (number, "give back", 0),
+            Event::Release => (number, "give back", 0),
             Event::News => (number, "news", 0),
         };
         Ok(events.into_iter().map(in_words).collect())
@@ -237,7 +237,7 @@ impl LeaseState {
     }
 
     #[getter]
-    fn is_told(&self) -> bool {
+    fn is_notified(&self) -> bool {
         self.read(|state| state.is_notified()).unwrap_or_default()
     }
 

@@ -150,10 +150,10 @@ fn validity_ms(expires_at: Instant, now: Instant) -> u64 {
 /// An error is never equal to an answer, whatever its text: a server may send the error `refused`.
 #[pyclass(frozen, eq, hash, module = "redlock._redlock")]
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Vote(Result<Answer, Error>);
+pub(super) struct Vote(Result<VoteKind, Error>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Answer {
+enum VoteKind {
     Granted,
     Refused,
     Released,
@@ -165,21 +165,21 @@ enum Answer {
 #[pymethods]
 impl Vote {
     #[classattr]
-    const GRANTED: Self = Self(Ok(Answer::Granted));
+    const GRANTED: Self = Self(Ok(VoteKind::Granted));
     #[classattr]
-    const REFUSED: Self = Self(Ok(Answer::Refused));
+    const REFUSED: Self = Self(Ok(VoteKind::Refused));
     #[classattr]
     const NOT_ASKED: Self = Self(Err(Error::NotSent));
     #[classattr]
     const NOT_AWAITED: Self = Self(Err(Error::NotAwaited));
     #[classattr]
-    const RELEASED: Self = Self(Ok(Answer::Released));
+    const RELEASED: Self = Self(Ok(VoteKind::Released));
     #[classattr]
-    const ABSENT: Self = Self(Ok(Answer::Absent));
+    const ABSENT: Self = Self(Ok(VoteKind::Absent));
     #[classattr]
-    const EXTENDED: Self = Self(Ok(Answer::Extended));
+    const EXTENDED: Self = Self(Ok(VoteKind::Extended));
     #[classattr]
-    const TAKEN: Self = Self(Ok(Answer::Taken));
+    const TAKEN: Self = Self(Ok(VoteKind::Taken));
 
     /// An error with this text.
     #[staticmethod]
@@ -219,19 +219,19 @@ impl Vote {
 impl Vote {
     fn text(&self) -> String {
         let word = match &self.0 {
-            Ok(Answer::Granted) => "granted",
-            Ok(Answer::Refused) => "refused",
-            Ok(Answer::Released) => "released",
-            Ok(Answer::Absent) => "absent",
-            Ok(Answer::Extended) => "extended",
-            Ok(Answer::Taken) => "taken",
+            Ok(VoteKind::Granted) => "granted",
+            Ok(VoteKind::Refused) => "refused",
+            Ok(VoteKind::Released) => "released",
+            Ok(VoteKind::Absent) => "absent",
+            Ok(VoteKind::Extended) => "extended",
+            Ok(VoteKind::Taken) => "taken",
             Err(error) => return error.to_string(),
         };
         word.to_owned()
     }
 }
 
-impl From<Grant> for Answer {
+impl From<Grant> for VoteKind {
     fn from(grant: Grant) -> Self {
         match grant {
             Grant::Granted => Self::Granted,
@@ -240,7 +240,7 @@ impl From<Grant> for Answer {
     }
 }
 
-impl From<Release> for Answer {
+impl From<Release> for VoteKind {
     fn from(release: Release) -> Self {
         match release {
             Release::Released => Self::Released,
@@ -249,7 +249,7 @@ impl From<Release> for Answer {
     }
 }
 
-impl From<Extension> for Answer {
+impl From<Extension> for VoteKind {
     fn from(extension: Extension) -> Self {
         match extension {
             Extension::Extended => Self::Extended,
@@ -264,30 +264,30 @@ impl From<Extension> for Answer {
 impl Vote {
     /// Whether it counts towards a quorum that holds a lock.
     pub(super) const fn agrees(&self) -> bool {
-        matches!(self.0, Ok(Answer::Granted | Answer::Extended))
+        matches!(self.0, Ok(VoteKind::Granted | VoteKind::Extended))
     }
 
     pub(super) fn grant(&self) -> request::Vote {
-        self.0.clone().map(|answer| Grant::from(answer == Answer::Granted))
+        self.0.clone().map(|answer| Grant::from(answer == VoteKind::Granted))
     }
 
     pub(super) fn release(&self) -> release::Answer {
         self.0.clone().map(|answer| match answer {
-            Answer::Released => Release::Released,
+            VoteKind::Released => Release::Released,
             _ => Release::Absent,
         })
     }
 
     pub(super) fn extension(&self) -> extend::Answer {
         self.0.clone().map(|answer| match answer {
-            Answer::Extended => Extension::Extended,
-            Answer::Taken => Extension::Taken,
+            VoteKind::Extended => Extension::Extended,
+            VoteKind::Taken => Extension::Taken,
             _ => Extension::Absent,
         })
     }
 }
 
-fn all<T: Clone + Into<Answer>>(replies: &[Result<T, Error>]) -> Vec<Vote> {
+fn all<T: Clone + Into<VoteKind>>(replies: &[Result<T, Error>]) -> Vec<Vote> {
     replies.iter().map(|one| Vote(one.clone().map(Into::into))).collect()
 }
 

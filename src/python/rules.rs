@@ -41,7 +41,7 @@ pub(super) fn pause(delay: f64, left: f64) -> PyResult<(f64, bool)> {
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
 pub(super) fn validity(
-    said: Votes<'_>,
+    replies: Votes<'_>,
     quorum: usize,
     ttl_ms: u64,
     drift_ms: u64,
@@ -49,7 +49,7 @@ pub(super) fn validity(
     now: f64,
 ) -> PyResult<Option<(u64, f64)>> {
     let (start, now) = (instant("start", start)?, instant("now", now)?);
-    if said.iter().filter(|vote| vote.agrees()).count() < quorum {
+    if replies.iter().filter(|vote| vote.agrees()).count() < quorum {
         return Ok(None);
     }
     let expires_at = quorum::expires_at(start, ttl_ms, drift_ms).since_zero().as_secs_f64();
@@ -63,8 +63,8 @@ fn instant(name: &str, since_zero: f64) -> PyResult<Instant> {
 /// Why a lock was not granted.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
-pub(super) fn why_not_granted(said: Votes<'_>, quorum: usize) -> &'static str {
-    let votes: Vec<_> = said.iter().map(|vote| vote.grant()).collect();
+pub(super) fn why_not_granted(replies: Votes<'_>, quorum: usize) -> &'static str {
+    let votes: Vec<_> = replies.iter().map(|vote| vote.grant()).collect();
     match acquire::why_not(&votes, quorum) {
         Refusal::Contended => "contended",
         Refusal::Expired => "expired",
@@ -76,15 +76,15 @@ pub(super) fn why_not_granted(said: Votes<'_>, quorum: usize) -> &'static str {
 /// Why a lock was not released. `None` if it was.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
-pub(super) fn why_not_released(said: Votes<'_>, quorum: usize) -> Option<&'static str> {
-    let answers: Vec<_> = said.iter().map(|vote| vote.release()).collect();
+pub(super) fn why_not_released(replies: Votes<'_>, quorum: usize) -> Option<&'static str> {
+    let answers: Vec<_> = replies.iter().map(|vote| vote.release()).collect();
     release::why_not(&answers, quorum).map(word)
 }
 
 /// Why a lock was not extended.
 #[pyfunction]
 #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
-pub(super) fn why_not_extended(said: Votes<'_>, quorum: usize) -> &'static str {
-    let answers: Vec<_> = said.iter().map(|vote| vote.extension()).collect();
+pub(super) fn why_not_extended(replies: Votes<'_>, quorum: usize) -> &'static str {
+    let answers: Vec<_> = replies.iter().map(|vote| vote.extension()).collect();
     word(extend::why_not(&answers, quorum))
 }

@@ -19,7 +19,7 @@ use crate::runtime::{Descriptor, Source};
 
 /// The longest wait of the thread that runs signal handlers, on Windows. There, Ctrl-C only makes a note for the
 /// interpreter, and ends no wait.
-const LONGEST_DEAF: Duration = Duration::from_millis(50);
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The thread that has imported this module. It is nearly always the one that runs signal handlers.
 static IMPORTER: OnceLock<ThreadId> = OnceLock::new();
@@ -32,7 +32,7 @@ pub(super) struct Caller<'a> {
     /// Whether signal handlers and exceptions are looked for. They are not while the interpreter shuts down and runs
     /// destructors: nothing else could raise an exception then, and it is impossible to return to an interpreter that
     /// is about to end.
-    hears: bool,
+    is_interruptible: bool,
 }
 
 /// A function that does nothing, and `sys.is_finalizing`. They are looked up while the interpreter can still do that.
@@ -55,13 +55,13 @@ impl<'a> Caller<'a> {
             Some((_, is_finalizing)) => is_finalizing.call0(py)?.is_truthy(py)?,
             None => true,
         };
-        Ok(Self { home, hears: !is_finalizing })
+        Ok(Self { home, is_interruptible: !is_finalizing })
     }
 
     /// Runs signal handlers, and raises what they raise. Also raises an exception that another thread has set for this
     /// one: the interpreter does that when it runs a function. Fails in a forked child, too.
     pub(super) fn check(self, py: Python<'_>) -> PyResult<()> {
-        if self.hears {
+        if self.is_interruptible {
             py.check_signals()?;
             if let Some((nothing, _)) = TOOLS.get(py) {
                 nothing.call0(py)?;
@@ -78,8 +78,8 @@ impl<'a> Caller<'a> {
     }
 
     /// Does the same as [`Self::check`], for a thread that is detached from the interpreter.
-    fn look(self) -> PyResult<()> {
-        if !self.hears {
+    fn check_detached(self) -> PyResult<()> {
+        if !self.is_interruptible {
             return Ok(());
         }
         // If there is no interpreter, the process is about to end, and nothing in Python may be touched any more.
@@ -92,7 +92,7 @@ impl<'a> Caller<'a> {
 
     fn wait(self, sources: &[Arc<Source>], timeout: Duration) -> PyResult<bool> {
         match blocking::poll(sources, timeout) {
-            Err(Errno::INTR) => self.look().map(|()| true),
+            Err(Errno::INTR) => self.check_detached().map(|()| true),
             other => other.map_err(|error| std::io::Error::from(error).into()),
         }
     }
@@ -100,10 +100,14 @@ impl<'a> Caller<'a> {
     /// Waits while detached from the interpreter. A signal interrupts the wait, and its handlers run at once. See
     /// [`blocking::attentive`] for those that arrive just before the wait.
     pub(super) fn detached(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
-        let is_deaf = cfg!(windows) && IMPORTER.get() == Some(&thread::current().id());
-        let longest = if is_deaf { LONGEST_DEAF } else { Duration::MAX };
+        let needs_checks = cfg!(windows) && IMPORTER.get() == Some(&thread::current().id());
+        let longest = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
         // An operation that ends after a long wait returns to the interpreter, which must still exist.
-        chained(blocking::attentive(longest, move |sources, timeout| self.wait(sources, timeout), move || self.look()))
+        chained(blocking::attentive(
+            longest,
+            move |sources, timeout| self.wait(sources, timeout),
+            move || self.check_detached(),
+        ))
     }
 
     /// Waits through `select`, attached to the interpreter. Greenlets share one thread, and would mix up what the

@@ -129,13 +129,13 @@ impl Handle {
         }
     }
 
-    /// Has the host watch `source`, until [`Handle::forget`].
+    /// Has the host watch `source`, until [`Handle::unwatch`].
     pub fn watch(&self, source: Arc<Source>) {
         lock(&self.0.sources).push(source);
     }
 
     /// Has the host watch `source` no longer.
-    pub fn forget(&self, source: &Arc<Source>) {
+    pub fn unwatch(&self, source: &Arc<Source>) {
         lock(&self.0.sources).retain(|watched| !Arc::ptr_eq(watched, source));
     }
 }

@@ -138,7 +138,7 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        self.handle.forget(&self.source);
+        self.handle.unwatch(&self.source);
     }
 }
 

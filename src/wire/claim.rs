@@ -25,11 +25,11 @@ pub struct Claim {
 #[derive(Debug, Default)]
 struct State {
     /// The release has begun. No command that takes the lock is sent any more.
-    is_given_back: bool,
+    has_release_begun: bool,
     /// A quorum of masters has lost it. No further master gets it.
     is_lost: bool,
     /// The key is in use for another lock. Nothing is done for this one any more.
-    is_forgotten: bool,
+    is_superseded: bool,
     /// When its validity ends, once it is granted.
     until: Option<Instant>,
     /// When a quorum last said that it has the lock.
@@ -54,7 +54,7 @@ struct AtMaster {
     /// There is already a debt for this master to get the lock, or to keep it.
     is_owed: bool,
     /// The release was sent by the session that settles debts.
-    is_told: bool,
+    is_release_sent: bool,
 }
 
 /// What a master's last answer says about a claim.
@@ -147,7 +147,7 @@ impl Claim {
     #[must_use]
     pub fn is_withdrawn(&self) -> bool {
         let state = lock(&self.state);
-        !state.is_given_back && state.each.iter().any(|at_master| at_master.decision == Some(Decision::Withdrawn))
+        !state.has_release_begun && state.each.iter().any(|at_master| at_master.decision == Some(Decision::Withdrawn))
     }
 
     /// Notes that this master has lost the lock, and is about to get it again.
@@ -162,7 +162,7 @@ impl Claim {
     /// sent, since the release has begun.
     pub fn sent_to(&self, master: usize) -> bool {
         let mut state = lock(&self.state);
-        if state.is_given_back || state.is_lost {
+        if state.has_release_begun || state.is_lost {
             return false;
         }
         let at_master = state.of(master);
@@ -172,8 +172,8 @@ impl Claim {
     }
 
     /// Notes that the release begins: from now on, no command that takes the lock is sent.
-    pub fn give_back(&self) {
-        lock(&self.state).is_given_back = true;
+    pub fn begin_release(&self) {
+        lock(&self.state).has_release_begun = true;
     }
 
     /// Notes that a quorum of masters has lost it, perhaps because another process has released it.
@@ -185,13 +185,13 @@ impl Claim {
     #[must_use]
     pub fn is_over(&self) -> bool {
         let state = lock(&self.state);
-        state.is_given_back || state.is_lost
+        state.has_release_begun || state.is_lost
     }
 
     /// Whether its release has begun.
     #[must_use]
-    pub fn is_given_back(&self) -> bool {
-        lock(&self.state).is_given_back
+    pub fn has_release_begun(&self) -> bool {
+        lock(&self.state).has_release_begun
     }
 
     /// Notes that a quorum has the lock now, and until when it is valid.
@@ -224,14 +224,14 @@ impl Claim {
     }
 
     /// Notes that its key is about to be used for another lock: no release of this one may be sent any more.
-    pub fn forget(&self) {
-        lock(&self.state).is_forgotten = true;
+    pub fn supersede(&self) {
+        lock(&self.state).is_superseded = true;
     }
 
     /// Whether its key is in use for another lock.
     #[must_use]
-    pub fn is_forgotten(&self) -> bool {
-        lock(&self.state).is_forgotten
+    pub fn is_superseded(&self) -> bool {
+        lock(&self.state).is_superseded
     }
 
     /// Notes a debt: this master is to get the lock, or to keep it. Returns `false` if there is one already.
@@ -245,7 +245,7 @@ impl Claim {
     }
 
     /// Notes that it is not known any more whether this master has the lock.
-    pub fn note_doubtful(&self, master: usize) {
+    pub fn note_unknown(&self, master: usize) {
         self.at_master(master, |at_master| at_master.presence = Presence::Unknown);
     }
 
@@ -278,14 +278,14 @@ impl Claim {
     }
 
     /// Notes that the release is sent to this master now, for a caller in another session.
-    pub fn note_told(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.is_told = true);
+    pub fn note_release_sent(&self, master: usize) {
+        self.at_master(master, |at_master| at_master.is_release_sent = true);
     }
 
     /// Whether another session has sent the release to this master.
     #[must_use]
-    pub fn is_told(&self, master: usize) -> bool {
-        self.at_master(master, |at_master| at_master.is_told)
+    pub fn is_release_sent(&self, master: usize) -> bool {
+        self.at_master(master, |at_master| at_master.is_release_sent)
     }
 
     /// Whether this master has confirmed the release.
@@ -386,23 +386,23 @@ mod tests {
         assert!(claim.decide(1, Decision::Withdrawn));
         assert!(claim.is_withdrawn() && claim.is_withdrawn_at(1) && !claim.is_withdrawn_at(0));
         assert!(!claim.granted_at(1) && !claim.is_at(1));
-        claim.give_back();
+        claim.begin_release();
         assert!(!claim.is_withdrawn() && claim.is_withdrawn_at(1));
     }
 
     #[test]
     fn no_master_is_asked_for_a_lock_that_is_released_or_lost() {
-        for end in [Claim::give_back, Claim::lose] {
+        for end in [Claim::begin_release, Claim::lose] {
             let claim = claim();
-            assert!(!claim.is_over() && !claim.is_given_back() && claim.sent_to(0));
+            assert!(!claim.is_over() && !claim.has_release_begun() && claim.sent_to(0));
             end(&claim);
             assert!(claim.is_over() && !claim.sent_to(0));
         }
         let lost = claim();
         lost.lose();
-        assert!(!lost.is_given_back(), "its holder still has to release it");
-        lost.give_back();
-        assert!(lost.is_given_back());
+        assert!(!lost.has_release_begun(), "its holder still has to release it");
+        lost.begin_release();
+        assert!(lost.has_release_begun());
     }
 
     #[test]
@@ -410,7 +410,7 @@ mod tests {
         let claim = claim();
         assert!(!claim.is_at(0) && !claim.is_released_at(0));
         assert!(claim.granted_at(0) && claim.is_at(0) && !claim.is_at(1));
-        claim.note_doubtful(0);
+        claim.note_unknown(0);
         assert!(!claim.is_at(0));
         claim.note_at(0);
         assert!(claim.is_at(0));
@@ -443,10 +443,10 @@ mod tests {
     #[test]
     fn other_sessions_learn_what_was_done_with_a_lock() {
         let claim = claim();
-        assert!(!claim.is_told(1) && !claim.is_forgotten());
-        claim.note_told(1);
-        claim.forget();
-        assert!(claim.is_told(1) && !claim.is_told(0) && claim.is_forgotten());
+        assert!(!claim.is_release_sent(1) && !claim.is_superseded());
+        claim.note_release_sent(1);
+        claim.supersede();
+        assert!(claim.is_release_sent(1) && !claim.is_release_sent(0) && claim.is_superseded());
     }
 
     #[test]

@@ -18,10 +18,10 @@ use crate::wire::script::{BadReply, is_unknown_command};
 /// How long a master keeps a fence after the last use of its lock, at least: 24 h in milliseconds.
 ///
 /// The master's clock takes the place of a fence that has expired. So the clock may be set back by no more than this.
-const LEAST_TTL_MS: u64 = 24 * 60 * 60 * 1000;
+const MIN_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The longest time to live that is sent. Servers refuse some that are a little longer.
-const MOST_TTL_MS: u64 = 1 << 60;
+const MAX_TTL_MS: u64 = 1 << 60;
 
 /// A script and its hash.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub fn propose(highest_seen: u64, since_epoch: Duration) -> u64 {
 /// How long the masters keep the fence of a lock that was taken for `ttl_ms`.
 #[must_use]
 pub fn ttl_ms(ttl_ms: u64) -> u64 {
-    ttl_ms.saturating_mul(2).clamp(LEAST_TTL_MS, MOST_TTL_MS)
+    ttl_ms.saturating_mul(2).clamp(MIN_TTL_MS, MAX_TTL_MS)
 }
 
 /// The answer of one master in either round.
@@ -289,9 +289,9 @@ mod tests {
 
     #[test]
     fn a_fence_outlives_two_leases_and_a_day() {
-        assert_eq!(ttl_ms(1000), LEAST_TTL_MS);
-        assert_eq!(ttl_ms(LEAST_TTL_MS), 2 * LEAST_TTL_MS);
-        assert_eq!(ttl_ms(u64::MAX), MOST_TTL_MS);
+        assert_eq!(ttl_ms(1000), MIN_TTL_MS);
+        assert_eq!(ttl_ms(MIN_TTL_MS), 2 * MIN_TTL_MS);
+        assert_eq!(ttl_ms(u64::MAX), MAX_TTL_MS);
     }
 
     #[test]
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_reply_is_an_error() {
+    fn a_malformed_reply_is_an_error() {
         for line in [
             &b"+OK\r\n"[..],
             b":1\r\n",

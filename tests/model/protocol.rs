@@ -12,7 +12,7 @@ use stateright::{Model, Property};
 const MASTERS: usize = 3;
 
 /// The maximum number of attempts.
-const MOST_ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The conditions, and the rules for making tokens.
 #[derive(Debug, Clone)]
@@ -68,7 +68,7 @@ pub enum Heard {
 pub struct Master {
     lock: Option<u8>,
     fence: u8,
-    heard: [Heard; MOST_ATTEMPTS],
+    heard: [Heard; MAX_ATTEMPTS],
 }
 
 /// The phase of an attempt.
@@ -96,7 +96,7 @@ struct Attempt {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     masters: [Master; MASTERS],
-    attempts: [Attempt; MOST_ATTEMPTS],
+    attempts: [Attempt; MAX_ATTEMPTS],
     forgotten: u8,
     /// The tokens granted so far. Bit n stands for token n.
     tokens: u16,

@@ -30,12 +30,12 @@ const TRIES: u64 = 2;
 /// How many locks are taken in one session, one after another. The reply to one may be taken for the reply to another.
 const LOCKS: usize = 2;
 /// The longest time that a call may take: two rounds with their releases, and a new connection for each exchange.
-const LONGEST_CALL: Duration = Duration::from_secs(20);
+const MAX_CALL: Duration = Duration::from_secs(20);
 /// How much may be read without a request: 64 KiB, and one buffer.
-const MOST_UNASKED: usize = 128 * 1024;
+const MAX_UNASKED: usize = 128 * 1024;
 const FLOOD: usize = 200 * 1024;
 /// More steps would only make the fuzzer slow.
-const MOST_STEPS: usize = 100;
+const MAX_STEPS: usize = 100;
 
 /// What a well-behaved master answers to a `SET`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl Background for Absent {
         true
     }
 
-    fn look(&self) {}
+    fn drain(&self) {}
 }
 
 impl<'a> Stage<'a> {
@@ -175,7 +175,7 @@ impl<'a> Stage<'a> {
                 return value;
             }
             self.go_on();
-            assert!(self.world.now().since(start) < LONGEST_CALL, "the call does not end");
+            assert!(self.world.now().since(start) < MAX_CALL, "the call does not end");
         }
     }
 
@@ -186,7 +186,7 @@ impl<'a> Stage<'a> {
             self.session.turn();
         }
         let most = self.world.most_unasked();
-        assert!(most <= MOST_UNASKED, "{most} bytes were read without a request");
+        assert!(most <= MAX_UNASKED, "{most} bytes were read without a request");
     }
 
     /// Answers the next command to a master if it belongs to the greeting.
@@ -295,5 +295,5 @@ pub(crate) fn decode(data: &[u8]) -> (usize, Vec<Step>) {
         };
         Some(Step { master: code & 7, act })
     });
-    (masters, steps.take(MOST_STEPS).collect())
+    (masters, steps.take(MAX_STEPS).collect())
 }

@@ -139,7 +139,7 @@ impl Background for Noted {
         true
     }
 
-    fn look(&self) {}
+    fn drain(&self) {}
 }
 
 #[test]

@@ -363,7 +363,7 @@ impl World {
     fn masters_that_lost(&self, client: usize, claim: &Claim) -> Vec<usize> {
         let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.holder(resource) == Some(&*claim.key);
         let lost = |&master: &usize| !claim.resources.iter().all(|resource| has(master, resource));
-        let is_known = |master: usize| self.clients[client].healths[master].1.is_well();
+        let is_known = |master: usize| self.clients[client].healths[master].1.is_healthy();
         let reached = |&master: &usize| is_known(master) && self.was_within_reach(client, master, self.now());
         (0..self.nodes.len()).filter(lost).filter(reached).collect()
     }
@@ -383,7 +383,7 @@ impl World {
         let paused = self.clients[client].paused_in_all > extension.paused_before || self.is_paused(client);
         // After a release, the extension asks no more masters. The release may also remove the lock before the
         // extension asks.
-        let goes_on = !extension.claim.is_given_back() && !self.is_being_released(op);
+        let goes_on = !extension.claim.has_release_begun() && !self.is_being_released(op);
         let counts = had_time && in_time && !paused && goes_on && !extension.is_kept && self.plan.broken.is_none();
         if counts && could >= needed && !was_heard {
             let what = format!("op {op}: {could} masters had lost it, and it ends with {how}");

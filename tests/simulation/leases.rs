@@ -59,7 +59,7 @@ impl Listener for Ear {
         unreachable!("there are masters");
     }
 
-    fn give_back(&self) {
+    fn release(&self) {
         unreachable!("there are masters");
     }
 
@@ -177,10 +177,10 @@ impl World {
     pub fn lease_of(&mut self, worker: usize, op: usize, held: &Held) -> Arc<SharedLease> {
         let ttl = Ttl { ms: self.oracle.ttl_ms(op), drift_ms: drift_ms(self.oracle.ttl_ms(op)) };
         let now = self.shown(self.workers[worker].client);
-        let ear = Ear { op, inbox: Arc::clone(&self.leases.inbox) };
+        let wake_session = Ear { op, inbox: Arc::clone(&self.leases.inbox) };
         let (claim, quorum) = (Arc::clone(&held.claim), quorum::majority(self.nodes.len()));
         let state = Lease::new(now, ttl, held.expires_at);
-        let lease = Arc::new(SharedLease::new(claim, quorum, state, Arc::new(ear)));
+        let lease = Arc::new(SharedLease::new(claim, quorum, state, Arc::new(wake_session)));
         let book = Book {
             lease: Arc::clone(&lease),
             worker,
@@ -421,7 +421,7 @@ impl World {
     pub fn end_turn_of_leases(&mut self, session: usize) {
         let inbox = std::mem::take(&mut *open(&self.leases.inbox));
         for (op, told) in inbox {
-            self.note_told(op, &told);
+            self.note_release_sent(op, &told);
         }
         self.note_released();
         let client = self.slots[session].client;
@@ -439,7 +439,7 @@ impl World {
         }
     }
 
-    fn note_told(&mut self, op: usize, told: &Told) {
+    fn note_release_sent(&mut self, op: usize, told: &Told) {
         let book = self.leases.books.get_mut(&op).unwrap();
         let client = self.workers[book.worker].client;
         match *told {
@@ -480,8 +480,8 @@ impl World {
             claim.resources.iter().all(has) && self.was_within_reach(client, *master, since)
         };
         let having = (0..self.nodes.len()).filter(has_it).count();
-        let is_well = having >= quorum::majority(self.nodes.len()) && self.plan.broken.is_none();
-        if is_well && had_time && !was_paused && !is_late {
+        let is_healthy = having >= quorum::majority(self.nodes.len()) && self.plan.broken.is_none();
+        if is_healthy && had_time && !was_paused && !is_late {
             self.violation(
                 Rule::NotExtended,
                 &format!("op {op}: {having} masters have the lock, and it was not extended"),
@@ -534,7 +534,7 @@ impl World {
         let mut given_back = Vec::new();
         self.leases.renewing.retain_mut(|renewing| {
             let ended = if renewing.session == session { renewing.result.try_recv().ok() } else { None };
-            given_back.extend(ended.filter(|&is_given_back| is_given_back).map(|_| renewing.op));
+            given_back.extend(ended.filter(|&has_release_begun| has_release_begun).map(|_| renewing.op));
             ended.is_none()
         });
         for op in given_back {

@@ -43,9 +43,9 @@ pub mod mutants {
 # worlds are small, as in `make soak`. The last trial has only worlds where other clients release the locks.
 TRIALS = [
     ("redlock", ["--skip=host::"], {}),
-    ("simulation", ["nothing_lies"], {"SEEDS": "300"}),
-    ("simulation", ["nothing_lies", "what_once"], {"SEEDS": "1500"}),
-    ("simulation", ["nothing_lies"], {"SEEDS": "3000", "STEP": "20", "FIRST_SEED": "1797840700652219626"}),
+    ("simulation", ["no_world_breaks_a_rule"], {"SEEDS": "300"}),
+    ("simulation", ["no_world_breaks_a_rule", "seeds_that_once_failed"], {"SEEDS": "1500"}),
+    ("simulation", ["no_world_breaks_a_rule"], {"SEEDS": "3000", "STEP": "20", "FIRST_SEED": "1797840700652219626"}),
 ]
 QUICK = 2  # this many of them take little time
 WORLDS = {"FIRST_SEED": "1797840700652219610", "FAILURES": "1"}

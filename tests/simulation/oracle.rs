@@ -283,18 +283,18 @@ impl World {
     /// The longest time that a release may take: a new connection, the last of three commands, and all of that once
     /// more.
     pub fn release_bound(&self) -> Nanos {
-        let patience = self.plan.socket_timeout;
-        2 * (patience + 3 * patience)
+        let timeout = self.plan.socket_timeout;
+        2 * (timeout + 3 * timeout)
     }
 
     /// The longest time that a lock may take. Each try may wait for one master and then for all others. The releases of
     /// failed tries and the pauses are added.
     pub fn lock_bound(&self, ttl_ms: u64) -> Nanos {
-        let patience = (ttl_ms * MS / 2).min(2 * self.plan.socket_timeout.max(500 * MS));
+        let round = (ttl_ms * MS / 2).min(2 * self.plan.socket_timeout.max(500 * MS));
         if let Some(timeout) = self.plan.timeout {
             return timeout + if self.is_quick(ttl_ms) { 16 * self.plan.longest_delay() } else { self.release_bound() };
         }
-        self.plan.tries * (patience + self.release_bound()) + (self.plan.tries - 1) * self.plan.retry_delay
+        self.plan.tries * (round + self.release_bound()) + (self.plan.tries - 1) * self.plan.retry_delay
     }
 
     /// Whether nothing ever goes wrong, and there is enough time for everything.

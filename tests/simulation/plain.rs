@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn they_answer_as_redis_does() {
+    fn simulated_masters_answer_as_redis_does() {
         for (protocol, nil) in [(Protocol::Resp3, "_"), (Protocol::Resp2, "$-1")] {
             let (mut master, _) = master(Kind::Redis7);
             for (command, answer) in ANSWERS {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_a_key_is_told_and_what_does_not_is_not() {
+    fn only_a_change_of_a_key_is_pushed() {
         let (mut master, truth) = master(Kind::Redis7);
         let mut changes = |command| {
             ask(&mut master, Protocol::Resp3, command);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_master_takes_no_more_and_lets_go() {
+    fn a_full_master_refuses_locks_but_releases_them() {
         let (mut master, _) = master(Kind::Redis7);
         ask(&mut master, Protocol::Resp3, "RPUSH q a");
         master.out_of_memory = true;

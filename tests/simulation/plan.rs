@@ -179,7 +179,7 @@ impl Plan {
             plan.shrink(&mut random);
         }
         plan.draw_delays(&mut random);
-        plan.draw_patience(&mut random);
+        plan.draw_timeout(&mut random);
         if broken.is_some() {
             plan.break_it(&mut random);
         } else if random.random_bool(0.8) {
@@ -345,7 +345,7 @@ impl Plan {
     }
 
     /// In some worlds, callers wait until a timeout. Their pauses may be long enough to show a missed notification.
-    fn draw_patience(&mut self, random: &mut StdRng) {
+    fn draw_timeout(&mut self, random: &mut StdRng) {
         if random.random_bool(0.4) {
             self.ttl_ms = self.ttl_ms.max(log_uniform(random, 30, 6000));
             self.tries = u64::MAX;

@@ -27,7 +27,7 @@ use super::worker::Worker;
 use super::{Bug, steps_wall_clock, waits_uncut};
 
 /// The library checks the clock again after this time, whatever it waits for.
-const LONGEST_WAIT: Nanos = SECOND;
+const MAX_WAIT: Nanos = SECOND;
 
 /// What happens at one moment.
 #[derive(Debug, Hash)]
@@ -189,7 +189,7 @@ impl redlock::engine::owed::Background for Background {
         true
     }
 
-    fn look(&self) {
+    fn drain(&self) {
         open(&self.actions).looking.insert(self.client);
     }
 }
@@ -599,7 +599,7 @@ impl World {
         self.pause(client, lasting);
         self.clients[client].asleep_until = awake;
         // Everything that is due by then is late by up to one wait.
-        self.clients[client].paused_in_all += LONGEST_WAIT;
+        self.clients[client].paused_in_all += MAX_WAIT;
         for session in (0..self.slots.len()).filter(|&session| self.slots[session].client == client).collect::<Vec<_>>()
         {
             if let Some(deadline) = self.slots[session].armed.take() {
@@ -627,7 +627,7 @@ impl World {
     fn end_of_wait(&mut self, at: Nanos, awake: Nanos, is_cut: bool) -> Nanos {
         let left = at.saturating_sub(self.now());
         if is_cut && !waits_uncut(self.bug) {
-            at.max(awake + left.min(self.random.random_range(0..LONGEST_WAIT)))
+            at.max(awake + left.min(self.random.random_range(0..MAX_WAIT)))
         } else {
             awake + left
         }

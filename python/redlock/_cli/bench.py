@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from redlock._cli import masters
 from redlock._cli.durations import format_duration, percentile
 from redlock._cli.locks import outage
-from redlock._cli.output import DONE, NOT_DONE, OUTAGE, Output, table, use_colour
+from redlock._cli.output import DONE, NOT_DONE, OUTAGE, Output, table, use_color
 
 if TYPE_CHECKING:
     import argparse
@@ -68,7 +68,7 @@ def _report(out: Output, manager: Redlock, times: dict[str, list[float]], failed
     }
     count = len(times["lock"])
     rows = [(step, *(format_duration(figure) for figure in figures[step].values())) for step in STEPS]
-    text = table(("", ">P50", ">P90", ">P99", ">MAX"), rows, colour=use_colour())
+    text = table(("", ">P50", ">P90", ">P99", ">MAX"), rows, color=use_color())
     rest = f"; {failed} failed: see `redlock doctor`" if failed else ""
     names = masters.names(manager)
     facts = {"masters": names, "rounds": count, "failed": failed, "ms": figures}

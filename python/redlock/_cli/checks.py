@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     Level = Literal["ok", "unknown", "warning", "wrong"]
 
 # How long a round waits for a master that does not answer; see docs/design.md.
-PATIENCE_MS = 500
+ROUND_TIMEOUT_MS = 500
 CLOCK_WARNING_MS, CLOCK_WRONG_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
 # The last day with fixes. Redis: https://endoflife.date/redis; Valkey: three years from the first release of a minor
 # version (https://valkey.io/topics/releases). Versions older than these get no more fixes, and newer ones still do.
@@ -278,18 +278,18 @@ def _clocks(case: Case) -> Iterator[Finding]:
 
 
 def _latency(case: Case) -> Iterator[Finding]:
-    patience = min(case.ttl_ms / 2, PATIENCE_MS)
+    timeout = min(case.ttl_ms / 2, ROUND_TIMEOUT_MS)
     for each in case.asked:
         p99 = percentile(each.round_trips_ms, 99)
         if p99 is None:
             yield _unknown("latency", each, "GET is not allowed")
-        elif p99 > patience / 5:
+        elif p99 > timeout / 5:
             yield Finding(
                 "latency",
-                "wrong" if p99 > patience else "warning",
+                "wrong" if p99 > timeout else "warning",
                 each.name,
                 f"is slow: p50 {format_duration(percentile(each.round_trips_ms, 50))}, p99 {format_duration(p99)}",
-                f"with a TTL of {format_duration(case.ttl_ms)}, a round waits up to {format_duration(patience)} for a "
+                f"with a TTL of {format_duration(case.ttl_ms)}, a round waits up to {format_duration(timeout)} for a "
                 "master, and the lock is valid for less time",
                 "move it nearer, check its SLOWLOG, or use a longer TTL",
             )
@@ -377,12 +377,12 @@ _WHY_TRIED = {
 
 def _trial(case: Case) -> Iterator[Finding]:
     for each in case.asked:
-        for step, said in (each.trial or {}).items():
+        for step, reply in (each.trial or {}).items():
             yield Finding(
                 "trial",
                 "wrong" if step in ("lock", "release") else "warning",
                 each.name,
-                f"{step} failed: {said}",
+                f"{step} failed: {reply}",
                 _WHY_TRIED[step],
                 "give the user these rights; if it has them for certain names only, use --name",
             )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from redlock._cli.checks import CHECKS, judge
 from redlock._cli.durations import format_duration, percentile
 from redlock._cli.facts import gather
-from redlock._cli.output import DONE, Output, printable, style, table, use_colour
+from redlock._cli.output import DONE, Output, printable, style, table, use_color
 
 if TYPE_CHECKING:
     import argparse
@@ -51,16 +51,16 @@ def _facts(each: Facts) -> dict[str, Any]:
 
 
 def _format(masters: Sequence[Facts], findings: Sequence[Finding]) -> str:
-    colour = use_colour()
+    color = use_color()
     headings = ("MASTER", "SERVER", "ROLE", "AOF", "MEMORY FULL", ">CLOCK", ">P50", ">P99")
-    lines = [table(headings, map(_row, masters), colour=colour), ""]
+    lines = [table(headings, map(_row, masters), color=color), ""]
     same: dict[Finding, list[str]] = {}  # equal findings, with the masters that have them
     for each in findings:
         same.setdefault(each._replace(master=None), []).append(each.master or "")
     for each, names in same.items():
-        light = style("●" if colour else each.level, _COLOURS[each.level], on=colour)
+        light = style("●" if color else each.level, _COLOURS[each.level], on=color)
         whose = ", ".join(filter(None, names))
-        lines.append(f"{light} {style(each.check, 'bold', on=colour)}: {whose}{whose and ' '}{printable(each.what)}")
+        lines.append(f"{light} {style(each.check, 'bold', on=color)}: {whose}{whose and ' '}{printable(each.what)}")
         lines += [f"    {mark} {text}" for mark, text in (("why:", each.why), ("do: ", each.remedy)) if text]
     return "\n".join(lines)
 

@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_MOST_DAYS = 1_000  # the system cannot wait for much longer at once
-_LEAST_TTL_MS = 3  # less leaves no validity
+_MAX_DAYS = 1_000  # the system cannot wait for much longer at once
+_MIN_TTL_MS = 3  # less leaves no validity
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
 _TEXT = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 
@@ -34,8 +34,8 @@ def milliseconds(text: str) -> int:
             raise argparse.ArgumentTypeError(f"{text}: expected a duration, {text}s?")
         raise argparse.ArgumentTypeError(f"invalid duration: {text!r} (500ms, 10s, 2m, 1h)")
     ms = float(found[1]) * _UNITS_MS[found[2]]
-    if ms > _MOST_DAYS * _UNITS_MS["d"]:
-        raise argparse.ArgumentTypeError(f"{text}: expected at most {_MOST_DAYS}d")
+    if ms > _MAX_DAYS * _UNITS_MS["d"]:
+        raise argparse.ArgumentTypeError(f"{text}: expected at most {_MAX_DAYS}d")
     return round(ms)
 
 
@@ -78,8 +78,8 @@ def bare_ttl(text: str) -> int:
 
 
 def _lasting(text: str, ms: int) -> int:
-    if ms < _LEAST_TTL_MS:
-        raise argparse.ArgumentTypeError(f"{text}: expected at least {_LEAST_TTL_MS}ms")
+    if ms < _MIN_TTL_MS:
+        raise argparse.ArgumentTypeError(f"{text}: expected at least {_MIN_TTL_MS}ms")
     return ms
 
 

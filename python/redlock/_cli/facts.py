@@ -219,17 +219,17 @@ def _try_lock(url: str, name: str, ttl: int) -> dict[str, str]:
     manager = Redlock([url])
     locked = manager.try_lock(name, ttl)
     if not locked.lock:
-        return {"lock": _said(locked)}
+        return {"lock": _error_of(locked)}
     extended = manager.try_extend(locked.lock, ttl)
     seen = manager.inspect(name)[0]
     released = manager.try_unlock(locked.lock)
-    said = {
-        "extend": None if extended else _said(extended),
+    replies = {
+        "extend": None if extended else _error_of(extended),
         "inspect": seen.error,
-        "release": None if released else _said(released),
+        "release": None if released else _error_of(released),
     }
-    return {step: error for step, error in said.items() if error is not None}
+    return {step: error for step, error in replies.items() if error is not None}
 
 
-def _said(attempt: Attempt) -> str:
+def _error_of(attempt: Attempt) -> str:
     return attempt.masters[0][1]

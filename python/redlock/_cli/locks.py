@@ -19,7 +19,7 @@ from redlock._cli.output import (
     printable,
     style,
     table,
-    use_colour,
+    use_color,
     votes,
 )
 from redlock._cli.process import ended_late
@@ -74,12 +74,12 @@ def unlock(options: argparse.Namespace) -> int:
     attempt = masters.manager(options).try_unlock(Lock(0, masters.resource(options), options.key))
     if attempt.reason == "unavailable":
         return outage(out, options.name, attempt)
-    said = votes(attempt.masters)
+    replies = votes(attempt.masters)
     if not attempt:
-        facts = {"name": options.name, "error": "not held", "masters": said}
+        facts = {"name": options.name, "error": "not held", "masters": replies}
         return _lost(out, "no master held this lock with this key", facts)
     out.say("ok")
-    out.result({"name": options.name, "released": True, "masters": said})
+    out.result({"name": options.name, "released": True, "masters": replies})
     return DONE
 
 
@@ -179,20 +179,20 @@ def find_holder(seen: Sequence[MasterView], quorum: int) -> tuple[str | None, in
 
 
 def _format(name: str, seen: Sequence[MasterView], quorum: int) -> str:
-    colour = use_colour()
+    color = use_color()
     holder, left, owner = find_holder(seen, quorum)
     answered = sum(each.error is None for each in seen)
     if answered < quorum:
-        verdict = style(f"unknown: {answered} of {len(seen)} masters answered", "red", on=colour)
+        verdict = style(f"unknown: {answered} of {len(seen)} masters answered", "red", on=color)
     elif holder is None:
-        verdict = style("free", "green", on=colour)
+        verdict = style("free", "green", on=color)
     else:
-        verdict = style(f"held by {printable(owner) if owner else holder}", "yellow", on=colour)
+        verdict = style(f"held by {printable(owner) if owner else holder}", "yellow", on=color)
         verdict += "" if left is None else f", {format_duration(left)} left"
     if waiting := sum(each.waiting for each in seen):
         verdict += f", {waiting} in the queue"
     rows = [(each.master, each.error or each.holder or "free", _left(each)) for each in seen]
-    return f"{name}: {verdict}\n\n{table(('MASTER', 'HOLDER', '>LEFT'), rows, colour=colour)}"
+    return f"{name}: {verdict}\n\n{table(('MASTER', 'HOLDER', '>LEFT'), rows, color=color)}"
 
 
 def _left(each: MasterView) -> str:

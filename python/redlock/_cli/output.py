@@ -41,7 +41,7 @@ class Output:
     def warn(self, text: str, masters: Iterable[tuple[str, str]] = ()) -> None:
         """Print a line to stderr that ``--quiet`` does not hide, and below it the answer of each master."""
         if not self.json:
-            write("\n".join([text, *(f"  {master}: {said}" for master, said in masters)]), sys.stderr)
+            write("\n".join([text, *(f"  {master}: {reply}" for master, reply in masters)]), sys.stderr)
 
     def result(self, facts: dict[str, Any], text: str = "") -> None:
         """Print the result: ``facts`` with ``--json``, otherwise ``text``, unless it is empty."""
@@ -86,18 +86,18 @@ def as_in_shells(code: int) -> int:
 
 def votes(masters: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
     """Return the masters' answers for JSON."""
-    return [{"master": master, "said": said} for master, said in masters]
+    return [{"master": master, "said": reply} for master, reply in masters]
 
 
-def use_colour(stream: TextIO | None = None) -> bool:
+def use_color(stream: TextIO | None = None) -> bool:
     """Whether to use colours: only on a terminal that has them, and not with NO_COLOR (https://no-color.org)."""
     stream = stream or sys.stdout
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def style(text: str, colour: str, *, on: bool) -> str:
-    """Return ``text`` in a colour if ``on`` is set, otherwise unchanged."""
-    return f"\x1b[{_COLOURS[colour]}m{text}\x1b[0m" if on and text else text
+def style(text: str, color: str, *, on: bool) -> str:
+    """Return ``text`` in a color if ``on`` is set, otherwise unchanged."""
+    return f"\x1b[{_COLOURS[color]}m{text}\x1b[0m" if on and text else text
 
 
 def printable(text: str) -> str:
@@ -105,7 +105,7 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
-def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, colour: bool = False) -> str:
+def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, color: bool = False) -> str:
     """Format a table. A heading that begins with ``>`` is for a column of numbers."""
     names = [heading.lstrip(">") for heading in headings]
     body = [list(row) for row in rows]
@@ -118,4 +118,4 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, colour: boo
         )
         return "  ".join(aligned).rstrip()
 
-    return "\n".join([style(line(names), "dim", on=colour), *map(line, body)])
+    return "\n".join([style(line(names), "dim", on=color), *map(line, body)])

@@ -14,7 +14,7 @@ from redlock import MasterView
 from redlock._cli import masters
 from redlock._cli.durations import format_duration
 from redlock._cli.locks import find_holder
-from redlock._cli.output import DONE, OUTAGE, Output, printable, style, table, use_colour
+from redlock._cli.output import DONE, OUTAGE, Output, printable, style, table, use_color
 from redlock._cli.probes import error_text, probes
 from redlock._outcomes import digest, owner_of
 from redlock._redis_py.endpoints import name_of
@@ -60,7 +60,7 @@ def watch(options: argparse.Namespace) -> int:
     out = Output(options)
     clients = probes(masters.urls(options), TIMEOUT)
     quorum = majority(len(clients))
-    alive = use_colour() and not out.json and options.count != 1
+    alive = use_color() and not out.json and options.count != 1
     for number, looks in enumerate(_looks(clients, options)):
         held = locks(looks, quorum)
         facts = {"masters": [_facts(each) for each in looks], "locks": [vars(each) for each in held]}
@@ -149,7 +149,7 @@ def _facts(look: Look) -> dict[str, Any]:
 
 
 def _format(looks: Sequence[Look], held: Sequence[Held], limit: int) -> str:
-    colour = use_colour()
+    color = use_color()
     states = [
         (each.master, _state(each), format_duration(each.ping_ms), "" if each.keys is None else str(each.keys))
         for each in looks
@@ -164,9 +164,9 @@ def _format(looks: Sequence[Look], held: Sequence[Held], limit: int) -> str:
         for each in held[:limit]
     ]
     more = f"\n... and {len(held) - limit} more" if len(held) > limit else ""
-    heading = style(time.strftime("%H:%M:%S"), "dim", on=colour)
-    tables = [table(("MASTER", "STATE", ">PING", ">KEYS"), states, colour=colour)]
-    tables.append(table(("LOCK", "HOLDER", ">LEFT", ">MASTERS"), rows, colour=colour) + more if rows else "no locks")
+    heading = style(time.strftime("%H:%M:%S"), "dim", on=color)
+    tables = [table(("MASTER", "STATE", ">PING", ">KEYS"), states, color=color)]
+    tables.append(table(("LOCK", "HOLDER", ">LEFT", ">MASTERS"), rows, color=color) + more if rows else "no locks")
     return "\n\n".join([heading, *tables])
 
 

@@ -25,7 +25,7 @@ from redlock._redis_py.endpoints import name_of
 from redlock._redis_py.masters import AsyncClients, Masters
 from redlock._redlock import Engine, Held, Operation, Vote, now, random_key, validity
 from redlock._stats import Activity
-from redlock._types import Encodable, Sighting, SupportsSetEval
+from redlock._types import Encodable, RawView, SupportsSetEval
 
 logger = logging.getLogger("redlock")
 
@@ -100,7 +100,7 @@ class Master(Protocol):
             NotImplementedError: the client has no such methods.
         """
 
-    def inspect(self, resource: Encodable) -> Sighting:
+    def inspect(self, resource: Encodable) -> RawView:
         """Return the holder's key, and until when."""
 
 
@@ -135,8 +135,8 @@ class ClientMaster:
         if not (callable(getattr(self.origin, "get", None)) and callable(getattr(self.origin, "pttl", None))):
             raise NotImplementedError(f"cannot inspect: a {type(self.origin).__qualname__} has no get and pttl")
 
-    def inspect(self, resource: Encodable) -> Sighting:
-        return _sighting(self.origin.get(resource), self.origin.pttl(resource))
+    def inspect(self, resource: Encodable) -> RawView:
+        return _raw_view(self.origin.get(resource), self.origin.pttl(resource))
 
 
 class EngineMaster:
@@ -167,7 +167,7 @@ class EngineMaster:
     def check_inspects(self) -> None:
         pass
 
-    def inspect(self, resource: Encodable) -> Sighting:
+    def inspect(self, resource: Encodable) -> RawView:
         (found,) = self.origin.run(Operation.inspect(encode("resource", resource)))
         return found
 
@@ -177,7 +177,7 @@ def _extension(reply: Any) -> Vote:
     return _EXTENSIONS.get(reply) or Vote.failure(f"unexpected reply: {reply!r:.80}")
 
 
-def _sighting(key: Any, ttl: int) -> Sighting:
+def _raw_view(key: Any, ttl: int) -> RawView:
     """Return the result of a client's ``get`` and ``pttl``."""
     if key is None or ttl == -2:  # noqa: PLR2004 - this means that the key expired after the `get`
         return None, None, None, 0
@@ -336,7 +336,7 @@ class ClientBackend(Backend[None]):
     def check_extends(self) -> None:
         self._check_not_overridden("extend")
 
-    def inspect(self, resource: Encodable) -> list[Sighting]:
+    def inspect(self, resource: Encodable) -> list[RawView]:
         self._check_not_overridden("inspect")
         for master in self._masters:
             master.check_inspects()
@@ -411,7 +411,7 @@ def extend_at(master: Master, resources: Sequence[Encodable], key: Encodable, tt
     return vote
 
 
-def _inspect_at(master: Master, resource: Encodable) -> Sighting:
+def _inspect_at(master: Master, resource: Encodable) -> RawView:
     try:
         return master.inspect(resource)
     except FAILURES as error:
@@ -517,7 +517,7 @@ class AsyncClientBackend(AsyncBackend[None]):
         votes = await _all(_async_extend_at(each, names, key, times[0]) for each in self._clients)
         return _grant_of(votes, self.quorum, times, start, key) or votes
 
-    async def inspect(self, resource: Encodable) -> list[Sighting]:
+    async def inspect(self, resource: Encodable) -> list[RawView]:
         for client in self._clients:
             ClientMaster(client).check_inspects()
         (name,) = self.encoded((resource,))
@@ -556,9 +556,9 @@ async def _async_extend_at(client: Any, resources: Sequence[Encodable], key: Enc
     return vote
 
 
-async def _async_inspect_at(client: Any, resource: Encodable) -> Sighting:
+async def _async_inspect_at(client: Any, resource: Encodable) -> RawView:
     try:
-        return _sighting(await client.get(resource), await client.pttl(resource))
+        return _raw_view(await client.get(resource), await client.pttl(resource))
     except FAILURES as error:
         return None, None, _text_of(error), 0
 

@@ -29,7 +29,7 @@ logger = logging.getLogger("redlock")
 # A cache, since to read an item takes longer than a lock: the endpoint of an item, and the class of its connections.
 # The keys contain the functions of redis-py that read the item, which a test may replace.
 _READ: dict[object, tuple[Endpoint, Any]] = {}
-_MOST_READ = 100
+_MAX_READ = 100
 _PLAIN = frozenset({str, bytes, int, float, bool, type(None)})
 _WITHOUT_TLS = (redis.connection.Connection, redis.connection.UnixDomainSocketConnection)
 _READERS = operator.attrgetter(
@@ -185,7 +185,7 @@ class Masters:
             for key, endpoint, server in zip(keys, masters.endpoints, servers, strict=True):
                 kind = cast("Any", server).connection_pool.connection_class
                 if key is not None and kind in _WITHOUT_TLS:  # for TLS, files and the environment are read each time
-                    if len(_READ) >= _MOST_READ:
+                    if len(_READ) >= _MAX_READ:
                         _READ.clear()
                     _READ[key] = endpoint, kind
         return masters

@@ -23,8 +23,8 @@ from redlock.demo.score import STEPS, Phase, PlainView, Score, View
 from redlock.demo.workers import Workers, handling
 
 REFRESH = 0.1  # seconds between two readings of the masters
-LEAST_SECONDS = 5
-MOST_WORKERS = 50
+MIN_SECONDS = 5
+MAX_WORKERS = 50
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -59,10 +59,10 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=6, help="competing processes, 2 to 50 (default: 6)")
     parser.add_argument("--plain", action="store_true", help="lines instead of a live table")
     options = parser.parse_args(argv)
-    if not options.seconds >= LEAST_SECONDS:  # unlike `<`, this also refuses NaN
-        parser.error(f"--seconds: {options.seconds:g} is below {LEAST_SECONDS}")
-    if options.workers not in range(2, MOST_WORKERS + 1):
-        parser.error(f"--workers: {options.workers} is not between 2 and {MOST_WORKERS}")
+    if not options.seconds >= MIN_SECONDS:  # unlike `<`, this also refuses NaN
+        parser.error(f"--seconds: {options.seconds:g} is below {MIN_SECONDS}")
+    if options.workers not in range(2, MAX_WORKERS + 1):
+        parser.error(f"--workers: {options.workers} is not between 2 and {MAX_WORKERS}")
     return options
 
 

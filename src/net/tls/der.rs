@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn other_times_are_refused() {
+    fn malformed_times_are_refused() {
         for text in
             ["", "Z", "20261127191234", "20261327191234Z", "20261100191234Z", "2026112719123Z", "2026112719+234Z"]
         {

@@ -32,16 +32,16 @@ def dlm(servers):
     return made
 
 
-def keepers():
+def renewers():
     return [thread for thread in threading.enumerate() if thread.name == "redlock-keeper"]
 
 
-def wait_for_no_keeper():
-    wait_until(lambda: not keepers(), what="the end of the keeper")
+def wait_for_no_renewer():
+    wait_until(lambda: not renewers(), what="the end of the renewer")
 
 
-def wait_for_one_keeper():
-    wait_until(lambda: len(keepers()) == 1, what="one keeper")
+def wait_for_one_renewer():
+    wait_until(lambda: len(renewers()) == 1, what="one renewer")
 
 
 # -- extending ---------------------------------------------------------------------------------------------------------
@@ -62,24 +62,24 @@ def test_a_slow_holder_keeps_its_lease(servers, dlm):
     nothing_left(servers)
 
 
-def test_one_keeper_thread_runs_and_only_while_it_is_needed(servers, dlm):
-    wait_for_no_keeper()
+def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
+    wait_for_no_renewer()
     with dlm.acquire("r", TTL):
-        assert keepers() == []
+        assert renewers() == []
     leases = [dlm.acquire(f"r{number}", SHORT, auto_extend=True) for number in range(20)]
-    wait_for_one_keeper()
-    assert keepers()[0].daemon
+    wait_for_one_renewer()
+    assert renewers()[0].daemon
     time.sleep(3 * SHORT / 1000)
     assert [lease.lost.is_set() for lease in leases] == [False] * 20
     for lease in leases:
-        assert len(keepers()) == 1
+        assert len(renewers()) == 1
         lease.release()
-    wait_for_no_keeper()
+    wait_for_no_renewer()
     with dlm.acquire("r", SHORT, auto_extend=True):
-        wait_for_one_keeper()
+        wait_for_one_renewer()
         time.sleep(2 * SHORT / 1000)
     assert dlm.stats().lost == 0
-    wait_for_no_keeper()
+    wait_for_no_renewer()
 
 
 def test_holder_can_also_extend_a_lease_with_auto_extend(servers, dlm):
@@ -152,7 +152,7 @@ def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail
     assert left > 0
     assert lease.released_in_time is False
     assert dlm.stats().lost == 1
-    wait_for_no_keeper()
+    wait_for_no_renewer()
 
 
 def test_lease_taken_over_by_another_client_is_lost_at_once(servers, dlm):
@@ -228,7 +228,7 @@ NO_THREADS = """
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="limits are the system's own")
-def test_acquire_releases_the_lock_if_the_keeper_thread_cannot_start(servers):
+def test_acquire_releases_the_lock_if_the_renewer_thread_cannot_start(servers):
     """No thread can be started, as when the limit of processes is reached."""
     said = run(
         """
@@ -473,7 +473,7 @@ def test_dropped_lease_is_released(servers, dlm):
     assert "['r', 's']" in str(warning.message)
     assert dlm.stats().held == 0
     nothing_left(servers)
-    wait_for_no_keeper()
+    wait_for_no_renewer()
     assert (dlm.stats().released, dlm.stats().lost) == (before.released + 1, before.lost)
 
 
@@ -483,10 +483,10 @@ def test_lease_dropped_with_its_manager_is_released(servers):
     del dlm
     assert len(drop(leases)) == 1
     nothing_left(servers)
-    wait_for_no_keeper()
+    wait_for_no_renewer()
 
 
-@pytest.mark.filterwarnings("ignore:a lease on:ResourceWarning")  # if the keeper has the last reference
+@pytest.mark.filterwarnings("ignore:a lease on:ResourceWarning")  # if the renewer has the last reference
 def test_lease_dropped_during_its_extension_is_released(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
@@ -498,7 +498,7 @@ def test_lease_dropped_during_its_extension_is_released(servers, through):
     drop(leases)
     wait_until(lambda: dlm.stats().held == 0)
     nothing_left(servers)
-    wait_for_no_keeper()
+    wait_for_no_renewer()
 
 
 def test_dropped_leases_do_not_stop_the_extension_of_others(servers, dlm):
@@ -554,7 +554,7 @@ def test_lease_is_not_extended_after_its_release(servers, dlm):
         thread.join(60)
     assert not any(server.keys() for server in servers)
     assert dlm.stats().extended > 0
-    wait_for_no_keeper()
+    wait_for_no_renewer()
 
 
 @pytest.mark.parametrize("auto_extend", [True, False])
@@ -583,7 +583,7 @@ def test_release_waits_for_an_extension_in_progress(servers, through, auto_exten
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_forked_child_has_its_own_keeper_thread(servers):
+def test_forked_child_has_its_own_renewer_thread(servers):
     said = run(
         """
         import warnings
@@ -635,7 +635,7 @@ def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(s
         assert program.finish()[0] == 0
 
 
-def test_interpreter_exit_does_not_wait_for_the_keeper_thread(servers):
+def test_interpreter_exit_does_not_wait_for_the_renewer_thread(servers):
     run(
         """
         dlm = Redlock(sys.argv[1:])
