@@ -51,42 +51,22 @@ pub enum Verdict {
     Denied,
 }
 
-/// Counts the votes of one round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tally {
-    quorum: usize,
-    granted: usize,
-    open: usize,
+/// The verdict when `granted` masters have agreed, and `open` more may still do so.
+#[must_use]
+pub const fn verdict(granted: usize, open: usize, quorum: usize) -> Verdict {
+    if granted >= quorum {
+        Verdict::Granted
+    } else if granted + open < quorum {
+        Verdict::Denied
+    } else {
+        Verdict::Open
+    }
 }
 
-impl Tally {
-    /// A count that waits for `awaited` masters, `quorum` of which must grant.
-    #[must_use]
-    pub const fn new(quorum: usize, awaited: usize) -> Self {
-        Self { quorum, granted: 0, open: awaited }
-    }
-
-    /// A master that was waited for has answered, or will not answer any more.
-    pub const fn close_one(&mut self) {
-        self.open = self.open.saturating_sub(1);
-    }
-
-    /// A master has granted.
-    pub const fn grant(&mut self) {
-        self.granted += 1;
-    }
-
-    /// The verdict on the votes so far.
-    #[must_use]
-    pub const fn verdict(&self) -> Verdict {
-        if self.granted >= self.quorum {
-            Verdict::Granted
-        } else if self.granted + self.open < self.quorum {
-            Verdict::Denied
-        } else {
-            Verdict::Open
-        }
-    }
+/// Whether a quorum is still possible if `lost` of the `masters` cannot be a part of it.
+#[must_use]
+pub const fn is_possible(masters: usize, lost: usize, quorum: usize) -> bool {
+    lost + quorum <= masters
 }
 
 #[cfg(test)]
@@ -130,15 +110,16 @@ mod tests {
 
     #[test]
     fn a_round_is_over_as_soon_as_it_is_decided() {
-        let mut round = Tally::new(2, 3);
-        assert_eq!(round.verdict(), Verdict::Open);
-        round.close_one();
-        assert_eq!(round.verdict(), Verdict::Open);
-        round.close_one();
-        assert_eq!(round.verdict(), Verdict::Denied);
-        round.grant();
-        round.grant();
-        assert_eq!(round.verdict(), Verdict::Granted);
+        assert_eq!(verdict(0, 3, 2), Verdict::Open);
+        assert_eq!(verdict(0, 2, 2), Verdict::Open);
+        assert_eq!(verdict(0, 1, 2), Verdict::Denied);
+        assert_eq!(verdict(2, 1, 2), Verdict::Granted);
+    }
+
+    #[test]
+    fn a_majority_is_possible_while_only_a_minority_is_lost() {
+        assert_eq!([0, 1, 2, 3].map(|lost| is_possible(3, lost, 2)), [true, true, false, false]);
+        assert_eq!([2, 3].map(|lost| is_possible(5, lost, 3)), [true, false]);
     }
 
     proptest! {
@@ -175,23 +156,14 @@ mod tests {
         #[test]
         fn a_verdict_is_final_and_right(votes in prop::collection::vec(any::<bool>(), 1..12)) {
             let quorum = majority(votes.len());
-            let mut tally = Tally::new(quorum, votes.len());
             let mut decided = Verdict::Open;
-            for (seen, &grants) in votes.iter().enumerate() {
-                tally.close_one();
-                if grants {
-                    tally.grant();
-                }
-                let granted = votes[..=seen].iter().filter(|&&vote| vote).count();
-                let open = votes.len() - seen - 1;
-                let expected = match granted {
-                    _ if granted >= quorum => Verdict::Granted,
-                    _ if granted + open < quorum => Verdict::Denied,
-                    _ => Verdict::Open,
-                };
-                prop_assert_eq!(tally.verdict(), expected);
-                prop_assert!(decided == Verdict::Open || decided == expected);
-                decided = expected;
+            for seen in 1..=votes.len() {
+                let granted = votes[..seen].iter().filter(|&&vote| vote).count();
+                let now = verdict(granted, votes.len() - seen, quorum);
+                prop_assert_eq!(now == Verdict::Granted, 2 * granted > votes.len());
+                prop_assert_eq!(now == Verdict::Denied, 2 * (seen - granted) >= votes.len());
+                prop_assert!(decided == Verdict::Open || decided == now);
+                decided = now;
             }
             prop_assert_ne!(decided, Verdict::Open);
         }

@@ -10,6 +10,7 @@ use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::engine::round::round;
 use crate::engine::waiting::Waiting;
 use crate::error::Error;
+use crate::quorum;
 use crate::wire::script::Grant;
 
 /// Tries up to `request.tries` rounds with jittered pauses between them, until `request.timeout` has passed. `Err` has
@@ -142,7 +143,7 @@ pub fn why_not(votes: &[Vote], quorum: usize) -> Refusal {
     let failed = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_failure)).count();
     if lacks_fencing_quorum(votes, quorum) {
         Refusal::Unfenced
-    } else if failed + quorum > votes.len() {
+    } else if !quorum::is_possible(votes.len(), failed, quorum) {
         Refusal::Unavailable
     } else if votes.contains(&Ok(Grant::Refused)) {
         Refusal::Contended

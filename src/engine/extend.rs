@@ -98,7 +98,7 @@ pub fn why_not(answers: &[Answer], quorum: usize) -> Reason {
     let count = |kind: Extension| answers.iter().filter(|answer| **answer == Ok(kind)).count();
     let (taken, absent) = (count(Extension::Taken), count(Extension::Absent));
     match (taken, absent) {
-        _ if taken + absent + quorum <= answers.len() => Reason::Unavailable,
+        _ if quorum::is_possible(answers.len(), taken + absent, quorum) => Reason::Unavailable,
         (0, _) => Reason::Expired,
         _ => Reason::TakenOver,
     }
@@ -135,7 +135,7 @@ fn ask_all(
 /// until that is final or no awaited answer is left, since the caller must learn whether another try may succeed.
 fn is_over(fanout: &Fanout<Extension>) -> bool {
     let lost = fanout.answers.iter().flatten().filter(|answer| **answer != Extension::Extended).count();
-    let is_lost = lost + fanout.quorum > fanout.answers.len();
+    let is_lost = !quorum::is_possible(fanout.answers.len(), lost, fanout.quorum);
     match fanout.verdict() {
         Verdict::Open => false,
         Verdict::Granted => true,

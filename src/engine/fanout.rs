@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use crate::error::Error;
-use crate::quorum::{Tally, Verdict};
+use crate::quorum::{self, Verdict};
 
 /// The answers of all masters to one question, as they arrive.
 pub(super) struct Fanout<T> {
@@ -79,8 +79,7 @@ impl<T> Fanout<T> {
 
     /// What the answers so far decide.
     pub(super) fn verdict(&self) -> Verdict {
-        let mut tally = Tally::new(self.quorum, self.open());
-        self.answers.iter().flatten().filter(|answer| (self.agrees)(answer)).for_each(|_| tally.grant());
-        tally.verdict()
+        let agreed = self.answers.iter().flatten().filter(|answer| (self.agrees)(answer)).count();
+        quorum::verdict(agreed, self.open(), self.quorum)
     }
 }

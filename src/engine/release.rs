@@ -39,7 +39,7 @@ pub fn why_not(answers: &[Answer], quorum: usize) -> Option<Reason> {
 #[must_use]
 pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
     let absent = answers.iter().filter(|answer| **answer == Ok(Release::Absent)).count();
-    absent + quorum <= answers.len()
+    quorum::is_possible(answers.len(), absent, quorum)
 }
 
 /// How a release treats one master.

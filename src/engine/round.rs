@@ -55,7 +55,7 @@ pub(super) async fn round(
             masters.finish(start, round.fanout.take_all()).await;
         }
     }
-    *highest_seen = round.attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen());
+    *highest_seen = round.attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
     let (verdict, attempt, votes, token) = round.close(request.drift_ms);
     let now = masters.handle().now();
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
@@ -130,11 +130,11 @@ impl<'a> Round<'a> {
     /// `timeout`, it proposes a token that is greater than all that they know.
     async fn elect(&mut self, timeout: Sleep) {
         let attempt = &self.attempt;
-        let is_open = |ballot: Ballot| ballot.verdict() == Verdict::Open;
+        let is_open = |ballot: Ballot| ballot.verdict == Verdict::Open;
         select(pin!(self.fanout.take_until(|fanout| !attempt.ballot(fanout).is_some_and(is_open))), timeout).await;
         let Some(ballot) = attempt.ballot(&self.fanout) else { return };
-        let at_once = ballot.verdict() == Verdict::Granted;
-        let number = if at_once { ballot.token() } else { ballot.next() };
+        let at_once = ballot.verdict == Verdict::Granted;
+        let number = ballot.token;
         if at_once || self.bump(number).await {
             self.token = Some(Token { number, at_once });
         }
@@ -259,9 +259,8 @@ impl Attempt {
 
     /// What the masters have answered so far to the proposed token, if one was asked for.
     fn ballot(&self, fanout: &Fanout<Answer>) -> Option<Ballot> {
-        let mut ballot = Ballot::new(self.proposal?, fanout.quorum, fanout.open());
-        fanout.answers.iter().flatten().for_each(|(_, reply)| ballot.take(*reply, false));
-        Some(ballot)
+        let replies = fanout.answers.iter().flatten().filter_map(|(_, reply)| *reply);
+        Some(Ballot::count(self.proposal?, replies, fanout.open(), fanout.quorum))
     }
 
     fn sent_claim(&self, master: usize) -> SentClaim {

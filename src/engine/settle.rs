@@ -235,7 +235,7 @@ fn is_held_by(claim: &Claim, others: &[(usize, Result<bool, Error>)]) -> bool {
     let masters = others.len() + 1;
     let quorum = quorum::majority(masters);
     let lacking: Vec<_> = others.iter().filter(|(_, has_it)| *has_it == Ok(false)).collect();
-    if lacking.len() + quorum > masters {
+    if !quorum::is_possible(masters, lacking.len(), quorum) {
         claim.lose();
     }
     let has_lost = |index| claim.is_at(index) && !claim.is_withdrawn_at(index);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use redis::{Cmd, ServerError, Value, cmd};
 
 use crate::error::Error;
-use crate::quorum::{Tally, Verdict};
+use crate::quorum::{self, Verdict};
 use crate::wire::script::{BadReply, is_unknown_command};
 
 /// How long a master keeps a fence after the last use of its lock, at least: 24 h in milliseconds.
@@ -83,60 +83,27 @@ impl Reply {
     }
 }
 
-/// Counts the masters that have accepted a token.
-#[derive(Debug, Clone, Copy)]
+/// What the replies so far say about a proposed token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ballot {
-    token: u64,
-    accepted: Tally,
-    beaten_by: u64,
-    highest_seen: u64,
+    /// Whether a quorum has accepted the proposal.
+    pub verdict: Verdict,
+    /// The proposal if a quorum has accepted it. Otherwise it is the token to propose next, which is greater than the
+    /// fence of each master that has granted the lock.
+    pub token: u64,
+    /// The greatest token that any master has seen.
+    pub highest_seen: u64,
 }
 
 impl Ballot {
-    /// A ballot on `token` that waits for `awaited` masters, `quorum` of which must accept it.
+    /// Counts the `replies` to a `proposal`. `open` more masters may still accept it.
     #[must_use]
-    pub const fn new(token: u64, quorum: usize, awaited: usize) -> Self {
-        Self { token, accepted: Tally::new(quorum, awaited), beaten_by: token, highest_seen: token }
-    }
-
-    /// Counts the answer of a master; `None` if it failed. `is_awaited` says whether the ballot waits for this master.
-    pub fn take(&mut self, reply: Option<Reply>, is_awaited: bool) {
-        if is_awaited {
-            self.accepted.close_one();
-        }
-        let Some(Reply { granted, accepted, fence }) = reply else { return };
-        self.highest_seen = self.highest_seen.max(fence);
-        if granted {
-            self.beaten_by = self.beaten_by.max(fence);
-        }
-        if accepted {
-            self.accepted.grant();
-        }
-    }
-
-    /// Whether a quorum has accepted the token.
-    #[must_use]
-    pub const fn verdict(&self) -> Verdict {
-        self.accepted.verdict()
-    }
-
-    /// The token that was proposed.
-    #[must_use]
-    pub const fn token(&self) -> u64 {
-        self.token
-    }
-
-    /// The token to propose next to the masters that have granted the lock. It is greater than the fence of each of
-    /// them.
-    #[must_use]
-    pub const fn next(&self) -> u64 {
-        self.beaten_by.saturating_add(1)
-    }
-
-    /// The greatest token that any master has seen.
-    #[must_use]
-    pub const fn highest_seen(&self) -> u64 {
-        self.highest_seen
+    pub fn count(proposal: u64, replies: impl Iterator<Item = Reply> + Clone, open: usize, quorum: usize) -> Self {
+        let verdict = quorum::verdict(replies.clone().filter(|reply| reply.accepted).count(), open, quorum);
+        let highest = |token: u64, reply: Reply| token.max(reply.fence);
+        let next = replies.clone().filter(|reply| reply.granted).fold(proposal, highest).saturating_add(1);
+        let token = if verdict == Verdict::Granted { proposal } else { next };
+        Self { verdict, token, highest_seen: replies.fold(proposal, highest) }
     }
 }
 
@@ -350,18 +317,20 @@ mod tests {
 
     #[test]
     fn a_quorum_of_acceptances_elects_a_token() {
-        let reply = |accepted, fence| Reply { granted: true, accepted, fence };
-        let mut ballot = Ballot::new(5, 2, 3);
-        for answer in [reply(true, 5), reply(false, 9)] {
-            ballot.take(Some(answer), true);
-            assert_eq!(ballot.verdict(), Verdict::Open);
-        }
-        let mut elected = ballot;
-        elected.take(Some(reply(true, 5)), true);
-        assert_eq!((elected.verdict(), elected.token()), (Verdict::Granted, 5));
-        ballot.take(Some(Reply { granted: false, accepted: false, fence: 20 }), false);
-        ballot.take(None, true);
-        assert_eq!((ballot.verdict(), ballot.next(), ballot.highest_seen()), (Verdict::Denied, 10, 20));
+        let accepted = Reply { granted: true, accepted: true, fence: 5 };
+        let beaten = Reply { granted: true, accepted: false, fence: 9 };
+        let refused = Reply { granted: false, accepted: false, fence: 20 };
+        let count = |replies: &[Reply]| Ballot::count(5, replies.iter().copied(), 3 - replies.len(), 2);
+        assert_eq!(count(&[accepted]).verdict, Verdict::Open);
+        assert_eq!(count(&[accepted, beaten]).verdict, Verdict::Open);
+        assert_eq!(
+            count(&[accepted, beaten, accepted]),
+            Ballot { verdict: Verdict::Granted, token: 5, highest_seen: 9 }
+        );
+        assert_eq!(
+            count(&[accepted, beaten, refused]),
+            Ballot { verdict: Verdict::Denied, token: 10, highest_seen: 20 }
+        );
     }
 
     #[test]
