@@ -1,5 +1,6 @@
 //! Takes a lock: one round, or several until one succeeds.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::FusedFuture;
@@ -89,6 +90,7 @@ impl Call {
     ) -> Option<Result<Held, Vec<Vote>>> {
         let timeout_at = request.timeout_at(self.start);
         loop {
+            request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let votes = match round(masters, request, first_master, timeout_at, &mut self.highest_seen, cancel).await {
                 Ok(held) => return Some(Ok(held)),
                 // The timeout may have cut this round short. Then the round before it tells more.

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::wire::claim::Claim;
+use crate::wire::fence;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
 
 /// How many resources of one claim are asked for at once, at most. The rest follows only after these have answered, so
@@ -47,15 +48,53 @@ pub(super) async fn ask_holder(connection: Connection, resource: &[u8]) -> Resul
     Ok(script::read(connection.call(&script::get(resource), None).await?, script::holder))
 }
 
-/// Sends the `SET` that takes a resource for `ttl_ms` milliseconds.
+/// The vote of a master, and its reply to the token if one was proposed.
+pub(super) type FencedGrant = (Grant, Option<fence::Reply>);
+
+/// Takes a resource for `ttl_ms` milliseconds: by `SET`, or by a script that also proposes the fencing `token`.
 pub(super) async fn take(
     connection: Connection,
     resource: &[u8],
     sent_claim: SentClaim,
     ttl_ms: u64,
-) -> Result<Reply<Grant>, Error> {
-    let set = script::set(resource, &sent_claim.claim.key, ttl_ms);
-    connection.ask(&set, Some(sent_claim), script::grant).await
+    token: Option<u64>,
+    still_needed: impl Fn() -> bool,
+) -> Result<Reply<FencedGrant>, Error> {
+    let key = &sent_claim.claim.key;
+    let Some(token) = token else {
+        let set = script::set(resource, key, ttl_ms);
+        return connection.ask(&set, Some(sent_claim), |reply| Ok((script::grant(reply)?, None))).await;
+    };
+    let call = fence::Call::acquire(resource, key, ttl_ms, token);
+    let reply = run_fencing(connection, &call, Some(sent_claim), still_needed).await?;
+    Ok(reply.map(|reply| (reply.granted.into(), Some(reply))))
+}
+
+/// The error of a master that gave no vote in reply to [`take`] with this `token`.
+pub(super) fn why_not_taken(reply: BadReply, token: Option<u64>) -> Error {
+    if token.is_some() { fence::why_not(reply) } else { reply.into() }
+}
+
+/// Sends `call` over `connection`, in the form that the master accepts. `sent_claim` is the claim that the call takes,
+/// if it takes one. `still_needed` says whether to try another form after the master has refused one.
+pub(super) async fn run_fencing(
+    connection: Connection,
+    call: &fence::Call<'_>,
+    sent_claim: Option<SentClaim>,
+    still_needed: impl Fn() -> bool,
+) -> Result<Reply<fence::Reply>, Error> {
+    loop {
+        let form = connection.fencing_form();
+        let reply = script::read(connection.call(&call.command(form), sent_claim.clone()).await?, fence::reply);
+        let fallback = match &reply {
+            Err(BadReply::Refused(error)) => form.fallback(error),
+            _ => None,
+        };
+        connection.set_fencing_form(fallback.unwrap_or_else(|| form.next()));
+        if fallback.is_none() || !still_needed() {
+            return Ok(reply);
+        }
+    }
 }
 
 /// Sends `command` in the cheapest form that the master has and allows, starting with `compare_command`. Stops when

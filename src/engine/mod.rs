@@ -11,7 +11,6 @@ pub mod contention;
 mod exchange;
 pub mod extend;
 mod fanout;
-mod fencing;
 pub mod inspect;
 mod masters;
 pub mod owed;

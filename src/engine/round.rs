@@ -1,32 +1,32 @@
 //! One round of the Redlock algorithm: one attempt to set one key on a quorum of masters.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{FusedFuture, select};
 
 use crate::clock::Instant;
-use crate::engine::exchange::{ask_holder, for_all_resources, take};
+use crate::engine::Masters;
+use crate::engine::exchange::{FencedGrant, ask_holder, for_all_resources, run_fencing, take, why_not_taken};
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, DebtKind};
 use crate::engine::release::{ReleaseMode, is_unconfirmed, owe_releases, release_where};
 use crate::engine::request::{Cancel, Held, Request, Token, Vote};
-use crate::engine::{Masters, fencing};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
-use crate::runtime::Sleep;
+use crate::runtime::{Sleep, lock};
 use crate::wire::claim::Claim;
 use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::script::Grant;
 
 /// Runs one round. It asks every master at once, and the lock is held as soon as a quorum has granted it in time.
+/// Otherwise it releases the key everywhere, and `Err` has the answer of each master.
 ///
-/// Under contention, it asks one master first. If that master refuses, it does not ask the others.
+/// `highest_seen` is the greatest fencing token that is known, before and after the round.
 pub(super) async fn round(
     masters: &Masters,
     request: &Request,
@@ -35,66 +35,65 @@ pub(super) async fn round(
     highest_seen: &mut u64,
     cancel: &mut Cancel,
 ) -> Result<Held, Vec<Vote>> {
-    request.progress.rounds.fetch_add(1, Ordering::Relaxed);
     let start = masters.handle().now();
-    let mut round = Round::new(masters, request, *highest_seen);
-    // The masters that are asked second get the full time for an answer, too. Over a long distance, one round trip may
-    // fit into that time where two do not.
-    let limit = start.after(Duration::from_millis(request.ttl_ms / 2)).min(timeout_at);
-    let deadline = || masters.handle().now().after(masters.round_timeout(request.ttl_ms)).min(limit);
-    if let Some(first) = first_master {
-        // If the first master does not answer, there must be time left to ask the others.
-        let until = deadline().min(start.after(Duration::from_millis(request.ttl_ms / 4)));
-        round.ask(first);
-        in_time(round.fanout.take_all(), masters.handle().sleep_until(until), cancel).await;
-    }
-    if !round.is_refused() && !cancel.is_terminated() {
-        (0..masters.len()).filter(|&index| Some(index) != first_master).for_each(|index| round.ask(index));
-        in_time(round.decide(), masters.handle().sleep_until(deadline()), cancel).await;
-        if round.fanout.verdict() == Verdict::Granted {
-            masters.finish(start, round.fanout.take_all()).await;
-        }
-    }
-    *highest_seen = round.attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
-    let (verdict, attempt, votes, token) = round.close(request.drift_ms);
+    let attempt = Arc::new(Attempt::new(masters, request, *highest_seen));
+    let mut round = Round::new(masters, &attempt, request.quorum);
+    round.collect_votes(first_master, start, timeout_at, cancel).await;
+    *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
+    let (verdict, votes, token) = round.close();
+
     let now = masters.handle().now();
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
     let expires_at = quorum::expires_at(start, request.ttl_ms, request.drift_ms);
-    if let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) {
-        attempt.claim.confirm(now, expires_at);
-        masters.owe(attempt.missing(&votes, expires_at, request.drift_ms, token));
-        let votes = masters.explained(verdict, votes);
-        return Ok(Held { validity_ms, expires_at, claim: Arc::clone(&attempt.claim), votes, token });
-    }
-    attempt.undo(masters, &votes).await;
-    Err(masters.explained(verdict, votes))
-}
+    let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else {
+        attempt.undo(masters, &votes).await;
+        return Err(masters.explained(verdict, votes));
+    };
 
-/// Waits for the answers until the deadline passes or the caller cancels.
-async fn in_time(answers: impl Future<Output = ()>, deadline: Sleep, cancel: &mut Cancel) {
-    select(pin!(answers), select(deadline, cancel)).await;
+    attempt.claim.confirm(now, expires_at);
+    masters.owe(attempt.missing(&votes, expires_at, token));
+    let votes = masters.explained(verdict, votes);
+    Ok(Held { validity_ms, expires_at, claim: Arc::clone(&attempt.claim), votes, token })
 }
-
-/// What one master answers: its vote, and its reply to the proposed token.
-type Answer = (Grant, Option<Reply>);
 
 /// One attempt, and the answers to it as they arrive.
 struct Round<'a> {
     masters: &'a Masters,
-    attempt: Arc<Attempt>,
-    fanout: Fanout<Answer>,
+    attempt: &'a Arc<Attempt>,
+    fanout: Fanout<FencedGrant>,
     token: Option<Token>,
 }
 
 impl<'a> Round<'a> {
-    fn new(masters: &'a Masters, request: &Request, highest_seen: u64) -> Self {
-        let awaited = masters.awaited(request.quorum);
-        let is_granted = |(grant, _): &Answer| *grant == Grant::Granted;
-        Self {
-            masters,
-            attempt: Arc::new(Attempt::new(masters, request, highest_seen)),
-            fanout: Fanout::new(request.quorum, awaited, is_granted),
-            token: None,
+    fn new(masters: &'a Masters, attempt: &'a Arc<Attempt>, quorum: usize) -> Self {
+        let is_granted = |(grant, _): &FencedGrant| *grant == Grant::Granted;
+        Self { masters, attempt, fanout: Fanout::new(quorum, masters.awaited(quorum), is_granted), token: None }
+    }
+
+    /// Asks the masters, and takes their answers until they decide, the time is over, or the caller cancels.
+    ///
+    /// Under contention, this asks one master `first`. If that master refuses, it does not ask the others.
+    async fn collect_votes(&mut self, first: Option<usize>, start: Instant, timeout_at: Instant, cancel: &mut Cancel) {
+        let (masters, handle, ttl_ms) = (self.masters, self.masters.handle(), self.attempt.ttl_ms);
+        // The masters that are asked second get the full time for an answer, too. Over a long distance, one round trip
+        // may fit into that time where two do not.
+        let deadline = |limit_ms| {
+            let limit = start.after(Duration::from_millis(limit_ms)).min(timeout_at);
+            handle.sleep_until(handle.now().after(masters.round_timeout(ttl_ms)).min(limit))
+        };
+        if let Some(first) = first {
+            self.ask(first);
+            // If the first master does not answer, there must be time left to ask the others.
+            select(pin!(self.fanout.take_all()), select(deadline(ttl_ms / 4), &mut *cancel)).await;
+        }
+        let is_refused = self.fanout.answers.iter().flatten().any(|(grant, _)| *grant == Grant::Refused);
+        if is_refused || cancel.is_terminated() {
+            return;
+        }
+        (0..masters.len()).filter(|&index| Some(index) != first).for_each(|index| self.ask(index));
+        select(pin!(self.decide()), select(deadline(ttl_ms / 2), cancel)).await;
+        if self.fanout.verdict() == Verdict::Granted {
+            masters.finish(start, self.fanout.take_all()).await;
         }
     }
 
@@ -103,13 +102,8 @@ impl<'a> Round<'a> {
         let master = &self.masters[index];
         let is_connected = || self.attempt.claim.resources.iter().all(|resource| master.is_connected(resource));
         if self.fanout.awaits(index) || is_connected() {
-            self.fanout.ask(index, Arc::clone(&self.attempt).ask(Arc::clone(master), index));
+            self.fanout.ask(index, Arc::clone(self.attempt).ask(Arc::clone(master), index));
         }
-    }
-
-    /// Whether a master has refused.
-    fn is_refused(&self) -> bool {
-        self.fanout.answers.iter().flatten().any(|(grant, _)| *grant == Grant::Refused)
     }
 
     /// Takes answers until the round is decided. If the lock is granted, it then gets a fencing token, if one was asked
@@ -129,7 +123,7 @@ impl<'a> Round<'a> {
     /// Gets a fencing token for a lock that was granted. If the masters do not accept the first proposal until the
     /// `timeout`, it proposes a token that is greater than all that they know.
     async fn elect(&mut self, timeout: Sleep) {
-        let attempt = &self.attempt;
+        let attempt = self.attempt;
         let is_open = |ballot: Ballot| ballot.verdict == Verdict::Open;
         select(pin!(self.fanout.take_until(|fanout| !attempt.ballot(fanout).is_some_and(is_open))), timeout).await;
         let Some(ballot) = attempt.ballot(&self.fanout) else { return };
@@ -140,22 +134,27 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Runs the second round, with the masters that may have granted the lock.
+    /// Proposes `token` to the masters that may have granted the lock. Returns whether a quorum has accepted it.
+    /// Source: the second round in `docs/fencing.md`.
     async fn bump(&mut self, token: u64) -> bool {
         let Self { masters, attempt, fanout, .. } = self;
-        attempt.decided.store(true, Ordering::Relaxed);
-        let answered = masters.iter().zip(&fanout.answers).enumerate();
-        let may_be_ours = answered.filter(|(index, (_, answer))| {
-            !attempt.claim.cannot_be_at(*index) && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
+        lock(&attempt.state).is_decided = true;
+        let may_be_ours = fanout.answers.iter().enumerate().map(|(index, answer)| {
+            !attempt.claim.cannot_be_at(index) && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
         });
-        let masters = may_be_ours.map(|(_, (master, _))| Arc::clone(master)).collect();
-        fencing::bump(masters, &attempt.claim, attempt.ttl_ms, token, fanout.quorum).await
+        let mut second = Fanout::new(fanout.quorum, may_be_ours.collect(), |&is_accepted| is_accepted);
+        for (index, master) in masters.iter().enumerate() {
+            if second.awaits(index) {
+                second.ask(index, Arc::clone(attempt).propose(Arc::clone(master), token));
+            }
+        }
+        second.decide().await == Verdict::Granted
     }
 
     /// Ends the round. Nothing more is sent for it except its release, and no caller waits for the remaining answers.
-    fn close(self, drift_ms: u64) -> (Verdict, Arc<Attempt>, Vec<Vote>, Option<Token>) {
+    fn close(self) -> (Verdict, Vec<Vote>, Option<Token>) {
         let Self { masters, attempt, fanout, token } = self;
-        attempt.decided.store(true, Ordering::Relaxed);
+        lock(&attempt.state).is_decided = true;
         let is_complete = attempt.proposal.is_none() || token.is_some();
         let verdict = if is_complete { fanout.verdict() } else { Verdict::Denied };
         for (index, answer) in fanout.answers.iter().enumerate() {
@@ -163,15 +162,14 @@ impl<'a> Round<'a> {
                 masters[index].yield_probe();
             }
         }
-        let (claim, drift) = (Arc::clone(&attempt.claim), Duration::from_millis(drift_ms));
-        let kind = DebtKind::Lock(token.map(|token| token.number));
+        let late = Arc::clone(attempt);
         masters.read_remaining(&attempt.claim, fanout.rest, move |master, answer| {
             let is_missing = !matches!(answer, Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)));
-            let until = claim.until().filter(|_| is_missing)?;
-            Some(Debt { claim: Arc::clone(&claim), master, kind, is_sent: false, until, drift })
+            let until = late.claim.until().filter(|_| is_missing)?;
+            Some(late.debt(master, until, token))
         });
         let votes = fanout.answers.into_iter().map(|answer| answer.map(|(grant, _)| grant)).collect();
-        (verdict, attempt, votes, token)
+        (verdict, votes, token)
     }
 }
 
@@ -179,11 +177,17 @@ impl<'a> Round<'a> {
 struct Attempt {
     claim: Arc<Claim>,
     ttl_ms: u64,
+    drift: Duration,
     /// The token to propose, if one was asked for.
     proposal: Option<u64>,
-    decided: AtomicBool,
+    state: Mutex<AttemptState>,
+}
+
+struct AttemptState {
+    /// Whether the round is over, so that no further master is asked.
+    is_decided: bool,
     /// Which masters have answered for at least one of the resources.
-    answered: Vec<AtomicBool>,
+    answered: Vec<bool>,
 }
 
 impl Attempt {
@@ -193,84 +197,60 @@ impl Attempt {
         if request.key.is_some() {
             masters.owed.supersede(&claim);
         }
-        let not_yet = || AtomicBool::new(false);
         Self {
             claim: Arc::new(claim),
             ttl_ms: request.ttl_ms,
+            drift: Duration::from_millis(request.drift_ms),
             proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
-            decided: not_yet(),
-            answered: masters.iter().map(|_| not_yet()).collect(),
+            state: Mutex::new(AttemptState { is_decided: false, answered: vec![false; masters.len()] }),
         }
     }
 
     /// Asks one master, unless the round is decided before there is a connection to it. The vote is a grant if the
     /// master grants all resources.
-    async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<Answer, Error> {
-        let answer = match self.proposal {
-            None => {
-                let votes =
-                    for_all_resources(&self.claim.resources, |resource| self.ask_for(resource, &master, index)).await?;
-                (Grant::from(votes.iter().all(|vote| *vote == Grant::Granted)), None)
-            }
-            Some(token) => {
-                let propose = |resource| self.propose_for(token, resource, &master, index);
-                let reply = fencing::together(for_all_resources(&self.claim.resources, propose).await?);
-                (Grant::from(reply.is_some_and(|reply| reply.granted)), reply)
-            }
-        };
+    async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
+        let answers =
+            for_all_resources(&self.claim.resources, |resource| self.ask_for(resource, &master, index)).await?;
         master.voted();
-        if answer.0 == Grant::Granted && !self.claim.granted_at(index) {
+        let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
+        if is_granted && !self.claim.granted_at(index) {
             return Err(Error::Withdrawn);
         }
-        Ok(answer)
+        Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
     }
 
-    async fn ask_for(&self, resource: &[u8], master: &Master, index: usize) -> Vote {
+    async fn ask_for(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
+        // Whether the master is in quarantine may be known only after a connection is made.
+        let still_needed = || !lock(&self.state).is_decided && master.quarantine().is_none();
         let exchange = |connection: Connection| {
             master.watch_clock(&connection);
-            take(connection, resource, self.sent_claim(index), self.ttl_ms)
+            let sent_claim = SentClaim { claim: Arc::clone(&self.claim), master: index };
+            take(connection, resource, sent_claim, self.ttl_ms, self.proposal, still_needed)
         };
-        let still_needed = || self.is_still_needed_by(master);
-        let answer = master
-            .call(Purpose::Take, resource, exchange, still_needed)
-            .await
-            .map_err(|error| master.quarantine().unwrap_or(error))?;
-        self.answered[index].store(true, Ordering::Relaxed);
-        match answer.reply? {
-            Grant::Refused if answer.repeated => self.is_ours(resource, master).await,
-            grant => Ok(grant),
+        let response = master.call(Purpose::Take, resource, exchange, still_needed).await;
+        let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
+        lock(&self.state).answered[index] = true;
+        match response.reply.map_err(|reply| why_not_taken(reply, self.proposal))? {
+            (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
+            answer => Ok(answer),
         }
     }
 
-    async fn propose_for(&self, token: u64, resource: &[u8], master: &Master, index: usize) -> Result<Reply, Error> {
-        let call = fence::Call::acquire(resource, &self.claim.key, self.ttl_ms, token);
-        let still_needed = || self.is_still_needed_by(master);
-        let exchange = |connection: Connection| {
-            master.watch_clock(&connection);
-            fencing::run(connection, &call, Some(self.sent_claim(index)), still_needed)
+    /// Proposes another token to one master. Returns whether it accepts the token for all resources.
+    async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
+        let (master, key, ttl_ms) = (&master, &self.claim.key, self.ttl_ms);
+        let propose_for = |resource| async move {
+            let call = fence::Call::bump(resource, key, ttl_ms, token);
+            let exchange = |connection| run_fencing(connection, &call, None, || true);
+            master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::why_not)
         };
-        let answer = master
-            .call(Purpose::Take, resource, exchange, still_needed)
-            .await
-            .map_err(|error| master.quarantine().unwrap_or(error))?;
-        self.answered[index].store(true, Ordering::Relaxed);
-        answer.reply.map_err(fence::why_not)
+        Ok(for_all_resources(&self.claim.resources, propose_for).await?.iter().all(|reply| reply.accepted))
     }
 
     /// What the masters have answered so far to the proposed token, if one was asked for.
-    fn ballot(&self, fanout: &Fanout<Answer>) -> Option<Ballot> {
+    fn ballot(&self, fanout: &Fanout<FencedGrant>) -> Option<Ballot> {
         let replies = fanout.answers.iter().flatten().filter_map(|(_, reply)| *reply);
         Some(Ballot::count(self.proposal?, replies, fanout.open(), fanout.quorum))
-    }
-
-    fn sent_claim(&self, master: usize) -> SentClaim {
-        SentClaim { claim: Arc::clone(&self.claim), master }
-    }
-
-    /// Whether the vote of `master` still counts. Whether the master is in quarantine may be known only after a
-    /// connection is made.
-    fn is_still_needed_by(&self, master: &Master) -> bool {
-        !self.decided.load(Ordering::Relaxed) && master.quarantine().is_none()
     }
 
     /// Whether the lock that refused a repeated `SET` is our own. The first `SET` may have been executed before its
@@ -282,15 +262,18 @@ impl Attempt {
     }
 
     /// Returns the debts to the masters that do not have the lock and to which no `SET` is on its way.
-    fn missing(&self, votes: &[Vote], until: Instant, drift_ms: u64, token: Option<Token>) -> Vec<Debt> {
-        let drift = Duration::from_millis(drift_ms);
+    fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Debt> {
         let is_missing = |&(index, vote): &(usize, &Vote)| {
             let is_sent = *vote == Err(Error::NotAwaited) && !self.claim.cannot_be_at(index);
             !is_sent && !self.claim.is_at(index) && !matches!(vote, Err(Error::Unfenced(_)))
         };
+        votes.iter().enumerate().filter(is_missing).map(|(master, _)| self.debt(master, until, token)).collect()
+    }
+
+    /// The debt to a master that has to get the lock.
+    fn debt(&self, master: usize, until: Instant, token: Option<Token>) -> Debt {
         let kind = DebtKind::Lock(token.map(|token| token.number));
-        let debt = |(master, _)| Debt { claim: Arc::clone(&self.claim), master, kind, is_sent: false, until, drift };
-        votes.iter().enumerate().filter(is_missing).map(debt).collect()
+        Debt { claim: Arc::clone(&self.claim), master, kind, is_sent: false, until, drift: self.drift }
     }
 
     /// Releases the key on every master that was asked, also on those that refused or have not answered. An answer may
@@ -300,9 +283,7 @@ impl Attempt {
         let answers = release_where(masters, &self.claim, |index, _| match &votes[index] {
             _ if self.claim.cannot_be_at(index) => ReleaseMode::Skip,
             // A master that has answered for some of many resources is working, not hung.
-            Err(Error::Timeout | Error::NotAwaited) if !self.answered[index].load(Ordering::Relaxed) => {
-                ReleaseMode::FireAndForget
-            }
+            Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => ReleaseMode::FireAndForget,
             _ => ReleaseMode::Wait,
         })
         .await;
@@ -330,7 +311,7 @@ mod tests {
         ];
         assert!([0, 1, 2, 4].iter().all(|&master| attempt.claim.sent_to(master)) && attempt.claim.granted_at(0));
         let until = session.masters.handle().now();
-        let owed: Vec<_> = attempt.missing(&votes, until, 12, None).iter().map(|debt| debt.master).collect();
+        let owed: Vec<_> = attempt.missing(&votes, until, None).iter().map(|debt| debt.master).collect();
         assert_eq!(owed, [1, 3], "master 2 still has to answer");
     }
 }

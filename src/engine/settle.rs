@@ -11,15 +11,14 @@ use futures_util::{FutureExt, StreamExt};
 use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
-use crate::engine::exchange::{ask_holder, for_all_resources, release_unawaited, take, tolerate_error};
+use crate::engine::Masters;
+use crate::engine::exchange::{ask_holder, for_all_resources, release_unawaited, take, tolerate_error, why_not_taken};
 use crate::engine::owed::{AtWork, Debt, DebtKind, READ_INTERVAL, Unfinished};
-use crate::engine::{Masters, fencing};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum;
 use crate::wire::claim::Claim;
-use crate::wire::fence::{self, Call};
 use crate::wire::script::{self, Extension, Grant};
 
 /// How many debts to one master are worked on at the same time, at most.
@@ -290,22 +289,10 @@ async fn give(
     let (claim, handle) = (&debt.claim, masters.handle());
     let still_needed = || debt.is_still_needed(handle.now(), master);
     let sent_claim = || SentClaim { claim: Arc::clone(claim), master: debt.master };
-    let left = || debt.left(handle.now());
-    let is_granted = match token {
-        None => {
-            let exchange = |connection| take(connection, resource, sent_claim(), left());
-            master.call(Purpose::Take, resource, exchange, still_needed).await?.reply? == Grant::Granted
-        }
-        Some(token) => {
-            let exchange = |connection: Connection| async move {
-                let call = Call::acquire(resource, &claim.key, left(), token);
-                fencing::run(connection, &call, Some(sent_claim()), still_needed).await
-            };
-            let answer = master.call(Purpose::Take, resource, exchange, still_needed).await?;
-            answer.reply.map_err(fence::why_not)?.granted
-        }
-    };
-    Ok(is_granted || prolong(masters, master, debt, resource).await?)
+    let exchange = |connection| take(connection, resource, sent_claim(), debt.left(handle.now()), token, still_needed);
+    let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
+    let (grant, _) = reply.map_err(|reply| why_not_taken(reply, token))?;
+    Ok(grant == Grant::Granted || prolong(masters, master, debt, resource).await?)
 }
 
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
