@@ -18,8 +18,9 @@ use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
+use crate::runtime::Handle;
 use crate::wire::claim::{Claim, Decision};
-use crate::wire::script::{self, Extension};
+use crate::wire::script::{self, CompareAndDelete, Extension};
 
 /// A request to extend a lock.
 #[derive(Debug, Clone)]
@@ -70,8 +71,13 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let _unfinished = masters.owed.unfinished(&claim, start);
     // Some masters may set the new TTL even if the extension fails. So no master gets the lock for longer than that.
     claim.extend_until(claim.until().map_or(expires_at, |until| until.min(expires_at)));
-    let has_failed = Arc::new(AtomicBool::new(false));
-    let mut fanout = ask_all(masters, request, &claim, deadline, &has_failed);
+
+    let attempt = Arc::new(Attempt::new(masters, &claim, request.ttl_ms, deadline));
+    let is_extended = |answer: &Extension| *answer == Extension::Extended;
+    let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
+    for (index, master) in masters.iter().enumerate() {
+        fanout.ask(index, Arc::clone(&attempt).ask(Arc::clone(master), index));
+    }
     select(pin!(fanout.take_until(is_over)), masters.handle().sleep_until(deadline)).await;
     // The process may have been stopped meanwhile, and find the answers only now. The holder may already know that the
     // lock is lost.
@@ -81,9 +87,10 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
         fanout.take_all().now_or_never(); // a master that has answered is owed nothing
         masters.finish(start, fanout.take_all()).await;
     } else {
-        has_failed.store(true, Ordering::Relaxed);
+        attempt.has_failed.store(true, Ordering::Relaxed);
     }
     let answers = close(masters, request, &claim, fanout, verdict);
+
     let now = masters.handle().now();
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
     let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else { return Err(answers) };
@@ -102,33 +109,6 @@ pub fn why_not(answers: &[Answer], quorum: usize) -> Reason {
         (0, _) => Reason::Expired,
         _ => Reason::TakenOver,
     }
-}
-
-/// Asks all masters to extend the lock. Once the extension `has_failed`, no further master is asked.
-fn ask_all(
-    masters: &Masters,
-    request: &Request,
-    claim: &Arc<Claim>,
-    deadline: Instant,
-    has_failed: &Arc<AtomicBool>,
-) -> Fanout<Extension> {
-    let is_extended = |answer: &Extension| *answer == Extension::Extended;
-    let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
-    // Once the lock is released, no further master is asked to extend it. If it was released before this began, the
-    // masters are asked, and their answers show it.
-    let was_released = claim.has_release_begun();
-    for (index, master) in masters.iter().enumerate() {
-        let (handle, known, has_failed) = (masters.handle().clone(), Arc::clone(claim), Arc::clone(has_failed));
-        // After the deadline no master is asked either: a later extension over another connection may have set a longer
-        // TTL.
-        let still_needed = move || {
-            handle.now() < deadline
-                && !has_failed.load(Ordering::Relaxed)
-                && (was_released || !known.has_release_begun())
-        };
-        fanout.ask(index, ask(Arc::clone(master), index, Arc::clone(claim), request.ttl_ms, still_needed));
-    }
-    fanout
 }
 
 /// Whether the result is known. A quorum has extended the lock, or it no longer can. In the second case this is `false`
@@ -184,51 +164,59 @@ fn debt(request: &Request, claim: &Arc<Claim>, master: usize, answer: &Answer) -
     Some(Debt { claim: Arc::clone(claim), master, kind, is_sent: !is_lost, until: claim.until()?, drift })
 }
 
-/// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer. Otherwise
-/// it is the first error, if there is one.
-async fn ask(
-    master: Arc<Master>,
-    index: usize,
+/// One attempt to extend a lock on all masters.
+struct Attempt {
     claim: Arc<Claim>,
     ttl_ms: u64,
-    still_needed: impl Fn() -> bool + Send + Sync,
-) -> Answer {
-    let asked = claim.resources.iter().map(|resource| ask_for(resource, &master, &claim.key, ttl_ms, &still_needed));
-    let answers = join_all(asked).await;
-    let rank = |answer: &Answer| match answer {
-        Ok(Extension::Taken | Extension::Absent) => 0,
-        Err(_) => 1,
-        Ok(Extension::Extended) => 2,
-    };
-    let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
-    if answer != Ok(Extension::Extended) {
-        claim.note_unknown(index);
-        return answer;
-    }
-    claim.note_at(index);
-    // If a release is on its way to this master, it will lose the lock.
-    if claim.decide(index, Decision::Counted) { answer } else { Err(Error::Withdrawn) }
+    handle: Handle,
+    deadline: Instant,
+    /// Whether the lock was released before this began. Then the masters are still asked, and their answers show it.
+    was_released: bool,
+    has_failed: AtomicBool,
 }
 
-async fn ask_for(
-    resource: &[u8],
-    master: &Master,
-    key: &[u8],
-    ttl_ms: u64,
-    still_needed: impl Fn() -> bool + Copy + Send + Sync,
-) -> Answer {
-    let exchange = |connection: Connection| async move {
-        let compare_command = connection.compare_command();
-        compare_and(
-            connection,
-            compare_command,
-            still_needed,
-            |compare_command| compare_command.extend(resource, key, ttl_ms),
-            |reply| script::extension(reply, key),
-        )
-        .await
-    };
-    Ok(master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply?)
+impl Attempt {
+    fn new(masters: &Masters, claim: &Arc<Claim>, ttl_ms: u64, deadline: Instant) -> Self {
+        let (handle, was_released) = (masters.handle().clone(), claim.has_release_begun());
+        Self { claim: Arc::clone(claim), ttl_ms, handle, deadline, was_released, has_failed: AtomicBool::new(false) }
+    }
+
+    /// Whether a further master may be asked. After the deadline, a later extension over another connection may have
+    /// set a longer TTL.
+    fn is_still_needed(&self) -> bool {
+        self.handle.now() < self.deadline
+            && !self.has_failed.load(Ordering::Relaxed)
+            && (self.was_released || !self.claim.has_release_begun())
+    }
+
+    /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer.
+    /// Otherwise it is the first error, if there is one.
+    async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Answer {
+        let answers = join_all(self.claim.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
+        let rank = |answer: &Answer| match answer {
+            Ok(Extension::Taken | Extension::Absent) => 0,
+            Err(_) => 1,
+            Ok(Extension::Extended) => 2,
+        };
+        let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
+        if answer != Ok(Extension::Extended) {
+            self.claim.note_unknown(index);
+            return answer;
+        }
+        self.claim.note_at(index);
+        // If a release is on its way to this master, it will lose the lock.
+        if self.claim.decide(index, Decision::Counted) { answer } else { Err(Error::Withdrawn) }
+    }
+
+    async fn ask_for(&self, resource: &[u8], master: &Master) -> Answer {
+        let (key, ttl_ms, still_needed) = (&self.claim.key, self.ttl_ms, || self.is_still_needed());
+        let command = |compare_command: CompareAndDelete| compare_command.extend(resource, key, ttl_ms);
+        let exchange = |connection: Connection| {
+            let cheapest = connection.compare_command();
+            compare_and(connection, cheapest, still_needed, command, |reply| script::extension(reply, key))
+        };
+        Ok(master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply?)
+    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Releases a lock: compare and delete on every master.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -17,30 +16,12 @@ use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum;
-use crate::runtime::Handle;
+use crate::runtime::{Handle, lock};
 use crate::wire::claim::Claim;
 use crate::wire::script::{self, CompareAndDelete, Release};
 
 /// What one master answered to a release.
 pub type Answer = Result<Release, Error>;
-
-/// Why a release failed. Returns `None` if a master still had the lock and a quorum no longer has it.
-#[must_use]
-pub fn why_not(answers: &[Answer], quorum: usize) -> Option<Reason> {
-    let answered = answers.iter().filter(|answer| !answer.as_ref().is_err_and(Error::is_failure)).count();
-    match answers.contains(&Ok(Release::Released)) {
-        _ if answered < quorum => Some(Reason::Unavailable),
-        true => None,
-        false => Some(Reason::Expired),
-    }
-}
-
-/// Whether a quorum may still have had the lock when it was released.
-#[must_use]
-pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
-    let absent = answers.iter().filter(|answer| **answer == Ok(Release::Absent)).count();
-    quorum::is_possible(answers.len(), absent, quorum)
-}
 
 /// How a release treats one master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,65 +61,72 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
     let claim = &masters.known(claim);
     claim.begin_release();
-    let release_mode = release_mode(masters, claim);
+    let quorum = quorum::majority(masters.len());
+    let (needs_suspects, awaited) = (masters.needs_suspects(quorum), masters.awaited(quorum));
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
-    let is_elsewhere = |index: usize, master: &Master| claim.unanswered_at(index) > master.unanswered(claim);
-    let elsewhere: Vec<bool> = masters.iter().enumerate().map(|(index, master)| is_elsewhere(index, master)).collect();
-    owe_releases(masters, claim, |index| elsewhere[index].then_some(false));
-    let told_here = |index: usize, master: &Master| {
-        let is_nothing_here = elsewhere[index] && master.unanswered(claim) == 0;
-        if is_nothing_here { ReleaseMode::OtherSession } else { release_mode(index, master) }
-    };
-    let answers = release_where(masters, claim, told_here).await;
-    owe_releases(masters, claim, |index| (!elsewhere[index] && is_unconfirmed(&answers[index])).then_some(true));
-    if elsewhere.contains(&true) {
-        let handle = masters.handle();
-        let is_sent =
-            || elsewhere.iter().enumerate().all(|(index, is_elsewhere)| !is_elsewhere || claim.is_release_sent(index));
+    let elsewhere: Vec<_> =
+        (0..masters.len()).filter(|&index| claim.unanswered_at(index) > masters[index].unanswered(claim)).collect();
+    owe_releases(masters, claim, elsewhere.iter().copied(), false);
+    let answers = release_where(masters, claim, |index, master| {
+        if elsewhere.contains(&index) && master.unanswered(claim) == 0 {
+            ReleaseMode::OtherSession
+        } else if claim.cannot_be_at(index) {
+            ReleaseMode::Skip
+        } else if !awaited[index] || (master.is_hung() && !needs_suspects) {
+            // The master may be back at any moment, with the key. One refused connection costs less than a lock without
+            // a holder.
+            ReleaseMode::FireAndForget
+        } else {
+            ReleaseMode::Wait
+        }
+    })
+    .await;
+    owe_releases(masters, claim, unconfirmed(&answers).filter(|index| !elsewhere.contains(index)), true);
+    if !elsewhere.is_empty() {
         let sent = async {
-            while !is_sent() {
-                handle.sleep(SENT_CHECK_INTERVAL).await;
+            while !elsewhere.iter().all(|&index| claim.is_release_sent(index)) {
+                masters.handle().sleep(SENT_CHECK_INTERVAL).await;
             }
         };
-        select(pin!(sent), handle.sleep(SEND_TIMEOUT)).await;
+        select(pin!(sent), masters.handle().sleep(SEND_TIMEOUT)).await;
     }
     answers
 }
 
-/// Has another session send the release, until the master has forgotten the lock by itself. `is_sent` says for each
-/// master whether the release was already sent to it, or returns `None` if nothing is to be done.
-pub(super) fn owe_releases(masters: &Masters, claim: &Arc<Claim>, is_sent: impl Fn(usize) -> Option<bool>) {
-    let until = masters.handle().now().after(masters.longest_ttl());
-    let debt = |master| {
-        let claim = Arc::clone(claim);
-        Some(Debt { claim, master, kind: DebtKind::Release, is_sent: is_sent(master)?, until, drift: Duration::ZERO })
-    };
-    masters.owe((0..masters.len()).filter_map(debt).collect());
-}
-
-/// Whether the release may not have arrived, or was not carried out yet.
-pub(super) fn is_unconfirmed(answer: &Answer) -> bool {
-    use Error::{Closed, Connect, Forgotten, NotAwaited, Setup, Timeout};
-    answer.as_ref().is_err_and(|error| {
-        matches!(error, NotAwaited | Timeout | Closed | Forgotten | Connect(_) | Setup(_)) || error.is_passing()
-    })
-}
-
-/// Decides how to treat each master now.
-fn release_mode(masters: &Masters, claim: &Arc<Claim>) -> impl Fn(usize, &Master) -> ReleaseMode {
-    let claim = Arc::clone(claim);
-    let quorum = quorum::majority(masters.len());
-    let needs_suspects = masters.needs_suspects(quorum);
-    let awaited = masters.awaited(quorum);
-    move |index: usize, master: &Master| {
-        if claim.cannot_be_at(index) {
-            return ReleaseMode::Skip;
-        }
-        // The master may be back at any moment, with the key. One refused connection costs less than a lock without a
-        // holder.
-        let is_suspect = !awaited[index] || (master.is_hung() && !needs_suspects);
-        if is_suspect { ReleaseMode::FireAndForget } else { ReleaseMode::Wait }
+/// Why a release failed. Returns `None` if a master still had the lock and a quorum no longer has it.
+#[must_use]
+pub fn why_not(answers: &[Answer], quorum: usize) -> Option<Reason> {
+    let answered = answers.iter().filter(|answer| !answer.as_ref().is_err_and(Error::is_failure)).count();
+    match answers.contains(&Ok(Release::Released)) {
+        _ if answered < quorum => Some(Reason::Unavailable),
+        true => None,
+        false => Some(Reason::Expired),
     }
+}
+
+/// Whether a quorum may still have had the lock when it was released.
+#[must_use]
+pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
+    let absent = answers.iter().filter(|answer| **answer == Ok(Release::Absent)).count();
+    quorum::is_possible(answers.len(), absent, quorum)
+}
+
+/// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`
+/// says whether it was already sent to them once.
+pub(super) fn owe_releases(masters: &Masters, claim: &Arc<Claim>, to: impl Iterator<Item = usize>, is_sent: bool) {
+    let (kind, until) = (DebtKind::Release, masters.handle().now().after(masters.longest_ttl()));
+    let debt = |master| Debt { claim: Arc::clone(claim), master, kind, is_sent, until, drift: Duration::ZERO };
+    masters.owe(to.map(debt).collect());
+}
+
+/// The masters at which the release may not have arrived, or was not carried out yet.
+pub(super) fn unconfirmed(answers: &[Answer]) -> impl Iterator<Item = usize> {
+    use Error::{Closed, Connect, Forgotten, NotAwaited, Setup, Timeout};
+    (0..answers.len()).filter(|&index| match &answers[index] {
+        Ok(_) => false,
+        Err(NotAwaited | Timeout | Closed | Forgotten | Connect(_) | Setup(_)) => true,
+        Err(error) => error.is_passing(),
+    })
 }
 
 /// Releases `claim`, and treats each master as `release_mode` says. Returns at the same moment as [`release`].
@@ -149,13 +137,13 @@ pub(super) async fn release_where(
 ) -> Vec<Answer> {
     let (quorum, handle) = (quorum::majority(masters.len()), masters.handle());
     let mut fanout = Fanout::new(quorum, vec![true; masters.len()], |_| true);
-    let (mut elsewhere, unsent) = (Vec::new(), Arc::default());
+    let (mut elsewhere, unsent) = (Vec::new(), Arc::new(Unsent::new(masters.len())));
     for (index, master) in masters.iter().enumerate() {
         let (master, claim) = (Arc::clone(master), Arc::clone(claim));
         match release_mode(index, &master) {
             ReleaseMode::Wait => {
-                let sending = Sending::new(claim.resources.len(), &unsent);
-                fanout.ask(index, release_at(master, claim, index, handle.clone(), sending));
+                unsent.set(index, claim.resources.len());
+                fanout.ask(index, release_at(master, claim, index, handle.clone(), Arc::clone(&unsent)));
             }
             ReleaseMode::FireAndForget => {
                 fanout.answers[index] = Err(Error::Timeout);
@@ -186,45 +174,48 @@ pub(super) async fn release_where(
         };
         let are_near_done = |fanout: &Fanout<Release>| !fanout.answers.iter().zip(masters.iter()).any(is_near);
         select(pin!(fanout.take_until(are_near_done)), handle.sleep(took / 2)).await;
-        fanout.take_until(|_| unsent.load(Ordering::Relaxed) == 0).await;
+        fanout.take_until(|_| unsent.count() == 0).await;
     }
     handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
     fanout.answers
 }
 
-/// The commands of one release to one master that are not written yet.
-struct Sending {
-    left: AtomicUsize,
-    in_all: Arc<AtomicUsize>,
-}
+/// How many commands of one release are not written yet, for each master.
+struct Unsent(Mutex<Vec<usize>>);
 
-impl Sending {
-    fn new(commands: usize, in_all: &Arc<AtomicUsize>) -> Self {
-        in_all.fetch_add(commands, Ordering::Relaxed);
-        Self { left: AtomicUsize::new(commands), in_all: Arc::clone(in_all) }
+impl Unsent {
+    fn new(masters: usize) -> Self {
+        Self(Mutex::new(vec![0; masters]))
     }
 
-    /// Notes that one command is about to be written. If a cluster redirects the command, it still counts once.
-    fn note_sent(&self) {
-        if self.left.load(Ordering::Relaxed) > 0 {
-            self.left.fetch_sub(1, Ordering::Relaxed);
-            self.in_all.fetch_sub(1, Ordering::Relaxed);
-        }
+    fn set(&self, master: usize, commands: usize) {
+        lock(&self.0)[master] = commands;
     }
-}
 
-/// Commands that were not sent by the end are no longer waited for.
-impl Drop for Sending {
-    fn drop(&mut self) {
-        self.in_all.fetch_sub(*self.left.get_mut(), Ordering::Relaxed);
+    /// Notes that one command is about to be written. A cluster may redirect it, so there may be more than expected.
+    fn note_sent(&self, master: usize) {
+        let left = &mut lock(&self.0)[master];
+        *left = left.saturating_sub(1);
+    }
+
+    fn count(&self) -> usize {
+        lock(&self.0).iter().sum()
     }
 }
 
 /// Releases the lock on one master and waits for the answer. If there is no connection in time, the release is sent
 /// when the connection is ready.
-async fn release_at(master: Arc<Master>, claim: Arc<Claim>, index: usize, handle: Handle, sending: Sending) -> Answer {
-    let answer = ask(&master, &claim, &sending).await;
-    drop(sending);
+async fn release_at(
+    master: Arc<Master>,
+    claim: Arc<Claim>,
+    index: usize,
+    handle: Handle,
+    unsent: Arc<Unsent>,
+) -> Answer {
+    let ask_for = |resource| ask_for(resource, &master, &claim, || unsent.note_sent(index));
+    let answers = for_all_resources(&claim.resources, ask_for).await;
+    let answer = answers.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
+    unsent.set(index, 0); // what was not sent by now will not be sent
     if answer.is_ok() {
         claim.note_released(index);
     }
@@ -234,13 +225,7 @@ async fn release_at(master: Arc<Master>, claim: Arc<Claim>, index: usize, handle
     answer
 }
 
-async fn ask(master: &Master, claim: &Claim, sending: &Sending) -> Answer {
-    let ask_for = |resource| ask_for(resource, master, claim, sending);
-    let answers = for_all_resources(&claim.resources, ask_for).await?;
-    Ok(if answers.contains(&Release::Absent) { Release::Absent } else { Release::Released })
-}
-
-async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, sending: &Sending) -> Answer {
+async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: impl Fn() + Copy + Send + Sync) -> Answer {
     let exchange = |connection: Connection| async move {
         connection.note_release(claim);
         let compare_command = connection.compare_command().for_script(&claim.script);
@@ -248,7 +233,7 @@ async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, sending: &Send
         // decided, when no task waits for it.
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !connection.knows_script();
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
-        sending.note_sent();
+        note_sent();
         let reply = compare_and(
             connection.clone(),
             compare_command,
@@ -288,25 +273,24 @@ mod tests {
     #[test]
     fn a_release_without_a_final_answer_is_unconfirmed() {
         for error in [Error::NotAwaited, Error::Timeout, Error::Closed, Error::Reply("LOADING".into())] {
-            assert!(is_unconfirmed(&Err(error)));
+            assert!(unconfirmed(&[Ok(Released), Err(error)]).eq([1]));
         }
-        for answer in [Ok(Released), Ok(Absent), Err(Error::NotSent), Err(Error::Reply("NOPERM".into()))] {
-            assert!(!is_unconfirmed(&answer), "{answer:?}");
-        }
+        let answers = [Ok(Released), Ok(Absent), Err(Error::NotSent), Err(Error::Reply("NOPERM".into()))];
+        assert_eq!(unconfirmed(&answers).next(), None);
     }
 
     #[test]
     fn a_release_waits_for_commands_that_are_not_written_yet() {
-        let unsent = Arc::default();
-        let [first, second] = [2, 1].map(|commands| Sending::new(commands, &unsent));
-        let count = || unsent.load(Ordering::Relaxed);
-        assert_eq!(count(), 3);
-        first.note_sent();
-        assert_eq!(count(), 2);
-        drop(first);
-        assert_eq!(count(), 1, "a command that was never sent is not waited for");
-        second.note_sent();
-        second.note_sent(); // a cluster has redirected it
-        assert_eq!(count(), 0);
+        let unsent = Unsent::new(3);
+        unsent.set(0, 2);
+        unsent.set(1, 1);
+        assert_eq!(unsent.count(), 3);
+        unsent.note_sent(0);
+        assert_eq!(unsent.count(), 2);
+        unsent.set(0, 0);
+        assert_eq!(unsent.count(), 1, "a command that was never sent is not waited for");
+        unsent.note_sent(1);
+        unsent.note_sent(1); // a cluster has redirected it
+        assert_eq!(unsent.count(), 0);
     }
 }

@@ -33,7 +33,7 @@ pub trait Listener: Send + Sync {
     fn lost(&self, reason: Reason);
 
     /// The lease must be extended through the clients' own methods. The code that calls them reports the result with
-    /// [`SharedLease::foreign_ended`].
+    /// [`SharedLease::extension_ended`].
     fn renew(&self, ttl: Ttl);
 
     /// The lease must be released through the clients' own methods.
@@ -198,7 +198,7 @@ impl SharedLease {
     }
 
     /// Notes the result of an extension: the new end of the validity, or why the masters did not extend the lease.
-    fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
+    pub fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
         let (result, is_lost) = self.with(|state| match (state.why_not(now), answers) {
             (Some(reason), _) => (Err(reason), false),
             (None, Ok(expires_at)) => (state.extended(now, ttl, expires_at), false),
@@ -230,11 +230,6 @@ impl SharedLease {
     /// Sets the function to call when something is due earlier than before.
     pub fn on_hurry(&self, hurry: fn()) {
         _ = self.hurry.set(hurry);
-    }
-
-    /// Notes the result of an extension through the clients' own methods.
-    pub fn foreign_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
-        self.extension_ended(now, ttl, answers)
     }
 
     /// Notes that the lease is about to be released. Returns `false` if a release has begun before.
@@ -439,9 +434,9 @@ mod tests {
     #[test]
     fn the_holder_is_told_of_a_loss_once() {
         let (lease, losses) = lease();
-        assert_eq!(lease.foreign_ended(START, TTL, Err(Reason::Unavailable)), Err(Reason::Unavailable));
+        assert_eq!(lease.extension_ended(START, TTL, Err(Reason::Unavailable)), Err(Reason::Unavailable));
         assert_eq!(*lock(&losses.0), []);
-        assert_eq!(lease.foreign_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
+        assert_eq!(lease.extension_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
         lease.lose(Reason::Expired);
         assert_eq!(*lock(&losses.0), [Reason::TakenOver]);
         assert!(lease.claim().has_release_begun() && !lease.is_over(), "its holder still has to release it");
@@ -464,7 +459,7 @@ mod tests {
         let (lease, _) = lease();
         assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));
-        assert_eq!(lease.foreign_ended(after(110), TTL, Ok(expires_at)), Ok(()));
+        assert_eq!(lease.extension_ended(after(110), TTL, Ok(expires_at)), Ok(()));
         assert_eq!(
             [50, 100, 101].map(|start| lease.extended_meanwhile(after(start), TTL).is_some()),
             [true, true, false]

@@ -12,7 +12,7 @@ use crate::engine::Masters;
 use crate::engine::exchange::{FencedGrant, ask_holder, for_all_resources, run_fencing, take, why_not_taken};
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, DebtKind};
-use crate::engine::release::{ReleaseMode, is_unconfirmed, owe_releases, release_where};
+use crate::engine::release::{ReleaseMode, owe_releases, release_where, unconfirmed};
 use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
@@ -288,7 +288,7 @@ impl Attempt {
         })
         .await;
         // A `SET` that is on its way still arrives.
-        owe_releases(masters, &self.claim, |index| is_unconfirmed(&answers[index]).then_some(true));
+        owe_releases(masters, &self.claim, unconfirmed(&answers), true);
     }
 }
 

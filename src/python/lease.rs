@@ -286,7 +286,7 @@ impl LeaseState {
         let until = |seconds| Instant::from_zero(Duration::try_from_secs_f64(seconds).unwrap_or_default());
         let answers = expires_at.map(until).ok_or_else(|| reason.map_or(Reason::Unavailable, reason_of));
         let ttl = Ttl { ms: ttl_ms, drift_ms };
-        self.lease.foreign_ended(BootClock.now(), ttl, answers).err().map(word)
+        self.lease.extension_ended(BootClock.now(), ttl, answers).err().map(word)
     }
 
     /// Notes that a release by the clients' own methods begins. Returns whether they must do so: `false` if the lease
