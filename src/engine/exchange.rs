@@ -84,13 +84,13 @@ pub(super) async fn run_fencing(
     still_needed: impl Fn() -> bool,
 ) -> Result<Reply<fence::Reply>, Error> {
     loop {
-        let form = connection.fencing_form();
+        let form = connection.capabilities().fencing_form;
         let reply = script::read(connection.call(&call.command(form), sent_claim.clone()).await?, fence::reply);
         let fallback = match &reply {
             Err(BadReply::Refused(error)) => form.fallback(error),
             _ => None,
         };
-        connection.set_fencing_form(fallback.unwrap_or_else(|| form.next()));
+        connection.learn(|server| server.fencing_form = fallback.unwrap_or_else(|| form.next()));
         if fallback.is_none() || !still_needed() {
             return Ok(reply);
         }
@@ -114,7 +114,7 @@ pub(super) async fn compare_and<T>(
         let Err(BadReply::Refused(error)) = &reply else { return Ok(reply) };
         let Some(next) = compare_command.fallback(error) else { return Ok(reply) };
         if error.code() != "NOSCRIPT" {
-            connection.set_compare_command(next);
+            connection.learn(|server| server.compare_command = next);
         }
         compare_command = next;
     }
@@ -132,7 +132,7 @@ async fn release_resource(resource: &[u8], master: &Master, claim: &Claim, index
     let exchange = |connection: Connection| {
         connection.note_release(claim);
         claim.note_release_sent(index);
-        let release = connection.compare_command().release_in_full(&claim.script, resource, &claim.key);
+        let release = connection.capabilities().compare_command.release_in_full(&claim.script, resource, &claim.key);
         async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_superseded()).await?.reply?)

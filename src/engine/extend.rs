@@ -212,7 +212,7 @@ impl Attempt {
         let (key, ttl_ms, still_needed) = (&self.claim.key, self.ttl_ms, || self.is_still_needed());
         let command = |compare_command: CompareAndDelete| compare_command.extend(resource, key, ttl_ms);
         let exchange = |connection: Connection| {
-            let cheapest = connection.compare_command();
+            let cheapest = connection.capabilities().compare_command;
             compare_and(connection, cheapest, still_needed, command, |reply| script::extension(reply, key))
         };
         Ok(master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply?)

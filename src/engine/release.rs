@@ -228,10 +228,10 @@ async fn release_at(
 async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: impl Fn() + Copy + Send + Sync) -> Answer {
     let exchange = |connection: Connection| async move {
         connection.note_release(claim);
-        let compare_command = connection.compare_command().for_script(&claim.script);
+        let compare_command = connection.capabilities().compare_command.for_script(&claim.script);
         // The first release on a connection sends the whole script. A `NOSCRIPT` could arrive after a quorum has
         // decided, when no task waits for it.
-        let is_unknown = compare_command == CompareAndDelete::Evalsha && !connection.knows_script();
+        let is_unknown = compare_command == CompareAndDelete::Evalsha && !connection.capabilities().knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         note_sent();
         let reply = compare_and(
@@ -243,7 +243,7 @@ async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: imp
         )
         .await;
         if matches!(reply, Ok(Ok(_))) {
-            connection.note_script();
+            connection.learn(|server| server.knows_script = true);
         }
         reply
     };

@@ -158,13 +158,13 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
     if !is_refused || !may_run(connection, compare_command).await? {
         may_eval?;
     }
-    connection.set_compare_command(compare_command);
+    connection.learn(|server| server.compare_command = compare_command);
     Ok(())
 }
 
 /// Asks only whether the server is there. It is not asked for more later, either.
 async fn greet_minimally(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
-    connection.ask_nothing();
+    connection.learn(|server| server.is_minimal = true);
     if !health.is_identified() {
         health.identify(None, handle.now());
     }

@@ -1,6 +1,5 @@
 //! One open connection to one master. Commands are sent, and carried out, in the order of the calls.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -20,10 +19,6 @@ use crate::wire::claim::{Claim, Decision};
 use crate::wire::fence::Form;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Reply};
 
-const UNTRACKED: u8 = 0;
-const ASKED: u8 = 1;
-const REFUSED: u8 = 2;
-
 /// After this time without an answer, a NAT on the way may have forgotten the connection.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
 
@@ -40,16 +35,35 @@ struct Shared {
     connection: MultiplexedConnection,
     handle: Handle,
     timeout: Duration,
-    compare_command: AtomicU8,
+    capabilities: Mutex<Capabilities>,
     invalidations: Option<Arc<Invalidations>>,
     outstanding: Outstanding,
-    tracking: AtomicU8,
-    knows_script: AtomicBool,
-    fencing_form: Mutex<Form>,
     unanswered: Mutex<Vec<Pending>>,
-    asks: AtomicBool,
     last_reply: Mutex<LastReply>,
     life: Arc<Life>,
+}
+
+/// What the server can do and allows, as far as this connection has learned it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Capabilities {
+    /// The command with which it compares and deletes.
+    pub compare_command: CompareAndDelete,
+    /// Whether it has run the release script, so that it knows the hash.
+    pub knows_script: bool,
+    /// The form in which it accepts fencing scripts.
+    pub fencing_form: Form,
+    /// Whether it closes the connection if it is asked more than a lock needs.
+    pub is_minimal: bool,
+    tracking: Tracking,
+}
+
+/// Whether the server pushes the changes of keys. This only moves down the list.
+#[derive(Debug, Clone, Copy, Default)]
+enum Tracking {
+    #[default]
+    Off,
+    Requested,
+    Refused,
 }
 
 /// The claim that a command takes, and the master to which it is sent.
@@ -88,12 +102,23 @@ impl LastReply {
     }
 }
 
+/// The state of a connection. It only moves down the list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    #[default]
+    Open,
+    /// The server has closed it.
+    Closed,
+    /// This client has closed it, since an answer was late or wrong.
+    Aborted,
+    /// This client has closed it, since a NAT has forgotten it.
+    Forgotten,
+}
+
 /// Whether a connection is open, and what closes it.
 #[derive(Default)]
 struct Life {
-    over: AtomicBool,
-    aborted: AtomicBool,
-    forgotten: AtomicBool,
+    state: Mutex<State>,
     waker: AtomicWaker,
     /// The releases that are still to be sent before it is closed.
     last_releases: Mutex<Vec<BoxFuture<'static, ()>>>,
@@ -117,14 +142,10 @@ impl Connection {
             connection,
             handle: handle.clone(),
             timeout,
-            compare_command: AtomicU8::new(CompareAndDelete::Evalsha as u8),
+            capabilities: Mutex::default(),
             invalidations,
             outstanding,
-            tracking: AtomicU8::new(UNTRACKED),
-            knows_script: AtomicBool::new(false),
-            fencing_form: Mutex::default(),
             unanswered: Mutex::default(),
-            asks: AtomicBool::new(true),
             last_reply: Mutex::new(LastReply { at: handle.now(), usual: Duration::ZERO }),
             life,
         }))
@@ -133,29 +154,18 @@ impl Connection {
     /// Whether commands can still be sent.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.0.life.over.load(Ordering::Acquire)
+        *lock(&self.0.life.state) == State::Open
     }
 
-    /// The command with which this master compares and deletes, as far as known.
+    /// What is known about the server.
     #[must_use]
-    pub fn compare_command(&self) -> CompareAndDelete {
-        CompareAndDelete::from_u8(self.0.compare_command.load(Ordering::Relaxed))
+    pub fn capabilities(&self) -> Capabilities {
+        *lock(&self.0.capabilities)
     }
 
-    /// Sets the command for comparing and deleting.
-    pub fn set_compare_command(&self, compare_command: CompareAndDelete) {
-        self.0.compare_command.store(compare_command as u8, Ordering::Relaxed);
-    }
-
-    /// Whether the server has run the release script, so that it knows the hash.
-    #[must_use]
-    pub fn knows_script(&self) -> bool {
-        self.0.knows_script.load(Ordering::Relaxed)
-    }
-
-    /// Notes that the server has run the release script.
-    pub fn note_script(&self) {
-        self.0.knows_script.store(true, Ordering::Relaxed);
+    /// Changes what is known about the server.
+    pub fn learn(&self, change: impl FnOnce(&mut Capabilities)) {
+        change(&mut lock(&self.0.capabilities));
     }
 
     /// How long the next answer is waited for before a new connection is made beside this one. `None` if this one was
@@ -187,7 +197,7 @@ impl Connection {
 
     /// Gives the connection up because a NAT has forgotten it. A new one has taken its place.
     pub fn forget(&self) {
-        self.0.life.forgotten.store(true, Ordering::Release);
+        self.0.life.enter(State::Forgotten);
         self.abort();
     }
 
@@ -195,17 +205,6 @@ impl Connection {
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
-    }
-
-    /// Whether the server may be asked more than a lock needs.
-    #[must_use]
-    pub fn asks(&self) -> bool {
-        self.0.asks.load(Ordering::Relaxed)
-    }
-
-    /// Asks the server no more than a lock needs from now on: it closes the connection otherwise.
-    pub fn ask_nothing(&self) {
-        self.0.asks.store(false, Ordering::Relaxed);
     }
 
     /// Registers for the next change of `key`, before the key is read. `None` if the server cannot push.
@@ -220,30 +219,14 @@ impl Connection {
         if self.0.invalidations.is_none() {
             return Err(Error::Setup("RESP2 has no pushes".into()));
         }
-        match self.0.tracking.swap(ASKED, Ordering::Relaxed) {
-            UNTRACKED => self.ask_to_track().await.inspect_err(|_| self.0.tracking.store(REFUSED, Ordering::Relaxed)),
-            REFUSED => {
-                self.0.tracking.store(REFUSED, Ordering::Relaxed);
-                Err(Error::NotSent)
-            }
-            _ => Ok(()),
+        match self.capabilities().tracking {
+            Tracking::Off => self.learn(|server| server.tracking = Tracking::Requested),
+            Tracking::Requested => return Ok(()),
+            Tracking::Refused => return Err(Error::NotSent),
         }
-    }
-
-    async fn ask_to_track(&self) -> Result<(), Error> {
-        let reply = self.call(redis::cmd("CLIENT").arg("TRACKING").arg("ON"), None).await?;
-        reply.extract_error().map(drop).map_err(Error::from)
-    }
-
-    /// The form in which this master accepts fencing scripts, as far as known.
-    #[must_use]
-    pub fn fencing_form(&self) -> Form {
-        *lock(&self.0.fencing_form)
-    }
-
-    /// Sets the form of fencing scripts.
-    pub fn set_fencing_form(&self, form: Form) {
-        *lock(&self.0.fencing_form) = form;
+        let reply = self.call(redis::cmd("CLIENT").arg("TRACKING").arg("ON"), None).await;
+        let result = reply.and_then(|reply| reply.extract_error().map(drop).map_err(Error::from));
+        result.inspect_err(|_| self.learn(|server| server.tracking = Tracking::Refused))
     }
 
     /// Sends `command` and waits for its answer. If the master does not answer in time, the connection is given up: a
@@ -281,9 +264,9 @@ impl Connection {
         sent_claim: Option<SentClaim>,
         read: impl FnOnce(Value) -> T,
     ) -> Result<T, Error> {
-        if self.0.life.aborted.load(Ordering::Acquire) {
+        if let Some(error) = self.0.life.why_aborted() {
             // The driver would still send the command before it closes the connection, but no release could follow.
-            return Err(self.0.life.error());
+            return Err(error);
         }
         let _unanswered = match sent_claim.map(|sent_claim| Unanswered::new(self, sent_claim)) {
             Some(None) => return Err(Error::NotSent),
@@ -300,8 +283,7 @@ impl Connection {
                 lock(&self.0.last_reply).note(sent, elapsed.saturating_sub(absent), elapsed);
                 Ok(read(value))
             }
-            Either::Left((Err(_), _)) if self.0.life.aborted.load(Ordering::Acquire) => Err(self.0.life.error()),
-            Either::Left((Err(error), _)) => Err(error.into()),
+            Either::Left((Err(error), _)) => Err(self.0.life.why_aborted().unwrap_or_else(|| error.into())),
             Either::Right(_) => {
                 self.abort();
                 Err(Error::Timeout)
@@ -343,14 +325,16 @@ impl Connection {
                 continue;
             }
             for resource in &claim.resources {
-                let mut release = self.compare_command().release_in_full(&claim.script, resource, &claim.key);
+                let mut release =
+                    self.capabilities().compare_command.release_in_full(&claim.script, resource, &claim.key);
                 release.set_no_response(true);
                 let mut connection = self.0.connection.clone();
                 let last_release = async move { _ = connection.send_packed_command(&release).await };
                 lock(&self.0.life.last_releases).push(last_release.boxed());
             }
         }
-        self.0.life.abort();
+        self.0.life.enter(State::Aborted);
+        self.0.life.waker.wake();
     }
 }
 
@@ -361,15 +345,18 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Life {
-    /// The error of a command that has no answer when the connection is given up.
-    fn error(&self) -> Error {
-        if self.forgotten.load(Ordering::Acquire) { Error::Forgotten } else { Error::Timeout }
+    fn enter(&self, next: State) {
+        let mut state = lock(&self.state);
+        *state = next.max(*state);
     }
 
-    fn abort(&self) {
-        self.aborted.store(true, Ordering::Release);
-        self.over.store(true, Ordering::Release);
-        self.waker.wake();
+    /// The error of all commands without an answer, if this client has closed the connection.
+    fn why_aborted(&self) -> Option<Error> {
+        match *lock(&self.state) {
+            State::Open | State::Closed => None,
+            State::Aborted => Some(Error::Timeout),
+            State::Forgotten => Some(Error::Forgotten),
+        }
     }
 
     /// Passes the last releases to the driver. Returns whether none of them could be passed.
@@ -389,7 +376,7 @@ async fn drive(driver: impl Future<Output = ()> + Send, life: Arc<Life>) {
         // The driver's queue is bounded: go on as long as it makes room for the last releases.
         loop {
             let ended = driver.as_mut().poll(cx).is_ready();
-            if !ended && !life.aborted.load(Ordering::Acquire) {
+            if !ended && life.why_aborted().is_none() {
                 return Poll::Pending;
             }
             if ended || life.is_stuck(cx) {
@@ -398,7 +385,7 @@ async fn drive(driver: impl Future<Output = ()> + Send, life: Arc<Life>) {
         }
     })
     .await;
-    life.over.store(true, Ordering::Release);
+    life.enter(State::Closed);
     lock(&life.last_releases).clear();
 }
 

@@ -146,7 +146,7 @@ impl Master {
 
     /// Compares its clock with ours now and then. The question is sent together with other commands.
     pub fn watch_clock(&self, connection: &Connection) {
-        if connection.asks() && self.health.clock_is_due(self.handle.now()) {
+        if !connection.capabilities().is_minimal && self.health.clock_is_due(self.handle.now()) {
             let (connection, health, handle) = (connection.clone(), Arc::clone(&self.health), self.handle.clone());
             self.handle.spawn(async move { identity::ask_time(&connection, &health, &handle).await });
         }

@@ -25,8 +25,6 @@ pub(super) struct Node {
     health: Arc<Health>,
     handle: Handle,
     state: Mutex<State>,
-    /// A caller has waited for the connection that is being made, and has given up.
-    is_late: AtomicBool,
     /// A new connection is being made beside the present one.
     is_replacing: AtomicBool,
 }
@@ -35,21 +33,18 @@ pub(super) struct Node {
 enum State {
     #[default]
     Disconnected,
-    Connecting(Shared<oneshot::Receiver<Result<Connection, Error>>>),
+    Connecting {
+        result: Shared<oneshot::Receiver<Result<Connection, Error>>>,
+        /// Whether a caller has waited for it, and has given up.
+        is_late: bool,
+    },
     Connected(Connection),
 }
 
 impl Node {
     /// A server without a connection.
     pub(super) fn new(endpoint: Arc<Endpoint>, health: Arc<Health>, handle: Handle) -> Self {
-        Self {
-            endpoint,
-            health,
-            handle,
-            state: Mutex::default(),
-            is_late: AtomicBool::new(false),
-            is_replacing: AtomicBool::new(false),
-        }
+        Self { endpoint, health, handle, state: Mutex::default(), is_replacing: AtomicBool::new(false) }
     }
 
     /// The endpoint of the server.
@@ -101,7 +96,7 @@ impl Node {
 
     /// Whether a connection is being made.
     pub(super) fn is_connecting(&self) -> bool {
-        matches!(&*lock(&self.state), State::Connecting(_))
+        matches!(&*lock(&self.state), State::Connecting { .. })
     }
 
     /// Returns the open connection, or makes a new one. All callers that ask meanwhile wait for the same one, for
@@ -111,10 +106,10 @@ impl Node {
             let mut state = lock(&self.state);
             match &*state {
                 State::Connected(connection) if connection.is_open() => return Ok(connection.clone()),
-                State::Connecting(connecting) => connecting.clone(),
+                State::Connecting { result, .. } => result.clone(),
                 _ => {
                     let connecting = self.start_connecting();
-                    *state = State::Connecting(connecting.clone());
+                    *state = State::Connecting { result: connecting.clone(), is_late: false };
                     connecting
                 }
             }
@@ -124,7 +119,9 @@ impl Node {
             None => Some(connecting.await),
         };
         let Some(made) = made else {
-            self.is_late.store(true, Ordering::Relaxed);
+            if let State::Connecting { is_late, .. } = &mut *lock(&self.state) {
+                *is_late = true;
+            }
             return Err(Error::Timeout);
         };
         made.unwrap_or(Err(Error::Closed))
@@ -133,11 +130,10 @@ impl Node {
     fn start_connecting(self: &Arc<Self>) -> Shared<oneshot::Receiver<Result<Connection, Error>>> {
         let (done, connecting) = oneshot::channel();
         let node = Arc::clone(self);
-        self.is_late.store(false, Ordering::Relaxed);
         let start = self.handle.now();
         self.handle.spawn(async move {
             let result = node.connect().await;
-            if node.is_late.load(Ordering::Relaxed) {
+            if matches!(*lock(&node.state), State::Connecting { is_late: true, .. }) {
                 node.note_late(&result, start);
             }
             *lock(&node.state) = result.clone().map_or_else(|_| State::Disconnected, State::Connected);

@@ -167,14 +167,14 @@ impl Default for UnlockScript {
 }
 
 /// The ways in which a master can compare and delete, best first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CompareAndDelete {
     /// `DELIFEQ resource key` (Valkey 9.0).
     Delifeq,
     /// `DELEX resource IFEQ key` (Redis 8.4).
     Delex,
     /// `EVALSHA`, the portable way.
+    #[default]
     Evalsha,
     /// `EVAL`, for when the script is not cached or may not be called by its hash.
     Eval,
@@ -190,17 +190,6 @@ impl CompareAndDelete {
             "valkey" if version >= (9, 0) => Self::Delifeq,
             "redis" if version >= (8, 4) => Self::Delex,
             _ => Self::Evalsha,
-        }
-    }
-
-    /// Returns the way that was stored as `compare_command as u8`.
-    #[must_use]
-    pub const fn from_u8(compare_command: u8) -> Self {
-        match compare_command {
-            0 => Self::Delifeq,
-            1 => Self::Delex,
-            2 => Self::Evalsha,
-            _ => Self::Eval,
         }
     }
 
@@ -381,9 +370,6 @@ mod tests {
         assert_eq!(commands(Delex), ["DELEX r IFEQ k", "DELEX r IFEQ k", set]);
         assert_eq!(commands(Evalsha), [format!("EVALSHA {} 1 r k", script.hash), in_full.clone(), extend.clone()]);
         assert_eq!(commands(Eval), [in_full.clone(), in_full, extend]);
-        for way in [Delifeq, Delex, Evalsha, Eval] {
-            assert_eq!(CompareAndDelete::from_u8(way as u8), way);
-        }
     }
 
     #[test]
