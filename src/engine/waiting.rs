@@ -4,7 +4,7 @@
 //! of all sessions stand in one [queue], whatever process they are in. If no master keeps a queue, they compete.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::master::Master;
 use crate::runtime::{Handle, lock};
 use crate::wire::script::Grant;
+use WatchCoverage::{Behind, Broken, Watching};
 
 /// How long a waiter relies on notifications, at most. A server may lose one.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -140,9 +141,9 @@ impl<'a> Waiting<'a> {
             return self.pause_outside_queue(cancel).await;
         }
         let mut position = std::mem::take(&mut self.position);
-        let coverage = Coverage::default();
-        let news = self.wait(votes, &coverage, &mut position, cancel).await;
-        let has_waited = votes.is_some() || coverage.has_waited.load(Ordering::Relaxed);
+        let state = Mutex::new(WaitState::NEW);
+        let news = self.wait(votes, &state, &mut position, cancel).await;
+        let has_waited = votes.is_some() || lock(&state).has_waited;
         self.position = position;
         if self.position.place.is_some() {
             // If this call found no other waiter when it came, the next call asks at once.
@@ -193,7 +194,7 @@ impl<'a> Waiting<'a> {
     async fn wait(
         &mut self,
         votes: Option<&[Vote]>,
-        coverage: &Coverage,
+        state: &Mutex<WaitState>,
         position: &mut Position,
         cancel: &mut Cancel,
     ) -> Option<News> {
@@ -203,7 +204,7 @@ impl<'a> Waiting<'a> {
             request: self.request,
             local_queue: Arc::clone(&self.local_queue),
             votes,
-            coverage,
+            state,
             is_contended: self.is_contended(),
             is_challenged: self.is_challenged,
             splits: self.splits,
@@ -222,62 +223,69 @@ impl<'a> Waiting<'a> {
             if turn.is_some() {
                 return turn;
             }
-            let coverage = coverage.now();
-            if !coverage.is_clear(self.request.quorum) || !self.continue_pausing() {
+            let state = *lock(state);
+            if !state.will_be_notified(self.request.quorum) || !self.continue_pausing() {
                 // If others are still ahead of this waiter, it would ask in vain.
-                return (!coverage.is_behind).then(|| coverage.news());
+                return (state.coverage != Behind).then_some(state.news);
             }
         }
     }
 }
 
-/// How reliably this waiter will learn that the lock is free.
-#[derive(Debug, Default)]
-struct Coverage {
-    covered: Mutex<Covered>,
+/// How a waiter will learn that the lock is free.
+///
+/// ```text
+/// Behind ── it moves up ──▶ Watching(0) ── a master notifies ──▶ Watching(n) ── a connection ends ──▶ Broken(n)
+/// ```
+///
+/// With each new place in the queue, it starts again as `Behind` or `Watching(0)`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WatchCoverage {
+    /// Others are ahead of this waiter. It learns when that changes.
+    Behind,
+    /// This number of masters will notify it.
+    Watching(usize),
+    /// The same, but one of these masters no longer can.
+    Broken(usize),
+}
+
+/// What one wait has found out so far.
+#[derive(Debug, Clone, Copy)]
+struct WaitState {
+    coverage: WatchCoverage,
+    /// What is known about the lock if the wait ends now.
+    news: News,
     /// Whether the lock was held when this waiter came, or others were ahead of it.
-    has_waited: AtomicBool,
+    has_waited: bool,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Covered {
-    /// Whether others are ahead of this waiter. It learns when that changes.
-    is_behind: bool,
-    /// How many masters notify this waiter when the lock is free there.
-    watched: usize,
-    /// Whether one of these masters has stopped doing so.
-    is_blind: bool,
-    /// Whether the lock is free at a quorum, but not at the master that is asked first.
-    is_free_elsewhere: bool,
-}
-
-impl Coverage {
-    fn now(&self) -> Covered {
-        *lock(&self.covered)
-    }
-
-    fn note(&self, change: impl FnOnce(&mut Covered)) {
-        change(&mut lock(&self.covered));
-    }
+impl WaitState {
+    const NEW: Self = Self { coverage: Watching(0), news: News::Unknown, has_waited: false };
 
     /// Forgets what is known about the lock, since this waiter has another place now.
-    fn restart(&self, is_behind: bool) {
-        self.note_wait(is_behind);
-        *lock(&self.covered) = Covered { is_behind, ..Covered::default() };
+    fn restart(&mut self, coverage: WatchCoverage) {
+        *self = Self { coverage, has_waited: self.has_waited || coverage == Behind, ..Self::NEW };
     }
 
-    fn note_wait(&self, has_waited: bool) {
-        self.has_waited.fetch_or(has_waited, Ordering::Relaxed);
-    }
-}
-
-impl Covered {
-    const fn is_clear(self, quorum: usize) -> bool {
-        self.is_behind || (self.watched >= quorum && !self.is_blind && !self.is_free_elsewhere)
+    fn add_watch(&mut self) {
+        if let Watching(masters) | Broken(masters) = &mut self.coverage {
+            *masters += 1;
+        }
     }
 
-    const fn news(self) -> News {
-        if self.is_free_elsewhere { News::FreeElsewhere } else { News::Unknown }
+    fn lose_watch(&mut self) {
+        if let Watching(masters) = self.coverage {
+            self.coverage = Broken(masters);
+        }
+    }
+
+    /// Whether the waiter will learn that the lock is free, so that it need not ask at the end of a pause.
+    fn will_be_notified(self, quorum: usize) -> bool {
+        match self.coverage {
+            Behind => true,
+            Watching(masters) => masters >= quorum && self.news != News::FreeElsewhere,
+            Broken(_) => false,
+        }
     }
 }
 
@@ -287,7 +295,7 @@ struct Wait<'a> {
     request: &'a Request,
     local_queue: Arc<LocalQueue>,
     votes: Option<&'a [Vote]>,
-    coverage: &'a Coverage,
+    state: &'a Mutex<WaitState>,
     is_contended: bool,
     is_challenged: bool,
     splits: usize,
@@ -319,7 +327,7 @@ impl Wait<'_> {
                     Err(why) => place.master().cannot_queue(&why),
                 }
                 position.place = None;
-                self.coverage.restart(false);
+                lock(self.state).restart(Watching(0));
             }
         }
         self.among_sessions().await
@@ -342,8 +350,8 @@ impl Wait<'_> {
     async fn in_queue(&self, place: &mut queue::Place) -> Result<News, Error> {
         loop {
             let (rank, delay) = (place.rank(), place.delay());
-            self.coverage.restart(rank > 1);
-            self.coverage.note_wait(rank > 0);
+            lock(self.state).restart(if rank > 1 { Behind } else { Watching(0) });
+            lock(self.state).has_waited |= rank > 0;
             let free = async {
                 match rank {
                     0 => self.until_free(News::OurTurn).await,
@@ -367,9 +375,9 @@ impl Wait<'_> {
         if let Ok(first) = Arc::clone(&self.local_queue).try_lock_owned() {
             return first;
         }
-        self.coverage.restart(true);
+        lock(self.state).restart(Behind);
         let first = Arc::clone(&self.local_queue).lock_owned().await;
-        self.coverage.restart(false);
+        lock(self.state).restart(Watching(0));
         // The call before this one leaves the queue now. Let it do so before this one joins.
         self.masters.handle().sleep(Duration::ZERO).await;
         first
@@ -394,13 +402,13 @@ impl Wait<'_> {
         let first = self.first_master().filter(|_| asks_one_first);
         let trust = async {
             self.masters.handle().sleep(NOTIFICATION_TIMEOUT).await;
-            if self.coverage.now().watched == 0 {
+            if matches!(lock(self.state).coverage, Watching(0) | Broken(0)) {
                 pending::<()>().await;
             }
         };
         match select(pin!(self.until_free_at_quorum(first)), pin!(trust)).await {
             Either::Left(_) => news,
-            Either::Right(_) => self.coverage.now().news(),
+            Either::Right(_) => lock(self.state).news,
         }
     }
 
@@ -423,8 +431,8 @@ impl Wait<'_> {
             is_news |= waited;
             count += 1;
             let is_free_elsewhere = count >= self.request.quorum && first_is_missing && !is_news;
-            self.coverage.note(|covered| covered.is_free_elsewhere = is_free_elsewhere);
-            self.coverage.note_wait(is_news);
+            lock(self.state).news = if is_free_elsewhere { News::FreeElsewhere } else { News::Unknown };
+            lock(self.state).has_waited |= is_news;
         }
     }
 
@@ -447,7 +455,7 @@ impl Wait<'_> {
             return pending().await;
         };
         if watches.iter().all(KeyWatch::is_notified) {
-            self.coverage.note(|covered| covered.watched += 1);
+            lock(self.state).add_watch();
         }
         let waits = watches.iter().any(|watch| !watch.is_gone(handle.now()));
         join_all(watches.iter_mut().map(|watch| self.until_changed(watch, handle))).await;
@@ -456,7 +464,7 @@ impl Wait<'_> {
 
     async fn until_changed(&self, watch: &mut KeyWatch, handle: &Handle) {
         if watch.changed(handle).await.is_err() {
-            self.coverage.note(|covered| covered.is_blind = true);
+            lock(self.state).lose_watch();
             watch.gone(handle).await;
         }
     }
@@ -523,19 +531,28 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_asks_without_news_unless_it_will_surely_be_told() {
-        let coverage = Coverage::default();
-        let is_clear_after = |change: fn(&mut Covered)| {
-            coverage.restart(false);
-            coverage.note(|covered| covered.watched = 2);
-            coverage.note(change);
-            coverage.now().is_clear(2)
+    fn a_waiter_asks_after_a_pause_unless_it_will_be_notified() {
+        let will_be_notified = |watches, change: fn(&mut WaitState)| {
+            let mut state = WaitState::NEW;
+            (0..watches).for_each(|_| state.add_watch());
+            change(&mut state);
+            state.will_be_notified(2)
         };
-        assert!(is_clear_after(|_| ()));
-        assert!(!is_clear_after(|covered| covered.watched = 1));
-        assert!(!is_clear_after(|covered| covered.is_blind = true));
-        assert!(!is_clear_after(|covered| covered.is_free_elsewhere = true));
-        coverage.restart(true);
-        assert!(coverage.now().is_clear(2), "those ahead of it are asked");
+        assert!(will_be_notified(2, |_| ()));
+        assert!(!will_be_notified(1, |_| ()));
+        assert!(!will_be_notified(2, WaitState::lose_watch));
+        assert!(!will_be_notified(2, |state| state.news = News::FreeElsewhere));
+        assert!(!will_be_notified(2, |state| state.restart(Watching(0))));
+        assert!(will_be_notified(0, |state| state.restart(Behind)), "those ahead of it are asked");
+    }
+
+    #[test]
+    fn a_waiter_remembers_that_others_were_ahead() {
+        let mut state = WaitState::NEW;
+        let has_waited = [Watching(0), Behind, Watching(0)].map(|coverage| {
+            state.restart(coverage);
+            state.has_waited
+        });
+        assert_eq!(has_waited, [false, true, true]);
     }
 }
