@@ -9,6 +9,7 @@ updates:
     directory: /
     schedule: {interval: monthly}
     cooldown: {default-days: 7}
+    ignore: [{dependency-name: idna_adapter}] # Cargo.toml says why
   - package-ecosystem: pip
     directory: /
     schedule: {interval: monthly}
