@@ -426,6 +426,12 @@ impl Drop for Unanswered<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::Executor;
+    use crate::runtime::tests::{VirtualTime, executor, start};
+    use crate::wire::script::Grant;
+    use redis::{AsyncConnectionConfig, RedisConnectionInfo};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+    use tokio::sync::oneshot;
 
     const fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -450,5 +456,83 @@ mod tests {
     fn one_late_answer_says_little() {
         assert_eq!(usual_after(&[(5, 5), (300, 300)]), ms(10));
         assert_eq!(usual_after(&[(5, 5), (300, 300), (3, 3)]), ms(3));
+    }
+
+    /// A connection that has sent a `SET`, and waits for its answer for 100 ms.
+    struct Asked {
+        executor: Executor,
+        time: Arc<VirtualTime>,
+        connection: Connection,
+        peer: DuplexStream,
+        claim: Arc<Claim>,
+        result: oneshot::Receiver<Result<Grant, Error>>,
+    }
+
+    impl Asked {
+        fn new() -> Self {
+            let ((mut executor, time), (stream, peer)) = (executor(), tokio::io::duplex(4096));
+            let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+            let login = RedisConnectionInfo::default().set_skip_set_lib_name();
+            let (inner, driver) =
+                MultiplexedConnection::new_with_config(&login, stream, config).now_or_never().unwrap().unwrap();
+            let connection = Connection::new(inner, driver, executor.handle(), ms(100), None, Outstanding::default());
+            let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
+            let (asking, sent_claim) = (connection.clone(), Some(SentClaim { claim: Arc::clone(&claim), master: 0 }));
+            let set =
+                async move { Ok(asking.ask(&script::set(b"r", b"key", 1000), sent_claim, script::grant).await??) };
+            let result = start(&mut executor, set);
+            Self { executor, time, connection, peer, claim, result }
+        }
+
+        fn reply(&mut self, bytes: &[u8]) {
+            self.peer.write_all(bytes).now_or_never().unwrap().unwrap();
+        }
+
+        /// The result of the `SET`, whether its release was sent, and whether the connection is still open.
+        fn outcome(&mut self) -> (Result<Grant, Error>, bool, bool) {
+            self.executor.run_until_stalled();
+            let mut sent = Vec::new();
+            self.peer.read_to_end(&mut sent).now_or_never();
+            let release = CompareAndDelete::Eval.release(&self.claim.script, b"r", b"key").get_packed_command();
+            (self.result.try_recv().unwrap(), sent.ends_with(&release), self.connection.is_open())
+        }
+    }
+
+    #[test]
+    fn a_claim_is_awaited_until_its_answer_arrives() {
+        let mut asked = Asked::new();
+        assert!(asked.connection.awaits(Some(b"key")) && !asked.connection.awaits(Some(b"other")));
+        asked.reply(b"+OK\r\n");
+        assert_eq!(asked.outcome(), (Ok(Grant::Granted), false, true));
+        assert!(!asked.connection.awaits(None));
+    }
+
+    #[test]
+    fn a_timeout_sends_the_release_and_closes_the_connection() {
+        let mut asked = Asked::new();
+        asked.time.pass(100);
+        assert_eq!(asked.outcome(), (Err(Error::Timeout), true, false));
+    }
+
+    #[test]
+    fn a_timeout_does_not_release_a_lock_that_an_extension_has_counted() {
+        let mut asked = Asked::new();
+        assert!(asked.claim.decide(0, Decision::Counted));
+        asked.time.pass(100);
+        assert_eq!(asked.outcome(), (Err(Error::Timeout), false, false));
+    }
+
+    #[test]
+    fn a_reply_of_the_wrong_type_sends_the_release_and_closes_the_connection() {
+        let mut asked = Asked::new();
+        asked.reply(b":1\r\n");
+        assert!(matches!(asked.outcome(), (Err(Error::Reply(_)), true, false)));
+    }
+
+    #[test]
+    fn a_command_on_a_replaced_connection_has_an_error_of_its_own() {
+        let mut asked = Asked::new();
+        asked.connection.forget();
+        assert_eq!(asked.outcome(), (Err(Error::Forgotten), true, false));
     }
 }

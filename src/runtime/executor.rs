@@ -343,7 +343,11 @@ impl Executor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::System;
+    use crate::runtime::tests::{executor, start};
+    use futures_util::FutureExt;
+    use tokio::sync::oneshot;
+
+    const SECOND: Duration = Duration::from_secs(1);
 
     /// Starts a task when it is dropped, as a place in the queue does.
     struct StartsAnother(Handle);
@@ -357,7 +361,7 @@ mod tests {
 
     #[test]
     fn nothing_is_left_of_an_executor_that_is_dropped() {
-        let mut executor = Executor::new(Arc::new(System::default()));
+        let (mut executor, _) = executor();
         let (shared, last) = (Arc::downgrade(&executor.handle.0), StartsAnother(executor.handle.clone()));
         executor.handle.spawn(async move {
             std::future::pending::<()>().await;
@@ -366,5 +370,45 @@ mod tests {
         executor.run_until_stalled();
         drop(executor);
         assert_eq!(shared.strong_count(), 0);
+    }
+
+    #[test]
+    fn the_host_waits_for_the_earliest_timer() {
+        let (mut executor, time) = executor();
+        let sleeps = [2, 1].map(|seconds| executor.handle.sleep(SECOND * seconds));
+        let [mut late, mut early] = sleeps.map(|sleep| start(&mut executor, sleep));
+        assert_eq!(executor.wait().deadline, Some(Instant::from_zero(SECOND)));
+        time.pass(1000);
+        executor.run_until_stalled();
+        assert!(early.try_recv().is_ok() && late.try_recv().is_err());
+        assert_eq!(executor.wait().deadline, Some(Instant::from_zero(SECOND * 2)));
+    }
+
+    #[test]
+    fn a_reply_that_has_arrived_comes_before_its_deadline() {
+        let (mut executor, time) = executor();
+        let (send, reply) = oneshot::channel();
+        let race = select(executor.handle.sleep(SECOND), reply).map(|first| matches!(first, Either::Right(_)));
+        let mut is_in_time = start(&mut executor, race);
+        send.send(()).unwrap();
+        time.pass(5000);
+        executor.run_until_stalled();
+        assert_eq!(is_in_time.try_recv(), Ok(true));
+    }
+
+    #[test]
+    fn a_time_limit_stands_still_while_the_executor_is_parked() {
+        let (mut executor, time) = executor();
+        let handle = executor.handle.clone();
+        let mut result = start(&mut executor, async move { handle.within(SECOND, std::future::pending::<()>()).await });
+        executor.park();
+        time.pass(5000);
+        executor.unpark();
+        time.pass(999);
+        executor.run_until_stalled();
+        assert!(result.try_recv().is_err());
+        time.pass(1);
+        executor.run_until_stalled();
+        assert_eq!(result.try_recv(), Ok(None));
     }
 }

@@ -9,6 +9,8 @@ mod effects;
 mod executor;
 mod race;
 mod source;
+#[cfg(test)]
+pub(crate) mod tests;
 
 pub use bell::{Bell, Rung, bell};
 pub use descriptor::Descriptor;

@@ -186,3 +186,77 @@ impl AsyncWrite for Socket {
         Poll::Ready(Ok(()))
     }
 }
+
+// On Windows, a pair of sockets uses TCP, so that bytes may arrive a moment after they were written.
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::os;
+    use crate::runtime::Executor;
+    use crate::runtime::tests::executor;
+    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    /// A socket, its other end, and the executor that watches it.
+    fn connected() -> (Socket, TcpStream, Executor) {
+        let ((near, far), (executor, _)) = (os::socket_pair().unwrap(), executor());
+        let socket = Socket::new(Source::new(near), executor.handle());
+        socket.source.socket.set_nonblocking(true).unwrap();
+        (socket, far.into(), executor)
+    }
+
+    /// How many bytes one read returns. `None` if it has to wait.
+    fn read(socket: &mut Socket) -> Option<usize> {
+        socket.read(&mut [0; 2 * READ_SIZE]).now_or_never().map(Result::unwrap)
+    }
+
+    #[test]
+    fn a_socket_is_read_only_after_the_host_has_found_it_readable() {
+        let (mut socket, mut far, _executor) = connected();
+        for _ in 0..2 {
+            far.write_all(b"+OK").unwrap();
+            assert_eq!(read(&mut socket), None);
+            assert!(socket.source.wants_read() && !socket.source.wants_write());
+            socket.source.ready(true, false);
+            assert!(!socket.source.wants_read());
+            assert_eq!(read(&mut socket), Some(3));
+        }
+    }
+
+    #[test]
+    fn one_event_is_enough_to_read_a_long_reply() {
+        let (mut socket, mut far, _executor) = connected();
+        far.write_all(&[0; 2 * READ_SIZE]).unwrap();
+        socket.source.ready(true, false);
+        assert_eq!([(); 3].map(|()| read(&mut socket)), [Some(READ_SIZE), Some(READ_SIZE), None]);
+    }
+
+    #[test]
+    fn one_event_is_enough_to_read_the_last_bytes_and_the_end() {
+        let (mut socket, mut far, _executor) = connected();
+        far.write_all(b"+OK").unwrap();
+        far.shutdown(std::net::Shutdown::Write).unwrap();
+        socket.source.ended();
+        assert_eq!([(); 2].map(|()| read(&mut socket)), [Some(3), Some(0)]);
+    }
+
+    #[test]
+    fn a_write_to_a_full_socket_waits_for_the_host() {
+        let (mut socket, _far, _executor) = connected();
+        socket.source.ready(false, true);
+        assert!(std::iter::from_fn(|| socket.write(&[0; 4096]).now_or_never()).map(Result::unwrap).sum::<usize>() > 0);
+        socket.source.ready(true, false);
+        assert!(socket.source.wants_write());
+        socket.source.ready(false, true);
+        assert!(!socket.source.wants_write());
+    }
+
+    #[test]
+    fn a_socket_is_watched_until_it_is_dropped() {
+        let (socket, _far, executor) = connected();
+        assert_eq!(executor.wait().sources.len(), 1);
+        drop(socket);
+        assert!(executor.wait().sources.is_empty());
+    }
+}
