@@ -311,7 +311,7 @@ impl Wait<'_> {
     /// Waits until it is this waiter's turn to ask, and the lock may be free.
     async fn for_turn(&self, position: &mut Position) -> News {
         if position.first.is_none() {
-            position.first = Some(self.acquire_local_turn().await);
+            self.acquire_local_turn(position).await;
         }
         for _ in 0..MAX_JOINS {
             if position.place.is_none() {
@@ -371,16 +371,18 @@ impl Wait<'_> {
     }
 
     /// Waits until no other call of this session is ahead of this one.
-    async fn acquire_local_turn(&self) -> OwnedMutexGuard<()> {
-        if let Ok(first) = Arc::clone(&self.local_queue).try_lock_owned() {
-            return first;
+    ///
+    /// Once the call is the first, the end of a pause may drop this future. So the turn goes into `position` at once.
+    /// Otherwise the next call would get it, and this one would start again at the end.
+    async fn acquire_local_turn(&self, position: &mut Position) {
+        position.first = Arc::clone(&self.local_queue).try_lock_owned().ok();
+        if position.first.is_none() {
+            lock(self.state).restart(Behind);
+            position.first = Some(Arc::clone(&self.local_queue).lock_owned().await);
+            lock(self.state).restart(Watching(0));
+            // The call before this one leaves the queue now. Let it do so before this one joins.
+            self.masters.handle().sleep(Duration::ZERO).await;
         }
-        lock(self.state).restart(Behind);
-        let first = Arc::clone(&self.local_queue).lock_owned().await;
-        lock(self.state).restart(Watching(0));
-        // The call before this one leaves the queue now. Let it do so before this one joins.
-        self.masters.handle().sleep(Duration::ZERO).await;
-        first
     }
 
     /// Waits until the lock may be free, and a random moment longer. Servers notify all watchers in an order that never

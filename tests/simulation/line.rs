@@ -1,6 +1,7 @@
 //! The clients that wait: what they can rely on, and what they must not do.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use super::oracle::{Op, Rule};
 use super::time::{MS, Nanos, SECOND};
@@ -111,7 +112,9 @@ impl World {
         let entry = &self.oracle.ops[op];
         // If a waiter is not told of its turn, the next one passes it.
         let are_told = self.plan.lost_pushes == 0.0 && !self.plan.untracked.contains(&true) && self.lateness() == 0;
-        if !are_told || entry.keys.len() < 2 || self.is_at_its_end(entry) || !self.is_untroubled(entry) {
+        let has_waited = entry.keys.len() > 1 || entry.progress.place.load(Ordering::Relaxed) > 0;
+        let is_untroubled = self.is_untroubled(entry) || self.plan.is_loaded();
+        if !are_told || !has_waited || self.is_at_its_end(entry) || !is_untroubled {
             return;
         }
         let sorted = |op: &Op| op.resources.iter().cloned().collect::<BTreeSet<_>>();

@@ -138,7 +138,7 @@ pub struct Op {
     pub resources: Vec<Vec<u8>>,
     pub ttl_ms: u64,
     fenced: bool,
-    progress: Arc<request::Progress>,
+    pub progress: Arc<request::Progress>,
     pub began: Nanos,
     pub began_local: Nanos,
     paused_before: Nanos,

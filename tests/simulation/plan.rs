@@ -130,6 +130,8 @@ pub struct Plan {
     pub is_distant: bool,
     /// Whether each lock is released by another client, which knows only its key.
     pub hands_over: bool,
+    /// How far each reading moves the clock of a client, in nanoseconds. With 0, no time passes within a turn.
+    pub tick: i64,
 }
 
 impl Plan {
@@ -173,6 +175,7 @@ impl Plan {
             broken,
             is_distant: broken.is_none() && seed % 20 == 7,
             hands_over,
+            tick: 0,
         };
         let is_fresh = seed >= FRESH;
         if is_fresh {
@@ -196,6 +199,7 @@ impl Plan {
             5 if broken.is_none() => plan.draw_suspends(&mut random),
             6 if plan.hands_over => plan.draw_restarts(&mut random),
             9 if broken.is_none() && (!is_fresh || random.random_bool(0.3)) => plan.draw_silence(&mut random),
+            1 if broken.is_none() && is_fresh => plan.draw_load(&mut random),
             17 if broken.is_none() => plan.draw_deletions(&mut random),
             _ => {}
         }
@@ -314,6 +318,25 @@ impl Plan {
             let died = Fault::Die { client, is_killed: random.random_bool(0.5) };
             self.faults.push((random.random_range(0..self.end / 2), died));
         }
+    }
+
+    /// In some worlds, the callers of one client wait for one lock on a busy machine. Time passes within a turn, and the
+    /// process often has no processor for a few milliseconds. So replies and timers are due together.
+    fn draw_load(&mut self, random: &mut StdRng) {
+        self.bring_near(random);
+        self.clients.truncate(1);
+        self.clients[0].workers = random.random_range(4..=6);
+        (self.resources, self.operations, self.tick) = (1, 8, 1);
+        (self.ttl_ms, self.end, self.lost_pushes) = (500, 2 * SECOND, 0.0);
+        (self.tries, self.retry_delay, self.timeout) = (1000, 30 * MS, None);
+        for at in (0..self.end / (10 * MS)).map(|step| step * 10 * MS) {
+            self.faults.push((at, Fault::Pause { client: 0, lasting: random.random_range(MS..=8 * MS) }));
+        }
+    }
+
+    /// Whether the only trouble is a busy machine.
+    pub const fn is_loaded(&self) -> bool {
+        self.tick > 0
     }
 
     /// In some worlds, a minority of the masters is down now and then, while other clients release the locks.

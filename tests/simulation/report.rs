@@ -63,7 +63,7 @@ mod planted_bugs {
     use super::{Bug, Rule, Run, Seeds, Write, into_docs, runner};
 
     /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
-    const SHOWN_BY: [(Bug, u64); 8] = [
+    const SHOWN_BY: [(Bug, u64); 10] = [
         (Bug::AcceptEqual, 1_797_840_700_652_220_159),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
         (Bug::TrustPushes, 1_797_840_700_652_220_264),
@@ -71,6 +71,8 @@ mod planted_bugs {
         (Bug::DeadlineForgotten, 1_797_840_700_652_220_039),
         (Bug::ShunHung, 1_797_840_700_652_220_929),
         (Bug::TrustsLateGrants, 1_797_840_700_652_221_186),
+        (Bug::LosesTurn, 1_797_840_700_652_221_301),
+        (Bug::ToldOnce, 1_797_840_700_652_219_966),
         (Bug::AwaitsAll, 674),
     ];
 

@@ -169,11 +169,14 @@ pub struct Host {
     pub wall: Arc<Clock>,
     pub random: Mutex<StdRng>,
     pub room: usize,
+    /// How far each reading moves the clock, in nanoseconds.
+    pub tick: i64,
     pub actions: Arc<Mutex<Actions>>,
 }
 
 impl EngineClock for Host {
     fn now(&self) -> Instant {
+        self.clock.step(self.tick);
         Instant::from_zero(Duration::from_nanos(self.clock.shown()))
     }
 }

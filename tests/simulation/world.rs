@@ -306,6 +306,7 @@ impl World {
             wall: Arc::clone(&self.clients[client].wall),
             random: Mutex::new(random),
             room: self.plan.room,
+            tick: self.plan.tick,
             actions: Arc::clone(&self.actions),
         };
         self.slots.push(Slot {
