@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import ssl
 import time
@@ -284,11 +285,12 @@ def test_tls_front_asks_for_the_clients_certificate(front, authority):
 
 
 def test_free_port_skips_a_port_whose_server_is_down(monkeypatch):
+    # Other test sessions take ports, too. So the next port may not be free either.
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
-        monkeypatch.setattr("support.loop._PORTS", iter([port - _FIRST, port - _FIRST + 1]))
+        monkeypatch.setattr("support.loop._PORTS", itertools.count(port - _FIRST))
         monkeypatch.setattr("os.getpid", lambda: 0)
-        assert free_port() == port + 1
+        assert free_port() != port
 
 
 def test_free_port_skips_ports_with_a_busy_cluster_bus_port():

@@ -21,6 +21,7 @@ Serve: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaita
 # range while its server is down, and a client that retries it can even connect to itself. A cluster node also listens
 # on its bus port, which is 10,000 higher. That port is below the range, too, and must also be free.
 _FIRST, _COUNT, BUS = 12_000, 10_000, 10_000
+_SPREAD = 6181  # processes with similar ids start far apart: this is _COUNT divided by the golden ratio
 _PORTS: Iterator[int] = itertools.cycle(range(_COUNT))
 
 
@@ -160,7 +161,7 @@ def _is_free(host: str, port: int) -> bool:
 def free_port(host: str = "127.0.0.1") -> int:
     """Return a TCP port that is free on ``host``, as is the bus port that a cluster node would use with it."""
     for _ in range(_COUNT):
-        port = (next(_PORTS) + os.getpid() * 37) % _COUNT + _FIRST
+        port = (next(_PORTS) + os.getpid() * _SPREAD) % _COUNT + _FIRST
         if _is_free(host, port) and _is_free(host, port + BUS):
             return port
     message = f"no free port on {host}"
