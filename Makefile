@@ -11,6 +11,8 @@ PYTHON ?= $(shell .ci/pythons | tail -n 1)
 # maturin asks these which environment it builds for.
 export VIRTUAL_ENV := $(CURDIR)/.venv
 unexport CONDA_PREFIX PYTHONPATH PYTHONHOME
+# The tests start hundreds of interpreters. With this variable, each of them would compile the package again.
+unexport PYTHONDONTWRITEBYTECODE
 
 BIN := .venv/bin
 # uv installs packages in a quarter of the time that pip needs. Like pip, it has to trust the system's certificates.
@@ -27,7 +29,7 @@ TOOLS := target/tools
 # The libraries that the benchmark compares with, each in its own environment.
 PEERS := $(patsubst benches/peers/%.txt,.venvs/%/.installed,$(wildcard benches/peers/*.txt))
 
-.PHONY: help demo demo-picture dev test lint lint-rust lint-python lint-words rust-tests test-rust test-windows test-musl test-install test-python test-recipes test-matrix test-dependents fmt bench bench-docs bench-stores audit fuzz docs docs-site man docs-rust lint-actions hooks clean planted sim soak mutants model sim-docs chaos
+.PHONY: help demo demo-picture dev test lint lint-rust lint-python lint-words test-units test-simulation test-rust test-windows test-musl test-install test-python test-recipes test-matrix test-dependents fmt bench bench-docs bench-stores audit fuzz docs docs-site man docs-rust lint-actions hooks clean planted sim soak mutants model sim-docs chaos
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -42,16 +44,15 @@ demo-picture: .venv/.engine # docs/img/demo.svg, from a real run
 
 dev: .venv/.engine ## .venv with the engine built into it; Python changes need no rebuild
 
-# Everything is built first, in an order that keeps two processors busy: the linker of the engine uses only one. The
-# tests mostly wait, so three sessions at once take little longer than the longest of them. If a stage fails, the next
-# ones still run.
+# The order keeps two processors busy. The linker of the engine uses only one, so the Rust tests are built beside it. The
+# Python tests mostly wait, so the simulation takes the time that they leave. If a stage fails, the next ones still
+# run.
 test: ## everything that must hold before a change is merged
 	@failed=0; \
 	stage() { $(MAKE) --no-print-directory --keep-going "$$@" || failed=1; }; \
 	stage .venv/.tools; \
-	stage --jobs=2 --output-sync=target .venv/.engine lint-rust rust-tests lint docs-site .venvs/redlock-py/.installed $(WHEEL); \
-	stage --jobs=3 --output-sync=target test-rust test-python test-matrix; \
-	stage test-dependents; \
+	stage --jobs=2 --output-sync=target .venv/.engine test-units lint docs-site .venvs/redlock-py/.installed $(WHEEL); \
+	stage --jobs=3 --output-sync=target test-simulation test-python test-matrix test-dependents; \
 	exit $$failed
 
 lint: lint-rust lint-python lint-actions lint-words ## formatting, lints, types and spelling
@@ -106,7 +107,7 @@ clean: ## remove everything that these targets have made
 
 lint-rust: | .venv/bin/python # PyO3 asks this interpreter for its version
 	cargo fmt --check
-	cargo clippy --locked --all-targets -- -D warnings
+	cargo clippy --locked -- -D warnings
 	cargo clippy --locked --all-targets --features python -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --document-private-items --quiet
 
@@ -123,27 +124,29 @@ lint-actions: .venvs/actionlint/.installed # the workflows of GitHub Actions; ne
 	$(BIN)/zizmor --offline --quiet --pedantic .github
 
 lint-words: .venv/.tools # spelling, and words that are hard to read for engineers whose first language is not English
-	$(BIN)/codespell --dictionary=-,.ci/words.txt \
-		--regex="\b(?:for ever|in earnest|kept silent|is told in|so many|so long)\b|[\w'-]+" \
+	$(BIN)/codespell --dictionary=-,.ci/words.txt --ignore-words-list=wronly \
+		--regex="(?i)\b(?:for ever|in earnest|kept silent|is told in|so many|so long)\b|[^\W_]+(?:'t)?" \
 		--skip='*.so,__pycache__,tests/fuzz_corpus,tests/vendor,.ci/words.txt' \
 		*.md *.toml *.txt .ci .github benches docs examples python src tests
 
 # These run in a copy of the package with mistakes that the simulation must find: tests/simulation/planted.diff.
 RUST_TESTS := cargo test --locked --quiet --features planted-bugs --manifest-path target/planted/Cargo.toml --target-dir target
 
-# Runs threads in many orders.
-SCHEDULES := cargo test --locked --quiet --features schedules --lib schedules
+# Unit tests take longer to optimize than to run.
+UNIT_TESTS := cargo test --locked --quiet --config profile.test.package.redlock-rs.opt-level=0
 
 planted: | .venv/bin/python
 	$(BIN)/python tests/simulation/plant.py
 
-rust-tests: planted
-	$(RUST_TESTS) --no-run
-	$(SCHEDULES) --no-run
+test-rust: test-units test-simulation # the core alone, without Python
 
-test-rust: planted # the core alone, without Python
-	$(RUST_TESTS)
-	$(SCHEDULES)
+test-units: # the second command runs threads in many orders
+	$(UNIT_TESTS) --lib
+	$(UNIT_TESTS) --lib --features schedules schedules
+
+test-simulation: planted # everything in tests/*.rs, and the examples in the reference; none of it depends on real time
+	nice -n 19 $(RUST_TESTS) --test '*'
+	nice -n 19 $(RUST_TESTS) --doc
 
 test-windows: .venv/.engine ## the engine, built for Windows and run by wine; installs system packages by apt-get
 	.ci/windows
@@ -190,7 +193,7 @@ test-recipes: .venv/.engine ## the recipes of the documentation with real progra
 	$(BIN)/python -m pytest tests/test_recipes.py
 
 test-matrix: .venv/.engine .venvs/redlock-py/.installed $(WHEEL) # other interpreters
-	.ci/matrix
+	.ci/matrix --numprocesses=auto --maxprocesses=2 --dist=loadfile
 
 test-dependents: .venv/.engine $(WHEEL) ## packages that were written for redlock-py, on this wheel; needs PyPI
 	.ci/pytest dependents $(BIN)/python tests/dependents/dependents.py
