@@ -23,7 +23,7 @@ VERSIONS = {ServerKind.REDIS62: "6.2.", ServerKind.REDIS82: "8.2.", ServerKind.V
 def client_of(place, **options) -> redis.Redis:
     """Return a redis-py client of a server, proxy or script. It times out after 0.2 s and never retries."""
     settings = {"protocol": 2, "driver_info": None, "retry": Retry(NoBackoff(), 0), "socket_timeout": 0.2}
-    return redis.Redis(host=place.host, port=place.port, **settings, **options)
+    return redis.Redis(host=place.host, port=place.port, **settings | options)
 
 
 # -- servers -----------------------------------------------------------------------------------------------------------
@@ -162,7 +162,8 @@ def test_proxy_can_lose_only_the_replies_of_executed_commands(proxied):
 
 
 def test_proxy_can_deliver_single_bytes(proxied):
-    _, proxy, client = proxied
+    _, proxy, _ = proxied
+    client = client_of(proxy, socket_timeout=30)  # the 14 bytes of the command alone take 0.14 s
     proxy.mode, proxy.drip = Mode.DRIP, 0.01
     start = time.monotonic()
     assert client.ping()
