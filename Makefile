@@ -144,7 +144,10 @@ test-units: # the second command runs threads in many orders
 	$(UNIT_TESTS) --lib
 	$(UNIT_TESTS) --lib --features schedules schedules
 
-test-simulation: planted # everything in tests/*.rs, and the examples in the reference; none of it depends on real time
+# Everything in tests/*.rs, and the examples in the reference. None of it depends on real time, so it can give way. With
+# `planted` as a prerequisite, `make test` would start it last.
+test-simulation: | .venv/bin/python
+	$(BIN)/python tests/simulation/plant.py
 	nice -n 19 $(RUST_TESTS) --test '*'
 	nice -n 19 $(RUST_TESTS) --doc
 
