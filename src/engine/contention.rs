@@ -103,10 +103,13 @@ mod tests {
     #[test]
     fn resources_without_waiters_are_removed() {
         let tracker = ContentionTracker::default();
+        let _waiter = tracker.join(b"waited for", START);
+        tracker.join(b"contended", START).was_contended(START);
         for number in 0..10_000_u32 {
             drop(tracker.join(&number.to_le_bytes(), START));
         }
         assert!(lock(&tracker.0).capacity() < 100);
+        assert!(tracker.is_contended(b"waited for", START) && tracker.is_contended(b"contended", START));
     }
 
     #[test]

@@ -137,3 +137,16 @@ async fn release_resource(resource: &[u8], master: &Master, claim: &Claim, index
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_superseded()).await?.reply?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::server_error;
+
+    #[test]
+    fn only_a_redirection_is_not_tolerated() {
+        let tolerated = |text| tolerate_error::<()>(Err(BadReply::Refused(server_error(text))));
+        assert!(matches!(tolerated("NOPERM no lists"), Ok(Err(_))));
+        assert!(tolerated("MOVED 1 host:1").is_err());
+    }
+}

@@ -335,4 +335,19 @@ mod tests {
         session.expect_last_call(true);
         assert!(!returns_before(pending().boxed()) && returns_before(ready(()).boxed()));
     }
+
+    #[test]
+    fn a_session_knows_its_waiters_and_its_pool() {
+        let ((one, _), (other, _), resources) = (session(), session(), names(&["r"]));
+        let _waiter = one.masters.join(&resources);
+        assert!(one.masters.is_contended(&resources) && !other.masters.is_contended(&resources));
+        assert_ne!(one.masters.pool(), other.masters.pool());
+    }
+
+    #[test]
+    fn only_some_leases_are_renewed_at_the_same_time() {
+        let (session, _) = session();
+        let permits: Vec<_> = (0..=MAX_RENEWALS).filter_map(|_| session.masters.may_renew().now_or_never()).collect();
+        assert_eq!(permits.len(), MAX_RENEWALS);
+    }
 }

@@ -338,6 +338,7 @@ mod tests {
         let (owed, claim) = (Arc::new(Owed::default()), claim("key"));
         let (one, another) = (owed.unfinished(&claim, START), owed.unfinished(&claim, START));
         drop(one);
+        lock(&owed.ledger).tidy(START.after(Duration::from_secs(2)));
         assert!(owed.known(&claim).is_some());
         drop(another);
         assert!(owed.known(&claim).is_none());

@@ -245,6 +245,9 @@ impl<'a> Stage<'a> {
 #[cfg(test)]
 mod order;
 
+#[cfg(test)]
+mod dialogs;
+
 /// Whether a command belongs to the greeting, which begins each connection.
 fn is_greeting(command: &Command) -> bool {
     match command[0].as_slice() {

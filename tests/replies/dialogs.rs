@@ -1,0 +1,291 @@
+//! The simulation allows any commands that break no rule. These tests say which ones the engine sends, and when.
+
+use std::sync::atomic::Ordering;
+
+use super::*;
+use redlock::engine::extend::{self, extend};
+use redlock::engine::inspect::{Holder, Known, inspect};
+use redlock::engine::request::Vote;
+
+/// The beginning of a command, and the reply to it: `OK`, `nil`, a number, `-ERROR`, `[a list]` or a string. In replies,
+/// `KEY` and `TICKET` are those that the engine has sent last.
+type Line<'a> = (&'a str, &'a str);
+
+const REFUSAL: [Line; 2] = [("SET r", "nil"), ("EVAL", "0")];
+
+/// A call that takes the lock `r`. Its pauses are so long that none of them ends in a test.
+struct Dialog {
+    stage: Stage<'static>,
+    request: Request,
+    result: oneshot::Receiver<Result<Held, Vec<Vote>>>,
+    _cancel: oneshot::Sender<()>,
+    key: String,
+    ticket: String,
+}
+
+impl Dialog {
+    fn new(masters: usize) -> Self {
+        let mut stage = Stage::new(masters, &[]);
+        let request = Request { retry_delay: Duration::from_secs(100), ..stage.request() };
+        let (asked, (cancel, cancelled)) = (request.clone(), oneshot::channel());
+        let result = stage.session.start(|masters| async move { acquire(&masters, &asked, cancelled.fuse()).await });
+        stage.turn();
+        Self { stage, request, result, _cancel: cancel, key: String::new(), ticket: String::new() }
+    }
+
+    /// The call is refused by its only master, and joins the queue. That has this `length` then, and this `end`.
+    fn queued(length: &str, end: &str) -> Self {
+        let mut dialog = Self::new(1);
+        dialog.expect(0, &REFUSAL);
+        dialog.expect_to_join(length, end);
+        dialog
+    }
+
+    /// Two of three masters grant the lock. Master 2 gives this `reply`.
+    fn held(reply: &str) -> (Self, Held) {
+        let mut dialog = Self::new(3);
+        dialog.expect(2, &[("SET r", reply)]);
+        (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+        let held = dialog.result.try_recv().unwrap().unwrap();
+        (dialog, held)
+    }
+
+    /// The oldest command to a master that has no answer.
+    fn next(&self, master: usize) -> Option<Vec<String>> {
+        let command = self.stage.world.open(master, |connection| connection.unanswered().cloned())??;
+        Some(command.into_iter().map(|word| String::from_utf8(word).unwrap()).collect())
+    }
+
+    #[track_caller]
+    fn expect(&mut self, master: usize, lines: &[Line]) {
+        for (beginning, reply) in lines {
+            let command = self.next(master).unwrap_or_default();
+            assert!((command.join(" ") + " ").starts_with(beginning), "expected {beginning}, found {command:?}");
+            match command[0].as_str() {
+                "SET" => self.key.clone_from(&command[2]),
+                "RPUSH" => self.ticket.clone_from(&command[2]),
+                _ => {}
+            }
+            let reply = self.encode(reply);
+            self.stage.world.open(master, |connection| connection.answer(reply.as_bytes()));
+            self.stage.turn();
+        }
+    }
+
+    #[track_caller]
+    fn expect_to_join(&mut self, length: &str, end: &str) {
+        self.expect(0, &[("LRANGE r::rlqueue 0 0", "[]"), ("PSETEX", "OK"), ("RPUSH", length), ("PEXPIRE", "1")]);
+        self.expect(0, &[("LRANGE r::rlqueue -2 -1", end)]);
+    }
+
+    /// Nothing is sent until this time has passed.
+    #[track_caller]
+    fn expect_silence(&mut self, millis: u64) {
+        for _ in 0..millis {
+            assert_eq!((0..self.stage.masters).find_map(|master| self.next(master)), None);
+            self.stage.world.pass(Duration::from_millis(1));
+            self.stage.turn();
+        }
+    }
+
+    /// The master notifies of a change of this key.
+    fn invalidate(&mut self, key: &str) {
+        let push = format!(">2\r\n{}*1\r\n{}", self.encode("invalidate"), self.encode(key));
+        self.stage.world.open(0, |connection| connection.deliver(push.as_bytes()));
+        self.stage.turn();
+    }
+
+    fn encode(&self, reply: &str) -> String {
+        match reply {
+            "OK" => "+OK\r\n".into(),
+            "nil" => "$-1\r\n".into(),
+            "KEY" => self.encode(&self.key),
+            "TICKET" => self.encode(&self.ticket),
+            _ if reply.parse::<i64>().is_ok() => format!(":{reply}\r\n"),
+            _ if reply.starts_with('-') => format!("{reply}\r\n"),
+            _ if reply.starts_with('[') => {
+                let items: Vec<_> =
+                    reply.trim_matches(['[', ']']).split_whitespace().map(|item| self.encode(item)).collect();
+                format!("*{}\r\n{}", items.len(), items.concat())
+            }
+            _ => format!("${}\r\n{reply}\r\n", reply.len()),
+        }
+    }
+
+    fn place(&self) -> u64 {
+        self.request.progress.place.load(Ordering::Relaxed)
+    }
+}
+
+#[test]
+fn the_first_waiter_asks_as_soon_as_the_lock_is_free_and_leaves_the_queue() {
+    let mut dialog = Dialog::queued("1", "[TICKET]");
+    dialog.expect(0, &[("PTTL r ", "9000")]);
+    dialog.expect_silence(900);
+    dialog.invalidate("r");
+    dialog.expect(0, &[("SET r", "OK"), ("LREM r::rlqueue", "1"), ("DEL r::rlqueue:", "1")]);
+    assert!(dialog.result.try_recv().unwrap().is_ok());
+    assert_eq!(dialog.place(), 1);
+}
+
+#[test]
+fn a_waiter_asks_after_a_second_since_a_notification_may_be_lost() {
+    let mut dialog = Dialog::queued("1", "[TICKET]");
+    dialog.expect(0, &[("PTTL r ", "9000")]);
+    dialog.expect_silence(1000);
+    dialog.expect(0, &[("SET r", "OK")]);
+}
+
+#[test]
+fn the_second_waiter_gives_the_first_four_round_trips() {
+    let mut dialog = Dialog::queued("2", "[a-10 TICKET]");
+    dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a-10", "3000"), ("LRANGE", "[a-10 TICKET]")]);
+    dialog.invalidate("r");
+    dialog.expect_silence(40);
+    dialog.expect(0, &[("SET r", "OK")]);
+}
+
+#[test]
+fn the_second_waiter_wakes_the_next_one_when_it_becomes_the_first() {
+    let mut dialog = Dialog::queued("2", "[a TICKET]");
+    dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a", "-2"), ("LRANGE", "[TICKET b]")]);
+    dialog.expect(0, &[("PTTL r ", "9000"), ("PEXPIRE r::rlqueue:", "1"), ("PEXPIRE r::rlqueue ", "1")]);
+    dialog.expect_silence(900);
+}
+
+#[test]
+fn the_third_waiter_watches_only_the_ticket_ahead_until_it_moves_up() {
+    let mut dialog = Dialog::queued("3", "[b TICKET]");
+    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("LRANGE", "[a b]")]);
+    dialog.expect_silence(500);
+    dialog.invalidate("r::rlqueue:b");
+    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("LRANGE", "[a TICKET]")]);
+    dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a", "3000"), ("LRANGE", "[a TICKET]")]);
+    dialog.expect_silence(100);
+    assert_eq!(dialog.place(), 3);
+}
+
+#[test]
+fn a_waiter_removes_the_ticket_of_a_dead_one() {
+    let mut dialog = Dialog::queued("4", "[c TICKET]");
+    dialog.expect(0, &[("PTTL r::rlqueue:c", "-2"), ("LRANGE", "[a b]"), ("LREM r::rlqueue 1 c", "1"), ("DEL", "0")]);
+    dialog.expect(0, &[("LPOS", "2"), ("LRANGE r::rlqueue 0 2", "[a b TICKET]"), ("PTTL r::rlqueue:b", "3000")]);
+}
+
+#[test]
+fn a_waiter_whose_ticket_has_expired_joins_again_with_a_new_one() {
+    let mut dialog = Dialog::queued("3", "[b TICKET]");
+    let expired = dialog.ticket.clone();
+    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("LRANGE", "[a b]")]);
+    dialog.expect_silence(1000);
+    dialog.expect(0, &[("PEXPIRE r::rlqueue:", "0"), ("PEXPIRE r::rlqueue ", "1")]);
+    dialog.expect_to_join("1", "[TICKET]");
+    assert_ne!(dialog.ticket, expired);
+}
+
+#[test]
+fn a_waiter_finds_its_place_while_others_join_and_leave() {
+    let mut dialog = Dialog::queued("301", "[TICKET z]");
+    dialog.expect(0, &[("LPOS", "300"), ("LRANGE r::rlqueue 200 300", "[TICKET z]")]);
+    dialog
+        .expect(0, &[("LPOS", "200"), ("LRANGE r::rlqueue 100 200", "[x y TICKET z]"), ("PTTL r::rlqueue:y", "3000")]);
+    assert_eq!(dialog.place(), 103);
+
+    let mut dialog = Dialog::queued("1", "[TICKET z]");
+    dialog.expect(0, &[("LPOS", "0"), ("LRANGE r::rlqueue 0 0", "[TICKET]"), ("PTTL r ", "9000")]);
+    assert_eq!(dialog.place(), 1);
+}
+
+#[test]
+fn a_waiter_without_a_quorum_stays_out_of_the_queue() {
+    let mut dialog = Dialog::new(1);
+    dialog.expect(0, &[("SET r", "-OOM full"), ("EVAL", "0")]);
+    dialog.expect_silence(2000);
+}
+
+#[test]
+fn a_repeated_set_that_meets_its_own_key_is_a_grant() {
+    let mut dialog = Dialog::new(1);
+    dialog.stage.world.open(0, Connection::end);
+    dialog.stage.turn();
+    dialog.expect(0, &[("SET r", "nil"), ("GET r", "KEY")]);
+    assert!(dialog.result.try_recv().unwrap().is_ok());
+}
+
+#[test]
+fn a_master_that_gets_the_lock_late_keeps_it_if_the_others_still_have_it() {
+    // A user without the right to ask cannot know better.
+    for holder in ["KEY", "-NOPERM no get"] {
+        let (mut dialog, held) = Dialog::held("nil");
+        dialog.expect(2, &[("SET r", "OK")]);
+        for (pause, holder) in [(50, "-LOADING wait"), (100, holder)] {
+            dialog.expect_silence(pause);
+            assert!(dialog.stage.session.is_busy());
+            (0..2).for_each(|master| dialog.expect(master, &[("GET r", holder)]));
+        }
+        dialog.expect_silence(2000);
+        assert!(held.claim.is_at(2) && !dialog.stage.session.is_busy());
+    }
+}
+
+#[test]
+fn a_master_that_gets_the_lock_late_loses_it_if_another_process_has_released_it() {
+    let (mut dialog, held) = Dialog::held("nil");
+    dialog.expect(2, &[("SET r", "OK")]);
+    dialog.expect_silence(50);
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
+    dialog.expect_silence(100);
+    dialog.expect(2, &[("EVAL", "1")]);
+    assert!(held.claim.is_released_at(2));
+}
+
+#[test]
+fn a_master_is_asked_again_only_if_the_others_still_have_the_lock() {
+    let (mut dialog, held) = Dialog::held("nil");
+    dialog.expect(2, &[("SET r", "nil"), ("EVAL", "another")]);
+    dialog.expect_silence(50);
+    assert_eq!(dialog.next(2), None);
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    dialog.expect(2, &[("SET r", "nil"), ("EVAL", "KEY")]);
+    assert!(held.claim.is_at(2));
+}
+
+#[test]
+fn a_master_does_not_count_if_the_lock_was_extended_while_it_was_on_its_way() {
+    let (mut dialog, held) = Dialog::held("nil");
+    held.claim.extend_until(held.expires_at.after(Duration::from_secs(1)));
+    dialog.expect(2, &[("SET r", "OK")]);
+    assert!(!held.claim.is_at(2));
+}
+
+#[test]
+fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answers() {
+    for order in [[2, 0, 1], [0, 1, 2]] {
+        let (mut dialog, Held { claim, expires_at, .. }) = Dialog::held("OK");
+        let request =
+            extend::Request { claim, ttl_ms: TTL_MS, drift_ms: DRIFT_MS, quorum: 2, valid_until: Some(expires_at) };
+        let mut result = dialog.stage.session.start(|masters| async move { extend(&masters, &request).await });
+        dialog.stage.turn();
+        for master in order {
+            dialog.expect(master, &[("EVAL", if master == 2 { "nil" } else { "KEY" })]);
+        }
+        assert!(result.try_recv().unwrap().is_ok());
+        if order[2] == 2 {
+            dialog.expect_silence(110); // its answer was missing at the end of the call, and had this time to arrive
+            (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+        }
+        dialog.expect(2, &[("SET r", "OK")]);
+    }
+}
+
+#[test]
+fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
+    let (mut dialog, _) = Dialog::held("OK");
+    let mut views = dialog.stage.session.start(|masters| async move { inspect(&masters, b"r").await });
+    dialog.stage.turn();
+    for (master, (ttl, waiting)) in [("700", "4"), ("-1", "-NOPERM no lists"), ("-2", "0")].into_iter().enumerate() {
+        dialog.expect(master, &[("GET r", "k"), ("PTTL r ", ttl), ("LLEN r::rlqueue", waiting)]);
+    }
+    let held = |ttl_ms, waiting| Ok(Known { holder: Some(Holder { key: b"k".to_vec(), ttl_ms }), waiting });
+    assert_eq!(views.try_recv().unwrap(), [held(Some(700), 4), held(None, 0), Ok(Known::default())]);
+}
