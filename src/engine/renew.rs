@@ -371,7 +371,9 @@ pub async fn release_lease(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::Session;
     use crate::engine::tests::session;
+    use crate::runtime::tests::VirtualTime;
     use std::sync::atomic::AtomicUsize;
     use std::task::Waker;
 
@@ -483,5 +485,16 @@ mod tests {
         assert_eq!(kept(now.before(Duration::from_secs(1)), false), Some(true));
         assert_eq!(kept(now.before(Duration::from_secs(1)), true), Some(false));
         assert_eq!(kept(now.after(Duration::from_secs(60)), false), None);
+    }
+
+    #[test]
+    fn a_signal_handler_releases_a_lease_unless_it_has_interrupted_a_release() {
+        let session = Session::new(&[], Arc::default(), Arc::default(), Arc::<VirtualTime>::default());
+        let release = |lease| release_lease(&session.masters, lease, TurnPolicy::Interrupt).now_or_never().unwrap();
+        let ((extending, _), (releasing, _)) = (lease(), lease());
+        let _turn = extending.turn.try_lock().unwrap();
+        assert!(release(&extending).is_some() && extending.is_interrupted.load(Ordering::Relaxed));
+        assert!(releasing.begin_release(START));
+        assert!(release(&releasing).is_none());
     }
 }

@@ -25,8 +25,13 @@ struct Dialog {
 
 impl Dialog {
     fn new(masters: usize) -> Self {
+        Self::with(masters, |_| ())
+    }
+
+    fn with(masters: usize, change: fn(&mut Request)) -> Self {
         let mut stage = Stage::new(masters, &[]);
-        let request = Request { retry_delay: Duration::from_secs(100), ..stage.request() };
+        let mut request = Request { retry_delay: Duration::from_secs(100), ..stage.request() };
+        change(&mut request);
         let (asked, (cancel, cancelled)) = (request.clone(), oneshot::channel());
         let result = stage.session.start(|masters| async move { acquire(&masters, &asked, cancelled.fuse()).await });
         stage.turn();
@@ -198,9 +203,10 @@ fn a_waiter_finds_its_place_while_others_join_and_leave() {
 
 #[test]
 fn a_waiter_without_a_quorum_stays_out_of_the_queue() {
-    let mut dialog = Dialog::new(1);
+    let mut dialog = Dialog::with(1, |request| request.timeout = Some(Duration::from_secs(2)));
     dialog.expect(0, &[("SET r", "-OOM full"), ("EVAL", "0")]);
-    dialog.expect_silence(2000);
+    dialog.expect_silence(2001);
+    assert!(dialog.result.try_recv().unwrap().is_err());
 }
 
 #[test]
@@ -288,4 +294,40 @@ fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
     }
     let held = |ttl_ms, waiting| Ok(Known { holder: Some(Holder { key: b"k".to_vec(), ttl_ms }), waiting });
     assert_eq!(views.try_recv().unwrap(), [held(Some(700), 4), held(None, 0), Ok(Known::default())]);
+}
+
+#[test]
+fn a_release_does_not_overtake_the_set_of_another_session() {
+    let (mut dialog, held) = Dialog::held("OK");
+    assert!(held.claim.sent_to(2));
+    let claim = Arc::clone(&held.claim);
+    let mut answers = dialog.stage.session.start(|masters| async move { release(&masters, &claim).await });
+    dialog.stage.turn();
+    (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "1")]));
+    dialog.expect_silence(99);
+    assert!(answers.try_recv().is_err(), "the caller waits a little, since its process may end");
+    dialog.expect_silence(1);
+    assert!(answers.try_recv().is_ok());
+    held.claim.settled_at(2);
+    dialog.expect_silence(50);
+    dialog.expect(2, &[("EVAL", "1")]);
+}
+
+#[test]
+fn a_failed_round_waits_for_its_release_only_where_the_master_has_answered() {
+    let mut dialog = Dialog::with(1, |request| request.tries = 1);
+    assert!(dialog.stage.session.awaits(None));
+    dialog.stage.world.pass(Duration::from_millis(500));
+    dialog.stage.turn();
+    assert!(dialog.result.try_recv().unwrap().is_err());
+
+    let mut dialog = Dialog::with(1, |request| {
+        (request.tries, request.ttl_ms, request.resources) = (1, 400, vec![b"r".to_vec(), b"s".to_vec()]);
+    });
+    dialog.expect(0, &[("SET r", "OK")]);
+    dialog.stage.world.pass(Duration::from_millis(200));
+    dialog.stage.turn();
+    assert!(dialog.result.try_recv().is_err());
+    dialog.expect(0, &[("SET s", "OK"), ("EVAL", "1"), ("EVAL", "1")]);
+    assert!(dialog.result.try_recv().unwrap().is_err());
 }
