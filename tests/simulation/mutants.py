@@ -24,7 +24,8 @@ from plant import ROOT, write_copy
 COPY = ROOT / "target" / "mutants"
 EXPLAINED = ROOT / "tests" / "simulation" / "unnoticed.txt"
 # Not with the package's own target directory: cargo would take the mutants for the package.
-TESTS = ["--lib", "--test=simulation", f"--manifest-path={COPY}/Cargo.toml", f"--target-dir={COPY}/target"]
+PLACES = [f"--manifest-path={COPY}/Cargo.toml", f"--target-dir={COPY}/target"]
+TESTS = ["--lib", "--test=simulation", "--test=replies_prop", *PLACES]
 SWITCH = """\
 pub mod mutants {
     static ACTIVE: std::sync::LazyLock<usize> =
@@ -42,12 +43,13 @@ pub mod mutants {
 # What tries each mutant, one after another, until a test fails: a program, its arguments, and what it simulates. The
 # worlds are small, as in `make soak`. The last trial has only worlds where other clients release the locks.
 TRIALS = [
-    ("redlock", ["--skip=host::"], {}),
+    ("redlock", ["--skip=host::", "--skip=net::"], {}),
+    ("replies_prop", ["order::", "dialogs::"], {}),
     ("simulation", ["no_world_breaks_a_rule"], {"SEEDS": "300"}),
     ("simulation", ["no_world_breaks_a_rule", "seeds_that_once_failed"], {"SEEDS": "1500"}),
     ("simulation", ["no_world_breaks_a_rule"], {"SEEDS": "3000", "STEP": "20", "FIRST_SEED": "1797840700652219626"}),
 ]
-QUICK = 2  # this many of them take little time
+QUICK = 3  # this many of them take little time
 WORLDS = {"FIRST_SEED": "1797840700652219610", "FAILURES": "1"}
 # A mutant may take all the memory that it can get.
 MEMORY = 4 << 30
@@ -89,9 +91,17 @@ def listed(files: list[str]) -> list[Mutant]:
     def span(file: str, of: dict[str, dict[str, int]]) -> tuple[int, int]:
         return place(file, of["start"]), place(file, of["end"])
 
+    seen: Counter[str] = Counter()
+
+    def name(description: str) -> str:
+        """Leave out the line, which other changes move. The same change within a function gets a number instead."""
+        short = re.sub(r":\d+:\d+", "", description)
+        seen[short] += 1
+        return short if seen[short] == 1 else f"{short} ({seen[short]})"
+
     return [
         Mutant(
-            each["name"],
+            name(each["name"]),
             each["file"],
             span(each["file"], each["function"]["span"]),
             *span(each["file"], each["span"]),
@@ -194,16 +204,14 @@ def noticed_by(command: list[str], worlds: dict[str, str], number: int, timeout:
     return next(iter(re.findall(r"^test (\S+) \.\.\. FAILED", done.stdout, re.MULTILINE)), "crash")
 
 
-def is_explained(name: str) -> bool:
-    """Whether it is known why no test can notice a mutant."""
-    description = re.sub(r":\d+:\d+", "", name)
-    lines = EXPLAINED.read_text().splitlines()
-    return any(re.search(line, description) for line in lines if line and not line.startswith("#"))
+def explained(files: list[str]) -> set[str]:
+    """Return the mutants of these files for which it is known why the trials do not notice them."""
+    return {line for line in EXPLAINED.read_text().splitlines() if line.partition(":")[0] in files}
 
 
 def main() -> None:
-    """Try all mutants, and print those that no test has noticed."""
-    mutants = listed(sys.argv[1:])
+    """Try all mutants, and fail unless `unnoticed.txt` has exactly those that no test has noticed."""
+    mutants, expected = listed(sys.argv[1:]), explained(sys.argv[1:])
     print(f"{len(mutants)} mutants", flush=True)
     programs, changes = build(mutants)
     trials = []
@@ -217,7 +225,7 @@ def main() -> None:
     def attempt(number: int) -> tuple[str, str]:
         name = changes[number].mutant.name
         # The last trials take long. There is no need for them if no test can notice the mutant.
-        enough = trials[:QUICK] if is_explained(name) else trials
+        enough = trials[:QUICK] if name in expected else trials
         found = (noticed_by(command, worlds, number, timeout) for command, worlds, timeout in enough)
         noticed = next(filter(None, found), "")
         print(f"{noticed or 'NOT NOTICED'}: {name}", flush=True)
@@ -225,11 +233,12 @@ def main() -> None:
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         results = dict(pool.map(attempt, changes))
-    survivors = [name for name, noticed in results.items() if not noticed]
+    survivors = {name for name, noticed in results.items() if not noticed}
     print(Counter("unit tests" if "::" in each else each or "nothing" for each in results.values()))
-    unexplained = [name for name in survivors if not is_explained(name)]
-    if unexplained:
-        raise SystemExit("\n".join(["No test noticed these, and unnoticed.txt does not say why:", *unexplained]))
+    errors = [f"Add a test, or a reason to unnoticed.txt: {name}" for name in sorted(survivors - expected)]
+    errors += [f"Remove from unnoticed.txt, as it is noticed or gone: {name}" for name in sorted(expected - survivors)]
+    if errors:
+        raise SystemExit("\n".join(errors))
 
 
 if __name__ == "__main__":
