@@ -50,6 +50,8 @@ impl<R: Rng> Iterator for Pauses<R> {
 
 /// The range of [`wake_jitter`] in microseconds. A waiter that knows of no other only has to change the order in which
 /// the servers notify. Several waiters must be further apart than one round trip within a data centre takes.
+///
+/// These values are estimates. They apply only if no master keeps a queue.
 const JITTER_ALONE_MICROS: u64 = 500;
 const JITTER_CONTENDED_MICROS: u64 = 3500;
 

@@ -49,7 +49,8 @@ impl Call {
     /// Asks once, without waiting. Returns `None` if the caller has to wait.
     ///
     /// If others are known to wait, this does not ask at all. Otherwise a newcomer could take a lock that is free for a
-    /// moment, ahead of those who wait. But if no quorum is known to be healthy, only an answer can show that it is again.
+    /// moment, ahead of those who wait. But if no quorum is known to be healthy, only an answer can show that it is
+    /// again.
     pub async fn begin(
         &mut self,
         masters: &Masters,

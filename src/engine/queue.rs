@@ -26,7 +26,7 @@ use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::wire::script;
 
-/// How long a waiter that has died keeps its place.
+/// How long a waiter that has died keeps its place. A waiter that is alive can miss one refresh.
 const TICKET_TTL_MS: u64 = 3000;
 
 /// How long the list stays after the last waiter has died. If the last waiter leaves, the list is gone at once.
@@ -36,6 +36,8 @@ const LIST_TTL_MS: u64 = 2 * TICKET_TTL_MS;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much later than the first waiter the second one asks for the lock: this many round trips of the slower of both.
+///
+/// Measured by the benchmark `waiters`: without a minimum, a grant costs 30 commands. With 5 ms or 25 ms it costs 26.
 const DELAY_ROUND_TRIPS: u32 = 4;
 const MIN_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_millis(500);

@@ -36,8 +36,10 @@ pub enum ReleaseMode {
     Skip,
 }
 
-/// After a quorum has answered, a release waits a little for the other masters that usually answer within this many times
-/// what the quorum took. To wait in vain costs an event loop a millisecond, the shortest time that it sleeps.
+/// After a quorum has answered, a release waits a little for the other masters that usually answer within this many
+/// times what the quorum took. To wait in vain costs an event loop a millisecond, the shortest time that it sleeps.
+///
+/// Measured by the benchmark `distant`: without this limit, a lock and its release take 1.4 times as long.
 const NEAR_FACTOR: u32 = 8;
 
 /// The pause between two checks whether a master has confirmed a release to another session. A caller waits for it.

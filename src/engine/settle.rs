@@ -24,14 +24,18 @@ use crate::wire::script::{self, Extension, Grant};
 /// How many debts to one master are worked on at the same time, at most.
 const MAX_DEBTS: usize = 10_000;
 
-/// How many of them are tried at the same time, at most. When a master comes back, thousands may be due at once, and the
-/// last answer must arrive in time.
+/// How many of them are tried at the same time, at most. When a master comes back, thousands may be due at once, and
+/// the last answer must arrive in time.
 const MAX_TRIES: usize = 256;
 
 /// How long the caller's own session has for an answer. After that, the master is asked once more.
+///
+/// The value is not critical: the benchmark `distant` shows no clear difference with 10 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How often the task looks for new debts that are not urgent.
+///
+/// The value is not critical: the benchmark `distant` shows no difference with 1 ms.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// When to ask whether a lock is still held, after a master has got it.
@@ -228,8 +232,8 @@ async fn is_still_held(masters: &Masters, debt: &Debt) -> bool {
 
 /// Whether a lock that one master has is still held, given which of the others have it.
 ///
-/// Returns `false` if they are no quorum together with this master, or if one of them has lost the lock: its release may
-/// still be on its way to the others. If a quorum has lost the lock, this notes the loss.
+/// Returns `false` if they are no quorum together with this master, or if one of them has lost the lock: its release
+/// may still be on its way to the others. If a quorum has lost the lock, this notes the loss.
 fn is_held_by(claim: &Claim, others: &[(usize, Result<bool, Error>)]) -> bool {
     let masters = others.len() + 1;
     let quorum = quorum::majority(masters);

@@ -29,8 +29,8 @@ const SHORT_WAIT: Duration = Duration::from_millis(20);
 pub enum Completion<T, E> {
     /// It ended with its result.
     Finished(T),
-    /// It ended with its result after the wait was interrupted, perhaps several times. This has the last error. What the
-    /// operation took must be released.
+    /// It ended with its result after the wait was interrupted, perhaps several times. This has the last error. What
+    /// the operation took must be released.
     Interrupted(T, E),
     /// It has no result, since this is a child that was forked during the wait. The operation goes on only in the
     /// parent.

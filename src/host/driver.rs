@@ -195,8 +195,8 @@ enum Task {
     Settle,
 }
 
-/// A lease that is to be renewed. If this is dropped while it is renewed, the lease is lost: the thread has panicked, or
-/// cannot be started again after a fork.
+/// A lease that is to be renewed. If this is dropped while it is renewed, the lease is lost: the thread has panicked,
+/// or cannot be started again after a fork.
 struct Kept {
     lease: Arc<SharedLease>,
     is_renewed: bool,

@@ -20,14 +20,15 @@ use crate::runtime::{Alarm, Source};
 
 type Acquired = Result<Held, Vec<Vote>>;
 
-/// How often the driver is asked to run an operation. If it panics, all its operations end, also those that have nothing
-/// to do with the panic. In threads of their own, hundreds of them could need more descriptors than there are.
+/// How often the driver is asked to run an operation. If it panics, all its operations end, also those that have
+/// nothing to do with the panic. In threads of their own, hundreds of them could need more descriptors than there are.
 const TRIES: usize = 2;
 
 impl ProcessPool {
     /// Takes a lock. This thread asks for it, and if others hold the lock, the driver waits for it.
     ///
-    /// Another thread ends the `wait` of this one by what `alarm` returns. If that is `None`, a descriptor ends the wait.
+    /// Another thread ends the `wait` of this one by what `alarm` returns. If that is `None`, a descriptor ends the
+    /// wait.
     pub fn acquire<E>(
         self: &Arc<Self>,
         request: &Arc<Request>,

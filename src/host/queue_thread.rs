@@ -79,7 +79,8 @@ impl Queue {
         if self.is_notified || *before != now {
             *before = now;
             self.is_notified = false;
-            // Still with the lock: a thread that knows the new list would take this byte for the answer to its next one.
+            // Still with the lock: a thread that knows the new list would take this byte for the answer to its next
+            // one.
             _ = (&self.end).write(&[1]);
         }
     }

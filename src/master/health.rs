@@ -13,6 +13,7 @@ use crate::error::{Error, QuarantineReason};
 use crate::master::quarantine::{Guards, MasterHistory, Quarantine, Reading, ServerIdentity};
 use crate::runtime::lock;
 
+/// How long calls do not wait for a master after it has failed. The time doubles with each further failure.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 

@@ -25,8 +25,8 @@ impl<T: AsFd> Descriptor<T> {
         Self { fd: Arc::new(fd), identity }
     }
 
-    /// Closes the copy of a forked child, which will never use or drop any of the objects that refer to it. Their parent
-    /// may have locked a mutex that it would need to drop them.
+    /// Closes the copy of a forked child, which will never use or drop any of the objects that refer to it. Their
+    /// parent may have locked a mutex that it would need to drop them.
     pub fn close_inherited(&self) {
         if self.is_open() {
             os::close_inherited(&*self.fd);

@@ -219,8 +219,8 @@ impl Wake for Woken {
     }
 }
 
-/// At its end, a task may start another one. That would keep the sockets open: it refers to the handle, and the handle to
-/// it.
+/// At its end, a task may start another one. That would keep the sockets open: it refers to the handle, and the handle
+/// to it.
 impl Drop for Executor {
     fn drop(&mut self) {
         self.tasks.clear();
