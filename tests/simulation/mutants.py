@@ -50,7 +50,7 @@ TRIALS = [
     ("simulation", ["no_world_breaks_a_rule"], {"SEEDS": "3000", "STEP": "20", "FIRST_SEED": "1797840700652219626"}),
 ]
 QUICK = 3  # this many of them take little time
-WORLDS = {"FIRST_SEED": "1797840700652219610", "FAILURES": "1"}
+WORLDS = {"FIRST_SEED": "1797840700652219610", "FAILURES": "1", "PROPTEST_DISABLE_FAILURE_PERSISTENCE": "1"}
 # A mutant may take all the memory that it can get.
 MEMORY = 4 << 30
 
