@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 54] = [
+const FAILED: [(u64, &str); 57] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -201,6 +201,12 @@ const FAILED: [(u64, &str); 54] = [
         1_797_860_840_446_596_589,
         "the simulator expected the driver to know of an extension that began at the same moment",
     ),
+    (
+        1_798_159_730_705_459_401,
+        "the simulator read a running clock too late, and took an extension for one after the lease was dropped",
+    ),
+    (1_798_159_730_705_519_561, "the same"),
+    (1_798_159_730_705_649_561, "the same"),
 ];
 
 #[test]

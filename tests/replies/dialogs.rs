@@ -13,7 +13,7 @@ type Line<'a> = (&'a str, &'a str);
 
 const REFUSAL: [Line; 2] = [("SET r", "nil"), ("EVAL", "0")];
 
-/// A call that takes the lock `r`. Its pauses are so long that none of them ends in a test.
+/// A call that takes the lock `r`. None of its pauses ends during a test.
 struct Dialog {
     stage: Stage<'static>,
     request: Request,

@@ -21,34 +21,37 @@ use super::extending::Hold;
 use super::oracle::{Op, Rule};
 use super::plan::{Plan, Sharing, log_uniform};
 use super::resp::Request;
-use super::time::{MS, Nanos, SECOND};
+use super::time::{Clock, MS, Nanos, SECOND};
 use super::wire::open;
 use super::worker::Worker;
 use super::world::{Event, World};
 
 /// What a holder is told about its lease.
 enum Told {
-    Asked { was_extended: bool, took: Duration },
+    Asked { was_extended: bool, began: Instant },
     Lost(Reason),
 }
 
 /// What was told, and the operation that the lease belongs to.
 type Inbox = Arc<Mutex<Vec<(usize, Told)>>>;
 
-struct Ear {
+struct Recorder {
+    clock: Arc<Clock>,
     op: usize,
     inbox: Inbox,
 }
 
-impl Ear {
+impl Recorder {
     fn tell(&self, told: Told) {
         open(&self.inbox).push((self.op, told));
     }
 }
 
-impl Listener for Ear {
+impl Listener for Recorder {
     fn asked(&self, was_extended: bool, took: Duration) {
-        self.tell(Told::Asked { was_extended, took });
+        // Read the clock now: on a busy machine, it shows more at the end of the turn.
+        let began = Instant::from_zero(Duration::from_nanos(self.clock.shown())).before(took);
+        self.tell(Told::Asked { was_extended, began });
     }
 
     fn lost(&self, reason: Reason) {
@@ -177,10 +180,14 @@ impl World {
     pub fn lease_of(&mut self, worker: usize, op: usize, held: &Held) -> Arc<SharedLease> {
         let ttl = Ttl { ms: self.oracle.ttl_ms(op), drift_ms: drift_ms(self.oracle.ttl_ms(op)) };
         let now = self.shown(self.workers[worker].client);
-        let wake_session = Ear { op, inbox: Arc::clone(&self.leases.inbox) };
+        let listener = Recorder {
+            clock: Arc::clone(&self.clients[self.workers[worker].client].clock),
+            op,
+            inbox: Arc::clone(&self.leases.inbox),
+        };
         let (claim, quorum) = (Arc::clone(&held.claim), quorum::majority(self.nodes.len()));
         let state = Lease::new(now, ttl, held.expires_at);
-        let lease = Arc::new(SharedLease::new(claim, quorum, state, Arc::new(wake_session)));
+        let lease = Arc::new(SharedLease::new(claim, quorum, state, Arc::new(listener)));
         let book = Book {
             lease: Arc::clone(&lease),
             worker,
@@ -421,7 +428,7 @@ impl World {
     pub fn end_turn_of_leases(&mut self, session: usize) {
         let inbox = std::mem::take(&mut *open(&self.leases.inbox));
         for (op, told) in inbox {
-            self.note_release_sent(op, &told);
+            self.note_lease_event(op, &told);
         }
         self.note_released();
         let client = self.slots[session].client;
@@ -439,15 +446,14 @@ impl World {
         }
     }
 
-    fn note_release_sent(&mut self, op: usize, told: &Told) {
+    fn note_lease_event(&mut self, op: usize, told: &Told) {
         let book = self.leases.books.get_mut(&op).unwrap();
         let client = self.workers[book.worker].client;
         match *told {
-            Told::Asked { was_extended, took } => {
+            Told::Asked { was_extended, began } => {
                 book.is_extending = false;
                 let ends = [book.abandoned_at, book.released_at.map(|(shown, _)| shown)];
                 let end = ends.into_iter().flatten().min();
-                let began = self.shown(client).before(took);
                 self.oracle.extensions += u64::from(was_extended);
                 self.remember(&(op, was_extended));
                 self.log(|| format!("op {op}: asked to extend its lease, granted {was_extended}"));

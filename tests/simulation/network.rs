@@ -165,7 +165,7 @@ impl World {
                 self.send_down(conn, Item::SynAck);
             }
             Item::Syn => self.send_down(conn, Item::Refused),
-            Item::Bytes(bytes) => self.read_events(conn, &bytes),
+            Item::Bytes(bytes) => self.receive_bytes(conn, &bytes),
             Item::Fin => {
                 if let Some(server) = &mut self.conns[conn].server {
                     server.closing = true;
@@ -178,7 +178,7 @@ impl World {
         }
     }
 
-    fn read_events(&mut self, conn: usize, bytes: &[u8]) {
+    fn receive_bytes(&mut self, conn: usize, bytes: &[u8]) {
         let here = &mut self.conns[conn];
         if here.is_silent {
             return;
