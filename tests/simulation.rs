@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 57] = [
+const FAILED: [(u64, &str); 60] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -207,6 +207,12 @@ const FAILED: [(u64, &str); 57] = [
     ),
     (1_798_159_730_705_519_561, "the same"),
     (1_798_159_730_705_649_561, "the same"),
+    (1_798_162_586_015_766_520, "a fencing script was sent again after `NOSCRIPT`, with the TTL that was left before"),
+    (1_798_162_586_015_774_640, "a refused release was sent again after 150 ms, and not after 100 ms"),
+    (
+        1_798_162_586_015_844_346,
+        "the simulator expected a holder to know of a release that only a dead master could show",
+    ),
 ];
 
 #[test]

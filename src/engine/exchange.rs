@@ -52,21 +52,22 @@ pub(super) async fn ask_holder(connection: Connection, resource: &[u8]) -> Resul
 pub(super) type FencedGrant = (Grant, Option<fence::Reply>);
 
 /// Takes a resource for `ttl_ms` milliseconds: by `SET`, or by a script that also proposes the fencing `token`.
+/// A script may have to be sent again later, so the TTL is computed for each command.
 pub(super) async fn take(
     connection: Connection,
     resource: &[u8],
     sent_claim: SentClaim,
-    ttl_ms: u64,
+    ttl_ms: impl Fn() -> u64,
     token: Option<u64>,
     still_needed: impl Fn() -> bool,
 ) -> Result<Reply<FencedGrant>, Error> {
     let key = &sent_claim.claim.key;
     let Some(token) = token else {
-        let set = script::set(resource, key, ttl_ms);
+        let set = script::set(resource, key, ttl_ms());
         return connection.ask(&set, Some(sent_claim), |reply| Ok((script::grant(reply)?, None))).await;
     };
-    let call = fence::Call::acquire(resource, key, ttl_ms, token);
-    let reply = run_fencing(connection, &call, Some(sent_claim), still_needed).await?;
+    let command = |form| fence::Call::acquire(resource, key, ttl_ms(), token).command(form);
+    let reply = run_fencing(connection, command, Some(&sent_claim), still_needed).await?;
     Ok(reply.map(|reply| (reply.granted.into(), Some(reply))))
 }
 
@@ -75,17 +76,17 @@ pub(super) fn why_not_taken(reply: BadReply, token: Option<u64>) -> Error {
     if token.is_some() { fence::why_not(reply) } else { reply.into() }
 }
 
-/// Sends `call` over `connection`, in the form that the master accepts. `sent_claim` is the claim that the call takes,
-/// if it takes one. `still_needed` says whether to try another form after the master has refused one.
+/// Sends the `command` of a fencing script in the form that the master accepts. `sent_claim` is the claim that it
+/// takes, if any. `still_needed` says whether to try another form after the master has refused one.
 pub(super) async fn run_fencing(
     connection: Connection,
-    call: &fence::Call<'_>,
-    sent_claim: Option<SentClaim>,
+    command: impl Fn(fence::Form) -> Cmd,
+    sent_claim: Option<&SentClaim>,
     still_needed: impl Fn() -> bool,
 ) -> Result<Reply<fence::Reply>, Error> {
     loop {
         let form = connection.capabilities().fencing_form;
-        let reply = script::read(connection.call(&call.command(form), sent_claim.clone()).await?, fence::reply);
+        let reply = script::read(connection.call(&command(form), sent_claim.cloned()).await?, fence::reply);
         let fallback = match &reply {
             Err(BadReply::Refused(error)) => form.fallback(error),
             _ => None,

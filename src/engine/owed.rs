@@ -119,6 +119,8 @@ struct Ledger {
 pub(super) struct Unfinished {
     claim: Arc<Claim>,
     owed: Weak<Owed>,
+    /// When this was written down. The task that settles debts may find it later.
+    pub(super) since: Instant,
     /// Whether this is a release that no session has sent yet.
     is_unsent: bool,
     /// The master that is owed the lock or its extension, if this is such a debt.
@@ -229,7 +231,7 @@ impl Owed {
             Some((_, count)) => *count += 1,
             None => claims.push((Arc::clone(claim), 1)),
         }
-        Unfinished { claim: Arc::clone(claim), owed: Arc::downgrade(self), is_unsent, gets }
+        Unfinished { claim: Arc::clone(claim), owed: Arc::downgrade(self), since: now, is_unsent, gets }
     }
 
     /// Writes down debts. Returns whether the caller must start a task in this session that settles them.

@@ -225,7 +225,7 @@ impl Attempt {
         let exchange = |connection: Connection| {
             master.watch_clock(&connection);
             let sent_claim = SentClaim { claim: Arc::clone(&self.claim), master: index };
-            take(connection, resource, sent_claim, self.ttl_ms, self.proposal, still_needed)
+            take(connection, resource, sent_claim, || self.ttl_ms, self.proposal, still_needed)
         };
         let response = master.call(Purpose::Take, resource, exchange, still_needed).await;
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
@@ -241,7 +241,7 @@ impl Attempt {
         let (master, key, ttl_ms) = (&master, &self.claim.key, self.ttl_ms);
         let propose_for = |resource| async move {
             let call = fence::Call::bump(resource, key, ttl_ms, token);
-            let exchange = |connection| run_fencing(connection, &call, None, || true);
+            let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
             master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::why_not)
         };
         Ok(for_all_resources(&self.claim.resources, propose_for).await?.iter().all(|reply| reply.accepted))

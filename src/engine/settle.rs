@@ -128,7 +128,7 @@ impl Default for Gate {
 async fn pay(masters: &Masters, mut debt: Debt, mut unfinished: Unfinished, gate: &Gate) {
     let handle = masters.handle();
     if debt.is_sent {
-        handle.sleep(ANSWER_TIMEOUT).await;
+        handle.sleep(unfinished.since.after(ANSWER_TIMEOUT).since(handle.now())).await;
         if !debt.is_settled(handle.now()) {
             masters.owed.drain(handle.now());
             handle.sleep(READ_INTERVAL).await;
@@ -211,7 +211,7 @@ async fn may_be_sent(masters: &Masters, debt: &Debt) -> bool {
 /// Watches a lock that a master got late, until it is clear whether another process has released it meanwhile.
 async fn watch_late_grant(masters: &Masters, debt: &Debt, gate: &Gate) {
     let (handle, claim, mut pause) = (masters.handle(), &debt.claim, CHECK_DELAY);
-    loop {
+    while !claim.is_over() {
         handle.sleep(pause.min(debt.until().since(handle.now()))).await;
         let _permit = gate.tries.acquire().await;
         let is_over = handle.now() >= debt.until() || claim.is_over() || claim.is_superseded();
@@ -293,7 +293,8 @@ async fn give(
     let (claim, handle) = (&debt.claim, masters.handle());
     let still_needed = || debt.is_still_needed(handle.now(), master);
     let sent_claim = || SentClaim { claim: Arc::clone(claim), master: debt.master };
-    let exchange = |connection| take(connection, resource, sent_claim(), debt.left(handle.now()), token, still_needed);
+    let ttl_ms = || debt.left(handle.now());
+    let exchange = |connection| take(connection, resource, sent_claim(), ttl_ms, token, still_needed);
     let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
     let (grant, _) = reply.map_err(|reply| why_not_taken(reply, token))?;
     Ok(grant == Grant::Granted || prolong(masters, master, debt, resource).await?)

@@ -240,7 +240,6 @@ fn a_master_that_gets_the_lock_late_loses_it_if_another_process_has_released_it(
     dialog.expect(2, &[("SET r", "OK")]);
     dialog.expect_silence(50);
     (0..2).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
-    dialog.expect_silence(100);
     dialog.expect(2, &[("EVAL", "1")]);
     assert!(held.claim.is_released_at(2));
 }

@@ -184,6 +184,8 @@ pub struct Facts {
     shown: bool,
     released: bool,
     absent: bool,
+    /// It granted the lock after a release that did not find it.
+    granted_late: bool,
     pub extended: bool,
     pub taken: bool,
     pub not_there: bool,
@@ -578,7 +580,7 @@ impl World {
         let (resource, key, note): (_, _, fn(&mut Facts)) = match did {
             Did::Set { resource, key, granted: true, ttl_ms } => {
                 self.note_kept(master, resource, key, *ttl_ms);
-                (resource, key, |facts| facts.granted = true)
+                (resource, key, |facts| (facts.granted, facts.granted_late) = (true, facts.absent))
             }
             Did::Set { resource, key, granted: false, .. } => (resource, key, |facts| facts.refused = true),
             Did::Got { resource, value: Some(key) } => (resource, key, |facts| facts.shown = true),
@@ -1013,8 +1015,17 @@ impl World {
         if self.was_away(client, since) || self.plan.broken.is_some() || self.plan.sleeps() || self.lateness() > 0 {
             return;
         }
+        // Only the masters can tell a holder that another client has released its lock. Until enough of them can do so,
+        // it must assume that a master which got the lock late is a part of its quorum.
+        let can_tell = |&at: &usize| {
+            self.was_within_reach(client, at, since) && self.nodes[at].master.holder(&resources[0]) != Some(key)
+        };
+        let can_know = !self.plan.hands_over || 2 * (0..self.nodes.len()).filter(can_tell).count() >= self.nodes.len();
         for master in 0..self.nodes.len() {
-            let is_there = |resource: &Vec<u8>| self.nodes[master].master.holder(resource) == Some(key);
+            let is_there = |resource: &Vec<u8>| {
+                self.nodes[master].master.holder(resource) == Some(key)
+                    && (can_know || !self.oracle.attempts[key].facts[&(master, resource.clone())].granted_late)
+            };
             if resources.iter().any(is_there) && self.was_within_reach(client, master, since) {
                 self.violation(Rule::LeftBehind, &format!("{} on master {master} for long", key.escape_ascii()));
             }
