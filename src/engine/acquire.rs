@@ -123,7 +123,8 @@ fn was_forgotten(votes: &[Vote], request: &Request) -> bool {
 
 /// Whether too few masters run scripts for a fencing token. Another try would not change that.
 fn lacks_fencing_quorum(votes: &[Vote], quorum: usize) -> bool {
-    votes.iter().filter(|vote| !matches!(vote, Err(Error::Unfenced(_)))).count() < quorum
+    let unfenced = votes.iter().filter(|vote| matches!(vote, Err(Error::Unfenced(_)))).count();
+    !quorum::is_possible(votes.len(), unfenced, quorum)
 }
 
 /// Why a lock was not granted.

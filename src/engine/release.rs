@@ -98,9 +98,9 @@ pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
 /// Why a release failed. Returns `None` if a master still had the lock and a quorum no longer has it.
 #[must_use]
 pub fn why_not(answers: &[Answer], quorum: usize) -> Option<Reason> {
-    let answered = answers.iter().filter(|answer| !answer.as_ref().is_err_and(Error::is_failure)).count();
+    let failed = answers.iter().filter(|answer| answer.as_ref().is_err_and(Error::is_failure)).count();
     match answers.contains(&Ok(Release::Released)) {
-        _ if answered < quorum => Some(Reason::Unavailable),
+        _ if !quorum::is_possible(answers.len(), failed, quorum) => Some(Reason::Unavailable),
         true => None,
         false => Some(Reason::Expired),
     }
@@ -230,10 +230,11 @@ async fn release_at(
 async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: impl Fn() + Copy + Send + Sync) -> Answer {
     let exchange = |connection: Connection| async move {
         connection.note_release(claim);
-        let compare_command = connection.capabilities().compare_command.for_script(&claim.script);
+        let server = connection.capabilities();
+        let compare_command = server.compare_command.for_script(&claim.script);
         // The first release on a connection sends the whole script. A `NOSCRIPT` could arrive after a quorum has
         // decided, when no task waits for it.
-        let is_unknown = compare_command == CompareAndDelete::Evalsha && !connection.capabilities().knows_script;
+        let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         note_sent();
         let reply = compare_and(

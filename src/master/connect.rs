@@ -203,13 +203,9 @@ async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
         redis::from_redis_value::<HashMap<String, Value>>(reply)
             .unwrap_or_default()
             .into_iter()
-            .filter_map(text_field)
+            .filter_map(|(field, value)| Some((field, redis::from_redis_value(value).ok()?)))
             .collect(),
     ))
-}
-
-fn text_field((field, value): (String, Value)) -> Option<(String, String)> {
-    redis::from_redis_value(value).ok().map(|value| (field, value))
 }
 
 /// A replica answers a release with 0, without an error, and a sentinel does not know `SET`. In a cluster, a replica

@@ -98,18 +98,10 @@ impl Source {
         Poll::Pending
     }
 
-    fn not_readable(&self) {
-        lock(&self.state).readable = false;
-    }
-
     /// Notes that all bytes were read. The end of the connection may be left.
     fn emptied(&self) {
         let mut state = lock(&self.state);
         state.readable = state.ended;
-    }
-
-    fn not_writable(&self) {
-        lock(&self.state).writable = false;
     }
 }
 
@@ -156,7 +148,7 @@ impl AsyncRead for Socket {
                     buf.advance(count);
                     return Poll::Ready(Ok(()));
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.source.not_readable(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => lock(&self.source.state).readable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -171,7 +163,7 @@ impl AsyncWrite for Socket {
             // Unlike write(2), this raises no SIGPIPE if the other side has closed the connection.
             match self.source.socket().write(buf) {
                 Ok(count) => return Poll::Ready(Ok(count)),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.source.not_writable(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => lock(&self.source.state).writable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
