@@ -146,7 +146,7 @@ fn renew(client: &Client) {
     let state = Lease::new(BootClock.now(), SHORT_TTL, held.expires_at);
     let lease = Arc::new(SharedLease::new(held.claim, client.quorum, state, Arc::new(Holder)));
     lease.renew(BootClock.now(), None);
-    driver::renew(&client.pool, Arc::clone(&lease)).expect("a thread");
+    driver::renew(client.pool.here().clone(), Arc::clone(&lease)).expect("a thread");
     thread::sleep(SHORT_TTL.duration() * 4);
     assert_eq!(lease.with(|state| state.why_not(BootClock.now())), None);
     assert!(client.acquire("lease", TTL, None).is_err(), "it is held");

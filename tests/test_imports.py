@@ -80,8 +80,8 @@ def test_rust_modules_use_only_lower_layers():
     TopologicalSorter(graph).prepare()  # raises CycleError if modules of one layer use each other
 
 
-@pytest.mark.parametrize("folder", ["engine", "master", "wire", "net/tls", "runtime"])
-def test_rust_files_below_the_hosts_have_no_cycle(folder):
+@pytest.mark.parametrize("folder", ["python", "host", "engine", "master", "wire", "net/tls", "runtime"])
+def test_rust_files_of_a_folder_have_no_cycle(folder):
     files = {path.stem: rust_code(path) for path in (REPOSITORY / "src" / folder).glob("*.rs")}
     siblings = rf"\b(?:super|crate::{folder.replace('/', '::')})::(\w+|{{[^}}]*}})"
     graph = {name: re.findall(r"\w+", " ".join(re.findall(siblings, code))) for name, code in files.items()}

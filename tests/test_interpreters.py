@@ -15,7 +15,7 @@ import pytest
 
 import redlock
 from redlock._loop import LoopHost
-from redlock._redlock import LeaseState, Operation, close_unused
+from redlock._redlock import LoopSession, Operation, close_unused
 from support.locks import TTL, held, manager, nothing_left
 from support.programs import Program, run
 from support.servers import wait_until
@@ -293,10 +293,10 @@ def test_caller_gets_an_exception_if_its_operation_panics(masters):
     engine = manager(masters(3))._backend().engine
     held = engine.run(Operation.acquire([b"r"], TTL, 2, 202, 1, 0.0))
     engine.run(Operation.release([b"r"], held.key))
-    lease = LeaseState(engine, held, 2**64 - 1, TTL, 202, held.expires_at)
+    lease = engine.lease(held, 2**64 - 1, TTL, 202)
 
     async def release():
-        await asyncio.wait_for(LoopHost(engine.loop_session()).run(Operation.release_lease(lease)), LIVELY)
+        await asyncio.wait_for(LoopHost(LoopSession(engine)).run(Operation.release_lease(lease)), LIVELY)
 
     with pytest.raises(BaseException, match="overflow"):
         engine.run(Operation.release_lease(lease))

@@ -195,11 +195,10 @@ class BaseBackend(Generic[E]):
 
     def hold(self, resources: Sequence[Encodable], grant: Grant, ttl: int) -> Holding:
         """Return the part of a new lease that backends need."""
-        # If clients' own methods are called, names and keys may be of any type: the engine cannot use them.
-        held = grant if isinstance(grant, Held) else None
-        times = ttl_and_drift(ttl, self.drift_factor)
-        state = LeaseState(self.engine, held, self.quorum, *times, grant.expires_at)
-        return Holding(resources, grant.key, state, is_native=held is not None)
+        terms = self.quorum, *ttl_and_drift(ttl, self.drift_factor)
+        if self.engine and isinstance(grant, Held):
+            return Holding(resources, grant.key, self.engine.lease(grant, *terms), is_native=True)
+        return Holding(resources, grant.key, LeaseState(*terms, grant.expires_at), is_native=False)
 
     def lock_attempt(self, resource: Encodable, outcome: Grant | list[Vote]) -> Attempt:
         """Count the outcome of ``try_lock`` and return its result."""

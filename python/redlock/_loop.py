@@ -292,7 +292,7 @@ class LoopHosts:
             shared = _HOSTS.setdefault(loop, WeakValueDictionary())
             host = shared.get(self._engine.home)
             if host is None:
-                host = shared[self._engine.home] = LoopHost(self._engine.loop_session())
+                host = shared[self._engine.home] = LoopHost(LoopSession(self._engine))
             host.serve(self)
             self._hosts[loop] = ref(host)
         return host

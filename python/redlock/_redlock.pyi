@@ -194,8 +194,8 @@ class Engine:
     def home(self) -> int:
         """Identifies the masters. Engines of the same process that share sessions have the same number."""
 
-    def loop_session(self) -> LoopSession:
-        """Return a new session for one event loop. Its connections are closed when it is dropped."""
+    def lease(self, held: Held, quorum: int, ttl_ms: int, drift_ms: int) -> LeaseState:
+        """Return a lease of a lock that this engine has acquired. See :class:`LeaseState` for the arguments."""
 
     def write_log(self) -> None:
         """Log what was noticed about the masters since the last call.
@@ -215,6 +215,7 @@ class LoopSession:
     not waited for.
     """
 
+    def __new__(cls, engine: Engine) -> LoopSession: ...
     @property
     def home(self) -> int:
         """The same as :attr:`Engine.home`."""
@@ -372,26 +373,17 @@ class Operation(Generic[_T_co]):
 class LeaseState:
     """A lease: how long it can be relied on, and how it ended. It belongs to the process that made it.
 
-    If it is renewed, it is released when this object is dropped.
+    If it is renewed, it is released when this object is dropped. The constructor is for leases of clients' own
+    methods; :meth:`Engine.lease` makes all others.
 
     Args:
-        engine: the engine that asks the masters; ``None`` if clients' own methods do.
-        held: the lock that was acquired; ``None`` if clients' own methods did so.
         quorum: how many masters must agree.
         ttl_ms: how long the masters keep it, in milliseconds.
         drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
         expires_at: when its validity ends, on :func:`now`.
     """
 
-    def __new__(
-        cls,
-        engine: Engine | None,
-        held: Held | None,
-        quorum: int,
-        ttl_ms: int,
-        drift_ms: int,
-        expires_at: float,
-    ) -> LeaseState: ...
+    def __new__(cls, quorum: int, ttl_ms: int, drift_ms: int, expires_at: float) -> LeaseState: ...
     @property
     def remaining_ms(self) -> int:
         """Milliseconds for which it can still be relied on; 0 after its end, and in a forked child."""

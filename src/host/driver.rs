@@ -15,13 +15,14 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::clock::{BootClock, Clock, Instant};
+use crate::engine::owed::Owed;
 use crate::engine::renew::{SharedLease, TurnPolicy, keep, release_lease};
 use crate::engine::settle;
 use crate::engine::{Masters, Session};
 use crate::host::per_process::PerProcess;
-use crate::host::pool::{Pool, ProcessPool};
 use crate::host::{System, blocking};
 use crate::lease::{Reason, Step};
+use crate::master::health::EventLog;
 use crate::os;
 use crate::runtime::{Alarm, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -49,12 +50,31 @@ const THREAD_EXIT_TIMEOUT: Duration =
 /// The data of the engine is on the heap. A TLS handshake takes most of the stack.
 const STACK_SIZE: usize = 512 * 1024;
 
+/// Where the driver gets its sessions to the masters of one manager.
+pub trait SessionSource: Send + Sync {
+    /// Makes a session for one caller, which may keep it for as long as it likes.
+    fn new_session(&self) -> Session;
+
+    /// Lends the session that still waits for an answer about `key`, if there is one and no caller works on it. A
+    /// release in another session could overtake the `SET` that it undoes.
+    fn lend_owing(&self, key: &[u8]) -> Option<Session>;
+
+    /// Takes back a session that is not used for now.
+    fn take_back(self: Arc<Self>, session: Session);
+
+    /// What the masters are owed.
+    fn owed(&self) -> &Owed;
+
+    /// The events that are to be logged.
+    fn event_log(&self) -> &EventLog;
+}
+
 /// Renews a lease from now on, until it ends.
 ///
 /// # Errors
 ///
 /// The thread cannot be started.
-pub fn renew(pool: &Pool, lease: Arc<SharedLease>) -> io::Result<()> {
+pub fn renew(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
     let due = match lease.with(|state| state.next(now)) {
         Step::Wait(at) | Step::ReleaseAt(at) => at,
@@ -63,7 +83,7 @@ pub fn renew(pool: &Pool, lease: Arc<SharedLease>) -> io::Result<()> {
     };
     let driver = current();
     lease.on_hurry(|| current().hurry());
-    driver.post(Job { home: Arc::clone(pool.here()), task: Task::Keep(Kept::new(lease)) }, due)
+    driver.post(Job { home, task: Task::Keep(Kept::new(lease)) }, due)
 }
 
 /// Settles what calls in this process still owe to masters.
@@ -71,7 +91,7 @@ pub fn renew(pool: &Pool, lease: Arc<SharedLease>) -> io::Result<()> {
 /// # Errors
 ///
 /// The thread cannot be started.
-pub(super) fn settle(home: Arc<ProcessPool>) -> io::Result<()> {
+pub(super) fn settle(home: Arc<dyn SessionSource>) -> io::Result<()> {
     current().post(Job { home, task: Task::Settle }, Instant::default())
 }
 
@@ -80,8 +100,8 @@ pub(super) fn settle(home: Arc<ProcessPool>) -> io::Result<()> {
 /// # Errors
 ///
 /// The thread cannot be started.
-pub fn release_later(pool: &Pool, lease: Arc<SharedLease>) -> io::Result<()> {
-    current().post(Job { home: Arc::clone(pool.here()), task: Task::Release(lease) }, Instant::default())
+pub fn release_later(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
+    current().post(Job { home, task: Task::Release(lease) }, Instant::default())
 }
 
 /// Releases all leases that are renewed, since the process is about to end. This waits for each next answer for
@@ -181,7 +201,7 @@ enum Finish {
 }
 
 struct Job {
-    home: Arc<ProcessPool>,
+    home: Arc<dyn SessionSource>,
     task: Task,
 }
 
@@ -222,7 +242,7 @@ impl Driver {
     /// # Errors
     ///
     /// The thread cannot be started.
-    pub(super) fn run(self: &Arc<Self>, home: Arc<ProcessPool>, operation: Operation) -> io::Result<()> {
+    pub(super) fn run(self: &Arc<Self>, home: Arc<dyn SessionSource>, operation: Operation) -> io::Result<()> {
         self.post(Job { home, task: Task::Run(operation) }, Instant::default())
     }
 
@@ -332,7 +352,7 @@ struct Lanes {
 
 /// One session, and the leases that are renewed or released in it.
 struct Lane {
-    home: Arc<ProcessPool>,
+    home: Arc<dyn SessionSource>,
     session: Session,
     leases: Vec<Weak<SharedLease>>,
     /// Each task of this session that works on a lease holds a clone of this. The task that settles debts holds one of
@@ -483,7 +503,7 @@ impl Lanes {
 }
 
 impl Lane {
-    fn new(home: Arc<ProcessPool>, session: Session, is_lent: bool, alarm: &Alarm) -> Self {
+    fn new(home: Arc<dyn SessionSource>, session: Session, is_lent: bool, alarm: &Alarm) -> Self {
         // A session keeps its alarm. If it is lent, other threads drive it later, so it gets one of its own.
         session.handle().let_others_wake((!is_lent).then(|| Arc::clone(alarm)));
         let (leases, at_work, settles, waits) = Default::default();
@@ -572,6 +592,7 @@ impl Lane {
 mod tests {
     use super::*;
     use crate::engine::renew::Listener;
+    use crate::host::pool::Pool;
     use crate::lease::{Lease, Ttl};
     use crate::wire::claim::Claim;
     use std::sync::mpsc::{Receiver, Sender, channel};
@@ -613,13 +634,17 @@ mod tests {
         (Arc::new(SharedLease::new(Arc::new(claim), 1, state, Arc::new(Reporter { told, on_renewal }))), heard)
     }
 
+    fn home() -> Arc<dyn SessionSource> {
+        Pool::default().here().clone()
+    }
+
     fn renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) {
         try_to_renew(driver, lease).unwrap();
     }
 
     fn try_to_renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) -> io::Result<()> {
         let task = Task::Keep(Kept::new(Arc::clone(lease)));
-        driver.post(Job { home: Arc::clone(Pool::default().here()), task }, BootClock.now())
+        driver.post(Job { home: home(), task }, BootClock.now())
     }
 
     fn wait_for_end(driver: &Driver) {
@@ -680,7 +705,7 @@ mod tests {
             work();
             async {}.boxed()
         };
-        driver.run(Arc::clone(Pool::default().here()), Box::new(operation)).unwrap();
+        driver.run(home(), Box::new(operation)).unwrap();
     }
 
     #[test]
@@ -722,7 +747,7 @@ mod tests {
     fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
         let mut lanes = Lanes::new(&Arc::default()).unwrap();
         let (lease, _heard) = lease(1_000_000_000, || ());
-        lanes.begin(Job { home: Arc::clone(Pool::default().here()), task: Task::Keep(Kept::new(lease)) });
+        lanes.begin(Job { home: home(), task: Task::Keep(Kept::new(lease)) });
         lanes.list.iter_mut().for_each(Lane::turn);
         let now = BootClock.now();
         assert_eq!(lanes.awaited(now).1, now.after(MAX_WAIT));
@@ -732,7 +757,7 @@ mod tests {
     #[test]
     fn a_session_that_was_lent_wakes_the_thread_that_uses_it_later() {
         let silent: Alarm = Arc::new(|| ());
-        let home = Arc::clone(Pool::default().here());
+        let home = home();
         let mut session = Lane::new(Arc::clone(&home), home.new_session(), true, &silent).session;
         let changed = Arc::new(tokio::sync::Notify::new());
         let change = Arc::clone(&changed);

@@ -16,6 +16,7 @@ use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
+use crate::host::shared;
 use crate::runtime::{Alarm, Source};
 
 type Acquired = Result<Held, Vec<Vote>>;
@@ -66,6 +67,7 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
+        shared::close_unused();
         if !self.has_room()
             && let Some(ended) = self.delegate(driver::current(), alarm, operation.clone(), &mut wait)
         {
@@ -103,7 +105,7 @@ impl ProcessPool {
     {
         let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
         let operation = |masters| operation(masters, cancelled.fuse()).map(|value| _ = done.send(value)).boxed();
-        driver.run(Arc::clone(self), Box::new(operation)).ok()?;
+        driver.run(self.clone(), Box::new(operation)).ok()?;
         let await_result = |_, interrupted: Cancel| async move {
             match select(result, interrupted).await {
                 Either::Left((result, _)) => result,

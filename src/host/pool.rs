@@ -12,8 +12,7 @@ use crate::engine::request::Cancel;
 use crate::engine::{Masters, Session};
 use crate::host::System;
 use crate::host::blocking::{self, Completion};
-use crate::host::driver;
-use crate::host::shared;
+use crate::host::driver::{self, SessionSource};
 use crate::master::endpoint::Endpoint;
 use crate::master::health::{EventLog, Health, Summary};
 use crate::master::quarantine::Guards;
@@ -290,40 +289,9 @@ impl ProcessPool {
         if matches!(ended, Completion::Forked(_)) {
             return ended; // in a child that was forked meanwhile, not even the mutex can be used
         }
-        self.take_back(session);
+        Arc::clone(self).take_back(session);
         drop(pending);
         ended
-    }
-
-    /// Lends the session that still waits for an answer about `key`, if there is one and no caller works on it. A
-    /// release in another session could overtake the `SET` that it undoes.
-    pub(super) fn lend_owing(&self, key: &[u8]) -> Option<Session> {
-        let mut sessions = lock(&self.sessions);
-        let index = sessions.idle.iter().position(|session| session.awaits(Some(key)))?;
-        let mut session = sessions.idle.remove(index);
-        drop(sessions);
-        drain(&mut session);
-        Some(session)
-    }
-
-    /// Takes back a session that is not used for now.
-    pub(super) fn take_back(self: &Arc<Self>, session: Session) {
-        session.park();
-        let now = session.parked_at().unwrap_or_default();
-        let mut sessions = lock(&self.sessions);
-        sessions.idle.push(session);
-        let old: Vec<_> = std::iter::from_fn(|| sessions.take_old(now)).collect();
-        let needs_closer = sessions.idle.len() > MIN_IDLE_SESSIONS && sessions.closer.strong_count() == 0;
-        let closer = needs_closer.then(Arc::default);
-        if let Some(closer) = &closer {
-            sessions.closer = Arc::downgrade(closer);
-        }
-        drop(sessions);
-        drop(old); // this closes its connections
-        if let Some(closer) = closer {
-            self.have_old_closed(closer);
-        }
-        shared::close_unused(now);
     }
 
     /// Has the driver close the sessions that become old, until few are left. If it cannot, the next call tries again.
@@ -335,7 +303,7 @@ impl ProcessPool {
             }
             drop(closer);
         };
-        _ = driver::current().run(Arc::clone(self), Box::new(|masters| close(masters).boxed()));
+        _ = driver::current().run(self.clone(), Box::new(|masters| close(masters).boxed()));
     }
 
     /// Closes old sessions, except for the last [`MIN_IDLE_SESSIONS`]. Returns whether there are more than these.
@@ -362,22 +330,10 @@ impl ProcessPool {
         self.is_last_call.store(true, Ordering::Relaxed);
     }
 
-    /// What the masters are owed.
-    #[must_use]
-    pub fn owed(&self) -> &Owed {
-        &self.owed
-    }
-
     /// How many calls wait for a lock.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.contention.count()
-    }
-
-    /// The events that are to be logged.
-    #[must_use]
-    pub fn event_log(&self) -> &EventLog {
-        &self.event_log
     }
 
     /// How often each master has failed.
@@ -405,12 +361,6 @@ impl ProcessPool {
         drop(sessions);
         drain(&mut session);
         (Some(session), pending)
-    }
-
-    /// Makes a session for one caller, which may keep it for as long as it likes.
-    #[must_use]
-    pub fn new_session(&self) -> Session {
-        self.session(Arc::clone(&self.owed))
     }
 
     /// Makes a session without masters, for a thread that waits for another one.
@@ -458,6 +408,47 @@ impl ProcessPool {
     }
 }
 
+impl SessionSource for ProcessPool {
+    fn new_session(&self) -> Session {
+        self.session(Arc::clone(&self.owed))
+    }
+
+    fn lend_owing(&self, key: &[u8]) -> Option<Session> {
+        let mut sessions = lock(&self.sessions);
+        let index = sessions.idle.iter().position(|session| session.awaits(Some(key)))?;
+        let mut session = sessions.idle.remove(index);
+        drop(sessions);
+        drain(&mut session);
+        Some(session)
+    }
+
+    fn take_back(self: Arc<Self>, session: Session) {
+        session.park();
+        let now = session.parked_at().unwrap_or_default();
+        let mut sessions = lock(&self.sessions);
+        sessions.idle.push(session);
+        let old: Vec<_> = std::iter::from_fn(|| sessions.take_old(now)).collect();
+        let needs_closer = sessions.idle.len() > MIN_IDLE_SESSIONS && sessions.closer.strong_count() == 0;
+        let closer = needs_closer.then(Arc::default);
+        if let Some(closer) = &closer {
+            sessions.closer = Arc::downgrade(closer);
+        }
+        drop(sessions);
+        drop(old); // this closes its connections
+        if let Some(closer) = closer {
+            self.have_old_closed(closer);
+        }
+    }
+
+    fn owed(&self) -> &Owed {
+        &self.owed
+    }
+
+    fn event_log(&self) -> &EventLog {
+        &self.event_log
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -493,8 +484,8 @@ mod tests {
     fn a_session_that_no_caller_has_used_for_long_is_closed() {
         let home = ProcessPool::new(&[], &Arc::default());
         let (one, other) = (home.new_session(), home.new_session());
-        home.take_back(one);
-        home.take_back(other);
+        Arc::clone(&home).take_back(one);
+        Arc::clone(&home).take_back(other);
         let mut sessions = lock(&home.sessions);
         let parked_at = sessions.idle[0].parked_at().unwrap();
         assert!(sessions.take_old(parked_at.after(IDLE_TIMEOUT)).is_none());
@@ -508,7 +499,7 @@ mod tests {
         let home = ProcessPool::new(&[], &Arc::default());
         let sessions: Vec<_> = (0..MAX_IDLE_SESSIONS + 3).map(|_| home.new_session()).collect();
         lock(&home.sessions).idle.extend(sessions);
-        home.take_back(home.new_session());
+        Arc::clone(&home).take_back(home.new_session());
         assert_eq!(lock(&home.sessions).idle.len(), MAX_IDLE_SESSIONS);
         assert!(lock(&home.sessions).idle.last().unwrap().parked_at().is_some(), "the one that came last");
     }
@@ -518,7 +509,7 @@ mod tests {
         let home = ProcessPool::new(&[], &Arc::default());
         let sessions: Vec<_> = (0..MIN_IDLE_SESSIONS + 2).map(|_| home.new_session()).collect();
         for session in sessions {
-            home.take_back(session);
+            Arc::clone(&home).take_back(session);
         }
         let closer = lock(&home.sessions).closer.clone();
         assert_eq!(closer.strong_count(), 1);

@@ -137,9 +137,9 @@ impl Drop for SharedPool {
 }
 
 /// Closes the pools that no manager has used for long. If there are none, it costs one atomic read.
-pub(super) fn close_unused(now: Instant) {
+pub(super) fn close_unused() {
     if ARE_SOME_UNUSED.load(Ordering::Relaxed) {
-        POOLS.here().close_unused(now, MAX_UNUSED);
+        POOLS.here().close_unused(BootClock.now(), MAX_UNUSED);
     }
 }
 

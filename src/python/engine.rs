@@ -8,24 +8,23 @@ use pyo3::prelude::*;
 
 use crate::clock::{BootClock, Clock};
 use crate::host::blocking::{self, Completion};
-use crate::host::driver;
-use crate::host::pool::Pool;
+use crate::host::driver::{self, SessionSource};
 use crate::host::shared::{self, SharedPool};
+use crate::lease::Ttl;
 use crate::master::health::{EventLog, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
 use crate::python::endpoint::Endpoint;
-use crate::python::event_loop::LoopSession;
 use crate::python::lease::{LeaseState, Renewals};
 use crate::python::operation::{Kind, Operation};
-use crate::python::outcome::Outcome;
+use crate::python::outcome::{Held, Outcome};
 use crate::python::waiting::{self, Caller};
 use crate::quorum::DEFAULT_TIMEOUT;
 
 /// Sessions to N masters, and the operations over them.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Engine {
-    pool: SharedPool,
+    pub(super) pool: SharedPool,
     /// The process in which this was made, and how often the masters had failed by then: other managers may have used
     /// them.
     before: (Pid, Vec<Summary>),
@@ -121,9 +120,11 @@ impl Engine {
         Arc::as_ptr(self.pool.here()).addr()
     }
 
-    fn loop_session(this: Bound<'_, Self>) -> LoopSession {
-        let home = Arc::clone(this.get().pool.here());
-        LoopSession::new(this.unbind(), home)
+    /// Makes a lease of a lock that this engine has acquired.
+    fn lease(&self, held: &Held, quorum: usize, ttl_ms: u64, drift_ms: u64) -> LeaseState {
+        let (pool, renewals) = (Arc::clone(&self.pool), Arc::clone(&self.renewals));
+        // The claim that was acquired, and no copy: other sessions may still work on it.
+        LeaseState::of(held.claim(), quorum, Ttl { ms: ttl_ms, drift_ms }, held.expires_at(), pool, renewals)
     }
 
     /// Logs what was noticed about the masters since the last call. An error in a log handler must not cost a caller
@@ -183,11 +184,6 @@ impl Engine {
         };
         let logged = self.write(py, caller.home.event_log());
         Ok((outcome, waiting::last(py, reason, logged.err())))
-    }
-
-    /// What leases need from this engine.
-    pub(super) fn shared(&self) -> (Arc<Pool>, Arc<Renewals>) {
-        (Arc::clone(&*self.pool), Arc::clone(&self.renewals))
     }
 }
 

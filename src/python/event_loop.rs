@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Session;
 use crate::engine::release::release;
+use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
 use crate::host::queue::Queue;
 use crate::python::credentials;
@@ -57,6 +58,21 @@ type Report<T> = (Vec<(u64, T)>, Option<RawFd>, Option<f64>, bool);
 
 #[pymethods]
 impl LoopSession {
+    #[new]
+    fn new(engine: Py<Engine>) -> Self {
+        let home = Arc::clone(engine.get().pool.here());
+        let state = State {
+            session: home.loop_session(),
+            finished: Arc::default(),
+            cancels: HashMap::new(),
+            last_operation: 0,
+            last_turn: BootClock.now(),
+            due: None,
+            queue: None,
+        };
+        Self { engine, home, state: Mutex::new(state) }
+    }
+
     #[getter]
     fn home(&self) -> usize {
         Arc::as_ptr(&self.home).addr()
@@ -102,19 +118,6 @@ impl LoopSession {
 }
 
 impl LoopSession {
-    pub(super) fn new(engine: Py<Engine>, home: Arc<ProcessPool>) -> Self {
-        let state = State {
-            session: home.loop_session(),
-            finished: Arc::default(),
-            cancels: HashMap::new(),
-            last_operation: 0,
-            last_turn: BootClock.now(),
-            due: None,
-            queue: None,
-        };
-        Self { engine, home, state: Mutex::new(state) }
-    }
-
     /// Whether this is a forked child. It must not send anything on the connections of its parent. If it leaves the
     /// parent's loop by an exception, the loop runs once more, to end its tasks.
     fn is_inherited(&self) -> bool {

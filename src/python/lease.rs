@@ -21,8 +21,7 @@ use crate::host::driver;
 use crate::host::pool::Pool;
 use crate::lease::{Lease, Reason, Ttl};
 use crate::os::{Pid, getpid};
-use crate::python::engine::Engine;
-use crate::python::outcome::{Held, reason_of, word};
+use crate::python::outcome::{reason_of, word};
 use crate::python::waiting::{self, Caller};
 use crate::runtime::lock;
 use crate::wire::claim::Claim;
@@ -173,29 +172,11 @@ pub(super) struct LeaseState {
 
 #[pymethods]
 impl LeaseState {
+    /// Makes a lease that only the clients' own methods can extend and release.
     #[new]
-    fn new(
-        engine: Option<&Bound<'_, Engine>>,
-        held: Option<PyRef<'_, Held>>,
-        quorum: usize,
-        ttl_ms: u64,
-        drift_ms: u64,
-        expires_at: f64,
-    ) -> Self {
-        // The claim that was acquired, and no copy: other sessions may still work on it.
-        let nothing = || Arc::new(Claim::new(Vec::new(), Vec::new(), Arc::default()));
-        let claim = held.map_or_else(nothing, |held| held.claim());
-        let (pool, renewals) = match engine {
-            Some(engine) => engine.get().shared(),
-            None => Default::default(),
-        };
-        let notifier = Arc::new(Notifier { renewals, inbox: Mutex::default() });
-        let expires_at = Instant::from_zero(Duration::try_from_secs_f64(expires_at).unwrap_or_default());
-        let state = Lease::new(BootClock.now(), Ttl { ms: ttl_ms, drift_ms }, expires_at);
-        let listener = Arc::<Notifier>::clone(&notifier);
-        let lease = Arc::new(SharedLease::new(claim, quorum, state, listener));
-        let (is_kept, busy) = Default::default();
-        Self { lease, notifier, pool, pid: getpid(), is_kept, busy }
+    fn new(quorum: usize, ttl_ms: u64, drift_ms: u64, expires_at: f64) -> Self {
+        let nothing = Arc::new(Claim::new(Vec::new(), Vec::new(), Arc::default()));
+        Self::of(nothing, quorum, Ttl { ms: ttl_ms, drift_ms }, expires_at, Arc::default(), Arc::default())
     }
 
     /// How many milliseconds of the validity are left. 0 if the lease has ended, and in a forked child.
@@ -257,7 +238,7 @@ impl LeaseState {
         *lock(&self.notifier.inbox) = Some((Arc::clone(&events.inbox), number));
         self.lease.renew(BootClock.now(), longest);
         self.is_kept.store(true, Ordering::Relaxed);
-        driver::renew(&self.pool, Arc::clone(&self.lease)).map_err(|error| {
+        driver::renew(self.pool.here().clone(), Arc::clone(&self.lease)).map_err(|error| {
             self.is_kept.store(false, Ordering::Relaxed);
             cannot_renew(&error)
         })
@@ -303,12 +284,29 @@ impl LeaseState {
     fn release_later(&self) {
         if !self.is_inherited() && self.lease.abandon() {
             // If no thread can be started, the lock expires by itself.
-            _ = driver::release_later(&self.pool, Arc::clone(&self.lease));
+            _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
         }
     }
 }
 
 impl LeaseState {
+    pub(super) fn of(
+        claim: Arc<Claim>,
+        quorum: usize,
+        ttl: Ttl,
+        expires_at: f64,
+        pool: Arc<Pool>,
+        renewals: Arc<Renewals>,
+    ) -> Self {
+        let notifier = Arc::new(Notifier { renewals, inbox: Mutex::default() });
+        let expires_at = Instant::from_zero(Duration::try_from_secs_f64(expires_at).unwrap_or_default());
+        let state = Lease::new(BootClock.now(), ttl, expires_at);
+        let listener = Arc::<Notifier>::clone(&notifier);
+        let lease = Arc::new(SharedLease::new(claim, quorum, state, listener));
+        let (is_kept, busy) = Default::default();
+        Self { lease, notifier, pool, pid: getpid(), is_kept, busy }
+    }
+
     /// Whether this is a forked child. Another thread of its parent may have held any mutex at the fork.
     fn is_inherited(&self) -> bool {
         getpid() != self.pid
@@ -359,7 +357,7 @@ impl Drop for LeaseState {
     fn drop(&mut self) {
         if self.is_kept() && !self.is_inherited() && self.lease.abandon() {
             self.notifier.renewals.given_back.fetch_add(1, Ordering::Relaxed);
-            _ = driver::release_later(&self.pool, Arc::clone(&self.lease));
+            _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
         }
     }
 }

@@ -91,7 +91,7 @@ impl Held {
     }
 
     #[getter]
-    fn expires_at(&self) -> f64 {
+    pub(super) fn expires_at(&self) -> f64 {
         self.expires_at.since_zero().as_secs_f64()
     }
 
