@@ -25,7 +25,7 @@ import redis.sentinel
 import redlock
 import redlock.cli
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
-from redlock._redis_py import endpoints
+from redlock._redis_py import clients as redis_py_clients
 from support.locks import TTL, held, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
@@ -422,9 +422,11 @@ def told(monkeypatch):
 
     def ask(client):
         seen = []
-        endpoint = endpoints.Endpoint
-        with mock.patch.object(endpoints, "Endpoint", lambda **settings: seen.append(settings) or endpoint(**settings)):
-            endpoints.endpoint_of(client)
+        endpoint = redis_py_clients.Endpoint
+        with mock.patch.object(
+            redis_py_clients, "Endpoint", lambda **settings: seen.append(settings) or endpoint(**settings)
+        ):
+            redis_py_clients.endpoint_of(client)
         return seen[0] if seen else None
 
     return ask

@@ -24,7 +24,7 @@ import pytest
 import redis
 
 from redlock import Lock, MultipleRedlockException, Redlock
-from redlock._outcomes import log_failures
+from redlock._backend import log_failures
 from redlock._redlock import Vote
 from support.locks import PROMPT, TTL, held, manager, nothing_left
 from support.scripted import NIL

@@ -15,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock import Lock, Redlock
-from redlock._redis_py.endpoints import endpoint_of
+from redlock._redis_py.clients import endpoint_of
 from support.locks import TTL
 
 CANARY = "canary-5f3a"

@@ -10,7 +10,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from redlock import LockContended, LockLost, QuorumUnavailable, Redlock, _lease
+from redlock import LockContended, LockLost, QuorumUnavailable, Redlock, _sync
 from support.locks import TTL, held, manager, nothing_left, occupy
 from support.servers import wait_until
 
@@ -148,7 +148,7 @@ def test_lease_acquired_with_patched_methods_works_without_the_patch(servers):
 
 
 def test_exception_between_the_grant_and_the_lease_leaves_no_keys(servers, dlm, monkeypatch):
-    monkeypatch.setattr(_lease, "Lease", mock.Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(_sync, "Lease", mock.Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         dlm.acquire("r", TTL)
     nothing_left(servers)

@@ -143,7 +143,7 @@ def test_a_login_is_not_in_a_dump_of_all_threads(masters):
         program.interrupt(faulthandler_signal())
         program.interrupt()
         _, out, err = program.finish()
-    assert "_manager.py" in err
+    assert "_sync.py" in err
     # The login is in the program's arguments, but only because this test put it there.
     assert_secret(out, err)
 

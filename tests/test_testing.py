@@ -144,7 +144,7 @@ def test_remaining_time_of_a_lease_shrinks_when_the_clock_is_moved(redlock_maste
 @pytest.fixture
 def _no_second_look(monkeypatch):
     """Otherwise, a wait for a loss checks the clock each second."""
-    monkeypatch.setattr("redlock._lease.MAX_WAIT", AN_HOUR)
+    monkeypatch.setattr("redlock._sync.MAX_WAIT", AN_HOUR)
     monkeypatch.setattr("redlock.aio.MAX_WAIT", AN_HOUR)
 
 

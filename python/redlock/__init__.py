@@ -44,11 +44,9 @@ if TYPE_CHECKING:
         MultipleRedlockException,
         QuorumUnavailable,
     )
-    from redlock._lease import Lease
-    from redlock._manager import Redlock
-    from redlock._outcomes import Attempt, MasterView
     from redlock._stats import Histogram, MasterStats, Stats
-    from redlock._types import Lock
+    from redlock._sync import Lease, Redlock
+    from redlock._types import Attempt, Lock, MasterView
     from redlock.aio import AsyncLease, AsyncRedlock
 
     Sighting = MasterView  # its old name, for one release
@@ -63,11 +61,9 @@ else:
             "MultipleRedlockException",
             "QuorumUnavailable",
         ),
-        "_lease": ("Lease",),
-        "_manager": ("Redlock",),
-        "_outcomes": ("Attempt", "MasterView"),
         "_stats": ("Histogram", "MasterStats", "Stats"),
-        "_types": ("Lock",),
+        "_sync": ("Lease", "Redlock"),
+        "_types": ("Attempt", "Lock", "MasterView"),
         "aio": ("AsyncLease", "AsyncRedlock"),
     }
 

@@ -5,19 +5,20 @@ masters' clients, and :mod:`redlock._loop` has the backends of asyncio.
 """
 
 import atexit
+import logging
 import math
 import os
 import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Generic, Protocol, TypeGuard, TypeVar, cast
 
+from redlock._exceptions import failures, in_words, is_locked, refusal, why_not_obtained
 from redlock._options import RetryPolicy, encode, ttl_and_drift
-from redlock._outcomes import Attempt, attempt, failures, in_words, log_failures, why_not_obtained
 from redlock._redlock import (
     UNLOCK_SCRIPT,
     Engine,
@@ -37,8 +38,22 @@ from redlock._redlock import (
     why_not_released,
 )
 from redlock._stats import Activity
-from redlock._types import Encodable, Lock, NotDone, RawView, Reason, SupportsUnlock
+from redlock._types import (
+    Attempt,
+    Encodable,
+    Lock,
+    MasterView,
+    NotDone,
+    RawView,
+    Reason,
+    SupportsUnlock,
+    as_text,
+    digest,
+    owner_of,
+)
 from redlock.instrumentation import Call, Hook, OperationName, reported
+
+logger = logging.getLogger("redlock")
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Engine | None)
@@ -196,7 +211,7 @@ class BaseBackend(Generic[E]):
     def hold(self, resources: Sequence[Encodable], grant: Grant, ttl: int) -> Holding:
         """Return the part of a new lease that backends need."""
         terms = self.quorum, *ttl_and_drift(ttl, self.drift_factor)
-        if self.engine and isinstance(grant, Held):
+        if isinstance(self.engine, Engine) and isinstance(grant, Held):
             return Holding(resources, grant.key, self.engine.lease(grant, *terms), is_native=True)
         return Holding(resources, grant.key, LeaseState(*terms, grant.expires_at), is_native=False)
 
@@ -545,3 +560,84 @@ def _in_turn(lease: Holding, work: Callable[[], T]) -> T:
     """Do the work when no other thread extends or releases the lease. The engine does so itself for its own leases."""
     turns: Turns = vars(lease).setdefault("turns", Turns())  # made late, since most leases need none
     return turns.take(work)
+
+
+# -- results and the log -----------------------------------------------------------------------------------------------
+
+
+def attempt(names: Iterable[str], votes: Iterable[Vote], reason: NotDone | None, lock: Lock | None = None) -> Attempt:
+    """Return an attempt with the masters' names and votes."""
+    masters = list(zip(names, votes, strict=False))
+    return Attempt(lock, reason, tuple(in_words(masters)), tuple(in_words(failures(masters))))
+
+
+def views(names: Iterable[str], found: Iterable[RawView]) -> list[MasterView]:
+    """Return what the masters know, with their names and without keys."""
+    return [
+        MasterView(name, None if key is None else digest(key), ttl_ms, error, waiting, owner_of(key))
+        for name, (key, ttl_ms, error, waiting) in zip(names, found, strict=False)
+    ]
+
+
+def keys_of(found: Iterable[RawView]) -> list[bytes]:
+    """Return the different keys that masters have for a lock."""
+    return list({key: None for key, *_ in found if key is not None})
+
+
+def is_released(
+    resource: Encodable, masters: Sequence[MasterView], released: Sequence[Sequence[Vote]], quorum: int
+) -> bool:
+    """Return whether a forced release has ended a lock.
+
+    Args:
+        resource: the resource, for errors.
+        masters: what each master knew about the lock before.
+        released: for each key, the masters' answers to its release.
+        quorum: how many masters must have answered.
+
+    Raises:
+        QuorumUnavailable: fewer masters answered.
+    """
+    is_locked(resource, masters, quorum)
+    for votes in released:
+        answered = [vote for vote in votes if not vote.is_failure]
+        if len(answered) < quorum:
+            names = [each.master for each in masters]
+            raise refusal(resource, list(zip(names, votes, strict=True)), quorum, is_timeout=False)
+    return any(Vote.RELEASED in votes for votes in released)
+
+
+def log_failures(
+    failing: set[object], resources: Iterable[Encodable], names: Iterable[str], votes: Iterable[Vote]
+) -> None:
+    """Log the masters on which a release failed, in redlock-py's words.
+
+    Args:
+        failing: the manager's masters on which the last release failed. This updates it.
+        resources: the names that were released.
+        names: the masters' names.
+        votes: the masters' answers.
+    """
+    for name, vote in zip(names, votes, strict=False):
+        if vote.is_failure:
+            log_failure(failing, name, (resources, name, str(vote)))
+        elif vote in (Vote.RELEASED, Vote.ABSENT):  # otherwise the master was not asked, or its answer is unknown
+            failing.discard(name)
+
+
+def log_failure(
+    failing: set[object], master: object, message: tuple[Iterable[Encodable], str, str], trace: Exception | None = None
+) -> None:
+    """Log that a release failed on one master, unless the last one failed, too.
+
+    Args:
+        failing: as in :func:`log_failures`.
+        master: the master's entry in ``failing``.
+        message: the names that were to be released, the name of the master, and why the release failed.
+        trace: the error, if its traceback is useful.
+    """
+    if master not in failing:
+        failing.add(master)
+        resources, name, why = message
+        names = ", ".join(map(as_text, resources))
+        logger.error("Error unlocking resource %s in server %s: %s", names, name, why, exc_info=trace)

@@ -1,31 +1,34 @@
-"""Leases: :class:`Lease`, and the common part of it and :class:`redlock.AsyncLease`.
+"""What the leases of threads and of asyncio have in common, and the thread that handles their events.
 
 All deadlines are on the engine's clock, :func:`redlock._redlock.now`. Like the masters' clocks, it goes on while the
 machine is suspended.
 """
 
+import _thread
 import contextlib
+import itertools
 import logging
-import math
 import os
 import sys
 import threading
 import warnings
 from collections.abc import Callable, Sequence
-from types import TracebackType
 from typing import Any, Generic, TypeVar
+from weakref import ref
 
-from redlock._backend import Backend, BaseBackend, Grant
-from redlock._exceptions import LockContended
-from redlock._options import Request, names_of
-from redlock._outcomes import digest, loss, refusal
-from redlock._redlock import Held, LeaseState, Vote, now
-from redlock._renewer import MAX_WAIT, start_thread
-from redlock._types import Encodable, Reason, Self, SupportsUnlock
+from redlock._backend import BaseBackend, Grant
+from redlock._exceptions import LockContended, loss, refusal
+from redlock._options import Request
+from redlock._redlock import Events, Held, LeaseState, Vote
+from redlock._types import Encodable, Reason, SupportsUnlock, digest
 
 logger = logging.getLogger("redlock")
 
 T = TypeVar("T")
+
+
+# Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
+MAX_WAIT = 1.0
 
 
 class Unreleased:
@@ -51,28 +54,6 @@ class Released:
     """
 
     __slots__ = Unreleased.__slots__  # required for a change of class
-
-
-class Latch:
-    """An event that happens once. Unlike :class:`threading.Event`, a signal handler may set it while its thread waits.
-
-    A wait may end too early.
-    """
-
-    def __init__(self) -> None:
-        self._closed = threading.Lock()
-        self._closed.acquire()
-
-    def open(self) -> None:
-        """End all waits."""
-        with contextlib.suppress(RuntimeError):  # it is open
-            self._closed.release()
-
-    def wait(self, timeout: float) -> None:
-        """Wait at most this many seconds."""
-        # Not for long: a signal that comes just before the wait does not interrupt it.
-        if self._closed.acquire(timeout=min(max(0.0, timeout), MAX_WAIT)):
-            self.open()  # for the next thread that waits
 
 
 class LeaseBase:
@@ -155,6 +136,12 @@ class LeaseBase:
         if reason is not None:
             raise loss(self.resource, reason)
 
+    @property
+    def _renewer(self) -> "Renewer":
+        """The manager's renewer in this process: a forked child does not have the threads of its parent."""
+        renewers: dict[int, Renewer] = self._activity.renewers
+        return renewers.get(os.getpid()) or renewers.setdefault(os.getpid(), Renewer())
+
     def _why_not(self) -> Reason | None:
         """Why it cannot be relied on; ``None`` while it can."""
         return self._state.why_not
@@ -177,7 +164,7 @@ class LeaseBase:
             self._unreleased.__class__ = Released  # type: ignore[assignment]
         self._activity.hold_no_more(self)
         if self._number is not None:
-            self._activity.renewer.forget(self._number)
+            self._renewer.forget(self._number)
 
     def _note_release(self) -> None:
         """Count the release, and log it if it came too late."""
@@ -273,231 +260,131 @@ def check_no_lease(lock: SupportsUnlock) -> None:
         raise TypeError(f"expected a lock, not {lock!r}: call its own release() and extend()")
 
 
-# -- threads -----------------------------------------------------------------------------------------------------------
+# -- renewal -----------------------------------------------------------------------------------------------------------
 
 
-class Loss(LossBase[Callable[[float], object]]):
-    """The loss of a lease as an event, with the methods of a :class:`threading.Event` that wait.
+class _Renewed(ref[Any]):
+    """A weak reference to a lease that is renewed. There may be thousands, so it has no closure."""
 
-    It is set when the lease is found to be lost, and at the latest when it has expired by the local clock.
+    __slots__ = ("handle", "number", "release")
+
+    number: int
+    handle: Callable[[Any, str, int], object]
+    release: Callable[[], object] | None
+
+
+class Renewer:
+    """Has the engine renew the leases of one manager, and handles the events that need Python.
+
+    It has a thread while it has leases, and only weak references to them. A forked child makes its own renewer.
+
+    A signal handler may raise at any moment of a calling thread, and may itself call a method here. So callers never
+    take a lock that the thread takes.
     """
 
-    def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the lease is lost or released.
+    def __init__(self) -> None:
+        self._events = Events()
+        renewed: dict[int, _Renewed] = {}
+        releases: list[Callable[[], object]] = []  # of leases that nothing refers to any more
+
+        def drop(lease: ref[Any]) -> None:
+            if isinstance(lease, _Renewed) and lease.number in renewed:
+                del renewed[lease.number]
+                if lease.release:
+                    releases.append(lease.release)
+
+        self._renewed, self._releases, self._drop = renewed, releases, drop
+        self._numbers = itertools.count()
+        self._at_work = threading.Lock()  # only the thread takes it
+
+    def renew(
+        self,
+        lease: T,
+        state: LeaseState,
+        handle: Callable[[T, str, int], object],
+        max_hold: float | None,
+        release: Callable[[], object] | None = None,
+    ) -> int:
+        """Renew a lease until it ends or nothing refers to it any more.
 
         Args:
-            timeout: seconds to wait at most; ``None``: no bound.
+            lease: a lease that was just granted.
+            state: the state of the lease.
+            handle: called in the thread with the lease and an event of :meth:`Events.wait`.
+            max_hold: seconds after which the lease ends; ``None``: no limit.
+            release: releases the lease when nothing refers to it any more; ``None``: the engine does so.
 
         Returns:
-            Whether the lease is lost. ``False`` if it was released, or the timeout is over.
-        """
-        end = math.inf if timeout is None else now() + timeout
-        while self._why_not() is None and (left := end - now()) > 0:
-            # If the lease was extended meanwhile, this waits again.
-            self._wait_over(left)
-        return self.is_set()
-
-
-class Lease(LeaseBase):
-    """A lock that is held until its block is left, :meth:`release` is called, or its validity is over.
-
-    :meth:`Redlock.acquire` returns it, already held. Threads can share it. A lease with ``auto_extend`` is also
-    released when nothing refers to it any more, with a :class:`ResourceWarning`. In a forked child it is lost: only the
-    parent holds it.
-    """
-
-    _over: Latch | None = None
-
-    def __init__(
-        self,
-        choose: Callable[[], Backend[Any]],
-        backend: Backend[Any],
-        request: Request,
-        names: Sequence[Encodable],
-        grant: Grant,
-    ) -> None:
-        self._choose = choose  # called each time: callers may have changed the manager's servers
-        super().__init__(backend, request, names, grant)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        """Release the lease. An exception of the body is never replaced.
-
-        Raises:
-            LockLost: the lease was lost meanwhile, and the body raised nothing.
-        """
-        reason: Reason | None = None
-        try:
-            reason = self._loss_in_body()
-            self.release()
-        except BaseException as failure:
-            self._release_later()
-            if error is None or not isinstance(failure, Exception):
-                raise
-            logger.exception("Error releasing %r", self.resource)
-        if error is None and reason is not None:
-            raise loss(self.resource, reason)
-
-    @property
-    def lost(self) -> Loss:
-        """The loss of the lease as an event: check it, or wait for it."""
-        return Loss(self.resource, self._why_not, self._wait_over)
-
-    def extend(self, ttl: int | None = None) -> None:
-        """Extend the lease on a quorum of masters, by a new ttl from now on. A lease that was lost stays lost.
-
-        Args:
-            ttl: milliseconds; by default the same as before. Later extensions use it, too.
-
-        Raises:
-            LockLost: no quorum extended it. If the reason is ``"unavailable"``, another try may succeed. Until then the
-                lease ends at its old deadline, or at the one that ``ttl`` would have set if that is earlier: some
-                masters may have extended it although their answers did not arrive.
-            ValueError: a ttl that leaves no validity.
-            TypeError: a ttl that is not a number.
-            NotImplementedError: ``lock_instance`` is overridden.
-        """
-        backend = self._choose()
-        ttl = self.ttl if ttl is None else backend.usable_ttl(ttl)
-        if self._is_inherited():
-            raise loss(self.resource, "forked")
-        reason = backend.extend_lease(self._holding, ttl)
-        if reason is not None:
-            self._tell_loss()
-            raise loss(self.resource, reason)
-
-    def release(self) -> None:
-        """Release the lease on every master. A second call does nothing.
-
-        It waits for an extension in progress. Failures of masters are logged, as is a lease that had already expired.
-        If a signal handler raises meanwhile, the lease is released all the same.
-        """
-        try:
-            if self._is_inherited():
-                return
-            self._choose().release_lease(self._holding)
-            self._end_release()
-        except BaseException:
-            self._release_later()
-            raise
-
-    def _wait_over(self, timeout: float) -> None:
-        """Wait until the lease has ended, or has expired by the local clock, or ``timeout`` seconds are over."""
-        latch: Latch = vars(self).setdefault("_over", Latch())
-        if self._why_not() is None:  # checked again: an end before this line did not open the latch
-            latch.wait(min(timeout, self._state.expires_at - now(), MAX_WAIT))
-
-    def _end_release(self) -> None:
-        self._open_latch()
-        self._end()
-        self._note_release()
-
-    def _open_latch(self) -> None:
-        if self._over:
-            self._over.open()
-
-    def _release_later(self) -> None:
-        """Have the driver finish a release that an exception has interrupted."""
-        if self._is_inherited():
-            return
-        self._state.release_later()
-        self._end_release()
-
-    def _loss_in_body(self) -> Reason | None:
-        """Return why the end of the block must raise :class:`LockLost`, or ``None``.
-
-        A lease without ``auto_extend`` whose validity is over raises nothing: the end of the block only logs it.
-        """
-        if self._state.is_notified or self._state.is_kept or self._is_inherited():
-            return self.lost.reason
-        return None
-
-    def _renew(self, max_hold: float | None) -> None:
-        """Have the engine renew the lease.
+            The number for :meth:`forget`.
 
         Raises:
             RuntimeError: no thread can be started.
         """
-        self._unreleased = Unreleased(self.resource)
-        release = None if self._holding.is_native else self._releaser()
+        renewed = _Renewed(lease, self._drop)
+        number = renewed.number = next(self._numbers)
+        renewed.handle, renewed.release = handle, release
+        self._renewed[number] = renewed
         try:
-            self._number = self._activity.renewer.renew(self, self._state, Lease._on_event, max_hold, release)
-        except RuntimeError:
-            if threading.main_thread().is_alive():
-                raise
-            # This is an exit handler, which most likely ends within one TTL.
-            self._unreleased.__class__ = Released  # type: ignore[assignment]
-            logger.warning("%r is not extended: no thread can be started while the interpreter ends", self)
+            if not self._at_work.locked():
+                start_thread(self._run, "redlock-keeper")
+            state.keep(self._events, number, max_hold)
+        except BaseException:
+            self.forget(number)
+            raise
+        return number
 
-    def _releaser(self) -> Callable[[], None]:
-        """Return a function that releases the lease through clients' own methods when nothing refers to it any more."""
-        # So the function must not refer to the lease either.
-        choose, resources, key, activity = self._choose, self._holding.resources, self.key, self._activity
+    def forget(self, number: int) -> None:
+        """Stop handling a lease. No code runs then when it is freed."""
+        self._renewed.pop(number, None)
 
-        def release() -> None:
-            choose().release(resources, key)
-            activity.end(lost=False)
-
-        return release
-
-    def _on_event(self, event: str, ttl: int) -> None:
-        """Handle an event of the engine, in the thread of the renewer."""
-        if event == "renew":
-            self._choose().extend_lease(self._holding, ttl)
-        elif event == "give back":
-            self.release()
-        elif event == "news" and (engine := self._choose().engine):
-            engine.write_log()
-        self._tell_loss()
-
-    def _tell_holder(self) -> None:
-        self._open_latch()
-        if self._on_lost:
+    def _run(self) -> None:
+        while self._at_work.acquire(blocking=False):  # otherwise there is a thread already
             try:
-                # In a thread of its own, since the renewer has other leases.
-                start_thread(self._call_on_lost, "redlock-on-lost")
-            except RuntimeError:  # no thread can be started, so the other leases have to wait
+                while self._renewed or self._releases:
+                    self._serve()
+            finally:
+                self._at_work.release()
+            # A lease that was added before the lock was released has started no thread, so this thread handles it.
+            if not self._renewed and not self._releases:
+                return
+
+    def _serve(self) -> None:
+        """Handle all events. No error ends the thread, not even one of a log handler, since there are other leases."""
+        while self._releases:
+            try:
+                self._releases.pop()()
+            except BaseException:
+                with contextlib.suppress(BaseException):
+                    logger.exception("Error releasing a lease that nothing refers to any more")
+        events = self._events.wait(MAX_WAIT)
+        # Losses come first: their holders must know in time.
+        for number, event, ttl in sorted(events, key=lambda each: each[1] != "lost"):
+            renewed = self._renewed.get(number)
+            lease = renewed() if renewed else None
+            if renewed is not None and lease is not None:
                 try:
-                    self._call_on_lost()
-                except BaseException:  # as in a thread of its own
-                    logger.exception("Error in what is called when %r is lost", self)
-
-    def _call_on_lost(self) -> None:
-        if self._on_lost:
-            self._on_lost(self)
+                    renewed.handle(lease, event, ttl)
+                except BaseException:
+                    with contextlib.suppress(BaseException):
+                        logger.exception("Error renewing %r", lease)
+            del lease  # so that the next wait does not keep it alive
 
 
-def acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
-    """:meth:`Redlock.acquire`.
+def start_thread(target: Callable[[], object], name: str) -> None:
+    """Start a daemon thread, for which the interpreter does not wait at its end.
 
-    Args:
-        choose: returns the manager's backend; the lease calls it again for each later call.
-        request: the caller's arguments.
+    This is one call into C: an exception in the middle of :meth:`threading.Thread.start` can leave a thread that never
+    runs.
+
+    Raises:
+        RuntimeError: no thread can be started.
     """
-    names = names_of(request.resource)
-    backend = choose()
-    backend.taken = []
-    renewal = request.renewal
-    if renewal.auto_extend:
-        backend.check_extends()
-    backend.usable_ttl(request.ttl)
-    start = now()
-    leases: list[Lease] = []
+    _thread.start_new_thread(_begin, (target, name))
+
+
+def _begin(target: Callable[[], object], name: str) -> None:
+    """Run ``target`` in another thread, which has a name. Signal handlers never interrupt this thread."""
     try:
-        outcome = backend.acquire(names, request.ttl, request.retry, fencing=request.fencing, owner=request.owner)
-        grant = granted(backend, request, outcome, now() - start)
-        leases.append(Lease(choose, backend, request, names, grant))
-        if renewal.auto_extend:
-            leases[0]._renew(renewal.max_hold)  # noqa: SLF001 - of this module
-        return leases[0]
-    except BaseException:
-        # Whatever was raised, and whenever, no lock may be left behind.
-        for lease in leases:
-            lease.release()
-        if not leases:
-            backend.undo(names)
-        raise
+        threading.Thread(target=target, name=name, daemon=True).start()
+    except RuntimeError:  # no other thread can be started
+        target()

@@ -15,9 +15,9 @@ from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod, WeakValueDictionary, finalize, ref
 
-from redlock._backend import BaseBackend, E, Grant, Holding, is_over
+from redlock._backend import BaseBackend, E, Grant, Holding, is_over, log_failures
+from redlock._exceptions import why_not_obtained
 from redlock._options import RetryPolicy, encode, ttl_and_drift
-from redlock._outcomes import log_failures, why_not_obtained
 from redlock._redlock import (
     Engine,
     Held,

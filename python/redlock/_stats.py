@@ -4,7 +4,6 @@ Counters have no lock, since a fork could leave it locked forever. They are exac
 interpreter, two threads that count at the same instant may be counted once.
 """
 
-import os
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -13,7 +12,6 @@ from typing import Any
 from weakref import ref
 
 from redlock._redlock import Engine, now
-from redlock._renewer import Renewer
 
 # Upper bounds in seconds, from a round trip within a rack to a wait that a user notices.
 BOUNDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0)
@@ -43,10 +41,11 @@ class Times:
 
 
 class Activity:
-    """The counters of one manager, and its renewer. In a forked child, they go on from the parent's counts.
+    """The counters of one manager. In a forked child, they go on from the parent's counts.
 
     Attributes:
         failing_releases: the masters on which the last release failed. Only changes are logged.
+        renewers: the renewer of its leases in each process, by process id.
     """
 
     acquired: int
@@ -70,12 +69,7 @@ class Activity:
         self.failing_releases = set()
         self._held: set[ref[Any]] = set()
         self._drop = self._held.discard  # one for all leases
-        self._renewers: dict[int, Renewer] = {}
-
-    @property
-    def renewer(self) -> Renewer:
-        """The manager's renewer in this process: a forked child does not have the threads of its parent."""
-        return self._renewers.get(os.getpid()) or self._renewers.setdefault(os.getpid(), Renewer())
+        self.renewers: dict[int, Any] = {}
 
     @property
     def held(self) -> int:

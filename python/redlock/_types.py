@@ -1,7 +1,10 @@
 """The types of arguments and results."""
 
+import re
 from collections import namedtuple
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
 
 if TYPE_CHECKING:
@@ -83,3 +86,78 @@ NotExtended: TypeAlias = Literal["taken over", "expired", "unavailable"]
 
 NotDone: TypeAlias = Literal["contended", "taken over", "expired", "unavailable"]
 """Why an attempt failed."""
+
+
+# -- results -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """The result of :meth:`Redlock.try_lock`, :meth:`Redlock.try_unlock` or :meth:`Redlock.try_extend`.
+
+    It is true if the call succeeded.
+
+    Attributes:
+        lock: the lock that is held now; ``None`` after a failure, and after ``try_unlock``.
+        reason: ``None`` if it succeeded, else why not: ``"contended"`` (others hold it: ``try_lock``), ``"taken over"``
+            (the same: ``try_extend``), ``"expired"`` (its time is over, or the masters do not have it with this key) or
+            ``"unavailable"`` (no quorum of masters answered in time; some of them may have obeyed).
+        masters: each master and its last answer: ``"granted"``, ``"refused"``, ``"released"``, ``"extended"``,
+            ``"absent"``, ``"taken"``, ``"not asked"``, ``"not awaited"``, ``"no answer"`` or the text of its error.
+        failed: the masters that gave no vote, and why.
+    """
+
+    lock: Lock | None = field(repr=False)  # with its key, any caller can release it
+    reason: NotDone | None
+    masters: tuple[tuple[str, str], ...]
+    failed: tuple[tuple[str, str], ...]
+
+    def __bool__(self) -> bool:
+        return self.reason is None
+
+
+class MasterView(NamedTuple):
+    """What one master knows about a lock.
+
+    Attributes:
+        master: the name of the master.
+        holder: a digest of the holder's key, equal to its :attr:`Lease.holder`; ``None`` if the lock is free there. It
+            is not the key itself, with which any client can release the lock.
+        ttl_ms: milliseconds until the lock expires there; ``None`` if it is free, or never expires.
+        error: why the master could not answer; then ``holder`` and ``ttl_ms`` are ``None``.
+        waiting: how many calls wait in the queue for the lock. One of the masters keeps it; the others have 0. Only one
+            call of a process is in the queue at a time, and the others wait behind it.
+        owner: the ``owner`` that the holder gave to :meth:`Redlock.acquire`; ``None`` if it gave none.
+    """
+
+    master: str
+    holder: str | None
+    ttl_ms: int | None
+    error: str | None
+    waiting: int = 0
+    owner: str | None = None
+
+
+def held_on(masters: Sequence[MasterView], quorum: int) -> list[MasterView]:
+    """Return the masters that have the lock for the same holder, if they are a quorum; otherwise an empty list."""
+    for holder in {each.holder for each in masters if each.holder is not None}:
+        agreed = [each for each in masters if each.holder == holder]
+        if len(agreed) >= quorum:
+            return agreed
+    return []
+
+
+def owner_of(key: bytes | None) -> str | None:
+    """Return the owner that a key begins with, or ``None``."""
+    found = re.fullmatch(rb"(.+):[A-Za-z0-9]{22}", key or b"", re.DOTALL)  # keys of other clients have any form
+    return found[1].decode(errors="replace") if found else None
+
+
+def digest(key: bytes) -> str:
+    """Return 16 hexadecimal digits that tell holders apart and do not reveal the key."""
+    return sha256(key).hexdigest()[:16]
+
+
+def as_text(resource: Encodable) -> str:
+    """Return a resource as text. `str` of bytes is an error under ``python -bb``."""
+    return resource if isinstance(resource, str) else repr(resource)

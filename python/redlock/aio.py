@@ -11,9 +11,9 @@ from types import TracebackType
 from typing import Any, Literal, ParamSpec, TypeVar
 from weakref import WeakMethod
 
-from redlock._backend import Grant
-from redlock._exceptions import CannotObtainLock, LockLost
-from redlock._lease import LeaseBase, LossBase, Unreleased, check_no_lease, granted
+from redlock._backend import Grant, is_released, keys_of, views
+from redlock._exceptions import CannotObtainLock, LockLost, is_locked, loss
+from redlock._lease import MAX_WAIT, LeaseBase, LossBase, Unreleased, check_no_lease, granted
 from redlock._loop import AsyncBackend, AsyncEngineBackend, LoopHosts, start_task
 from redlock._options import (
     RenewalOptions,
@@ -26,12 +26,10 @@ from redlock._options import (
     seconds,
     whole_tries,
 )
-from redlock._outcomes import Attempt, MasterView, is_locked, is_released, keys_of, loss, views
 from redlock._redis_py import AsyncClientBackend, Masters
 from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key, why_not_granted
-from redlock._renewer import MAX_WAIT
 from redlock._stats import Activity, Stats, snapshot
-from redlock._types import Encodable, Item, Lock, Reason, Resource, Self, SupportsUnlock
+from redlock._types import Attempt, Encodable, Item, Lock, MasterView, Reason, Resource, Self, SupportsUnlock
 from redlock.instrumentation import Hook
 
 __all__ = ["AsyncLease", "AsyncRedlock"]
@@ -226,7 +224,7 @@ class AsyncLease(LeaseBase):
         Raises:
             RuntimeError: no thread can be started.
         """
-        self._number = self._activity.renewer.renew(self, self._state, AsyncLease._on_event, max_hold)
+        self._number = self._renewer.renew(self, self._state, AsyncLease._on_event, max_hold)
         self._unreleased = Unreleased(self.resource)
 
     # -- events --------------------------------------------------------------------------------------------------------

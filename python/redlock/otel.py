@@ -27,7 +27,7 @@ from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Span, Status, StatusCode, TracerProvider
 
 from redlock import AsyncRedlock, Redlock, __version__
-from redlock._outcomes import as_text
+from redlock._types import as_text
 from redlock.instrumentation import Call, Hook
 
 __all__ = ["hook", "instrument"]

@@ -26,7 +26,7 @@ from weakref import WeakSet
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from redlock._lease import Lease, LeaseBase
+from redlock._lease import LeaseBase
 from redlock._options import MAX_TRIES, RetryPolicy, encode, seconds, ttl_and_drift
 from redlock._redis_py.backend import (
     EXTEND_SCRIPT,
@@ -39,6 +39,7 @@ from redlock._redis_py.backend import (
 from redlock._redis_py.clients import InMemory
 from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, why_not_extended
 from redlock._stats import Activity
+from redlock._sync import Lease
 from redlock._types import Encodable
 from redlock.aio import AsyncLease
 

@@ -16,8 +16,7 @@ from redis.connection import SSLConnection
 from redlock import Redlock
 from redlock._cli import masters
 from redlock._cli.probes import error_text, probes
-from redlock._redis_py.clients import SentinelPool
-from redlock._redis_py.endpoints import name_of
+from redlock._redis_py.clients import SentinelPool, name_of
 
 if TYPE_CHECKING:
     import argparse

@@ -23,7 +23,7 @@ from redlock._cli.output import (
     votes,
 )
 from redlock._cli.process import ended_late
-from redlock._outcomes import held_on
+from redlock._types import held_on
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from redlock._cli.durations import format_duration
 from redlock._cli.locks import find_holder
 from redlock._cli.output import DONE, OUTAGE, Output, printable, style, table, use_color
 from redlock._cli.probes import error_text, probes
-from redlock._outcomes import digest, owner_of
-from redlock._redis_py.endpoints import name_of
+from redlock._redis_py.clients import name_of
 from redlock._redlock import majority
+from redlock._types import digest, owner_of
 
 if TYPE_CHECKING:
     import argparse

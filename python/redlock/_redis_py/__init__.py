@@ -1,6 +1,6 @@
 """Everything that needs redis-py: how a connection list is read, and the backends that call the masters' clients.
 
-:mod:`redlock._manager` imports this package when the first manager is made: redis-py takes long to import. It also
+:mod:`redlock._sync` imports this package when the first manager is made: redis-py takes long to import. It also
 imports :mod:`ssl`, which gevent must patch first.
 """
 

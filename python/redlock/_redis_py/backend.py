@@ -15,13 +15,11 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisClusterException, RedisError
 
-from redlock._backend import Backend, Settings, attempts
+from redlock._backend import Backend, Settings, attempts, log_failure, log_failures
 from redlock._exceptions import MultipleRedlockException
 from redlock._loop import AsyncBackend, has_another_try, to_the_end
 from redlock._options import RetryPolicy, check_type, encode, ttl_and_drift
-from redlock._outcomes import log_failure, log_failures
-from redlock._redis_py.clients import InMemory
-from redlock._redis_py.endpoints import name_of
+from redlock._redis_py.clients import InMemory, name_of
 from redlock._redis_py.masters import AsyncClients, Masters
 from redlock._redlock import Engine, Held, Operation, Vote, now, random_key, validity
 from redlock._stats import Activity

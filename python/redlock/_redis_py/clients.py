@@ -1,4 +1,4 @@
-"""Makes a redis-py client for each item of a connection list. The clients do not connect.
+"""Reads a connection list: each item becomes a redis-py client, and its settings become an endpoint of the engine.
 
 redis-py itself reads URLs and mappings, so callers can use its options, and replace its classes in their tests.
 
@@ -9,11 +9,15 @@ the options are for the master; ``sentinel_username`` and ``sentinel_password`` 
 """
 
 import contextlib
+import functools
 import inspect
+import os
 import re
+import socket
+import ssl
 import sys
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar
 from urllib.parse import unquote, urlsplit
 
 import redis
@@ -21,6 +25,7 @@ import redis.asyncio
 import redis.connection
 import redis.sentinel
 
+from redlock._redlock import Endpoint
 from redlock._types import Item, SupportsSetEval
 
 S = TypeVar("S")
@@ -32,7 +37,7 @@ _TRACERS = frozenset({"ddtrace", "elasticapm", "newrelic", "opentelemetry", "sen
 
 # Settings of redis-py that change nothing that a server receives, so the engine ignores them. (Text that utf-8 cannot
 # encode is refused before it is sent.)
-LOCAL_SETTINGS = frozenset({
+_LOCAL_SETTINGS = frozenset({
     "encoding_errors",
     "retry", "retry_on_timeout", "retry_on_error", "socket_read_size", "parser_class",
     "decode_responses", "legacy_responses", "lib_name", "lib_version", "driver_info", "event_dispatcher",
@@ -59,7 +64,7 @@ _TWINS: dict[object, Any] = {
 _ASYNC_POOLS = (redis.asyncio.ConnectionPool, redis.asyncio.BlockingConnectionPool)
 
 
-class NotNativeError(Exception):
+class _NotNativeError(Exception):
     """The engine cannot replace a client. The text says why, without the values of settings."""
 
 
@@ -101,7 +106,7 @@ def connect(items: Iterable[S], make: Callable[[S], SupportsSetEval]) -> list[Su
         Warning: an item cannot be used. The text is redis-py's, without passwords.
         TypeError: ``items`` is not iterable.
     """
-    return [or_warning(make, item, secrets_of(item)) for item in items]
+    return [_or_warning(make, item, _secrets_of(item)) for item in items]
 
 
 def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None = None) -> SupportsSetEval:
@@ -142,11 +147,11 @@ def _redis_py_url(url: str) -> str:
 # -- errors without secrets --------------------------------------------------------------------------------------------
 
 
-def or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
+def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
     """Return ``make(source)``. Like redlock-py, raise a Warning for every error, but without secrets in its text."""
     try:
         return make(source)
-    except NotNativeError:
+    except _NotNativeError:
         raise
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
         text = _scrubbed(str(error), secrets)
@@ -154,7 +159,7 @@ def or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
     raise Warning(text)
 
 
-def secrets_of(item: object) -> set[str]:
+def _secrets_of(item: object) -> set[str]:
     """Return the texts that no error may contain: passwords, and the parts of a URL's login, which urllib may quote."""
     if isinstance(item, bytes):
         item = item.decode(errors="replace")
@@ -274,7 +279,7 @@ def _twin(client: Any) -> Any:
     methods = [getattr(client, method) for method in ("set", "eval", "execute_command")]
     if not all(map(is_redis_py, (*methods, pool.connection_class.connect))):
         return client
-    settings = {name: value for name, value in pool.connection_kwargs.items() if name not in LOCAL_SETTINGS}
+    settings = {name: value for name, value in pool.connection_kwargs.items() if name not in _LOCAL_SETTINGS}
     return redis.Redis(connection_pool=redis.ConnectionPool(connection_class=connection, **settings))
 
 
@@ -294,3 +299,207 @@ def is_redis_py(method: object, depth: int = 4) -> bool:
         with contextlib.suppress(ValueError):  # it is empty
             inner.append(cell.cell_contents)
     return depth > 0 and any(callable(each) and is_redis_py(each, depth - 1) for each in inner)
+
+
+# -- from clients to endpoints -----------------------------------------------------------------------------------------
+
+
+Connection: TypeAlias = Any  # redis-py's attributes differ from version to version
+
+# The settings of redis-py connections that endpoints support.
+_HONOURED = frozenset({
+    "host", "port", "path", "db", "username", "password", "credential_provider", "client_name", "protocol",
+    "socket_timeout", "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options", "health_check_interval",
+    "ssl_keyfile", "ssl_certfile", "ssl_cert_reqs", "ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_check_hostname",
+    "ssl_min_version", "ssl_include_verify_flags", "ssl_exclude_verify_flags",
+})  # fmt: skip
+# For these settings, the engine supports only these values.
+_ONLY_AS = {"encoding": ("utf-8", "utf8", "UTF-8")}
+_POOLS = (redis.connection.ConnectionPool, redis.connection.BlockingConnectionPool, SentinelPool)
+_CONNECTIONS = (
+    redis.connection.Connection,
+    redis.connection.SSLConnection,
+    redis.connection.UnixDomainSocketConnection,
+    redis.sentinel.SentinelManagedConnection,
+    redis.sentinel.SentinelManagedSSLConnection,
+)
+_TCP_OPTIONS = frozenset(
+    getattr(socket, option)
+    for option in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
+    if hasattr(socket, option)
+)
+_DEFAULTS = inspect.signature(redis.connection.AbstractConnection.__init__).parameters
+
+_CERT_REQS = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
+# The flags that `ssl.create_default_context` sets, which redis-py calls, and the flags that the engine supports.
+_VERIFY_FLAGS = (
+    ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN if sys.version_info >= (3, 13) else ssl.VerifyFlags(0)
+)
+_KNOWN_FLAGS = ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERIFY_X509_TRUSTED_FIRST
+_TLS_VERSIONS = {ssl.TLSVersion.TLSv1_2: "1.2", ssl.TLSVersion.TLSv1_3: "1.3"}
+
+
+def endpoint_of(server: SupportsSetEval) -> Endpoint | str:
+    """Return the endpoint of one redis-py client, or why the engine cannot replace the client.
+
+    Raises:
+        Warning: with these settings, no server can be reached.
+    """
+    try:
+        return _endpoint(server)
+    except _NotNativeError as error:
+        return str(error)
+
+
+def name_of(server: object) -> str:
+    """Return a server's name for logs: its address and database if they are known, and never a login."""
+    if isinstance(server, InMemory):
+        return server.name
+    pool = getattr(server, "connection_pool", None)
+    settings = getattr(pool, "connection_kwargs", None)
+    if not isinstance(settings, Mapping):
+        return type(server).__qualname__
+    if isinstance(pool, redis.sentinel.SentinelConnectionPool):
+        return f"sentinel({pool.service_name})/{settings.get('db') or 0}"
+    place = settings.get("path") or f"{settings.get('host', 'localhost')}:{settings.get('port', 6379)}"
+    return f"{place}/{settings.get('db') or 0}"
+
+
+def _endpoint(server: SupportsSetEval) -> Endpoint:
+    kind = type(server)
+    pool: Any = getattr(server, "connection_pool", None)
+    if kind is not redis.client.Redis:
+        raise _NotNativeError(f"it is a {kind.__module__}.{kind.__qualname__}")
+    if type(pool) not in _POOLS or pool.connection_class not in _CONNECTIONS:
+        raise _NotNativeError(f"its connections are of a {type(pool).__qualname__} or a class that is not redis-py's")
+    secrets = _secrets_of(pool.connection_kwargs)
+    # A connection, which is never connected, has the defaults of this version of redis-py. It gets no local settings,
+    # since redis-py warns of some of them.
+    settings = {option: value for option, value in pool.connection_kwargs.items() if option not in _LOCAL_SETTINGS}
+    connection = _or_warning(lambda kind: kind(**settings), pool.connection_class, secrets)
+    for option, value in pool.connection_kwargs.items():
+        if not (_is_honoured(option, value) or (option == "connection_pool" and type(pool) is SentinelPool)):
+            raise _NotNativeError(f"its setting {option}")
+    return _or_warning(_read, connection, secrets)
+
+
+def _is_honoured(name: str, value: object) -> bool:
+    if name in _ONLY_AS:
+        return value in _ONLY_AS[name]
+    return name in _HONOURED or name in _LOCAL_SETTINGS or not value
+
+
+def _read(connection: Connection) -> Endpoint:
+    username, password = _text(connection.username), _text(connection.password)
+    provider = getattr(connection, "credential_provider", None)
+    return Endpoint(
+        **_place(connection),
+        db=int(connection.db or 0),
+        username=username,
+        password=password or ("" if username else None),  # redis-py logs in with an empty password then
+        credentials=functools.partial(_ask_for_login, provider) if provider else None,
+        client_name=_text(connection.client_name),
+        protocol=connection.protocol,
+        # For redis-py, 0 means no timeout either.
+        socket_timeout=_chosen("socket_timeout", connection) or None,
+        socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
+        health_check_interval=connection.health_check_interval or None,
+        tls=_tls(connection) if isinstance(connection, redis.connection.SSLConnection) else None,
+    )
+
+
+def _chosen(name: str, connection: Connection) -> float | None:
+    """Return a timeout if the caller chose it. redis-py 8 has a default of five seconds, which counts as not chosen."""
+    value: float | None = getattr(connection, name)
+    return None if value == _DEFAULTS[name].default else value
+
+
+def _ask_for_login(provider: Any, answer: Callable[[str | None, str | None, str | None], None]) -> None:
+    """Ask a credential provider for a login, as redis-py does for each connection, and pass it to ``answer``.
+
+    If the provider raises, only the type of the error is passed on, since its text may contain secrets.
+    """
+    try:
+        username, password = _login_of(provider.get_credentials())
+    except BaseException as error:  # noqa: BLE001 - this is a thread of its own
+        answer(None, None, f"the credential provider raised {type(error).__qualname__}")
+    else:
+        answer(username, password, None)
+
+
+def _login_of(credentials: Sequence[object]) -> tuple[str | None, str | None]:
+    username, password = (None, *credentials) if len(credentials) == 1 else credentials
+    return _text(username), _text(password)
+
+
+def _text(value: object) -> str | None:
+    """Return a part of a login as text, as redis-py sends it: it may be a number or bytes."""
+    if isinstance(value, bytes):
+        value = value.decode()
+    if isinstance(value, (int, float)) and not isinstance(value, bool):
+        value = repr(value)
+    if not isinstance(value, (str, type(None))):
+        raise _NotNativeError(f"its login has a part that is a {type(value).__qualname__}")
+    return value or None
+
+
+def _place(connection: Connection) -> dict[str, Any]:
+    if isinstance(connection, redis.connection.UnixDomainSocketConnection):
+        return {"path": connection.path}
+    options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
+    if not all(name in _TCP_OPTIONS and isinstance(value, int) for name, value in options.items()):
+        raise _NotNativeError("its setting socket_keepalive_options")
+    where = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
+    if isinstance(connection, redis.sentinel.SentinelManagedConnection):
+        where = _service(connection.connection_pool)
+    return {
+        **where,
+        "socket_keepalive": bool(connection.socket_keepalive),
+        "socket_keepalive_options": options or None,
+    }
+
+
+def _service(pool: Any) -> dict[str, Any]:
+    """Return the arguments of an endpoint for a master behind Sentinel."""
+    sentinels = [each.connection_pool.connection_kwargs for each in pool.sentinel_manager.sentinels]
+    return {
+        "service": pool.service_name,
+        "sentinels": [(each["host"], each["port"]) for each in sentinels],
+        "sentinel_username": sentinels[0].get("username"),
+        "sentinel_password": sentinels[0].get("password"),
+    }
+
+
+def _tls(connection: Connection) -> dict[str, object]:
+    flags = _verify_flags(connection)
+    files = {name: getattr(connection, name) for name in ("ca_certs", "ca_path", "certfile", "keyfile")}
+    settings = {
+        "cert_reqs": _CERT_REQS[connection.cert_reqs],
+        "check_hostname": bool(connection.check_hostname),
+        "ca_data": connection.ca_data,
+        "partial_chain": ssl.VERIFY_X509_PARTIAL_CHAIN in flags,
+        "strict": ssl.VERIFY_X509_STRICT in flags,
+        "min_version": _min_version(getattr(connection, "ssl_min_version", None)),  # redis-py 5.0 has none
+        **{name: os.fspath(path) for name, path in files.items() if path is not None},
+    }
+    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
+    flags = _VERIFY_FLAGS
+    for flag in getattr(connection, "ssl_include_verify_flags", None) or ():  # older versions of redis-py have none
+        flags |= flag
+    for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
+        flags &= ~flag
+    if flags & ~_KNOWN_FLAGS:
+        raise _NotNativeError("its setting ssl_include_verify_flags")
+    return flags
+
+
+def _min_version(version: int | None) -> str | None:
+    if version is None:
+        return None
+    try:
+        return _TLS_VERSIONS[ssl.TLSVersion(version)]
+    except (KeyError, ValueError):
+        raise _NotNativeError("its setting ssl_min_version") from None

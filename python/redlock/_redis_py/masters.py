@@ -16,11 +16,12 @@ from redlock._redis_py.clients import (
     async_client,
     client,
     connect,
+    endpoint_of,
     is_redis_py,
+    name_of,
     readable_client,
     redis_module,
 )
-from redlock._redis_py.endpoints import endpoint_of, name_of
 from redlock._redlock import Endpoint, Engine
 from redlock._types import Item, SupportsSetEval
 

@@ -1,15 +1,28 @@
-"""The lock manager, :class:`Redlock`: redlock-py's interface over the engine."""
+"""Locks for threads: the manager :class:`Redlock`, with redlock-py's interface, and its leases, :class:`Lease`."""
 
+import contextlib
 import functools
 import inspect
+import logging
+import math
+import threading
 from collections.abc import Callable, Collection, Sequence
 from importlib import import_module
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
 
-from redlock import _lease
-from redlock._backend import Backend, EngineBackend
-from redlock._exceptions import CannotObtainLock, LockLost
-from redlock._lease import Lease, check_no_lease
+from redlock._backend import Backend, EngineBackend, Grant, is_released, keys_of, views
+from redlock._exceptions import CannotObtainLock, LockLost, is_locked, loss
+from redlock._lease import (
+    MAX_WAIT,
+    LeaseBase,
+    LossBase,
+    Released,
+    Unreleased,
+    check_no_lease,
+    granted,
+    start_thread,
+)
 from redlock._options import (
     NO_GUARDS,
     RenewalOptions,
@@ -18,14 +31,25 @@ from redlock._options import (
     check_ttl,
     encode,
     guards,
+    names_of,
     owner_label,
     seconds,
     whole_tries,
 )
-from redlock._outcomes import Attempt, MasterView, is_locked, is_released, keys_of, views
-from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, random_key, why_not_granted
+from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key, why_not_granted
 from redlock._stats import Activity, Stats, snapshot
-from redlock._types import Encodable, Item, Lock, Resource, SupportsSetEval, SupportsUnlock
+from redlock._types import (
+    Attempt,
+    Encodable,
+    Item,
+    Lock,
+    MasterView,
+    Reason,
+    Resource,
+    Self,
+    SupportsSetEval,
+    SupportsUnlock,
+)
 from redlock.instrumentation import Hook
 
 if TYPE_CHECKING:
@@ -40,9 +64,268 @@ else:
 
     _redis_py = _RedisPy()
 
+logger = logging.getLogger("redlock")
+
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+
+
+# -- leases ------------------------------------------------------------------------------------------------------------
+
+
+class Latch:
+    """An event that happens once. Unlike :class:`threading.Event`, a signal handler may set it while its thread waits.
+
+    A wait may end too early.
+    """
+
+    def __init__(self) -> None:
+        self._closed = threading.Lock()
+        self._closed.acquire()
+
+    def open(self) -> None:
+        """End all waits."""
+        with contextlib.suppress(RuntimeError):  # it is open
+            self._closed.release()
+
+    def wait(self, timeout: float) -> None:
+        """Wait at most this many seconds."""
+        # Not for long: a signal that comes just before the wait does not interrupt it.
+        if self._closed.acquire(timeout=min(max(0.0, timeout), MAX_WAIT)):
+            self.open()  # for the next thread that waits
+
+
+class Loss(LossBase[Callable[[float], object]]):
+    """The loss of a lease as an event, with the methods of a :class:`threading.Event` that wait.
+
+    It is set when the lease is found to be lost, and at the latest when it has expired by the local clock.
+    """
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the lease is lost or released.
+
+        Args:
+            timeout: seconds to wait at most; ``None``: no bound.
+
+        Returns:
+            Whether the lease is lost. ``False`` if it was released, or the timeout is over.
+        """
+        end = math.inf if timeout is None else now() + timeout
+        while self._why_not() is None and (left := end - now()) > 0:
+            # If the lease was extended meanwhile, this waits again.
+            self._wait_over(left)
+        return self.is_set()
+
+
+class Lease(LeaseBase):
+    """A lock that is held until its block is left, :meth:`release` is called, or its validity is over.
+
+    :meth:`Redlock.acquire` returns it, already held. Threads can share it. A lease with ``auto_extend`` is also
+    released when nothing refers to it any more, with a :class:`ResourceWarning`. In a forked child it is lost: only the
+    parent holds it.
+    """
+
+    __module__ = "redlock"  # where it is imported from: in tracebacks and logs
+
+    _over: Latch | None = None
+
+    def __init__(
+        self,
+        choose: Callable[[], Backend[Any]],
+        backend: Backend[Any],
+        request: Request,
+        names: Sequence[Encodable],
+        grant: Grant,
+    ) -> None:
+        self._choose = choose  # called each time: callers may have changed the manager's servers
+        super().__init__(backend, request, names, grant)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Release the lease. An exception of the body is never replaced.
+
+        Raises:
+            LockLost: the lease was lost meanwhile, and the body raised nothing.
+        """
+        reason: Reason | None = None
+        try:
+            reason = self._loss_in_body()
+            self.release()
+        except BaseException as failure:
+            self._release_later()
+            if error is None or not isinstance(failure, Exception):
+                raise
+            logger.exception("Error releasing %r", self.resource)
+        if error is None and reason is not None:
+            raise loss(self.resource, reason)
+
+    @property
+    def lost(self) -> Loss:
+        """The loss of the lease as an event: check it, or wait for it."""
+        return Loss(self.resource, self._why_not, self._wait_over)
+
+    def extend(self, ttl: int | None = None) -> None:
+        """Extend the lease on a quorum of masters, by a new ttl from now on. A lease that was lost stays lost.
+
+        Args:
+            ttl: milliseconds; by default the same as before. Later extensions use it, too.
+
+        Raises:
+            LockLost: no quorum extended it. If the reason is ``"unavailable"``, another try may succeed. Until then the
+                lease ends at its old deadline, or at the one that ``ttl`` would have set if that is earlier: some
+                masters may have extended it although their answers did not arrive.
+            ValueError: a ttl that leaves no validity.
+            TypeError: a ttl that is not a number.
+            NotImplementedError: ``lock_instance`` is overridden.
+        """
+        backend = self._choose()
+        ttl = self.ttl if ttl is None else backend.usable_ttl(ttl)
+        if self._is_inherited():
+            raise loss(self.resource, "forked")
+        reason = backend.extend_lease(self._holding, ttl)
+        if reason is not None:
+            self._tell_loss()
+            raise loss(self.resource, reason)
+
+    def release(self) -> None:
+        """Release the lease on every master. A second call does nothing.
+
+        It waits for an extension in progress. Failures of masters are logged, as is a lease that had already expired.
+        If a signal handler raises meanwhile, the lease is released all the same.
+        """
+        try:
+            if self._is_inherited():
+                return
+            self._choose().release_lease(self._holding)
+            self._end_release()
+        except BaseException:
+            self._release_later()
+            raise
+
+    def _wait_over(self, timeout: float) -> None:
+        """Wait until the lease has ended, or has expired by the local clock, or ``timeout`` seconds are over."""
+        latch: Latch = vars(self).setdefault("_over", Latch())
+        if self._why_not() is None:  # checked again: an end before this line did not open the latch
+            latch.wait(min(timeout, self._state.expires_at - now(), MAX_WAIT))
+
+    def _end_release(self) -> None:
+        self._open_latch()
+        self._end()
+        self._note_release()
+
+    def _open_latch(self) -> None:
+        if self._over:
+            self._over.open()
+
+    def _release_later(self) -> None:
+        """Have the driver finish a release that an exception has interrupted."""
+        if self._is_inherited():
+            return
+        self._state.release_later()
+        self._end_release()
+
+    def _loss_in_body(self) -> Reason | None:
+        """Return why the end of the block must raise :class:`LockLost`, or ``None``.
+
+        A lease without ``auto_extend`` whose validity is over raises nothing: the end of the block only logs it.
+        """
+        if self._state.is_notified or self._state.is_kept or self._is_inherited():
+            return self.lost.reason
+        return None
+
+    def _renew(self, max_hold: float | None) -> None:
+        """Have the engine renew the lease.
+
+        Raises:
+            RuntimeError: no thread can be started.
+        """
+        self._unreleased = Unreleased(self.resource)
+        release = None if self._holding.is_native else self._releaser()
+        try:
+            self._number = self._renewer.renew(self, self._state, Lease._on_event, max_hold, release)
+        except RuntimeError:
+            if threading.main_thread().is_alive():
+                raise
+            # This is an exit handler, which most likely ends within one TTL.
+            self._unreleased.__class__ = Released  # type: ignore[assignment]
+            logger.warning("%r is not extended: no thread can be started while the interpreter ends", self)
+
+    def _releaser(self) -> Callable[[], None]:
+        """Return a function that releases the lease through clients' own methods when nothing refers to it any more."""
+        # So the function must not refer to the lease either.
+        choose, resources, key, activity = self._choose, self._holding.resources, self.key, self._activity
+
+        def release() -> None:
+            choose().release(resources, key)
+            activity.end(lost=False)
+
+        return release
+
+    def _on_event(self, event: str, ttl: int) -> None:
+        """Handle an event of the engine, in the thread of the renewer."""
+        if event == "renew":
+            self._choose().extend_lease(self._holding, ttl)
+        elif event == "give back":
+            self.release()
+        elif event == "news" and (engine := self._choose().engine):
+            engine.write_log()
+        self._tell_loss()
+
+    def _tell_holder(self) -> None:
+        self._open_latch()
+        if self._on_lost:
+            try:
+                # In a thread of its own, since the renewer has other leases.
+                start_thread(self._call_on_lost, "redlock-on-lost")
+            except RuntimeError:  # no thread can be started, so the other leases have to wait
+                try:
+                    self._call_on_lost()
+                except BaseException:  # as in a thread of its own
+                    logger.exception("Error in what is called when %r is lost", self)
+
+    def _call_on_lost(self) -> None:
+        if self._on_lost:
+            self._on_lost(self)
+
+
+def _acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
+    """:meth:`Redlock.acquire`.
+
+    Args:
+        choose: returns the manager's backend; the lease calls it again for each later call.
+        request: the caller's arguments.
+    """
+    names = names_of(request.resource)
+    backend = choose()
+    backend.taken = []
+    renewal = request.renewal
+    if renewal.auto_extend:
+        backend.check_extends()
+    backend.usable_ttl(request.ttl)
+    start = now()
+    leases: list[Lease] = []
+    try:
+        outcome = backend.acquire(names, request.ttl, request.retry, fencing=request.fencing, owner=request.owner)
+        grant = granted(backend, request, outcome, now() - start)
+        leases.append(Lease(choose, backend, request, names, grant))
+        if renewal.auto_extend:
+            leases[0]._renew(renewal.max_hold)  # noqa: SLF001 - of this module
+        return leases[0]
+    except BaseException:
+        # Whatever was raised, and whenever, no lock may be left behind.
+        for lease in leases:
+            lease.release()
+        if not leases:
+            backend.undo(names)
+        raise
+
+
+# -- the manager -------------------------------------------------------------------------------------------------------
 
 
 class _Late(Generic[T]):
@@ -339,7 +622,7 @@ class Redlock:
         renewal = RenewalOptions(auto_extend, max_hold, on_lost)
         if on_lost is not None and (kind := _suspending(on_lost)):
             raise TypeError(f"on_lost: {on_lost!r:.80} is {kind}, so a call would not run it")
-        return _lease.acquire(self._backend, Request(resource, ttl, retry, renewal, fencing, owner_label(owner)))
+        return _acquire(self._backend, Request(resource, ttl, retry, renewal, fencing, owner_label(owner)))
 
     def extend(self, lock: SupportsUnlock, ttl: int) -> Lock | Literal[False]:
         """Extend a lock by a new ttl from now on. A lock that has expired or was taken over stays lost.
