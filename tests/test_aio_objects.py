@@ -25,7 +25,7 @@ from redlock import (
     LockLost,
     QuorumUnavailable,
 )
-from redlock._loop import releases
+from redlock._redis_py.backend import releases
 from support.locks import TTL, amanager, held, nothing_left
 from support.loops import run
 from support.programs import run as run_program

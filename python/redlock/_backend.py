@@ -14,11 +14,10 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
-from typing import Generic, Protocol, TypeGuard, TypeVar, cast
+from typing import Generic, Literal, Protocol, TypeGuard, TypeVar, cast
 
-from redlock._exceptions import failures, in_words, is_locked, refusal, why_not_obtained
-from redlock._options import RetryPolicy, encode, ttl_and_drift
+from redlock._exceptions import LockContended, failures, in_words, is_locked, refusal, why_not_obtained
+from redlock._options import Request, RetryPolicy, encode, ttl_and_drift
 from redlock._redlock import (
     UNLOCK_SCRIPT,
     Engine,
@@ -37,7 +36,7 @@ from redlock._redlock import (
     why_not_granted,
     why_not_released,
 )
-from redlock._stats import Activity
+from redlock._stats import Activity, Stats, snapshot
 from redlock._types import (
     Attempt,
     Encodable,
@@ -78,27 +77,13 @@ TICK = 0.002
 
 
 class Settings(Protocol):
-    """The settings of a manager that a backend needs. Callers may change them between two calls."""
+    """The attributes of a manager that a backend needs. Callers may change them between two calls."""
 
-    @property
-    def quorum(self) -> int:
-        """How many masters must agree."""
-
-    @property
-    def unlock_script(self) -> str:
-        """The script that releases a lock."""
-
-    @property
-    def clock_drift_factor(self) -> float:
-        """The fraction of a ttl by which clocks may have drifted apart."""
-
-    @property
-    def prefix(self) -> Encodable:
-        """The beginning of each name in Redis."""
-
-    @property
-    def hooks(self) -> Sequence[Hook]:
-        """The functions that are called around each operation."""
+    quorum: int
+    unlock_script: str
+    clock_drift_factor: float
+    prefix: Encodable
+    hooks: Sequence[Hook]
 
 
 class Grant(Protocol):
@@ -126,6 +111,11 @@ def is_over(outcome: Grant | list[Vote]) -> TypeGuard[Grant]:
     return not isinstance(outcome, list) and not outcome.validity_ms
 
 
+def keys_of(found: Iterable[RawView]) -> list[bytes]:
+    """Return the different keys that masters have for a lock."""
+    return list({key: None for key, *_ in found if key is not None})
+
+
 class Holding:
     """The part of a lease that a backend needs to extend and release it.
 
@@ -142,6 +132,24 @@ class Holding:
         self.state = state
         self.is_native = is_native
 
+    def in_turn(self, work: Callable[[], T]) -> T:
+        """Do the work when no other thread extends or releases the lease. The engine does so itself for its own leases.
+
+        This uses no lock: a signal handler may call it while its own thread works, and may raise at any moment. A
+        thread enters and leaves the queue in one step of the interpreter, so an exception cannot leave it there.
+        """
+        queue: dict[int, None] = vars(self).setdefault("_queue", {})  # made late, since most leases need none
+        me = threading.get_ident()
+        is_nested = me in queue
+        try:
+            queue.setdefault(me)
+            while next(iter(queue.copy())) != me:  # a copy, since other threads change it
+                time.sleep(TICK)
+            return work()
+        finally:
+            if not is_nested:
+                queue.pop(me, None)
+
 
 class BaseBackend(Generic[E]):
     """The common part of all backends.
@@ -157,6 +165,9 @@ class BaseBackend(Generic[E]):
         activity: the manager's.
         attempts: how often the masters were asked in this call.
         place: the place that the call first had in the queue for the lock; 0: it did not wait there.
+        new_key: the caller's own method that makes keys, if there is one. Each try needs a new key: otherwise a late
+            release of one try could delete the lock of the next.
+        own_key: the key that the caller's own method made for the last try, in its original type.
     """
 
     engine: E
@@ -169,6 +180,8 @@ class BaseBackend(Generic[E]):
     activity: Activity
     attempts: int = 0
     place: int = 0
+    new_key: Callable[[], Encodable] | None = None
+    own_key: Encodable | None = None
 
     def __init__(self, engine: E, names: Sequence[str], settings: Settings, activity: Activity) -> None:
         self.engine = engine
@@ -215,26 +228,98 @@ class BaseBackend(Generic[E]):
             return Holding(resources, grant.key, self.engine.lease(grant, *terms), is_native=True)
         return Holding(resources, grant.key, LeaseState(*terms, grant.expires_at), is_native=False)
 
+    def granted(self, request: Request, outcome: Grant | list[Vote], waited: float) -> Grant:
+        """Return the grant of a call of ``acquire``, and count how the call ended.
+
+        Args:
+            request: the caller's arguments.
+            outcome: what ``acquire`` of this backend returned.
+            waited: how many seconds the call took.
+
+        Raises:
+            CannotObtainLock: nothing was granted.
+        """
+        activity = self.activity
+        if not isinstance(outcome, list):
+            activity.acquired += 1
+            activity.wait.add(waited)
+            if request.fencing and isinstance(outcome, Held):
+                activity.fenced += 1
+                activity.fenced_at_once += outcome.token_at_once
+            return outcome
+        masters = list(zip(self.names, outcome, strict=False))
+        error = refusal(request.resource, masters, self.quorum, is_timeout=request.retry.is_timeout(waited))
+        activity.refuse(contended=isinstance(error, LockContended))
+        try:
+            raise error
+        finally:
+            del error  # its traceback names this frame: only the garbage collector would close the connections
+
+    def lock_of(self, resource: Encodable, outcome: Grant | list[Vote]) -> Lock | Literal[False]:
+        """Count the outcome of ``lock`` and return its result."""
+        if not isinstance(outcome, list):
+            self.activity.acquired += 1
+            return Lock(outcome.validity_ms, resource, outcome.key if self.own_key is None else self.own_key)
+        if outcome:
+            self.activity.refuse(contended=why_not_granted(outcome, self.quorum) == "contended")
+        return False
+
     def lock_attempt(self, resource: Encodable, outcome: Grant | list[Vote]) -> Attempt:
         """Count the outcome of ``try_lock`` and return its result."""
         if isinstance(outcome, list):
             # It is never "unfenced", since no fencing token was asked for.
             reason = cast("NotDone", why_not_granted(outcome, self.quorum))
             self.activity.refuse(contended=reason == "contended")
-            return attempt(self.names, outcome, reason)
+            return self._attempt(outcome, reason)
         self.activity.acquired += 1
-        return attempt(self.names, outcome.votes, None, Lock(outcome.validity_ms, resource, outcome.key))
+        return self._attempt(outcome.votes, None, Lock(outcome.validity_ms, resource, outcome.key))
 
     def unlock_attempt(self, votes: Sequence[Vote]) -> Attempt:
         """Count the outcome of ``try_unlock`` and return its result."""
         self.activity.released += Vote.RELEASED in votes
-        return attempt(self.names, votes, why_not_released(votes, self.quorum))
+        return self._attempt(votes, why_not_released(votes, self.quorum))
 
     def extend_attempt(self, lock: SupportsUnlock, outcome: Grant | list[Vote]) -> Attempt:
         """Return the result of ``try_extend``."""
         if isinstance(outcome, list):
-            return attempt(self.names, outcome, why_not_extended(outcome, self.quorum))
-        return attempt(self.names, outcome.votes, None, Lock(outcome.validity_ms, lock.resource, lock.key))
+            return self._attempt(outcome, why_not_extended(outcome, self.quorum))
+        return self._attempt(outcome.votes, None, Lock(outcome.validity_ms, lock.resource, lock.key))
+
+    def _attempt(self, votes: Iterable[Vote], reason: NotDone | None, lock: Lock | None = None) -> Attempt:
+        masters = list(zip(self.names, votes, strict=False))
+        return Attempt(lock, reason, tuple(in_words(masters)), tuple(failures(masters)))
+
+    def views(self, found: Iterable[RawView]) -> list[MasterView]:
+        """Return what the masters know about a lock, with their names and without keys."""
+        return [
+            MasterView(name, None if key is None else digest(key), ttl_ms, error, waiting, owner_of(key))
+            for name, (key, ttl_ms, error, waiting) in zip(self.names, found, strict=False)
+        ]
+
+    def is_released(self, resource: Encodable, found: Iterable[RawView], released: Sequence[Sequence[Vote]]) -> bool:
+        """Return whether a forced release has ended a lock.
+
+        Args:
+            resource: the resource, for errors.
+            found: what each master knew about the lock before.
+            released: for each key, the masters' answers to its release.
+
+        Raises:
+            QuorumUnavailable: no quorum of masters answered.
+        """
+        is_locked(resource, self.views(found), self.quorum)
+        for votes in released:
+            if sum(not vote.is_failure for vote in votes) < self.quorum:
+                raise refusal(resource, list(zip(self.names, votes, strict=True)), self.quorum, is_timeout=False)
+        return any(Vote.RELEASED in votes for votes in released)
+
+    def stats(self) -> Stats:
+        """Return the manager's present counts."""
+        return snapshot(self.activity, self.engine, zip(self.names, self._health(), strict=False))
+
+    def _health(self) -> list[tuple[str | None, int, int]]:
+        """Return for each master its last failure, the number of errors, and the number of missing answers."""
+        return self.engine.health() if isinstance(self.engine, Engine) else []
 
     def _reported(
         self, operation: OperationName, resources: Sequence[Encodable], ttl: int | None = None
@@ -242,25 +327,20 @@ class BaseBackend(Generic[E]):
         """Return a context that reports an operation to the hooks."""
         return reported(self.hooks, Call(operation, resources, ttl)) if self.hooks else _UNREPORTED
 
-    def _end_call(
-        self,
-        call: Call | None,
-        outcome: Grant | list[Vote],
-        success: str,
-        why_not: Callable[[list[Vote], int], str | None],
-    ) -> None:
-        """Report to the hooks how an operation ended.
-
-        Args:
-            call: the operation; ``None`` if there are no hooks.
-            outcome: what the masters granted or answered.
-            success: the word for an operation that succeeded.
-            why_not: returns why it failed.
-        """
-        if call and (votes := outcome if isinstance(outcome, list) else outcome.votes):
-            call.outcome = (why_not(outcome, self.quorum) if isinstance(outcome, list) else None) or success
-            call.attempts, call.queue_place = self.attempts, self.place
-            call.failed = in_words(failures(zip(self.names, votes, strict=False)))
+    def _end_call(self, call: Call | None, outcome: Grant | list[Vote], *, is_timeout: bool = False) -> None:
+        """Report to the hooks how an operation ended. ``call`` is ``None`` if there are no hooks."""
+        if not call or not (votes := outcome if isinstance(outcome, list) else outcome.votes):
+            return
+        if call.operation == "release":
+            call.outcome = why_not_released(votes, self.quorum) or "released"
+        elif not isinstance(outcome, list):
+            call.outcome = "acquired" if call.operation == "acquire" else "extended"
+        elif call.operation == "acquire":
+            call.outcome = why_not_obtained(votes, self.quorum, is_timeout=is_timeout)
+        else:
+            call.outcome = why_not_extended(votes, self.quorum)
+        call.attempts, call.queue_place = self.attempts, self.place
+        call.failed = failures(zip(self.names, votes, strict=False))
 
     @property
     def _own_script(self) -> str | None:
@@ -289,12 +369,10 @@ class Backend(BaseBackend[E], ABC):
     """Asks the masters in one call of a thread.
 
     Attributes:
-        own_key: the key that the caller's own method made for the last try, in its original type.
         taken: the outcomes of all tries, if the caller has set a list. A grant is in it before any other code can run,
             such as a signal handler that raises.
     """
 
-    own_key: Encodable | None = None
     taken: list[Grant | list[Vote]] | None = None
 
     def acquire(
@@ -323,8 +401,7 @@ class Backend(BaseBackend[E], ABC):
         try:
             with self._reported("acquire", resources, ttl) as call:
                 outcome = self._acquire(resources, ttl, retry, fencing=fencing, owner=owner)
-                is_timeout = retry.is_timeout(now() - start)
-                self._end_call(call, outcome, "acquired", partial(why_not_obtained, is_timeout=is_timeout))
+                self._end_call(call, outcome, is_timeout=retry.is_timeout(now() - start))
             if is_over(outcome):  # a hook took too long
                 self.undo(resources)
                 return outcome.votes
@@ -358,7 +435,7 @@ class Backend(BaseBackend[E], ABC):
         try:
             with self._reported("release", resources) as call:
                 votes = self._release(resources, key)
-                self._end_call(call, votes, "released", why_not_released)
+                self._end_call(call, votes)
         except BaseException:  # a hook may raise before the release
             self._release(resources, key)
             raise
@@ -375,10 +452,6 @@ class Backend(BaseBackend[E], ABC):
             TypeError: as :meth:`acquire`.
             NotImplementedError: these masters cannot be asked that.
         """
-
-    @abstractmethod
-    def health(self) -> list[tuple[str | None, int, int]]:
-        """Return for each master its last failure, the number of errors, and the number of missing answers."""
 
     def check_extends(self) -> None:
         """Make sure that :meth:`extend` can be called.
@@ -399,7 +472,7 @@ class Backend(BaseBackend[E], ABC):
         """
         with self.activity.round_trip.timed(), self._reported("extend", resources, ttl) as call:
             outcome = self._extend(resources, key, ttl)
-            self._end_call(call, outcome, "extended", why_not_extended)
+            self._end_call(call, outcome)
         if is_over(outcome):  # a hook took too long
             return outcome.votes
         self.activity.extended += not isinstance(outcome, list)
@@ -410,7 +483,7 @@ class Backend(BaseBackend[E], ABC):
 
     def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
         """Extend a lease when no other thread extends or releases it. Return why it was not extended."""
-        return _in_turn(lease, lambda: self._extend_lease(lease, ttl_and_drift(ttl, self.drift_factor)))
+        return lease.in_turn(lambda: self._extend_lease(lease, ttl_and_drift(ttl, self.drift_factor)))
 
     def _extend_lease(self, lease: Holding, times: tuple[int, int]) -> Reason | None:
         if reason := lease.state.begin_extension(*times):
@@ -424,7 +497,7 @@ class Backend(BaseBackend[E], ABC):
 
     def release_lease(self, lease: Holding) -> None:
         """Release a lease on every master, once. This waits for an extension in progress. Failures are logged."""
-        _in_turn(lease, lambda: self._release_lease(lease))
+        lease.in_turn(lambda: self._release_lease(lease))
 
     def _release_lease(self, lease: Holding) -> None:
         if lease.state.begin_release():
@@ -434,14 +507,7 @@ class Backend(BaseBackend[E], ABC):
 
 
 class EngineBackend(Backend[Engine]):
-    """Asks the masters through the engine.
-
-    Attributes:
-        new_key: the caller's own method that makes keys, if there is one. Each try needs a new key: otherwise a late
-            release of one try could delete the lock of the next.
-    """
-
-    new_key: Callable[[], Encodable] | None = None
+    """Asks the masters through the engine."""
 
     def _acquire(
         self, resources: Sequence[Encodable], ttl: int, retry: RetryPolicy, *, fencing: bool, owner: bytes
@@ -497,9 +563,6 @@ class EngineBackend(Backend[Engine]):
     def inspect(self, resource: Encodable) -> list[RawView]:
         return self.engine.run(Operation.inspect(*self.encoded((resource,))))
 
-    def health(self) -> list[tuple[str | None, int, int]]:
-        return self.engine.health()
-
     def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
         if not lease.is_native:
             return super().extend_lease(lease, ttl)
@@ -515,7 +578,7 @@ class EngineBackend(Backend[Engine]):
             return
         with self.activity.round_trip.timed(), self._reported("release", lease.resources) as call:
             votes = self.engine.run(Operation.release_lease(lease.state))
-            self._end_call(call, votes or [], "released", why_not_released)
+            self._end_call(call, votes or [])
         if votes is not None:
             log_failures(self.activity.failing_releases, lease.resources, self.names, votes)
 
@@ -532,79 +595,7 @@ def attempts(retry: RetryPolicy) -> Iterator[int]:
         yield number
 
 
-class Turns:
-    """Lets one thread work at a time.
-
-    This is not a lock: a signal handler may call it while its own thread works, and may raise at any moment. A thread
-    enters and leaves the queue in one step of the interpreter, so an exception cannot leave it there.
-    """
-
-    def __init__(self) -> None:
-        self._turns: dict[int, None] = {}
-
-    def take(self, work: Callable[[], T]) -> T:
-        """Do the work when no other thread works. Threads take turns in the order of their calls."""
-        me = threading.get_ident()
-        is_nested = me in self._turns
-        try:
-            self._turns.setdefault(me)
-            while [*self._turns][0] != me:  # noqa: RUF015 - one step: other threads change it
-                time.sleep(TICK)
-            return work()
-        finally:
-            if not is_nested:
-                self._turns.pop(me, None)
-
-
-def _in_turn(lease: Holding, work: Callable[[], T]) -> T:
-    """Do the work when no other thread extends or releases the lease. The engine does so itself for its own leases."""
-    turns: Turns = vars(lease).setdefault("turns", Turns())  # made late, since most leases need none
-    return turns.take(work)
-
-
-# -- results and the log -----------------------------------------------------------------------------------------------
-
-
-def attempt(names: Iterable[str], votes: Iterable[Vote], reason: NotDone | None, lock: Lock | None = None) -> Attempt:
-    """Return an attempt with the masters' names and votes."""
-    masters = list(zip(names, votes, strict=False))
-    return Attempt(lock, reason, tuple(in_words(masters)), tuple(in_words(failures(masters))))
-
-
-def views(names: Iterable[str], found: Iterable[RawView]) -> list[MasterView]:
-    """Return what the masters know, with their names and without keys."""
-    return [
-        MasterView(name, None if key is None else digest(key), ttl_ms, error, waiting, owner_of(key))
-        for name, (key, ttl_ms, error, waiting) in zip(names, found, strict=False)
-    ]
-
-
-def keys_of(found: Iterable[RawView]) -> list[bytes]:
-    """Return the different keys that masters have for a lock."""
-    return list({key: None for key, *_ in found if key is not None})
-
-
-def is_released(
-    resource: Encodable, masters: Sequence[MasterView], released: Sequence[Sequence[Vote]], quorum: int
-) -> bool:
-    """Return whether a forced release has ended a lock.
-
-    Args:
-        resource: the resource, for errors.
-        masters: what each master knew about the lock before.
-        released: for each key, the masters' answers to its release.
-        quorum: how many masters must have answered.
-
-    Raises:
-        QuorumUnavailable: fewer masters answered.
-    """
-    is_locked(resource, masters, quorum)
-    for votes in released:
-        answered = [vote for vote in votes if not vote.is_failure]
-        if len(answered) < quorum:
-            names = [each.master for each in masters]
-            raise refusal(resource, list(zip(names, votes, strict=True)), quorum, is_timeout=False)
-    return any(Vote.RELEASED in votes for votes in released)
+# -- the log of failed releases ----------------------------------------------------------------------------------------
 
 
 def log_failures(

@@ -124,7 +124,7 @@ def refusal(resource: Any, masters: Sequence[tuple[str, Vote]], quorum: int, *, 
         quorum: how many had to grant.
         is_timeout: whether the call waited until its timeout.
     """
-    votes, failed = in_words(masters), in_words(failures(masters))
+    votes, failed = in_words(masters), failures(masters)
     kind: type[CannotObtainLock]
     replies = [vote for _, vote in masters]
     why, reason = why_not_granted(replies, quorum), why_not_obtained(replies, quorum, is_timeout=is_timeout)
@@ -142,9 +142,9 @@ def loss(resource: Any, reason: Reason) -> LockLost:
     return LockLost(f"{resource!r:.80} is not held: {_LOSSES[reason]}", resource=resource, reason=reason)
 
 
-def failures(masters: Iterable[tuple[str, Vote]]) -> list[tuple[str, Vote]]:
-    """Return the masters that gave no vote."""
-    return [(name, vote) for name, vote in masters if vote.is_failure]
+def failures(masters: Iterable[tuple[str, Vote]]) -> list[tuple[str, str]]:
+    """Return the names of the masters that gave no vote, and why."""
+    return [(name, str(vote)) for name, vote in masters if vote.is_failure]
 
 
 def in_words(masters: Iterable[tuple[str, Vote]]) -> list[tuple[str, str]]:

@@ -17,9 +17,9 @@ from typing import Any, Generic, TypeVar
 from weakref import ref
 
 from redlock._backend import BaseBackend, Grant
-from redlock._exceptions import LockContended, loss, refusal
+from redlock._exceptions import loss
 from redlock._options import Request
-from redlock._redlock import Events, Held, LeaseState, Vote
+from redlock._redlock import Events, LeaseState
 from redlock._types import Encodable, Reason, SupportsUnlock, digest
 
 logger = logging.getLogger("redlock")
@@ -40,6 +40,10 @@ class Unreleased:
         self._resource = resource
         self._pid = os.getpid()
 
+    def silence(self: object) -> None:
+        """Remove ``__del__``: Python would lose the exception of a signal handler that runs in there."""
+        self.__class__ = _Silent
+
     def __del__(self) -> None:
         # Without `_pid`, `__init__` was interrupted.
         if getattr(self, "_pid", None) == os.getpid() and not sys.is_finalizing():
@@ -47,13 +51,11 @@ class Unreleased:
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 
 
-class Released:
-    """The class that an :class:`Unreleased` gets when its lease is released.
-
-    It has no ``__del__``: Python would lose the exception of a signal handler that runs in there.
-    """
-
+class _Silent:
     __slots__ = Unreleased.__slots__  # required for a change of class
+
+    def silence(self) -> None:
+        """Do nothing, since this was done before."""
 
 
 class LeaseBase:
@@ -161,7 +163,7 @@ class LeaseBase:
     def _end(self) -> None:
         """Clean up after the lease was lost or released."""
         if self._unreleased:
-            self._unreleased.__class__ = Released  # type: ignore[assignment]
+            self._unreleased.silence()
         self._activity.hold_no_more(self)
         if self._number is not None:
             self._renewer.forget(self._number)
@@ -214,40 +216,6 @@ class LossBase(Generic[T]):
     def is_set(self) -> bool:
         """Whether the lease is lost. A lease that was released in time is not."""
         return self.reason is not None
-
-
-def granted(
-    backend: BaseBackend[Any],
-    request: Request,
-    outcome: Grant | list[Vote],
-    waited: float,
-) -> Grant:
-    """Return the grant of a call of ``acquire``, and count how the call ended.
-
-    Args:
-        backend: the backend that was used.
-        request: the caller's arguments.
-        outcome: what the backend returned.
-        waited: how many seconds the call took.
-
-    Raises:
-        CannotObtainLock: nothing was granted.
-    """
-    activity = backend.activity
-    if not isinstance(outcome, list):
-        activity.acquired += 1
-        activity.wait.add(waited)
-        if request.fencing and isinstance(outcome, Held):
-            activity.fenced += 1
-            activity.fenced_at_once += outcome.token_at_once
-        return outcome
-    masters = list(zip(backend.names, outcome, strict=False))
-    error = refusal(request.resource, masters, backend.quorum, is_timeout=request.retry.is_timeout(waited))
-    activity.refuse(contended=isinstance(error, LockContended))
-    try:
-        raise error
-    finally:
-        del error  # its traceback names this frame: only the garbage collector would close the connections
 
 
 def check_no_lease(lock: SupportsUnlock) -> None:

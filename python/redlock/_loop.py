@@ -16,7 +16,6 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod, WeakValueDictionary, finalize, ref
 
 from redlock._backend import BaseBackend, E, Grant, Holding, is_over, log_failures
-from redlock._exceptions import why_not_obtained
 from redlock._options import RetryPolicy, encode, ttl_and_drift
 from redlock._redlock import (
     Engine,
@@ -26,8 +25,6 @@ from redlock._redlock import (
     Vote,
     now,
     pause,
-    why_not_extended,
-    why_not_released,
 )
 from redlock._types import Encodable, RawView, Reason
 
@@ -145,10 +142,6 @@ class LoopHost:
                 call.abandon(call.outcome.result())
             await asyncio.wait((call.over,), timeout=GRACE)
             raise
-
-    def begin(self, operation: "Operation[Any]") -> None:
-        """Start an operation for which no caller waits."""
-        self.start(operation, _Call(self, None))
 
     def start(self, operation: "Operation[Any]", call: "_Call[Any]") -> int:
         """Start an operation, whose outcome goes to ``call``, and return its number."""
@@ -321,7 +314,7 @@ class WatchingThread:
         loop = asyncio.get_running_loop()
         self._stay(loop)
         # A weak reference: the thread must end when this object is collected.
-        call = _WeakCall(loop, WeakMethod(self._on_ready))
+        call = partial(loop.call_soon_threadsafe, call_if_alive, WeakMethod(self._on_ready))
         threading.Thread(target=_watch, args=(selector, far, call), name="redlock-watch", daemon=True).start()
 
     def _on_ready(self) -> None:
@@ -337,11 +330,7 @@ class WatchingThread:
     def stop(self) -> None:
         """End the thread. Called in the loop."""
         self._timer.cancel()
-        self._ready = _nothing
-
-
-def _nothing() -> None:
-    pass
+        self._ready = lambda: None
 
 
 def _close(near: socket.socket, pid: int) -> None:
@@ -352,26 +341,18 @@ def _close(near: socket.socket, pid: int) -> None:
         near.detach()
 
 
-class _WeakCall:
-    """Calls a method in a loop, if both are still there."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, method: WeakMethod[Callable[[], None]]) -> None:
-        self._loop, self._method = loop, method
-
-    def __call__(self) -> None:
-        with contextlib.suppress(RuntimeError):  # it is closed
-            self._loop.call_soon_threadsafe(self._call)
-
-    def _call(self) -> None:
-        if method := self._method():
-            method()
+def call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
+    """Call a method if its object still exists. This is for timers and threads that must not keep the object alive."""
+    if alive := method():
+        alive()
 
 
-def _watch(selector: selectors.BaseSelector, handled: socket.socket, call: _WeakCall) -> None:
+def _watch(selector: selectors.BaseSelector, handled: socket.socket, call: Callable[[], object]) -> None:
     """Run the thread: when the descriptor is readable, call once, and wait until the loop has handled that."""
     with handled, selector:
         while selector.select():
-            call()
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                call()
             if not handled.recv(1):
                 return
 
@@ -383,12 +364,7 @@ class AsyncBackend(BaseBackend[E], ABC):
     """Asks the masters in one call of a task. If the task is cancelled, its lock is released.
 
     Methods without a description do the same as in :class:`~redlock._backend.Backend`.
-
-    Attributes:
-        new_key: the caller's own method that makes the key of each try, if there is one.
     """
-
-    new_key: Callable[[], Encodable] | None = None
 
     async def acquire(
         self, resources: Sequence[Encodable], ttl: int, retry: RetryPolicy, *, fencing: bool = False, owner: bytes = b""
@@ -401,8 +377,7 @@ class AsyncBackend(BaseBackend[E], ABC):
         try:
             with self._reported("acquire", resources, ttl) as call:
                 outcome = await self._acquire(resources, ttl, retry, fencing=fencing, owner=owner)
-                is_timeout = retry.is_timeout(now() - start)
-                self._end_call(call, outcome, "acquired", partial(why_not_obtained, is_timeout=is_timeout))
+                self._end_call(call, outcome, is_timeout=retry.is_timeout(now() - start))
         except BaseException:  # a hook may raise after the grant
             if not isinstance(outcome, list):
                 await self._release(resources, outcome.key)
@@ -424,7 +399,7 @@ class AsyncBackend(BaseBackend[E], ABC):
         try:
             with self._reported("release", resources) as call:
                 votes = await self._release(resources, key)
-                self._end_call(call, votes, "released", why_not_released)
+                self._end_call(call, votes)
         except asyncio.CancelledError:  # the release goes on
             raise
         except BaseException:  # a hook may raise before the release
@@ -440,16 +415,19 @@ class AsyncBackend(BaseBackend[E], ABC):
         """Send the release to the masters that are connected, without waiting for their answers."""
 
     @abstractmethod
-    async def inspect(self, resource: Encodable) -> list[RawView]: ...
+    async def extend_lease(self, lease: Holding, ttl: int) -> Reason | None: ...
 
     @abstractmethod
-    def health(self) -> list[tuple[str | None, int, int]]: ...
+    async def release_lease(self, lease: Holding) -> None: ...
+
+    @abstractmethod
+    async def inspect(self, resource: Encodable) -> list[RawView]: ...
 
     async def extend(self, resources: Sequence[Encodable], key: Encodable, ttl: int) -> Grant | list[Vote]:
         """Set a new TTL on the masters that still have the key, and count the extension."""
         with self.activity.round_trip.timed(), self._reported("extend", resources, ttl) as call:
             outcome = await self._extend(resources, key, ttl)
-            self._end_call(call, outcome, "extended", why_not_extended)
+            self._end_call(call, outcome)
         if is_over(outcome):  # a hook took too long, or the loop was busy
             return outcome.votes
         self.activity.extended += not isinstance(outcome, list)
@@ -457,30 +435,6 @@ class AsyncBackend(BaseBackend[E], ABC):
 
     @abstractmethod
     async def _extend(self, resources: Sequence[Encodable], key: Encodable, ttl: int) -> Grant | list[Vote]: ...
-
-    async def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
-        """Extend a lease when no other task extends or releases it. Return why it was not extended."""
-        times = ttl_and_drift(ttl, self.drift_factor)
-        async with _turn(lease):
-            if reason := lease.state.begin_extension(*times):
-                return reason
-            outcome: Grant | list[Vote] | None = None
-            try:
-                outcome = await self.extend(lease.resources, lease.key, times[0])
-            finally:
-                reason = self._end_extension(lease, times, outcome)
-            return reason
-
-    async def release_lease(self, lease: Holding) -> None:
-        """Release a lease on every master, once, even if the caller is cancelled."""
-        if lease.state.begin_release():
-            await to_the_end(lambda: self._release_lease(lease))
-
-    async def _release_lease(self, lease: Holding) -> None:
-        async with _turn(lease):
-            with self.activity.round_trip.timed():
-                votes = await self.release(lease.resources, lease.key)
-        self._end_release(lease, votes)
 
 
 class AsyncEngineBackend(AsyncBackend[Engine]):
@@ -547,7 +501,8 @@ class AsyncEngineBackend(AsyncBackend[Engine]):
         return votes
 
     def begin_release(self, resources: Sequence[Encodable], key: Encodable) -> None:
-        self._hosts.current().begin(self._release_of(resources, key))
+        host = self._hosts.current()
+        host.start(self._release_of(resources, key), _Call(host, None))
 
     def _release_of(self, resources: Sequence[Encodable], key: Encodable) -> "Operation[list[Vote]]":
         return Operation.release(self.encoded(resources), encode("key", key), self._own_script)
@@ -561,9 +516,6 @@ class AsyncEngineBackend(AsyncBackend[Engine]):
     async def inspect(self, resource: Encodable) -> list[RawView]:
         return await self._hosts.current().run(Operation.inspect(*self.encoded((resource,))))
 
-    def health(self) -> list[tuple[str | None, int, int]]:
-        return self.engine.health()
-
     async def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
         times = ttl_and_drift(ttl, self.drift_factor)
         with self._reported("extend", lease.resources, ttl) as call:
@@ -575,7 +527,7 @@ class AsyncEngineBackend(AsyncBackend[Engine]):
     async def release_lease(self, lease: Holding) -> None:
         with self.activity.round_trip.timed(), self._reported("release", lease.resources) as call:
             votes = await self._hosts.current().run(Operation.release_lease(lease.state))
-            self._end_call(call, votes or [], "released", why_not_released)
+            self._end_call(call, votes or [])
         if votes is not None:
             log_failures(self.activity.failing_releases, lease.resources, self.names, votes)
 
@@ -593,28 +545,6 @@ async def has_another_try(tried: int, retry: RetryPolicy, end: float) -> bool:
     seconds, is_time_left = pause(retry.delay, end - now())
     await asyncio.sleep(seconds)
     return is_time_left
-
-
-def _turn(lease: Holding) -> asyncio.Lock:
-    """Return the lock that lets clients' own methods extend and release a lease one after another."""
-    turn: asyncio.Lock = vars(lease).setdefault("turn", asyncio.Lock())
-    return turn
-
-
-# The releases in progress through clients' own methods.
-releases: set[asyncio.Task[Any]] = set()
-
-
-async def to_the_end(release: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Release, even if the caller is cancelled. It waits for the release then, for :data:`GRACE` seconds at most."""
-    task = start_task(release(), releases)
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await asyncio.wait((task,), timeout=GRACE)
-        if task.cancelled():  # the end of `asyncio.run` cancels all tasks
-            await asyncio.wait((start_task(release(), releases),), timeout=GRACE)
-        raise
 
 
 def start_task(work: Coroutine[Any, Any, T], tasks: set[asyncio.Task[Any]]) -> asyncio.Task[T]:

@@ -11,16 +11,14 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
 
-from redlock._backend import Backend, EngineBackend, Grant, is_released, keys_of, views
+from redlock._backend import Backend, EngineBackend, Grant, keys_of
 from redlock._exceptions import CannotObtainLock, LockLost, is_locked, loss
 from redlock._lease import (
     MAX_WAIT,
     LeaseBase,
     LossBase,
-    Released,
     Unreleased,
     check_no_lease,
-    granted,
     start_thread,
 )
 from redlock._options import (
@@ -36,8 +34,8 @@ from redlock._options import (
     seconds,
     whole_tries,
 )
-from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key, why_not_granted
-from redlock._stats import Activity, Stats, snapshot
+from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key
+from redlock._stats import Activity, Stats
 from redlock._types import (
     Attempt,
     Encodable,
@@ -252,7 +250,7 @@ class Lease(LeaseBase):
             if threading.main_thread().is_alive():
                 raise
             # This is an exit handler, which most likely ends within one TTL.
-            self._unreleased.__class__ = Released  # type: ignore[assignment]
+            self._unreleased.silence()
             logger.warning("%r is not extended: no thread can be started while the interpreter ends", self)
 
     def _releaser(self) -> Callable[[], None]:
@@ -281,16 +279,12 @@ class Lease(LeaseBase):
         if self._on_lost:
             try:
                 # In a thread of its own, since the renewer has other leases.
-                start_thread(self._call_on_lost, "redlock-on-lost")
+                start_thread(functools.partial(self._on_lost, self), "redlock-on-lost")
             except RuntimeError:  # no thread can be started, so the other leases have to wait
                 try:
-                    self._call_on_lost()
+                    self._on_lost(self)
                 except BaseException:  # as in a thread of its own
                     logger.exception("Error in what is called when %r is lost", self)
-
-    def _call_on_lost(self) -> None:
-        if self._on_lost:
-            self._on_lost(self)
 
 
 def _acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
@@ -311,7 +305,7 @@ def _acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
     leases: list[Lease] = []
     try:
         outcome = backend.acquire(names, request.ttl, request.retry, fencing=request.fencing, owner=request.owner)
-        grant = granted(backend, request, outcome, now() - start)
+        grant = backend.granted(request, outcome, now() - start)
         leases.append(Lease(choose, backend, request, names, grant))
         if renewal.auto_extend:
             leases[0]._renew(renewal.max_hold)  # noqa: SLF001 - of this module
@@ -461,13 +455,7 @@ class Redlock:
         """
         retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
         backend = self._backend()
-        outcome = backend.acquire((resource,), ttl, retry)
-        if not isinstance(outcome, list):
-            backend.activity.acquired += 1
-            return Lock(outcome.validity_ms, resource, outcome.key if backend.own_key is None else backend.own_key)
-        if outcome:
-            backend.activity.refuse(contended=why_not_granted(outcome, self.quorum) == "contended")
-        return False
+        return backend.lock_of(resource, backend.acquire((resource,), ttl, retry))
 
     def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every master. If it has expired or another client holds it, this does nothing.
@@ -677,7 +665,7 @@ class Redlock:
                 ``pttl``.
         """
         backend = self._backend()
-        return views(backend.names, backend.inspect(resource))
+        return backend.views(backend.inspect(resource))
 
     def force_release(self, resource: Encodable) -> bool:
         """Release ``resource``, although another client holds it. Use this only if the holder is known to be dead.
@@ -696,7 +684,7 @@ class Redlock:
         backend = self._backend()
         found = backend.inspect(resource)
         votes = [backend.release((resource,), key) for key in keys_of(found)]
-        return is_released(resource, views(backend.names, found), votes, self.quorum)
+        return backend.is_released(resource, found, votes)
 
     def synchronized(
         self,
@@ -735,13 +723,21 @@ class Redlock:
         retry: dict[str, Any] = {"timeout": timeout, "retry_count": retry_count, "retry_delay": retry_delay}
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
-            _refuse_suspending(function, type(self).__name__)
+            kind = _suspending(function)
+            if kind == "async":
+                why = f"{type(self).__name__} would block the event loop"
+                raise TypeError(f"{function!r} is async: use AsyncRedlock.synchronized, {why}")
+            if kind:
+                raise TypeError(f"{function!r} is a generator: it would run after the release; acquire in its body")
 
             @functools.wraps(function)
             def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
                 with self.acquire(name(*args, **kwargs) if callable(name) else name, ttl, **retry, **renewal):
                     result = function(*args, **kwargs)
-                    _refuse_coroutine(result, function)
+                    if inspect.iscoroutine(result):  # a decorator may hide that a function is async
+                        result.close()  # otherwise Python warns that it was never awaited
+                        what = "a coroutine, which would run after the release"
+                        raise TypeError(f"{function!r} returned {what}: use AsyncRedlock.synchronized")
                     return result
 
             return wrapper
@@ -754,8 +750,7 @@ class Redlock:
         Returns:
             These counts, and the state of the masters.
         """
-        backend = self._backend()
-        return snapshot(backend.activity, backend.engine, zip(backend.names, backend.health(), strict=False))
+        return self._backend().stats()
 
     # -- what callers override -----------------------------------------------------------------------------------------
 
@@ -795,11 +790,12 @@ class Redlock:
         servers = own.get("servers") if kind.servers is _SERVERS else self.servers
         # `None` stands for the clients of the connection list, which were not used yet.
         if masters is None or (masters.clients is not self._listed if servers is None else masters.servers != servers):
-            masters = self._changed_masters()
+            if masters:
+                masters.close_connections()
+            masters = self._masters = _redis_py.Masters.of_servers(self.servers, self._guards)
         activity = self._activity or self._made_activity()
         if (
             masters.engine is None
-            # The same as `_overridden`, but faster.
             or kind.lock_instance is not _LOCK_INSTANCE
             or kind.unlock_instance is not _UNLOCK_INSTANCE
             or "lock_instance" in own
@@ -812,27 +808,16 @@ class Redlock:
             backend.new_key = self.get_unique_id
         return backend
 
-    def _changed_masters(self) -> "_redis_py.Masters":
-        """Return the masters of the changed ``servers``."""
-        if self._masters:
-            self._masters.close_connections()
-        masters = self._masters = _redis_py.Masters.of_servers(self.servers, self._guards)
-        return masters
-
     def _client_backend(self, masters: "_redis_py.Masters", activity: Activity) -> Backend[Any]:
         if masters.servers is None:
             self.__dict__.setdefault("servers", masters.made())
+        # A subclass, this instance or a test may have replaced these methods.
         overridden = [
-            self._overridden("lock_instance", _LOCK_INSTANCE),
-            self._overridden("unlock_instance", _UNLOCK_INSTANCE),
+            getattr(self, name) if getattr(type(self), name) is not default or name in self.__dict__ else None
+            for name, default in (("lock_instance", _LOCK_INSTANCE), ("unlock_instance", _UNLOCK_INSTANCE))
         ]
-        hooks = _redis_py.Hooks(type(self).__name__, self.get_unique_id, *overridden)
-        return _redis_py.ClientBackend.of(masters, self, activity, hooks)
-
-    def _overridden(self, hook: str, default: object) -> Callable[..., object] | None:
-        """Return the hook if a subclass, this instance or a test has replaced it."""
-        is_own = getattr(type(self), hook) is not default or hook in self.__dict__
-        return getattr(self, hook) if is_own else None
+        overrides = _redis_py.Overrides(type(self).__name__, self.get_unique_id, *overridden)
+        return _redis_py.ClientBackend.of(masters, self, activity, overrides)
 
     def _made_activity(self) -> Activity:
         """Return the counters, which are made here because some subclasses do not call `__init__`."""
@@ -854,29 +839,3 @@ def _suspending(function: Callable[..., Any]) -> Literal["async", "a generator"]
         if inspect.isgeneratorfunction(called):
             return "a generator"
     return None
-
-
-def _refuse_suspending(function: Callable[..., Any], manager: str) -> None:
-    """Refuse functions that run only after their call has returned, when the lock is already released.
-
-    Raises:
-        TypeError: the function is async, or a generator function.
-    """
-    kind = _suspending(function)
-    if kind == "async":
-        raise TypeError(f"{function!r} is async: use AsyncRedlock.synchronized, {manager} would block the event loop")
-    if kind:
-        raise TypeError(f"{function!r} is a generator: it would run after the release; acquire in its body")
-
-
-def _refuse_coroutine(result: object, function: Callable[..., Any]) -> None:
-    """Refuse a coroutine as the result of a call: a decorator may hide that a function is async.
-
-    Raises:
-        TypeError: the result is a coroutine.
-    """
-    if inspect.iscoroutine(result):
-        result.close()  # otherwise Python warns that it was never awaited
-        raise TypeError(
-            f"{function!r} returned a coroutine, which would run after the release: use AsyncRedlock.synchronized"
-        )

@@ -8,13 +8,13 @@ import logging
 from collections.abc import Callable, Collection, Coroutine, Generator, Sequence
 from contextvars import Context, copy_context
 from types import TracebackType
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal, ParamSpec, TypeVar, cast
 from weakref import WeakMethod
 
-from redlock._backend import Grant, is_released, keys_of, views
+from redlock._backend import Grant, keys_of
 from redlock._exceptions import CannotObtainLock, LockLost, is_locked, loss
-from redlock._lease import MAX_WAIT, LeaseBase, LossBase, Unreleased, check_no_lease, granted
-from redlock._loop import AsyncBackend, AsyncEngineBackend, LoopHosts, start_task
+from redlock._lease import MAX_WAIT, LeaseBase, LossBase, Unreleased, check_no_lease
+from redlock._loop import AsyncBackend, AsyncEngineBackend, LoopHosts, call_if_alive, start_task
 from redlock._options import (
     RenewalOptions,
     Request,
@@ -27,8 +27,8 @@ from redlock._options import (
     whole_tries,
 )
 from redlock._redis_py import AsyncClientBackend, Masters
-from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key, why_not_granted
-from redlock._stats import Activity, Stats, snapshot
+from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key
+from redlock._stats import Activity, Stats
 from redlock._types import Attempt, Encodable, Item, Lock, MasterView, Reason, Resource, Self, SupportsUnlock
 from redlock.instrumentation import Hook
 
@@ -70,9 +70,7 @@ class CancelScope:
     """
 
     def __init__(self) -> None:
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101 - a coroutine runs in a task
-        self.task = task
+        self.task = task = cast("asyncio.Task[Any]", asyncio.current_task())  # a coroutine runs in a task
         self._cancelling = task.cancelling() if hasattr(task, "cancelling") else 0  # 3.10 does not count them
         self._is_cancelled = False
 
@@ -260,7 +258,7 @@ class AsyncLease(LeaseBase):
         """Have the loop check the lease when its validity ends, so that the block is cancelled then."""
         # At least a millisecond: the loop's timers are less precise than the deadline.
         pause = min(max(self._state.expires_at - now(), 0.001), MAX_WAIT)
-        self._loop.call_later(pause, _call, WeakMethod(self._check))
+        self._loop.call_later(pause, call_if_alive, WeakMethod(self._check))
 
     def _check(self) -> None:
         reason = self._state.why_not
@@ -294,12 +292,6 @@ class AsyncLease(LeaseBase):
                 await result
         except Exception:  # no task waits for this
             logger.exception("Error in what is called when %r is lost", self)
-
-
-def _call(method: WeakMethod[Callable[[], None]]) -> None:
-    """Call a method of a lease, if it still exists: a timer must not keep a lease alive."""
-    if known := method():
-        known()
 
 
 class Acquisition(Coroutine[Any, Any, AsyncLease]):
@@ -348,7 +340,7 @@ async def _acquire(choose: Callable[[], AsyncBackend[Any]], request: Request) ->
     outcome = await backend.acquire(names, ttl, request.retry, fencing=fencing, owner=owner)
     lease: AsyncLease | None = None
     try:
-        grant = granted(backend, request, outcome, now() - start)
+        grant = backend.granted(request, outcome, now() - start)
         lease = AsyncLease(choose, backend, request, names, grant)
         if request.renewal.auto_extend:
             lease._renew(request.renewal.max_hold)  # noqa: SLF001 - of this module
@@ -464,13 +456,8 @@ class AsyncRedlock:
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
         retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
-        outcome = await self._backend().acquire((resource,), ttl, retry)
-        if not isinstance(outcome, list):
-            self._activity.acquired += 1
-            return Lock(outcome.validity_ms, resource, outcome.key)
-        if outcome:
-            self._activity.refuse(contended=why_not_granted(outcome, self.quorum) == "contended")
-        return False
+        backend = self._backend()
+        return backend.lock_of(resource, await backend.acquire((resource,), ttl, retry))
 
     async def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every master. If it has expired or another client holds it, this does nothing.
@@ -487,10 +474,7 @@ class AsyncRedlock:
         if isinstance(lock, AsyncLease):
             await lock.release()
             return
-        self._activity.released += Vote.RELEASED in await self._release(lock)
-
-    async def _release(self, lock: SupportsUnlock) -> list[Vote]:
-        return await self._backend().release((lock.resource,), lock.key)
+        self._activity.released += Vote.RELEASED in await self._backend().release((lock.resource,), lock.key)
 
     # -- the same, with reasons ----------------------------------------------------------------------------------------
 
@@ -545,7 +529,8 @@ class AsyncRedlock:
             TypeError: a resource or key of a type that cannot be sent, or a lease, which has its own ``release``.
         """
         check_no_lease(lock)
-        return self._backend().unlock_attempt(await self._release(lock))
+        backend = self._backend()
+        return backend.unlock_attempt(await backend.release((lock.resource,), lock.key))
 
     async def try_extend(self, lock: SupportsUnlock, ttl: int) -> Attempt:
         """Like :meth:`extend`, but say why it failed.
@@ -673,7 +658,8 @@ class AsyncRedlock:
             TypeError: a resource of a type that cannot be sent.
             NotImplementedError: a master is a client without ``get`` and ``pttl``.
         """
-        return views(self._master_names, await self._backend().inspect(resource))
+        backend = self._backend()
+        return backend.views(await backend.inspect(resource))
 
     async def force_release(self, resource: Encodable) -> bool:
         """Release ``resource``, although another client holds it; see :meth:`redlock.Redlock.force_release`.
@@ -689,7 +675,7 @@ class AsyncRedlock:
         backend = self._backend()
         found = await backend.inspect(resource)
         votes = [await backend.release((resource,), key) for key in keys_of(found)]
-        return is_released(resource, views(self._master_names, found), votes, self.quorum)
+        return backend.is_released(resource, found, votes)
 
     def synchronized(
         self,
@@ -755,8 +741,7 @@ class AsyncRedlock:
         Returns:
             These counts, and the state of the masters.
         """
-        backend = self._backend()
-        return snapshot(self._activity, backend.engine, zip(backend.names, backend.health(), strict=True))
+        return self._backend().stats()
 
     def _backend(self) -> AsyncBackend[Any]:
         """Return the backend for one call, with the present settings."""

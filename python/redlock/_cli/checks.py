@@ -129,11 +129,11 @@ def _reachable(case: Case) -> Iterator[Finding]:
 
 
 def _count(case: Case) -> Iterator[Finding]:
-    count = len(case.masters)
+    count, least = len(case.masters), 3
     quorum = majority(count)
     why = f"a quorum is {quorum} of {count}: {count - quorum} may fail"
-    if count < 3:  # noqa: PLR2004
-        yield Finding("count", "warning", None, f"{count} of at least 3 masters", why, "use 3 or 5 masters")
+    if count < least:
+        yield Finding("count", "warning", None, f"{count} of at least {least} masters", why, "use 3 or 5 masters")
     elif count % 2 == 0:
         yield Finding(
             "count",

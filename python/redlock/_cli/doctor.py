@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from redlock._cli.checks import CHECKS, judge
 from redlock._cli.durations import format_duration, percentile
 from redlock._cli.facts import gather
-from redlock._cli.output import DONE, Output, printable, style, table, use_color
+from redlock._cli.output import DONE, Output, colorize, printable, table, use_color
 
 if TYPE_CHECKING:
     import argparse
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redlock._cli.facts import Facts
 
 WARNED, WRONG = 1, 2
-_COLOURS = {"wrong": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"}
+_COLORS = {"wrong": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"}
 
 
 def doctor(options: argparse.Namespace) -> int:
@@ -58,9 +58,9 @@ def _format(masters: Sequence[Facts], findings: Sequence[Finding]) -> str:
     for each in findings:
         same.setdefault(each._replace(master=None), []).append(each.master or "")
     for each, names in same.items():
-        light = style("●" if color else each.level, _COLOURS[each.level], on=color)
+        light = colorize("●" if color else each.level, _COLORS[each.level], on=color)
         whose = ", ".join(filter(None, names))
-        lines.append(f"{light} {style(each.check, 'bold', on=color)}: {whose}{whose and ' '}{printable(each.what)}")
+        lines.append(f"{light} {colorize(each.check, 'bold', on=color)}: {whose}{whose and ' '}{printable(each.what)}")
         lines += [f"    {mark} {text}" for mark, text in (("why:", each.why), ("do: ", each.remedy)) if text]
     return "\n".join(lines)
 

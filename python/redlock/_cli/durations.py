@@ -109,4 +109,5 @@ def format_duration(ms: float | None) -> str:
     if ms < _UNITS_MS["m"]:
         return f"{ms / 1_000:.1f}s"
     minutes, rest = divmod(round(ms / 1_000), 60)
-    return f"{minutes}m{rest:02}s" if minutes < 60 else f"{minutes // 60}h{minutes % 60:02}m"  # noqa: PLR2004
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}h{minutes:02}m" if hours else f"{minutes}m{rest:02}s"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import secrets
+import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -168,7 +169,7 @@ def _settings(client: Any) -> Facts:
     verified = None
     if isinstance(connection, SSLConnection):
         made: Any = connection
-        verified = made.cert_reqs == 2 and bool(made.check_hostname)  # noqa: PLR2004 - ssl.CERT_REQUIRED
+        verified = made.cert_reqs == ssl.CERT_REQUIRED and bool(made.check_hostname)
     host = None if by_sentinels else getattr(connection, "host", None)
     login = bool(pool.connection_kwargs.get("password"))
     return Facts(name_of(client), host, verified, login, by_sentinels)

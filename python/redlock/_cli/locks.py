@@ -16,8 +16,8 @@ from redlock._cli.output import (
     NOT_DONE,
     OUTAGE,
     Output,
+    colorize,
     printable,
-    style,
     table,
     use_color,
     votes,
@@ -183,11 +183,11 @@ def _format(name: str, seen: Sequence[MasterView], quorum: int) -> str:
     holder, left, owner = find_holder(seen, quorum)
     answered = sum(each.error is None for each in seen)
     if answered < quorum:
-        verdict = style(f"unknown: {answered} of {len(seen)} masters answered", "red", on=color)
+        verdict = colorize(f"unknown: {answered} of {len(seen)} masters answered", "red", on=color)
     elif holder is None:
-        verdict = style("free", "green", on=color)
+        verdict = colorize("free", "green", on=color)
     else:
-        verdict = style(f"held by {printable(owner) if owner else holder}", "yellow", on=color)
+        verdict = colorize(f"held by {printable(owner) if owner else holder}", "yellow", on=color)
         verdict += "" if left is None else f", {format_duration(left)} left"
     if waiting := sum(each.waiting for each in seen):
         verdict += f", {waiting} in the queue"

@@ -17,7 +17,7 @@ DONE, NOT_DONE, USAGE, OUTAGE = 0, 1, 2, 3
 CONTENDED = "others hold it"
 NO_MAJORITY = "no majority of the masters answered"
 
-_COLOURS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1}
+_COLORS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1}
 
 
 class Output:
@@ -95,9 +95,9 @@ def use_color(stream: TextIO | None = None) -> bool:
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def style(text: str, color: str, *, on: bool) -> str:
+def colorize(text: str, color: str, *, on: bool) -> str:
     """Return ``text`` in a color if ``on`` is set, otherwise unchanged."""
-    return f"\x1b[{_COLOURS[color]}m{text}\x1b[0m" if on and text else text
+    return f"\x1b[{_COLORS[color]}m{text}\x1b[0m" if on and text else text
 
 
 def printable(text: str) -> str:
@@ -118,4 +118,4 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, color: bool
         )
         return "  ".join(aligned).rstrip()
 
-    return "\n".join([style(line(names), "dim", on=color), *map(line, body)])
+    return "\n".join([colorize(line(names), "dim", on=color), *map(line, body)])

@@ -187,7 +187,7 @@ in a crontab, on each machine:
 
 
 def _exit_code(text: str) -> int:
-    if not text.isdecimal() or int(text) > 255:  # noqa: PLR2004 - the largest that a process can have
+    if not text.isdecimal() or int(text) not in range(256):
         raise argparse.ArgumentTypeError(f"{text}: expected a number from 0 to 255")
     return int(text)
 

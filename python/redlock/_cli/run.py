@@ -60,7 +60,7 @@ def run(options: argparse.Namespace) -> int:
 def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: Callable[[], None]) -> Lease:
     """Acquire the lease. If others hold it, say why this has to wait."""
 
-    def acquire(**pace: Any) -> Lease:
+    def acquire(**retry: Any) -> Lease:
         return manager.acquire(
             masters.resource(options),
             options.ttl,
@@ -69,7 +69,7 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
             on_lost=lambda _: wake(),
             fencing=options.fencing,
             owner=options.owner or f"{os.uname().nodename}:{os.getpid()}",
-            **pace,
+            **retry,
         )
 
     if not hasattr(options, "wait"):
@@ -116,13 +116,13 @@ def _run_under(out: Output, lease: Lease, options: argparse.Namespace, signals: 
         out.error(f"{options.command[0]}: {error.strerror}", name=options.name)
         raise SystemExit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE) from None
     try:
-        return _attend(out, command, lease, options, signals, guard)
+        return _supervise(out, command, lease, options, signals, guard)
     finally:
         if command.exit_code is None:
             command.send(signal.SIGKILL)
 
 
-def _attend(
+def _supervise(
     out: Output, command: Command, lease: Lease, options: argparse.Namespace, signals: Signals, guard: Guard
 ) -> int:
     """Wait until the command has ended. If the lease is lost, end the command.

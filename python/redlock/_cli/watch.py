@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from redlock import MasterView
 from redlock._cli import masters
 from redlock._cli.durations import format_duration
 from redlock._cli.locks import find_holder
-from redlock._cli.output import DONE, OUTAGE, Output, printable, style, table, use_color
+from redlock._cli.output import DONE, OUTAGE, Output, colorize, printable, table, use_color
 from redlock._cli.probes import error_text, probes
 from redlock._redis_py.clients import name_of
 from redlock._redlock import majority
@@ -22,7 +23,7 @@ from redlock._types import digest, owner_of
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Sequence
 
 TIMEOUT = 1.0  # seconds for each question
 BATCH = 1_000  # keys per SCAN
@@ -32,7 +33,7 @@ CLEAR = "\x1b[H\x1b[2J"
 
 
 @dataclass
-class Look:
+class Scan:
     """What one master has answered."""
 
     master: str
@@ -61,52 +62,43 @@ def watch(options: argparse.Namespace) -> int:
     clients = probes(masters.urls(options), TIMEOUT)
     quorum = majority(len(clients))
     alive = use_color() and not out.json and options.count != 1
-    for number, looks in enumerate(_looks(clients, options)):
-        held = locks(looks, quorum)
-        facts = {"masters": [_facts(each) for each in looks], "locks": [vars(each) for each in held]}
-        out.result(facts, (CLEAR if alive else "\n" * bool(number)) + _format(looks, held, options.limit))
-    return DONE if sum(each.error is None for each in looks) >= quorum else OUTAGE
-
-
-def _looks(clients: Sequence[Any], options: argparse.Namespace) -> Iterator[list[Look]]:
+    scans: list[Scan] = []
     with ThreadPoolExecutor(len(clients)) as pool:
-        number = 0
-        while True:
-            yield _look_at_all(pool, clients, options)
-            number += 1
+        for number in itertools.count(1):
+            scans = list(pool.map(lambda client: _scan(client, options.pattern, options.limit), clients))
+            # Each master has its own order of names. So if there are more locks than the limit, each has found others.
+            names = {name for scan in scans for name in scan.locks}
+            list(pool.map(_complete, clients, scans, itertools.repeat(names)))
+            held = locks(scans, quorum)
+            states = [{name: value for name, value in vars(scan).items() if name != "locks"} for scan in scans]
+            text = (CLEAR if alive else "\n" * (number > 1)) + _format(scans, held, options.limit)
+            out.result({"masters": states, "locks": [vars(each) for each in held]}, text)
             if number == options.count:
-                return
+                break
             time.sleep(options.interval)
+    return DONE if sum(each.error is None for each in scans) >= quorum else OUTAGE
 
 
-def _look_at_all(pool: ThreadPoolExecutor, clients: Sequence[Any], options: argparse.Namespace) -> list[Look]:
-    looks = list(pool.map(lambda client: _look(client, options.pattern, options.limit), clients))
-    # Each master has its own order of names. So if there are more locks than the limit, each has found others.
-    names = {name for look in looks for name in look.locks}
-    list(pool.map(lambda client, look: _complete(client, look, names), clients, looks))
-    return looks
-
-
-def _look(client: Any, pattern: str, limit: int) -> Look:
-    look = Look(name_of(client))
+def _scan(client: Any, pattern: str, limit: int) -> Scan:
+    scan = Scan(name_of(client))
     try:
         start = time.perf_counter()
         client.ping()
-        look.ping_ms = (time.perf_counter() - start) * 1000
-        look.locks = _find(client, pattern, limit)
-        look.keys = client.dbsize()
+        scan.ping_ms = (time.perf_counter() - start) * 1000
+        scan.locks = _find(client, pattern, limit)
+        scan.keys = client.dbsize()
     except (redis.RedisError, OSError) as error:
-        look.error = error_text(error)
-    return look
+        scan.error = error_text(error)
+    return scan
 
 
-def _complete(client: Any, look: Look, names: set[bytes]) -> None:
+def _complete(client: Any, scan: Scan, names: set[bytes]) -> None:
     """Add the locks that the scan of this master has not reached."""
     try:
-        if look.error is None:
-            look.locks.update(_read(client, names - look.locks.keys()))
+        if scan.error is None:
+            scan.locks.update(_read(client, names - scan.locks.keys()))
     except (redis.RedisError, OSError) as error:
-        look.error = error_text(error)
+        scan.error = error_text(error)
 
 
 def _find(client: Any, pattern: str, limit: int) -> dict[bytes, MasterView]:
@@ -132,11 +124,11 @@ def _read(client: Any, names: Collection[bytes]) -> dict[bytes, MasterView]:
     }
 
 
-def locks(looks: Sequence[Look], quorum: int) -> list[Held]:
+def locks(scans: Sequence[Scan], quorum: int) -> list[Held]:
     """Return the locks of all masters, sorted by name."""
     by_name: dict[bytes, list[MasterView]] = defaultdict(list)
-    for look in looks:
-        for name, view in look.locks.items():
+    for scan in scans:
+        for name, view in scan.locks.items():
             by_name[name].append(view)
     return [
         Held(name.decode(errors="backslashreplace"), *find_holder(seen, quorum), len(seen))
@@ -144,31 +136,28 @@ def locks(looks: Sequence[Look], quorum: int) -> list[Held]:
     ]
 
 
-def _facts(look: Look) -> dict[str, Any]:
-    return {name: value for name, value in vars(look).items() if name != "locks"}
-
-
-def _format(looks: Sequence[Look], held: Sequence[Held], limit: int) -> str:
+def _format(scans: Sequence[Scan], held: Sequence[Held], limit: int) -> str:
     color = use_color()
     states = [
-        (each.master, _state(each), format_duration(each.ping_ms), "" if each.keys is None else str(each.keys))
-        for each in looks
+        (
+            each.master,
+            "up" if each.error is None else printable(each.error)[:60],
+            format_duration(each.ping_ms),
+            "" if each.keys is None else str(each.keys),
+        )
+        for each in scans
     ]
     rows = [
         (
             printable(each.name)[:60],
             printable(each.owner)[:60] if each.owner else each.holder or "no majority",
             format_duration(each.ttl_ms),
-            f"{each.masters}/{len(looks)}",
+            f"{each.masters}/{len(scans)}",
         )
         for each in held[:limit]
     ]
     more = f"\n... and {len(held) - limit} more" if len(held) > limit else ""
-    heading = style(time.strftime("%H:%M:%S"), "dim", on=color)
+    heading = colorize(time.strftime("%H:%M:%S"), "dim", on=color)
     tables = [table(("MASTER", "STATE", ">PING", ">KEYS"), states, color=color)]
     tables.append(table(("LOCK", "HOLDER", ">LEFT", ">MASTERS"), rows, color=color) + more if rows else "no locks")
     return "\n\n".join([heading, *tables])
-
-
-def _state(look: Look) -> str:
-    return "up" if look.error is None else printable(look.error)[:60]

@@ -4,7 +4,7 @@
 imports :mod:`ssl`, which gevent must patch first.
 """
 
-from redlock._redis_py.backend import AsyncClientBackend, ClientBackend, Hooks, unlock_instance
+from redlock._redis_py.backend import AsyncClientBackend, ClientBackend, Overrides, unlock_instance
 from redlock._redis_py.masters import Clients, Masters
 
-__all__ = ["AsyncClientBackend", "ClientBackend", "Clients", "Hooks", "Masters", "unlock_instance"]
+__all__ = ["AsyncClientBackend", "ClientBackend", "Clients", "Masters", "Overrides", "unlock_instance"]

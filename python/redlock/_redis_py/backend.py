@@ -10,27 +10,25 @@ import logging
 import math
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisClusterException, RedisError
 
-from redlock._backend import Backend, Settings, attempts, log_failure, log_failures
+from redlock._backend import Backend, Grant, Holding, Settings, attempts, log_failure, log_failures
 from redlock._exceptions import MultipleRedlockException
-from redlock._loop import AsyncBackend, has_another_try, to_the_end
+from redlock._loop import GRACE, AsyncBackend, has_another_try, start_task
 from redlock._options import RetryPolicy, check_type, encode, ttl_and_drift
 from redlock._redis_py.clients import InMemory, name_of
 from redlock._redis_py.masters import AsyncClients, Masters
 from redlock._redlock import Engine, Held, Operation, Vote, now, random_key, validity
 from redlock._stats import Activity
-from redlock._types import Encodable, RawView, SupportsSetEval
+from redlock._types import Encodable, RawView, Reason, SupportsSetEval
 
 logger = logging.getLogger("redlock")
 
 T = TypeVar("T")
 
-Failing: TypeAlias = dict[int, tuple[str | None, int]]
-"""The type of :attr:`redlock._redis_py.masters.Masters.failing`."""
 
 # The errors of redis-py when a master fails. Those of its cluster client have another base class.
 FAILURES = (RedisError, RedisClusterException)
@@ -51,6 +49,9 @@ EXTEND_SCRIPT = """
     end"""
 _EXTENSIONS = {1: Vote.EXTENDED, 0: Vote.ABSENT, -1: Vote.TAKEN}
 
+# A reply to PTTL.
+_NO_SUCH_KEY = -2
+
 # The quorum of one master, and no drift, which is subtracted when the votes are counted.
 _ALONE = 1, 0
 
@@ -69,37 +70,6 @@ class ClientGrant(NamedTuple):
 
 
 # -- one master --------------------------------------------------------------------------------------------------------
-
-
-class Master(Protocol):
-    """One master. Each method raises one of :data:`FAILURES` if the master fails."""
-
-    @property
-    def origin(self) -> object:
-        """The object whose methods are called."""
-
-    @property
-    def name(self) -> str:
-        """The name of the master in logs."""
-
-    def ask(self, resource: Encodable, key: Encodable, ttl: int) -> object:
-        """Ask for the lock. Return a true value if it was granted."""
-
-    def release(self, resource: Encodable, key: Encodable, script: str) -> object:
-        """Release the lock by this script. Return a true value if it was held."""
-
-    def extend(self, resource: Encodable, key: Encodable, ttl: int) -> Vote:
-        """Set a new TTL. Return extended, taken, absent or a failure."""
-
-    def check_inspects(self) -> None:
-        """Check that :meth:`inspect` can be called.
-
-        Raises:
-            NotImplementedError: the client has no such methods.
-        """
-
-    def inspect(self, resource: Encodable) -> RawView:
-        """Return the holder's key, and until when."""
 
 
 class ClientMaster:
@@ -128,10 +98,6 @@ class ClientMaster:
 
     def extend(self, resource: Encodable, key: Encodable, ttl: int) -> Vote:
         return _extension(self.origin.eval(EXTEND_SCRIPT, 1, resource, key, ttl))
-
-    def check_inspects(self) -> None:
-        if not (callable(getattr(self.origin, "get", None)) and callable(getattr(self.origin, "pttl", None))):
-            raise NotImplementedError(f"cannot inspect: a {type(self.origin).__qualname__} has no get and pttl")
 
     def inspect(self, resource: Encodable) -> RawView:
         return _raw_view(self.origin.get(resource), self.origin.pttl(resource))
@@ -162,12 +128,19 @@ class EngineMaster:
         outcome = self.origin.run(Operation.extend([encode("resource", resource)], *terms))
         return Vote.EXTENDED if isinstance(outcome, Held) else outcome[0]
 
-    def check_inspects(self) -> None:
-        pass
-
     def inspect(self, resource: Encodable) -> RawView:
         (found,) = self.origin.run(Operation.inspect(encode("resource", resource)))
         return found
+
+
+Master: TypeAlias = ClientMaster | EngineMaster
+"""One master. Each method raises one of :data:`FAILURES` if the master fails."""
+
+
+def _check_inspects(clients: Iterable[object]) -> None:
+    for client in clients:
+        if not (callable(getattr(client, "get", None)) and callable(getattr(client, "pttl", None))):
+            raise NotImplementedError(f"cannot inspect: a {type(client).__qualname__} has no get and pttl")
 
 
 def _extension(reply: Any) -> Vote:
@@ -177,7 +150,7 @@ def _extension(reply: Any) -> Vote:
 
 def _raw_view(key: Any, ttl: int) -> RawView:
     """Return the result of a client's ``get`` and ``pttl``."""
-    if key is None or ttl == -2:  # noqa: PLR2004 - this means that the key expired after the `get`
+    if key is None or ttl == _NO_SUCH_KEY:  # it may have expired after the `get`
         return None, None, None, 0
     return key if isinstance(key, bytes) else str(key).encode(), ttl if ttl >= 0 else None, None, 0
 
@@ -190,7 +163,7 @@ def _text_of(error: Exception) -> str:
 # -- threads -----------------------------------------------------------------------------------------------------------
 
 
-class Hooks(NamedTuple):
+class Overrides(NamedTuple):
     """The methods of a manager that its caller may override.
 
     Attributes:
@@ -208,15 +181,15 @@ class Hooks(NamedTuple):
 
 
 class ClientBackend(Backend[None]):
-    """Asks one master after another, through its client's methods or the caller's hooks."""
+    """Asks one master after another, through its client's methods or the caller's overrides."""
 
-    def __init__(self, masters: Masters, settings: Settings, activity: Activity, hooks: Hooks) -> None:
+    def __init__(self, masters: Masters, settings: Settings, activity: Activity, overrides: Overrides) -> None:
         super().__init__(None, masters.names, settings, activity)
-        self._failing = masters.failing
-        self._hooks = hooks
+        self._errors = masters.health
+        self._overrides = overrides
         self._masters: Sequence[Master] = (
-            [ClientMaster(server, hooks.lock_instance) for server in masters.made()]
-            if hooks.lock_instance or hooks.unlock_instance
+            [ClientMaster(server, overrides.lock_instance) for server in masters.made()]
+            if overrides.lock_instance or overrides.unlock_instance
             else [
                 EngineMaster(engine, name) if engine else ClientMaster(server)
                 for (server, engine), name in zip(masters.each(), masters.names, strict=True)
@@ -224,11 +197,11 @@ class ClientBackend(Backend[None]):
         )
 
     @classmethod
-    def of(cls, masters: Masters, settings: Settings, activity: Activity, hooks: Hooks) -> "ClientBackend":
+    def of(cls, masters: Masters, settings: Settings, activity: Activity, overrides: Overrides) -> "ClientBackend":
         """Return the backend for these masters: those of :mod:`redlock.testing` have their own."""
         world = InMemory.world_of(masters.made())
         kind: Callable[..., ClientBackend] = world.backend if world else cls
-        return kind(masters, settings, activity, hooks)
+        return kind(masters, settings, activity, overrides)
 
     def _acquire(
         self, resources: Sequence[Encodable], ttl: int, retry: RetryPolicy, *, fencing: bool, owner: bytes
@@ -236,12 +209,12 @@ class ClientBackend(Backend[None]):
         """Acquire all resources with one key, or none of them.
 
         Raises:
-            BaseException: an error of a hook or client that is not redis-py's. The masters are released before.
+            BaseException: an error of an override or a client that is not redis-py's. The masters are released before.
         """
         times = ttl_and_drift(ttl, self.drift_factor)
         if fencing:
             return [_UNFENCED] * len(self._masters)
-        if not self._hooks.lock_instance:
+        if not self._overrides.lock_instance:
             for resource in resources:
                 check_type("resource", resource)
         votes: list[Vote] = []
@@ -259,7 +232,7 @@ class ClientBackend(Backend[None]):
         return votes
 
     def _round(self, resources: Sequence[Encodable], times: tuple[int, int], owner: bytes) -> ClientGrant | list[Vote]:
-        key = _key_of(owner, self._hooks.new_key())
+        key = _key_of(owner, self._overrides.new_key())
         grant: ClientGrant | None = None
         start = now()
         try:
@@ -267,7 +240,7 @@ class ClientBackend(Backend[None]):
             grant = _grant_of(votes, self.quorum, times, start, key)
         finally:
             if grant is None:
-                self._abandon(resources, key)
+                _call_all(partial(self._undo_at, master, each, key) for each in resources for master in self._masters)
         return grant or votes
 
     def _ask(self, master: Master, resources: Sequence[Encodable], key: Encodable, ttl: int) -> Vote:
@@ -276,23 +249,19 @@ class ClientBackend(Backend[None]):
             try:
                 granted = master.ask(resource, key, ttl)
             except FAILURES as error:
-                _note(self._failing, id(master.origin), master.name, error)
+                self._errors.note(id(master.origin), master.name, _text_of(error))
                 return Vote.failure(_text_of(error))
-            _note(self._failing, id(master.origin), master.name, None)
+            self._errors.note(id(master.origin), master.name, None)
             if not granted:
                 return Vote.REFUSED
         return Vote.GRANTED
 
-    def _abandon(self, resources: Sequence[Encodable], key: Encodable) -> None:
-        """Release on every master, even if one of them raises."""
-        _call_all(partial(self._abandon_at, master, each, key) for each in resources for master in self._masters)
-
-    def _abandon_at(self, master: Master, resource: Encodable, key: Encodable) -> None:
-        if self._hooks.unlock_instance is None:
+    def _undo_at(self, master: Master, resource: Encodable, key: Encodable) -> None:
+        if self._overrides.unlock_instance is None:
             self._release_at(master, resource, key)
             return
         try:
-            self._hooks.unlock_instance(master.origin, resource, key)
+            self._overrides.unlock_instance(master.origin, resource, key)
         except Exception as error:  # noqa: BLE001 - the caller must learn why it has no lock, and not this
             _log_failure(self.activity.failing_releases, resource, master, error)
 
@@ -307,14 +276,14 @@ class ClientBackend(Backend[None]):
         return [next((each for each in of_one if each != Vote.RELEASED), Vote.RELEASED) for of_one in of_masters]
 
     def _release_one(self, resource: Encodable, key: Encodable) -> list[Vote]:
-        if self._hooks.unlock_instance is None:
+        if self._overrides.unlock_instance is None:
             check_type("resource", resource)
             check_type("key", key)
             return _call_all(partial(self._release_at, master, resource, key) for master in self._masters)
         errors = []
         for master in self._masters:
             try:
-                self._hooks.unlock_instance(master.origin, resource, key)
+                self._overrides.unlock_instance(master.origin, resource, key)
             except RedisError as error:
                 errors.append(error)
         if errors:
@@ -336,20 +305,18 @@ class ClientBackend(Backend[None]):
 
     def inspect(self, resource: Encodable) -> list[RawView]:
         self._check_not_overridden("inspect")
-        for master in self._masters:
-            master.check_inspects()
+        _check_inspects(master.origin for master in self._masters if isinstance(master, ClientMaster))
         (name,) = self.in_redis((resource,))
         return [_inspect_at(master, name) for master in self._masters]
 
     def _check_not_overridden(self, what: str) -> None:
-        if self._hooks.lock_instance:
+        if self._overrides.lock_instance:
             raise NotImplementedError(
-                f"cannot {what}: lock_instance of {self._hooks.owner} is overridden, and only that knows how"
+                f"cannot {what}: lock_instance of {self._overrides.owner} is overridden, and only that knows how"
             )
 
-    def health(self) -> list[tuple[str | None, int, int]]:
-        """As every backend. A missing answer counts as an error here, since clients raise one."""
-        return _health(self._failing, (id(master.origin) for master in self._masters))
+    def _health(self) -> list[tuple[str | None, int, int]]:
+        return [self._errors.of(id(master.origin)) for master in self._masters]
 
 
 def _call_all(calls: Iterator[Callable[[], T]]) -> list[T]:
@@ -425,7 +392,7 @@ class AsyncClientBackend(AsyncBackend[None]):
     def __init__(self, clients: AsyncClients, names: Sequence[str], settings: Settings, activity: Activity) -> None:
         super().__init__(None, names, settings, activity)
         self._clients = clients.clients
-        self._failing = clients.failing
+        self._errors = clients.health
 
     @classmethod
     def of(
@@ -464,7 +431,11 @@ class AsyncClientBackend(AsyncBackend[None]):
         try:
             asked = (self._ask(number, resources, key, times[0]) for number in range(len(self._clients)))
             # Wait for all of them, even if one raises: a release must not arrive before its `set`.
-            votes = list(map(_or_raise, await asyncio.gather(*asked, return_exceptions=True)))
+            votes: list[Vote] = []
+            for answer in await asyncio.gather(*asked, return_exceptions=True):
+                if isinstance(answer, BaseException):
+                    raise answer
+                votes.append(answer)
             grant = _grant_of(votes, self.quorum, times, start, key)
         finally:
             if grant is None:
@@ -476,12 +447,12 @@ class AsyncClientBackend(AsyncBackend[None]):
         try:
             for resource in resources:
                 if not await self._clients[number].set(resource, key, nx=True, px=ttl):
-                    _note(self._failing, number, self.names[number], None)
+                    self._errors.note(number, self.names[number], None)
                     return Vote.REFUSED
         except FAILURES as error:
-            _note(self._failing, number, self.names[number], error)
+            self._errors.note(number, self.names[number], _text_of(error))
             return Vote.failure(_text_of(error))
-        _note(self._failing, number, self.names[number], None)
+        self._errors.note(number, self.names[number], None)
         return Vote.GRANTED
 
     async def _release(self, resources: Sequence[Encodable], key: Encodable) -> list[Vote]:
@@ -491,7 +462,7 @@ class AsyncClientBackend(AsyncBackend[None]):
         return votes
 
     async def _release_all(self, resources: Sequence[Encodable], key: Encodable) -> list[Vote]:
-        return await to_the_end(lambda: _all(self._release_at(each, resources, key) for each in self._clients))
+        return await _to_the_end(lambda: _all(self._release_at(each, resources, key) for each in self._clients))
 
     async def _release_at(self, client: Any, resources: Sequence[Encodable], key: Encodable) -> Vote:
         vote = Vote.RELEASED
@@ -515,14 +486,59 @@ class AsyncClientBackend(AsyncBackend[None]):
         votes = await _all(_async_extend_at(each, names, key, times[0]) for each in self._clients)
         return _grant_of(votes, self.quorum, times, start, key) or votes
 
+    async def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
+        """Extend a lease when no other task extends or releases it. Return why it was not extended."""
+        times = ttl_and_drift(ttl, self.drift_factor)
+        async with _turn(lease):
+            if reason := lease.state.begin_extension(*times):
+                return reason
+            outcome: Grant | list[Vote] | None = None
+            try:
+                outcome = await self.extend(lease.resources, lease.key, times[0])
+            finally:
+                reason = self._end_extension(lease, times, outcome)
+            return reason
+
+    async def release_lease(self, lease: Holding) -> None:
+        """Release a lease on every master, once, even if the caller is cancelled."""
+        if lease.state.begin_release():
+            await _to_the_end(lambda: self._release_lease(lease))
+
+    async def _release_lease(self, lease: Holding) -> None:
+        async with _turn(lease):
+            with self.activity.round_trip.timed():
+                votes = await self.release(lease.resources, lease.key)
+        self._end_release(lease, votes)
+
     async def inspect(self, resource: Encodable) -> list[RawView]:
-        for client in self._clients:
-            ClientMaster(client).check_inspects()
+        _check_inspects(self._clients)
         (name,) = self.encoded((resource,))
         return await asyncio.gather(*(_async_inspect_at(each, name) for each in self._clients))
 
-    def health(self) -> list[tuple[str | None, int, int]]:
-        return _health(self._failing, range(len(self._clients)))
+    def _health(self) -> list[tuple[str | None, int, int]]:
+        return [self._errors.of(number) for number in range(len(self._clients))]
+
+
+def _turn(lease: Holding) -> asyncio.Lock:
+    """Return the lock that lets clients' own methods extend and release a lease one after another."""
+    turn: asyncio.Lock = vars(lease).setdefault("turn", asyncio.Lock())
+    return turn
+
+
+# The releases in progress through clients' own methods.
+releases: set[asyncio.Task[Any]] = set()
+
+
+async def _to_the_end(release: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Release, even if the caller is cancelled. It waits for the release then, for :data:`GRACE` seconds at most."""
+    task = start_task(release(), releases)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.wait((task,), timeout=GRACE)
+        if task.cancelled():  # the end of `asyncio.run` cancels all tasks
+            await asyncio.wait((start_task(release(), releases),), timeout=GRACE)
+        raise
 
 
 def _check(resources: Sequence[Encodable], key: Encodable) -> None:
@@ -530,12 +546,6 @@ def _check(resources: Sequence[Encodable], key: Encodable) -> None:
     for resource in resources:
         encode("resource", resource)
     encode("key", key)
-
-
-def _or_raise(answer: Vote | BaseException) -> Vote:
-    if isinstance(answer, BaseException):
-        raise answer
-    return answer
 
 
 async def _all(calls: Iterable[Coroutine[Any, Any, Vote]]) -> list[Vote]:
@@ -583,20 +593,3 @@ def _grant_of(
     """
     left = validity(votes, quorum, *times, start, now())
     return ClientGrant(left[1], key, votes) if left else None
-
-
-def _note(failing: Failing, server: int, name: str, error: Exception | None) -> None:
-    """Count an error of a server, and log it if the last call had none. ``None`` stands for an answer."""
-    failed, errors = failing.get(server, (None, 0))
-    if error:
-        failing[server] = _text_of(error), errors + 1
-        if not failed:
-            logger.warning("master %s gives no vote: %s", name, _text_of(error))
-    elif failed:
-        failing[server] = None, errors
-        logger.info("master %s answers again", name)
-
-
-def _health(failing: Failing, servers: Iterable[int]) -> list[tuple[str | None, int, int]]:
-    """Return the failures of these servers, in the form of the engine's ``health``."""
-    return [(*failing.get(server, (None, 0)), 0) for server in servers]

@@ -16,7 +16,7 @@ import re
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import unquote, urlsplit
 
@@ -154,7 +154,9 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
     except _NotNativeError:
         raise
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
-        text = _scrubbed(str(error), secrets)
+        text = str(error)
+    for secret in sorted(secrets, key=len, reverse=True):
+        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
     # Not in the `except` block: the error, which may quote a password, would be the Warning's context.
     raise Warning(text)
 
@@ -170,12 +172,6 @@ def _secrets_of(item: object) -> set[str]:
     if isinstance(item, Mapping):
         return {str(value) for name, value in item.items() if value and "password" in str(name)}
     return set()
-
-
-def _scrubbed(text: str, secrets: set[str]) -> str:
-    for secret in sorted(secrets, key=len, reverse=True):
-        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
-    return text
 
 
 # -- Sentinel ----------------------------------------------------------------------------------------------------------
@@ -206,23 +202,15 @@ def _sentinel_client(url: str) -> SupportsSetEval:
         options.pop(name, None)
     if scheme == "rediss":
         options["ssl"] = True
-    sentinel = _sentinel(_places(hosts), sentinel_kwargs=_take_sentinel_options(options))
+    places = [urlsplit(f"//{host}") for host in hosts.split(",")]
+    if not all(place.hostname for place in places):
+        raise ValueError("a sentinel URL names a host before each comma")
+    # The sentinels have the master's options for sockets and TLS, but a login of their own.
+    theirs = {name: value for name, value in options.items() if name.startswith(("socket_", "ssl"))}
+    theirs |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
+    sentinel = _sentinel([(place.hostname, place.port or _SENTINEL_PORT) for place in places], sentinel_kwargs=theirs)
     made: SupportsSetEval = sentinel.master_for(unquote(service), redis.StrictRedis, SentinelPool, **options)
     return made
-
-
-def _places(hosts: str) -> list[tuple[str, int]]:
-    found = [urlsplit(f"//{host}") for host in hosts.split(",")]
-    if not all(place.hostname for place in found):
-        raise ValueError("a sentinel URL names a host before each comma")
-    return [(str(place.hostname), place.port or _SENTINEL_PORT) for place in found]
-
-
-def _take_sentinel_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options for the sentinels' connections, and remove their login from the master's options."""
-    shared = {name: value for name, value in options.items() if name.startswith(("socket_", "ssl"))}
-    logins = {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
-    return {**shared, **logins}
 
 
 # -- asyncio -----------------------------------------------------------------------------------------------------------
@@ -378,15 +366,11 @@ def _endpoint(server: SupportsSetEval) -> Endpoint:
     settings = {option: value for option, value in pool.connection_kwargs.items() if option not in _LOCAL_SETTINGS}
     connection = _or_warning(lambda kind: kind(**settings), pool.connection_class, secrets)
     for option, value in pool.connection_kwargs.items():
-        if not (_is_honoured(option, value) or (option == "connection_pool" and type(pool) is SentinelPool)):
+        is_known = option in _HONOURED or option in _LOCAL_SETTINGS
+        is_honoured = value in _ONLY_AS[option] if option in _ONLY_AS else is_known or not value
+        if not (is_honoured or (option == "connection_pool" and type(pool) is SentinelPool)):
             raise _NotNativeError(f"its setting {option}")
     return _or_warning(_read, connection, secrets)
-
-
-def _is_honoured(name: str, value: object) -> bool:
-    if name in _ONLY_AS:
-        return value in _ONLY_AS[name]
-    return name in _HONOURED or name in _LOCAL_SETTINGS or not value
 
 
 def _read(connection: Connection) -> Endpoint:
@@ -420,16 +404,12 @@ def _ask_for_login(provider: Any, answer: Callable[[str | None, str | None, str 
     If the provider raises, only the type of the error is passed on, since its text may contain secrets.
     """
     try:
-        username, password = _login_of(provider.get_credentials())
+        login = provider.get_credentials()
+        username, password = map(_text, (None, *login) if len(login) == 1 else login)
     except BaseException as error:  # noqa: BLE001 - this is a thread of its own
         answer(None, None, f"the credential provider raised {type(error).__qualname__}")
     else:
         answer(username, password, None)
-
-
-def _login_of(credentials: Sequence[object]) -> tuple[str | None, str | None]:
-    username, password = (None, *credentials) if len(credentials) == 1 else credentials
-    return _text(username), _text(password)
 
 
 def _text(value: object) -> str | None:

@@ -5,6 +5,7 @@ import copy
 import logging
 import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 import redis
@@ -57,6 +58,28 @@ class Clients:
         return made
 
 
+class ClientHealth:
+    """The errors of masters whose clients' own methods are called. Each master is identified by a number."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, tuple[str | None, int]] = {}
+
+    def note(self, master: int, name: str, error: str | None) -> None:
+        """Count an error, and log it if the last call had none. ``None`` stands for an answer."""
+        failed, errors, _ = self.of(master)
+        if error:
+            self._known[master] = error, errors + 1
+            if not failed:
+                logger.warning("master %s gives no vote: %s", name, error)
+        elif failed:
+            self._known[master] = None, errors
+            logger.info("master %s answers again", name)
+
+    def of(self, master: int) -> tuple[str | None, int, int]:
+        """Return the same as the engine's ``health``. A missing answer counts as an error, since clients raise one."""
+        return *self._known.get(master, (None, 0)), 0
+
+
 class AsyncClients:
     """The clients of an asyncio manager, if the engine cannot replace all of them.
 
@@ -67,14 +90,14 @@ class AsyncClients:
         items: the items of the connection list.
 
     Attributes:
-        failing: the same as :attr:`Masters.failing`, by the position in the list.
+        health: their errors, by the position in the list.
 
     Raises:
         Warning: an item has no asyncio client.
     """
 
     def __init__(self, items: Sequence[Any]) -> None:
-        self.failing: dict[int, tuple[str | None, int]] = {}
+        self.health = ClientHealth()
         self._items = items
         self._made = {_running_loop(): connect(items, async_client)}
 
@@ -107,8 +130,7 @@ class Masters:
         engine: asks all masters; ``None`` if it cannot replace every server.
         names: the servers' names in logs.
         is_patched: returns whether a method of redis-py was replaced. Then the clients must be called.
-        failing: for servers whose own methods are called, by their ``id``: the last error if they have not answered
-            since, and the number of errors.
+        health: the errors of servers whose own methods are called, by their ``id``.
 
     Raises:
         Warning: with these settings, no server can be reached.
@@ -126,7 +148,7 @@ class Masters:
     ) -> None:
         self.servers = servers
         self.clients = clients
-        self.failing: dict[int, tuple[str | None, int]] = {}
+        self.health = ClientHealth()
         self.endpoints = [each for each in found if not isinstance(each, str)]
         self.names = [
             name_of(server) if isinstance(each, str) else each.address
@@ -134,7 +156,7 @@ class Masters:
         ]
         are_all_known = bool(found) and len(self.endpoints) == len(found)
         self.engine = Engine(self.endpoints, logger.log, *guards) if are_all_known else None
-        self.is_patched = _Patches(servers or (), kinds).are_there if self.engine else _never
+        self.is_patched = _Patches(servers or (), kinds).are_there if self.engine else lambda: False
         if self.engine or servers is None or InMemory.world_of(servers):
             return  # masters in memory never restart, and have one clock: they need no guards
         if guards != NO_GUARDS:
@@ -142,7 +164,9 @@ class Masters:
         _say_why_not(self.names, found, are_some_plain=bool(self.endpoints))
         if self.endpoints:
             plain = [server for server, each in zip(servers, found, strict=True) if not isinstance(each, str)]
-            self._each = [_engine_of_one(each) for each in found], _Patches(plain)
+            # These engines log nothing: the backend does so, as for other clients.
+            alone = partial(Engine, log=lambda *_: None, shares=False)
+            self._each = [None if isinstance(each, str) else alone([each]) for each in found], _Patches(plain)
 
     @classmethod
     def of_servers(cls, servers: Collection[SupportsSetEval], guards: Guards = NO_GUARDS) -> "Masters":
@@ -261,19 +285,6 @@ def _listed(items: Iterable[Item]) -> list[Item]:
     return list(items)
 
 
-def _engine_of_one(found: Endpoint | str) -> Engine | None:
-    # The backend logs for it, as for other clients.
-    return None if isinstance(found, str) else Engine([found], _log_nothing, shares=False)
-
-
-def _log_nothing(level: int, message: str) -> None:
-    """Log nothing."""
-
-
-def _never() -> bool:
-    return False
-
-
 def _say_why_not(names: Iterable[str], found: Iterable[Endpoint | str], *, are_some_plain: bool) -> None:
     """Log which masters are asked through their clients' own methods, and why.
 
@@ -341,14 +352,11 @@ class _Patches:
             self._checked = found
         size = sum(map(len, self._namespaces))
         if size != self._size:
-            if any(map(_is_patched_in, self._namespaces)):
-                return True
+            for names in self._namespaces:
+                if "set" in names or "eval" in names:
+                    return True
+                if "execute_command" in names and not is_redis_py(names["execute_command"]):
+                    return True
             if all(map(frozenset(_METHODS).isdisjoint, self._namespaces)):
                 self._size = size
         return False
-
-
-def _is_patched_in(names: dict[str, Any]) -> bool:
-    if "set" in names or "eval" in names:
-        return True
-    return "execute_command" in names and not is_redis_py(names["execute_command"])
