@@ -126,7 +126,7 @@ def main() -> None:
     for path in sorted((ROOT / "python/redlock").rglob("*.py")):
         python(houses["python/redlock"], path.read_text())
     for path in sorted((ROOT / "src").rglob("*.rs")):
-        if path.stem != "tests":
+        if not path.stem.endswith(("tests", "schedules")):
             rust(houses["src"], path.read_text())
     columns = [house.rows() for house in houses.values()]
     print(f"{'':26}" + "".join(f"{name:>16}" for name in houses))
