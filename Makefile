@@ -29,7 +29,7 @@ TOOLS := target/tools
 # The libraries that the benchmark compares with, each in its own environment.
 PEERS := $(patsubst benches/peers/%.txt,.venvs/%/.installed,$(wildcard benches/peers/*.txt))
 
-.PHONY: help demo demo-picture dev test lint lint-rust lint-python lint-words test-units test-simulation test-rust test-windows test-musl test-install test-python test-recipes test-matrix test-dependents fmt bench bench-docs bench-stores audit fuzz docs docs-site man docs-rust lint-actions hooks clean planted sim soak mutants model sim-docs chaos
+.PHONY: help demo demo-picture dev test lint lint-rust lint-python lint-words test-units test-simulation test-rust test-windows test-musl test-install test-python test-recipes test-matrix test-dependents fmt bench bench-docs bench-stores audit fuzz docs docs-site man docs-rust lint-actions hooks clean planted sim soak mutants constants model sim-docs chaos
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -107,7 +107,7 @@ clean: ## remove everything that these targets have made
 
 lint-rust: | .venv/bin/python # PyO3 asks this interpreter for its version
 	cargo fmt --check
-	cargo clippy --locked -- -D warnings
+	cargo clippy --locked --all-targets -- -D warnings
 	cargo clippy --locked --all-targets --features python -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --document-private-items --quiet
 
@@ -173,6 +173,9 @@ MUTATED ?= src/{backoff,key,lease,quorum}.rs src/{engine,wire}/*.rs
 
 mutants: $(TOOLS)/bin/cargo-mutants | .venv/bin/python ## find changes to the engine that no test notices; MUTATED=file for one file
 	PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" $(BIN)/python tests/simulation/mutants.py $(MUTATED)
+
+constants: | .venv/bin/python ## simulate other values of the tuned constants, and write the table of docs/constants.md
+	$(BIN)/python tests/simulation/constants.py
 
 model: planted ## check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1

@@ -465,6 +465,7 @@ impl World {
                 }
             }
             Told::Lost(reason) => {
+                self.oracle.losses += 1;
                 self.log(|| format!("op {op}: LOST, {reason:?}"));
                 self.check_told(op);
             }

@@ -214,6 +214,10 @@ pub struct Oracle {
     pub tokens: u64,
     pub tokens_at_once: u64,
     pub extensions: u64,
+    pub losses: u64,
+    pub commands: u64,
+    /// The sum of the times from a call to its grant.
+    pub waited: Nanos,
     pub ops: Vec<Op>,
     attempts: BTreeMap<Vec<u8>, Attempt>,
     beliefs: Vec<Belief>,
@@ -239,6 +243,9 @@ impl Oracle {
         Self {
             violations: BTreeMap::new(),
             grants: 0,
+            losses: 0,
+            commands: 0,
+            waited: 0,
             contended: 0,
             tokens: 0,
             tokens_at_once: 0,
@@ -576,6 +583,7 @@ impl World {
 
     /// A master ran a command.
     pub fn note_done(&mut self, conn: usize, did: &Did) {
+        self.oracle.commands += 1;
         let master = self.conns[conn].master;
         let (resource, key, note): (_, _, fn(&mut Facts)) = match did {
             Did::Set { resource, key, granted: true, ttl_ms } => {
@@ -624,6 +632,7 @@ impl World {
         self.remember(&(op, held.validity_ms, key));
         self.log(|| format!("op {op}: GRANTED {} for {} ms", key.escape_ascii(), held.validity_ms));
         self.oracle.grants += 1;
+        self.oracle.waited += self.now() - self.oracle.ops[op].began;
         let entry = &mut self.oracle.ops[op];
         entry.is_waiting = false;
         self.oracle.contended += u64::from(entry.is_contended);

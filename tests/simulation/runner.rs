@@ -11,6 +11,7 @@ use redlock::clock::{BootClock, Clock};
 use super::Bug;
 use super::oracle::Rule;
 use super::plan::{Broken, Plan};
+use super::time::{MS, Nanos};
 use super::world::{Outcome, World};
 
 /// Which seeds to run.
@@ -83,6 +84,9 @@ pub struct Run {
     pub tokens: u64,
     pub tokens_at_once: u64,
     pub extensions: u64,
+    pub losses: u64,
+    pub commands: u64,
+    pub waited: Nanos,
     pub took: Duration,
     /// The seeds in which a rule was broken, with the details.
     pub failures: BTreeMap<u64, BTreeMap<Rule, String>>,
@@ -120,6 +124,9 @@ impl Run {
         self.tokens += outcome.tokens;
         self.tokens_at_once += outcome.tokens_at_once;
         self.extensions += outcome.extensions;
+        self.losses += outcome.losses;
+        self.commands += outcome.commands;
+        self.waited += outcome.waited;
         if !outcome.violations.is_empty() {
             self.failures.insert(seed, outcome.violations);
         }
@@ -133,6 +140,9 @@ impl Run {
         self.tokens += other.tokens;
         self.tokens_at_once += other.tokens_at_once;
         self.extensions += other.extensions;
+        self.losses += other.losses;
+        self.commands += other.commands;
+        self.waited += other.waited;
         self.failures.extend(other.failures);
         self
     }
@@ -140,14 +150,18 @@ impl Run {
 
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seeds, events, grants, contended, tokens, tokens_at_once, extensions, took, failures } = self;
+        let Self {
+            seeds, events, grants, contended, tokens, tokens_at_once, extensions, losses, commands, took, ..
+        } = self;
         let rate = *seeds as f64 / took.as_secs_f64();
         write!(f, "{seeds} seeds in {:.1} s ({rate:.0} seeds/s): ", took.as_secs_f64())?;
         write!(
             f,
             "{grants} locks granted, {contended} of them contended, {tokens} with a token, {tokens_at_once} of those at \
-             once, {extensions} extensions, {events} events, {} seeds failed",
-            failures.len()
+             once, {extensions} extensions, {losses} losses, {commands} commands, {} ms of waiting, \
+             {events} events, {} seeds failed",
+            self.waited / MS,
+            self.failures.len()
         )
     }
 }

@@ -144,6 +144,9 @@ pub struct Outcome {
     pub tokens: u64,
     pub tokens_at_once: u64,
     pub extensions: u64,
+    pub losses: u64,
+    pub commands: u64,
+    pub waited: Nanos,
     pub trace: Vec<String>,
 }
 
@@ -385,6 +388,9 @@ impl World {
             tokens: self.oracle.tokens,
             tokens_at_once: self.oracle.tokens_at_once,
             extensions: self.oracle.extensions,
+            losses: self.oracle.losses,
+            commands: self.oracle.commands,
+            waited: self.oracle.waited,
             violations: std::mem::take(&mut self.oracle.violations),
             trace: self.trace.take().unwrap_or_default(),
         }
