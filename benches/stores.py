@@ -225,8 +225,8 @@ def _pair(bench: Bench, store: Store) -> str:
 
 def _crowd(bench: Bench, store: Store, callers: int, seconds: float) -> str:
     record = Record("waiters", "", store.nodes, callers, store.library.name, "")
-    with store.open() as place, bench.contenders(place.urls, [store.library] * PROCESSES) as crew:
-        contest(record, crew, seconds)
+    with store.open() as place, bench.contenders(place.urls, [store.library] * PROCESSES) as workers:
+        contest(record, workers, seconds)
     return f"{number(record.rate)}/s, {record.least}-{record.most} each" if record.samples else record.trouble
 
 

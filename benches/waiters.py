@@ -53,29 +53,34 @@ def _relays(
     by_library = []
     for library in libraries:
         many = max(counts) if size <= library.most else 1
-        with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * many) as crew:
+        with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * many) as workers:
             records = [Record(scenario, masters.condition.value, size, count, library.name, "ms") for count in counts]
             for record in records:
-                _relay(record, masters, crew[: record.callers], bench.effort.bound, hold, seconds)
+                _relay(record, masters, workers[: record.callers], bench.effort.bound, hold, seconds)
         by_library.append(records)
     yield from map(list, zip(*by_library, strict=True))
 
 
 def _relay(
-    record: Record, masters: Setting, crew: Sequence[Contender], bound: float, hold: tuple[float, float], seconds: float
+    record: Record,
+    masters: Setting,
+    workers: Sequence[Contender],
+    bound: float,
+    hold: tuple[float, float],
+    seconds: float,
 ) -> None:
-    record.trouble = _troubles(crew)
+    record.trouble = _troubles(workers)
     if record.trouble:
         return
-    relay = Relay(crew, bound)
+    relay = Relay(workers, bound)
     try:
         relay.begin()
         before = masters.commands()
         relay.run(hold, seconds)
         record.commands = (masters.commands() - before) / len(relay.times)
         relay.end()
-    except Unable as error:  # some still wait: no more relays with this crew
-        record.trouble = crew[0].trouble = str(error)
+    except Unable as error:  # some still wait: no more relays with this workers
+        record.trouble = workers[0].trouble = str(error)
     record.fill(relay.times)
     record.least, record.most = min(relay.held.values()), max(relay.held.values())
 
@@ -84,7 +89,7 @@ class Relay:
     """One contender holds the lock, and the others wait for it. After its release, the holder waits again.
 
     Args:
-        crew: the contenders. None of them holds or wants the lock.
+        workers: the contenders. None of them holds or wants the lock.
         bound: seconds within which a contender must get the lock. Otherwise `Unable` is raised.
 
     Attributes:
@@ -92,12 +97,12 @@ class Relay:
         held: how often each contender got the lock from another.
     """
 
-    def __init__(self, crew: Sequence[Contender], bound: float) -> None:
+    def __init__(self, workers: Sequence[Contender], bound: float) -> None:
         self.times: list[float] = []
-        self.held = dict.fromkeys(crew, 0)
+        self.held = dict.fromkeys(workers, 0)
         self._bound = bound
-        self._holder, *self._waiting = crew
-        self._random = random.Random(len(crew))  # noqa: S311 (the same pauses for all)
+        self._holder, *self._waiting = workers
+        self._random = random.Random(len(workers))  # noqa: S311 (the same pauses for all)
 
     def begin(self) -> None:
         """Give the lock to one contender, and have the others wait for it."""
@@ -195,22 +200,24 @@ def waiters(bench: Bench) -> Iterator[list[Record]]:
 
 def _waiters(bench: Bench, size: int, library: Library, callers: int, seconds: float) -> Record:
     record = Record("waiters", Condition.HEALTHY.value, size, callers, library.name, "grants/s")
-    with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * PROCESSES) as crew:
-        contest(record, crew, seconds, masters.commands)
+    with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * PROCESSES) as workers:
+        contest(record, workers, seconds, masters.commands)
     return record
 
 
-def contest(record: Record, crew: Sequence[Contender], seconds: float, commands: Callable[[], int] = lambda: 0) -> None:
+def contest(
+    record: Record, workers: Sequence[Contender], seconds: float, commands: Callable[[], int] = lambda: 0
+) -> None:
     """Have the callers of a record compete for the lock, and count for ``seconds`` how often each gets it."""
-    _compete(crew, record.callers, HELD)
-    tell(crew, f"rest {seconds}")
+    _compete(workers, record.callers, HELD)
+    tell(workers, f"rest {seconds}")
     begin, before = time.perf_counter_ns(), commands()
-    answers(crew, seconds + START)
+    answers(workers, seconds + START)
     end, after = time.perf_counter_ns(), commands()
-    tell(crew, "turns")
-    said = answers(crew, START)
-    record.trouble = _troubles(crew, said)
-    turns = [[turn for turn in turns if begin <= turn[0] < end] for each in said for turns in each.get("turns", ())]
+    tell(workers, "turns")
+    replies = answers(workers, START)
+    record.trouble = _troubles(workers, replies)
+    turns = [[turn for turn in turns if begin <= turn[0] < end] for each in replies for turns in each.get("turns", ())]
     got = [len(each) for each in turns]
     record.samples, record.rate = sum(got), sum(got) * 1e9 / (end - begin)
     record.least, record.most = min(got, default=0), max(got, default=0)
@@ -221,20 +228,20 @@ def contest(record: Record, crew: Sequence[Contender], seconds: float, commands:
         record.trouble = "TWO HELD THE LOCK AT ONCE"
 
 
-def _compete(crew: Sequence[Contender], callers: int, hold: float) -> None:
+def _compete(workers: Sequence[Contender], callers: int, hold: float) -> None:
     """Start the waiters, the same number in each process, and give them time to connect."""
     settling = SETTLING[0] + SETTLING[1] * callers
-    for question in (f"compete {callers // len(crew)} {hold}", f"rest {settling}"):
-        tell(crew, question)
-        answers(crew, settling + START)
+    for question in (f"compete {callers // len(workers)} {hold}", f"rest {settling}"):
+        tell(workers, question)
+        answers(workers, settling + START)
 
 
-def _troubles(crew: Sequence[Contender], said: Sequence[dict[str, Any]] = ()) -> str:
+def _troubles(workers: Sequence[Contender], replies: Sequence[dict[str, Any]] = ()) -> str:
     failed: Counter[str] = Counter()
-    for each in said:
+    for each in replies:
         failed.update(each.get("failed", {}))
     words = [f"{why} ({times})" for why, times in failed.items()]
-    return "; ".join([*words, *{contender.trouble for contender in crew if contender.trouble}])
+    return "; ".join([*words, *{contender.trouble for contender in workers if contender.trouble}])
 
 
 def waiting(bench: Bench) -> Iterator[list[Record]]:
@@ -250,34 +257,34 @@ def waiting(bench: Bench) -> Iterator[list[Record]]:
 def _waiting(bench: Bench, library: Library, processes: int, callers: int, seconds: float) -> Record:
     size = bench.effort.usual
     record = Record("waiting", Condition.HEALTHY.value, size, callers, library.name, "%", processes=processes)
-    with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * processes) as crew:
-        empty = _total(resident, crew)
+    with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * processes) as workers:
+        empty = _total(resident, workers)
         masters.occupy(SHARED, seconds + HEADROOM)
-        _compete(crew, callers, 0)
-        tell(crew, f"rest {seconds}")
-        before = _spent(masters, crew)
-        answers(crew, seconds + START)
-        after = _spent(masters, crew)
+        _compete(workers, callers, 0)
+        tell(workers, f"rest {seconds}")
+        before = _spent(masters, workers)
+        answers(workers, seconds + START)
+        after = _spent(masters, workers)
         took, commands, clients, *servers = (now - then for now, then in zip(after, before, strict=True))
         record.rate = commands / took
         record.fill([100 * server / took for server in servers])
         record.connections = masters.connections()
-        record.trouble = _troubles(crew)
+        record.trouble = _troubles(workers)
         if not record.trouble:
             record.cpu = clients * 1e6 / took / callers
-            record.memory = (_total(resident, crew) - empty) / callers
-            record.descriptors = max(descriptors(contender.pid) or 0 for contender in crew)
+            record.memory = (_total(resident, workers) - empty) / callers
+            record.descriptors = max(descriptors(contender.pid) or 0 for contender in workers)
     return record
 
 
-def _spent(masters: Setting, crew: Sequence[Contender]) -> list[float]:
+def _spent(masters: Setting, workers: Sequence[Contender]) -> list[float]:
     """Return seconds, commands, and seconds of processor time of all contenders together and of each master."""
-    return [time.perf_counter(), masters.commands(), _total(cpu_seconds, crew), *masters.cpu()]
+    return [time.perf_counter(), masters.commands(), _total(cpu_seconds, workers), *masters.cpu()]
 
 
-def _total(meter: Callable[[int], float | None], crew: Sequence[Contender]) -> float:
+def _total(meter: Callable[[int], float | None], workers: Sequence[Contender]) -> float:
     """Return the sum of a meter over all processes. It is 0 if the system does not say it."""
-    return sum(meter(contender.pid) or 0 for contender in crew)
+    return sum(meter(contender.pid) or 0 for contender in workers)
 
 
 SCENARIOS: tuple[Callable[[Bench], Iterator[list[Record]]], ...] = (hand_over, queue, taking_over, waiters, waiting)

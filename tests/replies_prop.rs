@@ -45,7 +45,7 @@ fn act() -> impl Strategy<Value = Act> {
     prop_oneof![
         12 => bytes().prop_map(Act::Send),
         12 => says.prop_map(Act::Answer),
-        2 => any::<bool>().prop_map(Act::Sulk),
+        2 => any::<bool>().prop_map(Act::HoldHandshake),
         2 => Just(Act::Close),
         1 => bytes().prop_map(Act::Flood),
         4 => (0..600u16).prop_map(Act::Pass),

@@ -11,12 +11,12 @@ mod simulation {
     pub mod extending;
     pub mod fencing;
     pub mod leases;
-    pub mod line;
     pub mod master;
     pub mod network;
     pub mod oracle;
     pub mod plain;
     pub mod plan;
+    pub mod queue;
     pub mod report;
     pub mod resp;
     pub mod runner;

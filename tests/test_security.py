@@ -524,7 +524,7 @@ def urls(draw):
     return f"{draw(st.sampled_from(SCHEMES))}://{login}@{place}" + (f"?{query}" if query else "")
 
 
-def refused_politely(item):
+def assert_clean_refusal(item):
     """Check that `Redlock` accepts the item, or raises a Warning or TypeError that does not contain the login."""
     try:
         Redlock([item])
@@ -535,16 +535,16 @@ def refused_politely(item):
 @QUICK
 @given(urls() | st.text(max_size=40) | st.binary(max_size=40))
 def test_any_text_is_accepted_or_refused_without_showing_the_login(item):
-    refused_politely(item)
+    assert_clean_refusal(item)
 
 
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=5), VALUES, max_size=5))
 def test_any_mapping_is_accepted_or_refused_without_showing_the_login(item):
-    refused_politely({"host": "h", **item, "username": USER, "password": PASSWORD})
+    assert_clean_refusal({"host": "h", **item, "username": USER, "password": PASSWORD})
 
 
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES), VALUES, max_size=3), VALUES, VALUES)
 def test_any_login_is_accepted_or_refused_without_showing_it(item, username, password):
-    refused_politely({"host": "h", **item, "username": username, "password": password})
+    assert_clean_refusal({"host": "h", **item, "username": username, "password": password})

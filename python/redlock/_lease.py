@@ -295,7 +295,7 @@ class Renewer:
         try:
             if not self._at_work.locked():
                 start_thread(self._run, "redlock-keeper")
-            state.keep(self._events, number, max_hold)
+            state.renew(self._events, number, max_hold)
         except BaseException:
             self.forget(number)
             raise

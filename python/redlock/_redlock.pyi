@@ -412,14 +412,14 @@ class LeaseState:
         """Whether it was found to be lost, so that its holder must be told."""
 
     @property
-    def is_kept(self) -> bool:
+    def is_renewed(self) -> bool:
         """Whether it is renewed."""
 
     @property
     def released_in_time(self) -> bool | None:
         """Whether it could still be relied on when it was released; ``None`` before."""
 
-    def keep(self, events: Events, number: int, max_hold: float | None) -> None:
+    def renew(self, events: Events, number: int, max_hold: float | None) -> None:
         """Renew the lease from now on, in the thread of the engine, which does not need the interpreter.
 
         Args:
@@ -481,8 +481,8 @@ class Events:
             seconds: how long to wait at most.
 
         Returns:
-            For each event the number of the lease; ``"lost"``, ``"renew"`` or ``"give back"`` (clients' own methods
-            must extend or release it) or ``"news"`` (there is something to log); and for ``"renew"`` the TTL in
+            For each event the number of the lease; ``"lost"``, ``"renew"`` or ``"release"`` (clients' own methods
+            must extend or release it) or ``"log"`` (there is something to log); and for ``"renew"`` the TTL in
             milliseconds.
         """
 

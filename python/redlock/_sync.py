@@ -232,7 +232,7 @@ class Lease(LeaseBase):
 
         A lease without ``auto_extend`` whose validity is over raises nothing: the end of the block only logs it.
         """
-        if self._state.is_notified or self._state.is_kept or self._is_inherited():
+        if self._state.is_notified or self._state.is_renewed or self._is_inherited():
             return self.lost.reason
         return None
 
@@ -268,9 +268,9 @@ class Lease(LeaseBase):
         """Handle an event of the engine, in the thread of the renewer."""
         if event == "renew":
             self._choose().extend_lease(self._holding, ttl)
-        elif event == "give back":
+        elif event == "release":
             self.release()
-        elif event == "news" and (engine := self._choose().engine):
+        elif event == "log" and (engine := self._choose().engine):
             engine.write_log()
         self._tell_loss()
 

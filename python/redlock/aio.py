@@ -126,7 +126,7 @@ class AsyncLease(LeaseBase):
         """Start the block, which is cancelled when the lease is lost."""
         self._scope = CancelScope()
         self._cancel_if_lost()
-        if not self._state.is_kept:
+        if not self._state.is_renewed:
             self._set_alarm()
         return self
 
@@ -201,7 +201,7 @@ class AsyncLease(LeaseBase):
         release = self._choose().release_lease(self._holding)
         # The release may have to wait for an extension, in a task that goes on without the caller. The backend that
         # calls clients' own methods starts such a task itself.
-        needs_task = self._holding.is_native and (self._state.is_kept or self._tasks)
+        needs_task = self._holding.is_native and (self._state.is_renewed or self._tasks)
         try:
             await (asyncio.shield(self._start(release)) if needs_task else release)
         except asyncio.CancelledError:
@@ -235,9 +235,9 @@ class AsyncLease(LeaseBase):
     def _handle(self, event: str, ttl: int) -> None:
         if event == "renew":
             self._start(self._choose().extend_lease(self._holding, ttl))
-        elif event == "give back":
+        elif event == "release":
             self._start(self.release())
-        elif event == "news" and (engine := self._choose().engine):
+        elif event == "log" and (engine := self._choose().engine):
             engine.write_log()
         self._tell_loss()
 

@@ -300,7 +300,7 @@ class _World:
     def _is_extended(self, lease: Any, duration: float) -> bool:
         """Extend a lease until ``duration`` and its ttl are over, if it is renewed and the masters still have it."""
         state, names = lease._state, lease._choose().in_redis(lease._holding.resources)
-        if not state.is_kept or state.why_not:
+        if not state.is_renewed or state.why_not:
             return False
         ttl, drift = ttl_and_drift(state.ttl_ms, 0.01)
         until = ttl + math.ceil(duration * 1000)

@@ -83,7 +83,7 @@ pub fn renew(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
     };
     let driver = current();
     lease.on_hurry(|| current().hurry());
-    driver.post(Job { home, task: Task::Keep(Kept::new(lease)) }, due)
+    driver.post(Job { home, task: Task::Renew(Renewal::new(lease)) }, due)
 }
 
 /// Settles what calls in this process still owe to masters.
@@ -210,25 +210,25 @@ pub(super) type Operation = Box<dyn FnOnce(Arc<Masters>) -> BoxFuture<'static, (
 
 enum Task {
     Run(Operation),
-    Keep(Kept),
+    Renew(Renewal),
     Release(Arc<SharedLease>),
     Settle,
 }
 
 /// A lease that is to be renewed. If this is dropped while it is renewed, the lease is lost: the thread has panicked,
 /// or cannot be started again after a fork.
-struct Kept {
+struct Renewal {
     lease: Arc<SharedLease>,
     is_renewed: bool,
 }
 
-impl Kept {
+impl Renewal {
     const fn new(lease: Arc<SharedLease>) -> Self {
         Self { lease, is_renewed: false }
     }
 }
 
-impl Drop for Kept {
+impl Drop for Renewal {
     fn drop(&mut self) {
         if self.is_renewed {
             self.lease.lose(Reason::Unavailable);
@@ -436,9 +436,9 @@ impl Lanes {
 
     fn begin(&mut self, Job { home, mut task }: Job) {
         let owing = match &mut task {
-            Task::Keep(kept) if kept.lease.is_over() => return,
-            Task::Keep(kept) => {
-                kept.is_renewed = true;
+            Task::Renew(renewal) if renewal.lease.is_over() => return,
+            Task::Renew(renewal) => {
+                renewal.is_renewed = true;
                 None
             }
             Task::Release(lease) => home.lend_owing(&lease.claim().key),
@@ -519,15 +519,15 @@ impl Lane {
                 self.lingers = LINGER;
                 self.session.spawn(|masters| operation(masters).map(|()| drop(waits)));
             }
-            Task::Keep(mut kept) => {
-                self.leases.push(Arc::downgrade(&kept.lease));
+            Task::Renew(mut renewal) => {
+                self.leases.push(Arc::downgrade(&renewal.lease));
                 self.lingers = LINGER;
                 self.session.spawn(|masters| async move {
-                    let is_due = keep(masters, Arc::clone(&kept.lease)).await;
-                    kept.is_renewed = false;
+                    let is_due = keep(masters, Arc::clone(&renewal.lease)).await;
+                    renewal.is_renewed = false;
                     if is_due {
                         // This thread picks up the job in its next turn.
-                        let task = Task::Release(Arc::clone(&kept.lease));
+                        let task = Task::Release(Arc::clone(&renewal.lease));
                         _ = current().post(Job { home, task }, Instant::default());
                     }
                     drop(at_work);
@@ -618,7 +618,7 @@ mod tests {
         }
 
         fn release(&self) {
-            _ = self.told.send("give back");
+            _ = self.told.send("release");
         }
 
         fn news(&self) {}
@@ -643,7 +643,7 @@ mod tests {
     }
 
     fn try_to_renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) -> io::Result<()> {
-        let task = Task::Keep(Kept::new(Arc::clone(lease)));
+        let task = Task::Renew(Renewal::new(Arc::clone(lease)));
         driver.post(Job { home: home(), task }, BootClock.now())
     }
 
@@ -747,7 +747,7 @@ mod tests {
     fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
         let mut lanes = Lanes::new(&Arc::default()).unwrap();
         let (lease, _heard) = lease(1_000_000_000, || ());
-        lanes.begin(Job { home: home(), task: Task::Keep(Kept::new(lease)) });
+        lanes.begin(Job { home: home(), task: Task::Renew(Renewal::new(lease)) });
         lanes.list.iter_mut().for_each(Lane::turn);
         let now = BootClock.now();
         assert_eq!(lanes.awaited(now).1, now.after(MAX_WAIT));

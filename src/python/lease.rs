@@ -33,7 +33,7 @@ const BOUNDS: [f64; 15] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1,
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
     extended: AtomicU64,
-    given_back: AtomicU64,
+    released: AtomicU64,
     counts: [AtomicU64; BOUNDS.len() + 1],
     nanos: AtomicU64,
 }
@@ -51,7 +51,7 @@ impl Renewals {
     pub(super) fn read(&self) -> (u64, u64, Vec<u64>, f64) {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let seconds = Duration::from_nanos(read(&self.nanos)).as_secs_f64();
-        (read(&self.extended), read(&self.given_back), self.counts.iter().map(read).collect(), seconds)
+        (read(&self.extended), read(&self.released), self.counts.iter().map(read).collect(), seconds)
     }
 }
 
@@ -60,7 +60,7 @@ enum Event {
     Lost,
     Renew(Ttl),
     Release,
-    News,
+    Log,
 }
 
 /// The events that the Python thread has not handled yet.
@@ -104,7 +104,7 @@ impl Listener for Notifier {
     }
 
     fn news(&self) {
-        self.notify(Event::News);
+        self.notify(Event::Log);
     }
 }
 
@@ -150,8 +150,8 @@ impl Events {
         let in_words = |(number, event)| match event {
             Event::Lost => (number, "lost", 0),
             Event::Renew(ttl) => (number, "renew", ttl.ms),
-            Event::Release => (number, "give back", 0),
-            Event::News => (number, "news", 0),
+            Event::Release => (number, "release", 0),
+            Event::Log => (number, "log", 0),
         };
         Ok(events.into_iter().map(in_words).collect())
     }
@@ -165,7 +165,7 @@ pub(super) struct LeaseState {
     pool: Arc<Pool>,
     pid: Pid,
     /// Whether it is renewed.
-    is_kept: AtomicBool,
+    is_renewed: AtomicBool,
     /// The threads that are extending or releasing it.
     busy: Mutex<Vec<ThreadId>>,
 }
@@ -223,8 +223,8 @@ impl LeaseState {
     }
 
     #[getter]
-    fn is_kept(&self) -> bool {
-        self.is_kept.load(Ordering::Relaxed)
+    fn is_renewed(&self) -> bool {
+        self.is_renewed.load(Ordering::Relaxed)
     }
 
     #[getter]
@@ -233,13 +233,13 @@ impl LeaseState {
     }
 
     /// Renews the lease from now on. Its events go to `events`, with this number.
-    fn keep(&self, events: &Events, number: u64, max_hold: Option<f64>) -> PyResult<()> {
+    fn renew(&self, events: &Events, number: u64, max_hold: Option<f64>) -> PyResult<()> {
         let longest = max_hold.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
         *lock(&self.notifier.inbox) = Some((Arc::clone(&events.inbox), number));
         self.lease.renew(BootClock.now(), longest);
-        self.is_kept.store(true, Ordering::Relaxed);
+        self.is_renewed.store(true, Ordering::Relaxed);
         driver::renew(self.pool.here().clone(), Arc::clone(&self.lease)).map_err(|error| {
-            self.is_kept.store(false, Ordering::Relaxed);
+            self.is_renewed.store(false, Ordering::Relaxed);
             cannot_renew(&error)
         })
     }
@@ -303,8 +303,8 @@ impl LeaseState {
         let state = Lease::new(BootClock.now(), ttl, expires_at);
         let listener = Arc::<Notifier>::clone(&notifier);
         let lease = Arc::new(SharedLease::new(claim, quorum, state, listener));
-        let (is_kept, busy) = Default::default();
-        Self { lease, notifier, pool, pid: getpid(), is_kept, busy }
+        let (is_renewed, busy) = Default::default();
+        Self { lease, notifier, pool, pid: getpid(), is_renewed, busy }
     }
 
     /// Whether this is a forked child. Another thread of its parent may have held any mutex at the fork.
@@ -355,8 +355,8 @@ impl Drop for AtWork<'_> {
 /// A lease that is renewed is released when no object refers to it any more. One that is not renewed expires by itself.
 impl Drop for LeaseState {
     fn drop(&mut self) {
-        if self.is_kept() && !self.is_inherited() && self.lease.abandon() {
-            self.notifier.renewals.given_back.fetch_add(1, Ordering::Relaxed);
+        if self.is_renewed() && !self.is_inherited() && self.lease.abandon() {
+            self.notifier.renewals.released.fetch_add(1, Ordering::Relaxed);
             _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
         }
     }

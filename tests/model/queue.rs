@@ -102,7 +102,7 @@ impl Waiter {
         self.health != Health::Stopped
     }
 
-    fn is_in_line(&self) -> bool {
+    fn is_queued(&self) -> bool {
         !matches!(self.phase, Phase::Away | Phase::Leave | Phase::Delete)
     }
 
@@ -266,7 +266,7 @@ impl State {
     /// Whether all running waiters are in the queue, and each knows its place. The tickets of other clients are gone,
     /// or they are at the end, where the next waiter finds them.
     fn is_in_order(&self) -> bool {
-        let waiting = || self.waiters.iter().filter(|waiter| waiter.runs() && waiter.is_in_line());
+        let waiting = || self.waiters.iter().filter(|waiter| waiter.runs() && waiter.is_queued());
         let knows_place = |waiter: &Waiter| match self.place(waiter.ticket) {
             Some(0) => waiter.phase == Phase::First,
             Some(1) => waiter.phase == Phase::Second && waiter.before == self.line[0],
@@ -498,11 +498,11 @@ impl Model for Queue {
         vec![
             Property::always(BEFORE, |_, state: &State| state.waiters.iter().all(|waiter| state.looks_ahead(waiter))),
             Property::always(WOKEN, |queue: &Self, state: &State| {
-                let can_take = |waiter: &Waiter| waiter.health == Health::Well && waiter.is_in_line();
+                let can_take = |waiter: &Waiter| waiter.health == Health::Well && waiter.is_queued();
                 !state.waiters.iter().any(can_take) || queue.go_on(&mut state.clone(), News::Timers, true)
             }),
             Property::always(AT_ONCE, |queue: &Self, state: &State| {
-                let is_waiting = state.waiters.iter().any(Waiter::is_in_line);
+                let is_waiting = state.waiters.iter().any(Waiter::is_queued);
                 state.mishaps > 0 || !is_waiting || queue.go_on(&mut state.clone(), News::Pushes, true)
             }),
             Property::always(IN_ORDER, |queue: &Self, state: &State| {

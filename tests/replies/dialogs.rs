@@ -15,7 +15,7 @@ const REFUSAL: [Line; 2] = [("SET r", "nil"), ("EVAL", "0")];
 
 /// A call that takes the lock `r`. None of its pauses ends during a test.
 struct Dialog {
-    stage: Stage<'static>,
+    harness: Harness<'static>,
     request: Request,
     result: oneshot::Receiver<Result<Held, Vec<Vote>>>,
     _cancel: oneshot::Sender<()>,
@@ -29,13 +29,13 @@ impl Dialog {
     }
 
     fn with(masters: usize, change: fn(&mut Request)) -> Self {
-        let mut stage = Stage::new(masters, &[]);
-        let mut request = Request { retry_delay: Duration::from_secs(100), ..stage.request() };
+        let mut harness = Harness::new(masters, &[]);
+        let mut request = Request { retry_delay: Duration::from_secs(100), ..harness.request() };
         change(&mut request);
         let (asked, (cancel, cancelled)) = (request.clone(), oneshot::channel());
-        let result = stage.session.start(|masters| async move { acquire(&masters, &asked, cancelled.fuse()).await });
-        stage.turn();
-        Self { stage, request, result, _cancel: cancel, key: String::new(), ticket: String::new() }
+        let result = harness.session.start(|masters| async move { acquire(&masters, &asked, cancelled.fuse()).await });
+        harness.turn();
+        Self { harness, request, result, _cancel: cancel, key: String::new(), ticket: String::new() }
     }
 
     /// The call is refused by its only master, and joins the queue. That has this `length` then, and this `end`.
@@ -57,7 +57,7 @@ impl Dialog {
 
     /// The oldest command to a master that has no answer.
     fn next(&self, master: usize) -> Option<Vec<String>> {
-        let command = self.stage.world.open(master, |connection| connection.unanswered().cloned())??;
+        let command = self.harness.world.open(master, |connection| connection.unanswered().cloned())??;
         Some(command.into_iter().map(|word| String::from_utf8(word).unwrap()).collect())
     }
 
@@ -72,8 +72,8 @@ impl Dialog {
                 _ => {}
             }
             let reply = self.encode(reply);
-            self.stage.world.open(master, |connection| connection.answer(reply.as_bytes()));
-            self.stage.turn();
+            self.harness.world.open(master, |connection| connection.answer(reply.as_bytes()));
+            self.harness.turn();
         }
     }
 
@@ -87,17 +87,17 @@ impl Dialog {
     #[track_caller]
     fn expect_silence(&mut self, millis: u64) {
         for _ in 0..millis {
-            assert_eq!((0..self.stage.masters).find_map(|master| self.next(master)), None);
-            self.stage.world.pass(Duration::from_millis(1));
-            self.stage.turn();
+            assert_eq!((0..self.harness.masters).find_map(|master| self.next(master)), None);
+            self.harness.world.pass(Duration::from_millis(1));
+            self.harness.turn();
         }
     }
 
     /// The master notifies of a change of this key.
     fn invalidate(&mut self, key: &str) {
         let push = format!(">2\r\n{}*1\r\n{}", self.encode("invalidate"), self.encode(key));
-        self.stage.world.open(0, |connection| connection.deliver(push.as_bytes()));
-        self.stage.turn();
+        self.harness.world.open(0, |connection| connection.deliver(push.as_bytes()));
+        self.harness.turn();
     }
 
     fn encode(&self, reply: &str) -> String {
@@ -212,8 +212,8 @@ fn a_waiter_without_a_quorum_stays_out_of_the_queue() {
 #[test]
 fn a_repeated_set_that_meets_its_own_key_is_a_grant() {
     let mut dialog = Dialog::new(1);
-    dialog.stage.world.open(0, Connection::end);
-    dialog.stage.turn();
+    dialog.harness.world.open(0, Connection::end);
+    dialog.harness.turn();
     dialog.expect(0, &[("SET r", "nil"), ("GET r", "KEY")]);
     assert!(dialog.result.try_recv().unwrap().is_ok());
 }
@@ -226,11 +226,11 @@ fn a_master_that_gets_the_lock_late_keeps_it_if_the_others_still_have_it() {
         dialog.expect(2, &[("SET r", "OK")]);
         for (pause, holder) in [(50, "-LOADING wait"), (100, holder)] {
             dialog.expect_silence(pause);
-            assert!(dialog.stage.session.is_busy());
+            assert!(dialog.harness.session.is_busy());
             (0..2).for_each(|master| dialog.expect(master, &[("GET r", holder)]));
         }
         dialog.expect_silence(2000);
-        assert!(held.claim.is_at(2) && !dialog.stage.session.is_busy());
+        assert!(held.claim.is_at(2) && !dialog.harness.session.is_busy());
     }
 }
 
@@ -269,8 +269,8 @@ fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answer
         let (mut dialog, Held { claim, expires_at, .. }) = Dialog::held("OK");
         let request =
             extend::Request { claim, ttl_ms: TTL_MS, drift_ms: DRIFT_MS, quorum: 2, valid_until: Some(expires_at) };
-        let mut result = dialog.stage.session.start(|masters| async move { extend(&masters, &request).await });
-        dialog.stage.turn();
+        let mut result = dialog.harness.session.start(|masters| async move { extend(&masters, &request).await });
+        dialog.harness.turn();
         for master in order {
             dialog.expect(master, &[("EVAL", if master == 2 { "nil" } else { "KEY" })]);
         }
@@ -286,8 +286,8 @@ fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answer
 #[test]
 fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
     let (mut dialog, _) = Dialog::held("OK");
-    let mut views = dialog.stage.session.start(|masters| async move { inspect(&masters, b"r").await });
-    dialog.stage.turn();
+    let mut views = dialog.harness.session.start(|masters| async move { inspect(&masters, b"r").await });
+    dialog.harness.turn();
     for (master, (ttl, waiting)) in [("700", "4"), ("-1", "-NOPERM no lists"), ("-2", "0")].into_iter().enumerate() {
         dialog.expect(master, &[("GET r", "k"), ("PTTL r ", ttl), ("LLEN r::rlqueue", waiting)]);
     }
@@ -300,8 +300,8 @@ fn a_release_does_not_overtake_the_set_of_another_session() {
     let (mut dialog, held) = Dialog::held("OK");
     assert!(held.claim.sent_to(2));
     let claim = Arc::clone(&held.claim);
-    let mut answers = dialog.stage.session.start(|masters| async move { release(&masters, &claim).await });
-    dialog.stage.turn();
+    let mut answers = dialog.harness.session.start(|masters| async move { release(&masters, &claim).await });
+    dialog.harness.turn();
     (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "1")]));
     dialog.expect_silence(99);
     assert!(answers.try_recv().is_err(), "the caller waits a little, since its process may end");
@@ -315,17 +315,17 @@ fn a_release_does_not_overtake_the_set_of_another_session() {
 #[test]
 fn a_failed_round_waits_for_its_release_only_where_the_master_has_answered() {
     let mut dialog = Dialog::with(1, |request| request.tries = 1);
-    assert!(dialog.stage.session.awaits(None));
-    dialog.stage.world.pass(Duration::from_millis(500));
-    dialog.stage.turn();
+    assert!(dialog.harness.session.awaits(None));
+    dialog.harness.world.pass(Duration::from_millis(500));
+    dialog.harness.turn();
     assert!(dialog.result.try_recv().unwrap().is_err());
 
     let mut dialog = Dialog::with(1, |request| {
         (request.tries, request.ttl_ms, request.resources) = (1, 400, vec![b"r".to_vec(), b"s".to_vec()]);
     });
     dialog.expect(0, &[("SET r", "OK")]);
-    dialog.stage.world.pass(Duration::from_millis(200));
-    dialog.stage.turn();
+    dialog.harness.world.pass(Duration::from_millis(200));
+    dialog.harness.turn();
     assert!(dialog.result.try_recv().is_err());
     dialog.expect(0, &[("SET s", "OK"), ("EVAL", "1"), ("EVAL", "1")]);
     assert!(dialog.result.try_recv().unwrap().is_err());

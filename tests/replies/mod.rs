@@ -58,7 +58,7 @@ pub(crate) enum Act {
     /// Answer every command that has no answer yet.
     Answer(Says),
     /// Stop answering the greeting, or answer it again. At first, masters answer it.
-    Sulk(bool),
+    HoldHandshake(bool),
     /// Close the connection.
     Close,
     /// Do nothing for this many milliseconds.
@@ -83,17 +83,17 @@ pub(crate) type Outcome = Vec<bool>;
 ///
 /// If the engine does something that it must not do.
 pub(crate) fn play(masters: usize, steps: &[Step]) -> Outcome {
-    let mut stage = Stage::new(masters, steps);
-    (0..LOCKS).map(|_| stage.lock_and_unlock()).collect()
+    let mut harness = Harness::new(masters, steps);
+    (0..LOCKS).map(|_| harness.lock_and_unlock()).collect()
 }
 
 /// The engine on one side, the masters and the remaining steps on the other.
-struct Stage<'a> {
+struct Harness<'a> {
     world: World,
     session: Session,
     masters: usize,
     steps: std::slice::Iter<'a, Step>,
-    sulking: Vec<bool>,
+    holds_handshake: Vec<bool>,
 }
 
 /// It settles nothing.
@@ -107,7 +107,7 @@ impl Background for Absent {
     fn drain(&self) {}
 }
 
-impl<'a> Stage<'a> {
+impl<'a> Harness<'a> {
     fn new(masters: usize, steps: &'a [Step]) -> Self {
         Self::owing(masters, steps, Arc::default())
     }
@@ -129,7 +129,7 @@ impl<'a> Stage<'a> {
             })
             .collect();
         let session = Session::new(&endpoints, Arc::default(), owed, Arc::new(world.clone()));
-        Self { world, session, masters, steps: steps.iter(), sulking: vec![false; masters] }
+        Self { world, session, masters, steps: steps.iter(), holds_handshake: vec![false; masters] }
     }
 
     fn request(&self) -> Request {
@@ -182,7 +182,7 @@ impl<'a> Stage<'a> {
     /// Lets the engine do what it can. Masters answer the greeting, unless a step has stopped this.
     fn turn(&mut self) {
         self.session.turn();
-        while (0..self.masters).any(|master| !self.sulking[master] && self.greet(master)) {
+        while (0..self.masters).any(|master| !self.holds_handshake[master] && self.greet(master)) {
             self.session.turn();
         }
         let most = self.world.most_unasked();
@@ -195,7 +195,7 @@ impl<'a> Stage<'a> {
             let reply = connection
                 .unanswered()
                 .filter(|command| is_greeting(command))
-                .map(|command| polite(command, Says::Yes));
+                .map(|command| usual_reply(command, Says::Yes));
             reply.map(|reply| connection.answer(&reply)).is_some()
         };
         self.world.open(master, greet).unwrap_or(false)
@@ -219,11 +219,11 @@ impl<'a> Stage<'a> {
             Act::Flood(bytes) => connection.deliver(&bytes.repeat(FLOOD / bytes.len().max(1))),
             Act::Answer(says) => answer_all(connection, *says),
             Act::Close => connection.end(),
-            Act::Pass(_) | Act::Sulk(_) => {}
+            Act::Pass(_) | Act::HoldHandshake(_) => {}
         };
         match step.act {
             Act::Pass(millis) => self.world.pass(Duration::from_millis(millis.into())),
-            Act::Sulk(sulks) => self.sulking[master] = sulks,
+            Act::HoldHandshake(holds) => self.holds_handshake[master] = holds,
             _ => _ = self.world.open(master, act),
         }
     }
@@ -258,13 +258,13 @@ fn is_greeting(command: &Command) -> bool {
 }
 
 fn answer_all(connection: &mut Connection, says: Says) {
-    while let Some(reply) = connection.unanswered().map(|command| polite(command, says)) {
+    while let Some(reply) = connection.unanswered().map(|command| usual_reply(command, says)) {
         connection.answer(&reply);
     }
 }
 
 /// What Redis would answer.
-fn polite(command: &Command, says: Says) -> Vec<u8> {
+fn usual_reply(command: &Command, says: Says) -> Vec<u8> {
     match (command[0].as_slice(), says) {
         (b"HELLO", _) => b"%2\r\n$7\r\nversion\r\n$5\r\n8.2.3\r\n$4\r\nrole\r\n$6\r\nmaster\r\n".to_vec(),
         (b"INFO", _) => b"$11\r\nrun_id:abcd\r\n".to_vec(),
@@ -289,8 +289,8 @@ pub(crate) fn decode(data: &[u8]) -> (usize, Vec<Step>) {
             0 => Act::Answer(Says::Yes),
             1 => Act::Answer(Says::No),
             2 => Act::Answer(Says::Error),
-            3 => Act::Sulk(true),
-            4 => Act::Sulk(false),
+            3 => Act::HoldHandshake(true),
+            4 => Act::HoldHandshake(false),
             5 => Act::Close,
             6 => Act::Flood(take()),
             7 => Act::Pass(u16::from(bytes.next().unwrap_or_default()) * 4),

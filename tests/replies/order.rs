@@ -15,13 +15,13 @@ fn claim() -> Arc<Claim> {
 }
 
 /// The masters do not answer the greeting by themselves.
-fn silent(masters: usize) -> Stage<'static> {
-    let mut stage = Stage::new(masters, &[]);
-    stage.sulking.fill(true);
-    stage
+fn silent(masters: usize) -> Harness<'static> {
+    let mut harness = Harness::new(masters, &[]);
+    harness.holds_handshake.fill(true);
+    harness
 }
 
-impl Stage<'_> {
+impl Harness<'_> {
     /// Answers the whole greeting.
     fn greet_all(&mut self, master: usize) {
         while self.greet(master) {
@@ -37,50 +37,50 @@ impl Stage<'_> {
 
 #[test]
 fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
-    let mut stage = silent(1);
-    let (request, (_keep, cancel)) = (stage.request(), oneshot::channel());
-    let inspected = stage.session.start(|masters| async move { release(&masters, &claim()).await });
-    stage.turn();
-    stage.greet_all(0);
-    stage.world.nth(0, |connection| answer_all(connection, Says::Yes));
-    stage.turn();
+    let mut harness = silent(1);
+    let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
+    let inspected = harness.session.start(|masters| async move { release(&masters, &claim()).await });
+    harness.turn();
+    harness.greet_all(0);
+    harness.world.nth(0, |connection| answer_all(connection, Says::Yes));
+    harness.turn();
     drop(inspected);
     // A NAT may forget a connection that is idle for this long. Then it is silent.
-    stage.pass(2000 * MS);
-    let mut result = stage.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
-    stage.turn();
-    stage.pass(100 * MS);
+    harness.pass(2000 * MS);
+    let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
+    harness.turn();
+    harness.pass(100 * MS);
     // Answer the greeting of the new connection, except for its end.
-    while stage.world.nth(1, |connection| connection.unanswered().is_some_and(|command| command[0] == b"HELLO")) {
-        stage.greet(0);
-        stage.turn();
+    while harness.world.nth(1, |connection| connection.unanswered().is_some_and(|command| command[0] == b"HELLO")) {
+        harness.greet(0);
+        harness.turn();
     }
-    assert_eq!(stage.world.nth(1, |connection| connection.unanswered().unwrap()[0].clone()), b"EVAL");
-    assert!(stage.greet(0));
-    stage.world.nth(0, |connection| answer_all(connection, Says::Yes));
-    stage.turn();
+    assert_eq!(harness.world.nth(1, |connection| connection.unanswered().unwrap()[0].clone()), b"EVAL");
+    assert!(harness.greet(0));
+    harness.world.nth(0, |connection| answer_all(connection, Says::Yes));
+    harness.turn();
     assert!(result.try_recv().unwrap().is_ok());
-    assert_eq!(stage.world.nth(0, |connection| connection.names()).last().unwrap(), "SET");
+    assert_eq!(harness.world.nth(0, |connection| connection.names()).last().unwrap(), "SET");
 }
 
 #[test]
 fn a_connection_that_comes_before_the_last_answer_carries_the_release() {
-    let mut stage = silent(2);
-    let mut result = stage.session.start(|masters| async move { release(&masters, &claim()).await });
-    stage.turn();
-    stage.pass(400 * MS);
-    stage.greet_all(1);
+    let mut harness = silent(2);
+    let mut result = harness.session.start(|masters| async move { release(&masters, &claim()).await });
+    harness.turn();
+    harness.pass(400 * MS);
+    harness.greet_all(1);
     // The engine no longer waits for the other master.
-    stage.pass(200 * MS);
-    stage.greet_all(0);
-    stage.world.open(1, |connection| answer_all(connection, Says::Yes));
-    stage.turn();
+    harness.pass(200 * MS);
+    harness.greet_all(0);
+    harness.world.open(1, |connection| answer_all(connection, Says::Yes));
+    harness.turn();
     assert_eq!(result.try_recv().unwrap()[0], Err(Error::Timeout));
-    let told = stage.world.open(0, |connection| connection.unanswered().is_some_and(|command| command[4] == b"key"));
+    let told = harness.world.open(0, |connection| connection.unanswered().is_some_and(|command| command[4] == b"key"));
     assert_eq!(told, Some(true));
 }
 
-impl Stage<'_> {
+impl Harness<'_> {
     fn answer(&mut self, masters: impl IntoIterator<Item = usize>) {
         for master in masters {
             self.world.open(master, |connection| answer_all(connection, Says::Yes));
@@ -107,25 +107,25 @@ const ALL_BUT_ONE: [Result<Release, Error>; 3] = [Ok(Release::Released), Ok(Rele
 
 #[test]
 fn a_release_is_over_when_a_quorum_has_confirmed_it() {
-    let mut stage = Stage::new(3, &[]);
-    let mut result = stage.lock_and_release(&[0, 1, 2]);
+    let mut harness = Harness::new(3, &[]);
+    let mut result = harness.lock_and_release(&[0, 1, 2]);
     assert_eq!(result.try_recv().unwrap(), [const { Ok(Release::Released) }; 3]);
-    let mut result = stage.lock_and_release(&[0, 1]);
+    let mut result = harness.lock_and_release(&[0, 1]);
     assert!(result.try_recv().is_err(), "the third master has half as long again");
-    stage.pass(MS);
+    harness.pass(MS);
     assert_eq!(result.try_recv().unwrap(), ALL_BUT_ONE);
-    let sent = stage.world.open(2, |connection| connection.names()).unwrap();
+    let sent = harness.world.open(2, |connection| connection.names()).unwrap();
     assert_eq!(sent[sent.len() - 2..], ["SET", "EVALSHA"]);
-    assert!(!stage.session.awaits(None), "the release follows the `SET` on the same connection");
+    assert!(!harness.session.awaits(None), "the release follows the `SET` on the same connection");
 }
 
 #[test]
 fn the_first_release_of_a_connection_brings_the_script() {
-    let mut stage = Stage::new(3, &[]);
-    let mut result = stage.lock_and_release(&[0, 1]);
-    stage.pass(MS);
+    let mut harness = Harness::new(3, &[]);
+    let mut result = harness.lock_and_release(&[0, 1]);
+    harness.pass(MS);
     assert_eq!(result.try_recv().unwrap(), ALL_BUT_ONE);
-    let sent = stage.world.open(2, |connection| connection.names()).unwrap();
+    let sent = harness.world.open(2, |connection| connection.names()).unwrap();
     assert_eq!(sent[sent.len() - 2..], ["SET", "EVAL"], "there is no later answer to wait for");
 }
 
@@ -145,14 +145,14 @@ impl Background for Noted {
 #[test]
 fn nothing_is_owed_for_a_lock_that_others_hold() {
     let noted = Noted::default();
-    let mut stage = Stage::owing(3, &[], Arc::new(Owed::new(Box::new(noted.clone()))));
-    let request = Request { tries: 1, ..stage.request() };
+    let mut harness = Harness::owing(3, &[], Arc::new(Owed::new(Box::new(noted.clone()))));
+    let request = Request { tries: 1, ..harness.request() };
     let (_keep, cancel) = oneshot::channel();
-    let mut result = stage.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
-    stage.turn();
+    let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
+    harness.turn();
     for _ in ["SET", "its release"] {
-        (0..3).for_each(|master| _ = stage.world.open(master, |connection| answer_all(connection, Says::No)));
-        stage.turn();
+        (0..3).for_each(|master| _ = harness.world.open(master, |connection| answer_all(connection, Says::No)));
+        harness.turn();
     }
     assert!(result.try_recv().unwrap().is_err());
     assert!(!noted.0.load(Ordering::Relaxed), "the third master has answered like the other two");
@@ -161,24 +161,24 @@ fn nothing_is_owed_for_a_lock_that_others_hold() {
 /// Takes a lock while the third master is still connecting. Its connection is ready soon after the grant. Returns how
 /// many grants the caller is told of.
 fn grants_where_one_connects_late(is_last_call: bool) -> usize {
-    let mut stage = silent(3);
-    let (request, (_keep, cancel)) = (stage.request(), oneshot::channel());
-    let mut result = stage.session.start(|masters| async move {
+    let mut harness = silent(3);
+    let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
+    let mut result = harness.session.start(|masters| async move {
         masters.expect_last_call(is_last_call);
         acquire(&masters, &request, cancel.fuse()).await
     });
-    stage.turn();
+    harness.turn();
     for master in [0, 1] {
-        stage.greet_all(master);
-        stage.world.open(master, |connection| answer_all(connection, Says::Yes));
+        harness.greet_all(master);
+        harness.world.open(master, |connection| answer_all(connection, Says::Yes));
     }
-    stage.turn();
+    harness.turn();
     assert_eq!(result.try_recv().is_err(), is_last_call);
-    stage.pass(5 * MS);
-    stage.greet_all(2);
-    stage.world.open(2, |connection| answer_all(connection, Says::Yes));
-    stage.turn();
-    let sent = stage.world.open(2, |connection| connection.names()).unwrap();
+    harness.pass(5 * MS);
+    harness.greet_all(2);
+    harness.world.open(2, |connection| answer_all(connection, Says::Yes));
+    harness.turn();
+    let sent = harness.world.open(2, |connection| connection.names()).unwrap();
     assert!(sent.contains(&"SET".to_owned()));
     result.try_recv().map_or(0, |held| held.unwrap().votes.iter().filter(|vote| vote.is_ok()).count())
 }
@@ -197,68 +197,70 @@ fn extension(claim: Arc<Claim>, valid_until: Instant) -> extend::Request {
 #[test]
 fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted() {
     for is_counted in [false, true] {
-        let mut stage = Stage::unfinished(3);
-        let (request, (_keep, cancel)) = (stage.request(), oneshot::channel());
-        let mut result = stage.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
-        stage.turn();
+        let mut harness = Harness::unfinished(3);
+        let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
+        let mut result =
+            harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
+        harness.turn();
         for master in [0, 1] {
-            stage.world.open(master, |connection| answer_all(connection, Says::Yes));
+            harness.world.open(master, |connection| answer_all(connection, Says::Yes));
         }
-        stage.turn();
+        harness.turn();
         let held = result.try_recv().unwrap().unwrap();
         assert!(held.claim.is_unanswered_at(2) && !held.claim.is_unanswered_at(1));
         assert!(!is_counted || held.claim.decide(2, Decision::Counted));
-        stage.pass(2000 * MS);
+        harness.pass(2000 * MS);
         assert!(!held.claim.is_unanswered_at(2), "the connection was closed");
-        let last = stage.world.nth(2, |connection| connection.names()).pop().unwrap();
+        let last = harness.world.nth(2, |connection| connection.names()).pop().unwrap();
         assert_eq!(last, if is_counted { "SET" } else { "EVAL" });
     }
 }
 
 #[test]
 fn an_extension_does_not_count_a_master_to_which_a_release_is_on_its_way() {
-    let mut stage = Stage::new(1, &[]);
-    let request = extension(claim(), stage.world.now().after(1000 * MS));
+    let mut harness = Harness::new(1, &[]);
+    let request = extension(claim(), harness.world.now().after(1000 * MS));
     assert!(request.claim.decide(0, Decision::Withdrawn));
-    let mut result = stage.session.start(|masters| async move { extend(&masters, &request).await });
-    stage.turn();
-    stage.world.open(0, |connection| connection.answer(b"$3\r\nkey\r\n"));
-    stage.turn();
+    let mut result = harness.session.start(|masters| async move { extend(&masters, &request).await });
+    harness.turn();
+    harness.world.open(0, |connection| connection.answer(b"$3\r\nkey\r\n"));
+    harness.turn();
     assert_eq!(result.try_recv().unwrap().unwrap_err(), [Err(Error::Withdrawn)]);
 }
 
 #[test]
 fn an_extension_that_is_over_is_sent_to_no_master() {
-    let mut stage = silent(1);
-    let request = extension(claim(), stage.world.now().after(100 * MS));
-    let mut result = stage.session.start(|masters| async move { extend(&masters, &request).await });
-    stage.turn();
-    stage.pass(100 * MS);
+    let mut harness = silent(1);
+    let request = extension(claim(), harness.world.now().after(100 * MS));
+    let mut result = harness.session.start(|masters| async move { extend(&masters, &request).await });
+    harness.turn();
+    harness.pass(100 * MS);
     assert!(result.try_recv().unwrap().is_err());
-    stage.session.park();
-    stage.world.pass(2000 * MS);
-    stage.session.unpark();
-    stage.turn();
-    stage.greet_all(0);
-    let command = stage.world.open(0, |connection| connection.unanswered().cloned());
+    harness.session.park();
+    harness.world.pass(2000 * MS);
+    harness.session.unpark();
+    harness.turn();
+    harness.greet_all(0);
+    let command = harness.world.open(0, |connection| connection.unanswered().cloned());
     assert_eq!(command, Some(None));
 }
 
 #[test]
 fn an_answer_that_lay_there_while_the_connection_was_idle_does_not_make_it_one_in_use() {
-    let mut stage = silent(1);
-    let tell = |stage: &Stage<'_>| stage.session.start(|masters| async move { release(&masters, &claim()).await });
-    let first = tell(&stage);
-    stage.turn();
-    stage.greet_all(0);
-    stage.world.nth(0, |connection| answer_all(connection, Says::Yes));
-    stage.session.park();
-    stage.world.pass(2000 * MS);
-    stage.session.unpark();
-    stage.turn();
-    let second = tell(&stage);
-    stage.turn();
-    stage.pass(100 * MS);
-    assert_eq!(stage.world.open(0, |newest| newest.names()).unwrap(), ["HELLO"]);
+    let mut harness = silent(1);
+    let tell =
+        |harness: &Harness<'_>| harness.session.start(|masters| async move { release(&masters, &claim()).await });
+    let first = tell(&harness);
+    harness.turn();
+    harness.greet_all(0);
+    harness.world.nth(0, |connection| answer_all(connection, Says::Yes));
+    harness.session.park();
+    harness.world.pass(2000 * MS);
+    harness.session.unpark();
+    harness.turn();
+    let second = tell(&harness);
+    harness.turn();
+    harness.pass(100 * MS);
+    assert_eq!(harness.world.open(0, |newest| newest.names()).unwrap(), ["HELLO"]);
     drop((first, second));
 }

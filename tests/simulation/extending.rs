@@ -192,7 +192,7 @@ impl World {
         let by_key = || Claim::of_key(claim.resources.clone(), claim.key.clone(), Arc::clone(&claim.script));
         let claim = if hold.is_plain { Arc::new(by_key()) } else { Arc::clone(&claim) };
         self.log(|| format!("worker {worker} extends, op {}", hold.op));
-        self.stir(hold.op);
+        self.note_change(hold.op);
         let now = self.shown(client);
         if hold.is_plain {
             // The extension may take effect even if it seems to fail.

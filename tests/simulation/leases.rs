@@ -27,13 +27,13 @@ use super::worker::Worker;
 use super::world::{Event, World};
 
 /// What a holder is told about its lease.
-enum Told {
+enum LeaseEvent {
     Asked { was_extended: bool, began: Instant },
     Lost(Reason),
 }
 
 /// What was told, and the operation that the lease belongs to.
-type Inbox = Arc<Mutex<Vec<(usize, Told)>>>;
+type Inbox = Arc<Mutex<Vec<(usize, LeaseEvent)>>>;
 
 struct Recorder {
     clock: Arc<Clock>,
@@ -42,7 +42,7 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn tell(&self, told: Told) {
+    fn tell(&self, told: LeaseEvent) {
         open(&self.inbox).push((self.op, told));
     }
 }
@@ -51,11 +51,11 @@ impl Listener for Recorder {
     fn asked(&self, was_extended: bool, took: Duration) {
         // Read the clock now: on a busy machine, it shows more at the end of the turn.
         let began = Instant::from_zero(Duration::from_nanos(self.clock.shown())).before(took);
-        self.tell(Told::Asked { was_extended, began });
+        self.tell(LeaseEvent::Asked { was_extended, began });
     }
 
     fn lost(&self, reason: Reason) {
-        self.tell(Told::Lost(reason));
+        self.tell(LeaseEvent::Lost(reason));
     }
 
     fn renew(&self, _: Ttl) {
@@ -446,11 +446,11 @@ impl World {
         }
     }
 
-    fn note_lease_event(&mut self, op: usize, told: &Told) {
+    fn note_lease_event(&mut self, op: usize, told: &LeaseEvent) {
         let book = self.leases.books.get_mut(&op).unwrap();
         let client = self.workers[book.worker].client;
         match *told {
-            Told::Asked { was_extended, began } => {
+            LeaseEvent::Asked { was_extended, began } => {
                 book.is_extending = false;
                 let ends = [book.abandoned_at, book.released_at.map(|(shown, _)| shown)];
                 let end = ends.into_iter().flatten().min();
@@ -464,7 +464,7 @@ impl World {
                     self.check_failed_extension(op, client, began);
                 }
             }
-            Told::Lost(reason) => {
+            LeaseEvent::Lost(reason) => {
                 self.oracle.losses += 1;
                 self.log(|| format!("op {op}: LOST, {reason:?}"));
                 self.check_told(op);
@@ -584,7 +584,7 @@ impl World {
         let is_over = self.is_given_up(op);
         let book = self.leases.books.get_mut(&op).unwrap();
         if !std::mem::replace(&mut book.is_extending, true) {
-            self.stir(op);
+            self.note_change(op);
         }
         if is_over && !self.is_held_back(conn) {
             self.violation(Rule::GoesOn, &format!("op {op} is extended on connection {conn} after its release"));

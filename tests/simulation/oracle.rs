@@ -66,7 +66,7 @@ pub enum Rule {
     /// A client refreshes its place in the queue about once in a second, and not each time that others do.
     Restless,
     /// A client that no longer waits leaves the queue.
-    StillInLine,
+    StillQueued,
     /// No call fails with "too few masters" while a quorum is well and was not asked.
     RefusedUnasked,
     /// If an extension fails because too many masters have lost the lock, and they can say so, the caller is told that
@@ -112,7 +112,7 @@ impl Rule {
         Self::Overslept,
         Self::Storm,
         Self::Restless,
-        Self::StillInLine,
+        Self::StillQueued,
         Self::RefusedUnasked,
         Self::Unheard,
         Self::OutOfReach,
@@ -151,7 +151,7 @@ pub struct Op {
     is_linked: bool,
     pub keys: Vec<Vec<u8>>,
     /// How often the holders of its resources did something while it waited.
-    pub stirred: u64,
+    pub changes: u64,
     /// When its last attempt began, or it ended.
     pub last_tried: Nanos,
 }
@@ -350,7 +350,7 @@ impl World {
             is_contended,
             is_linked,
             keys: Vec::new(),
-            stirred: 0,
+            changes: 0,
             last_tried: self.now(),
         });
         self.log(|| format!("worker {worker} locks, op {op}"));
@@ -394,7 +394,7 @@ impl World {
         let entry = &mut self.oracle.ops[op];
         (entry.began, entry.began_local, entry.paused_before, entry.bound) = (now, began_local, paused_before, bound);
         let worker = entry.worker;
-        self.stir(op);
+        self.note_change(op);
         self.log(|| format!("worker {worker} unlocks, op {op}"));
     }
 
@@ -638,7 +638,7 @@ impl World {
         self.oracle.contended += u64::from(entry.is_contended);
         self.look_for_places_later(op);
         self.check_turn(op);
-        self.stir(op);
+        self.note_change(op);
         self.check_deadline(op);
         self.check_votes(op, key, &held.votes);
         self.check_at_once(op, true);
@@ -942,7 +942,7 @@ impl World {
         let waits = |op: &Op| op.is_waiting && op.resources.contains(&resource);
         // All of them try at once, and each failed try wakes the others.
         let count = self.oracle.ops.iter().filter(|op| waits(op)).count() as u64;
-        self.oracle.ops.iter_mut().filter(|op| waits(op)).for_each(|op| op.stirred += count);
+        self.oracle.ops.iter_mut().filter(|op| waits(op)).for_each(|op| op.changes += count);
         self.oracle.deleted.insert(resource, self.now());
     }
 

@@ -409,7 +409,7 @@ impl World {
             }
             Event::Step { worker } => self.step(worker),
             Event::Cancel { worker, op } => self.cancel(worker, op),
-            Event::Fault { index } => self.befall(index),
+            Event::Fault { index } => self.inject_fault(index),
             Event::Recover { master } => self.recover(master),
             Event::Break { client, master } => self.reset_all(client, master),
             Event::Resume { client } => self.resume(client),
@@ -486,7 +486,7 @@ impl World {
     }
 
     /// A fault of the plan happens.
-    fn befall(&mut self, index: usize) {
+    fn inject_fault(&mut self, index: usize) {
         let (now, fault) = (self.now(), self.plan.faults[index].1.clone());
         self.oracle.changes += 1;
         self.log(|| format!("FAULT {fault:?}"));

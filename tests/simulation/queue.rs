@@ -9,10 +9,10 @@ use super::world::{Event, World};
 
 impl World {
     /// The holder of a lock did something that may wake the clients that wait for it.
-    pub fn stir(&mut self, op: usize) {
+    pub fn note_change(&mut self, op: usize) {
         let resources = self.oracle.ops[op].resources.clone();
         let waiting = |other: &&mut Op| other.is_waiting && other.meets(&resources);
-        self.oracle.ops.iter_mut().filter(waiting).for_each(|other| other.stirred += 1);
+        self.oracle.ops.iter_mut().filter(waiting).for_each(|other| other.changes += 1);
     }
 
     /// Whether the client has had no trouble so far. Its waits are then as short as possible.
@@ -36,7 +36,7 @@ impl World {
         }
         if storm {
             let entry = &self.oracle.ops[op];
-            let what = format!("op {op}: {} attempts, stirred {} times", entry.keys.len(), entry.stirred);
+            let what = format!("op {op}: {} attempts, {} changes of the lock", entry.keys.len(), entry.changes);
             self.violation(Rule::Storm, &what);
         }
     }
@@ -81,7 +81,7 @@ impl World {
         let queues = [resources.iter().min().unwrap(), &b"::"[..]].concat();
         let places: usize = self.nodes.iter().map(|node| node.master.listed(&queues)).sum();
         if places > 0 {
-            self.violation(Rule::StillInLine, &format!("op {op}: {places} stand in the queue for it"));
+            self.violation(Rule::StillQueued, &format!("op {op}: {places} stand in the queue for it"));
         }
     }
 
@@ -89,7 +89,7 @@ impl World {
     fn is_storm(&self, op: &Op) -> bool {
         let waited = self.now() - op.began;
         let pauses = 2 * waited / self.plan.retry_delay;
-        op.keys.len() as u64 > 8 * (op.stirred + 1) + pauses
+        op.keys.len() as u64 > 8 * (op.changes + 1) + pauses
     }
 
     /// A client refreshes its ticket, or the queue. It does so every second, and when it becomes the first. If a
@@ -118,12 +118,12 @@ impl World {
             return;
         }
         let sorted = |op: &Op| op.resources.iter().cloned().collect::<BTreeSet<_>>();
-        let in_line = 24 * self.plan.longest_delay();
+        let time_to_join = 24 * self.plan.longest_delay();
         let is_before = |other: &&Op| {
             // A caller that wants several locks may be passed by one that wants only the free ones.
             let same = other.session == entry.session && sorted(other) == sorted(entry);
             let waits = other.is_waiting && !other.is_cancelled && !self.is_at_its_end(other);
-            same && waits && other.began + in_line < entry.began
+            same && waits && other.began + time_to_join < entry.began
         };
         if let Some(other) = self.oracle.ops.iter().find(is_before) {
             let what = format!("op {op} before that of worker {}", other.worker);
