@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -47,3 +48,24 @@ def test_acquiring_100_000_names_in_one_call_leaves_no_key(masters):
     # If a server needs longer than a round, it gets its releases over a connection that the client has given up.
     wait_until(lambda: [server.admin.dbsize() for server in servers] == [0, 0, 0], what="the end of all keys")
     nothing_left(servers)
+
+
+def test_unlocks_of_tasks_at_the_same_time_are_all_counted(masters):
+    adlm = AsyncRedlock([server.url for server in masters(1)])
+
+    async def main():
+        locks = [await adlm.lock(number, TTL) for number in range(10)]
+        await asyncio.gather(*map(adlm.unlock, locks))
+
+    asyncio.run(main())
+    assert adlm.stats().released == 10
+
+
+def test_unlocks_of_threads_at_the_same_time_are_all_counted(masters):
+    dlm = Redlock([server.url for server in masters(1)])
+    first, second = dlm.lock("first", TTL), dlm.lock("second", TTL)
+    with ThreadPoolExecutor(1) as other:
+        # The other thread unlocks while this one is in its call.
+        dlm.hooks = [lambda call: other.submit(dlm.unlock, second).result() if "first" in call.resources else None]
+        dlm.unlock(first)
+    assert dlm.stats().released == 2

@@ -473,7 +473,8 @@ class Redlock:
             lock.release()
             return
         backend = self._backend()
-        backend.activity.released += Vote.RELEASED in backend.release((lock.resource,), lock.key)
+        votes = backend.release((lock.resource,), lock.key)
+        backend.activity.released += Vote.RELEASED in votes
 
     # -- the same, with reasons ----------------------------------------------------------------------------------------
 

@@ -474,7 +474,8 @@ class AsyncRedlock:
         if isinstance(lock, AsyncLease):
             await lock.release()
             return
-        self._activity.released += Vote.RELEASED in await self._backend().release((lock.resource,), lock.key)
+        votes = await self._backend().release((lock.resource,), lock.key)
+        self._activity.released += Vote.RELEASED in votes
 
     # -- the same, with reasons ----------------------------------------------------------------------------------------
 
