@@ -79,7 +79,7 @@ def _relay(
         relay.run(hold, seconds)
         record.commands = (masters.commands() - before) / len(relay.times)
         relay.end()
-    except Unable as error:  # some still wait: no more relays with this workers
+    except Unable as error:  # some still wait: no more relays with these workers
         record.trouble = workers[0].trouble = str(error)
     record.fill(relay.times)
     record.least, record.most = min(relay.held.values()), max(relay.held.values())

@@ -124,7 +124,7 @@ impl Waiter {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     /// The tickets in the queue, and whether the queue has no TTL.
-    line: Vec<u8>,
+    list: Vec<u8>,
     is_kept: bool,
     /// The tickets that exist. Bit n stands for ticket n.
     alive: u64,
@@ -175,14 +175,14 @@ impl State {
     }
 
     fn place(&self, ticket: u8) -> Option<usize> {
-        self.line.iter().position(|&other| other == ticket)
+        self.list.iter().position(|&other| other == ticket)
     }
 
     /// Returns a ticket that is stored nowhere and that no waiter remembers. It is as good as a new one.
     fn fresh_ticket(&self) -> u8 {
         let is_known = |ticket: u8| {
             let remembers = |waiter: &Waiter| waiter.ticket == ticket || waiter.before == ticket;
-            self.is_alive(ticket) || self.line.contains(&ticket) || self.waiters.iter().any(remembers)
+            self.is_alive(ticket) || self.list.contains(&ticket) || self.waiters.iter().any(remembers)
         };
         (1..64).find(|&ticket| !is_known(ticket)).unwrap_or_default()
     }
@@ -203,9 +203,9 @@ impl State {
 
     fn remove(&mut self, ticket: u8) {
         if let Some(place) = self.place(ticket) {
-            self.line.remove(place);
+            self.list.remove(place);
         }
-        self.is_kept &= !self.line.is_empty();
+        self.is_kept &= !self.list.is_empty();
     }
 
     /// Makes a waiter watch the ticket `before`.
@@ -216,18 +216,18 @@ impl State {
 
     /// Renames waiters and tickets, so that states are equal if only these names differ.
     fn rename(&mut self) {
-        let place = |ticket: u8| self.line.iter().position(|&other| other == ticket);
+        let place = |ticket: u8| self.list.iter().position(|&other| other == ticket);
         self.waiters.sort_unstable_by_key(|waiter| (place(waiter.ticket), waiter.health, waiter.phase));
         let of_waiters = self.waiters.iter().flat_map(|waiter| [waiter.ticket, waiter.before]);
         let others = (1..64).filter(|&ticket| self.is_alive(ticket));
         let mut names = vec![0];
-        for ticket in self.line.iter().copied().chain(of_waiters).chain(others) {
+        for ticket in self.list.iter().copied().chain(of_waiters).chain(others) {
             if !names.contains(&ticket) {
                 names.push(ticket);
             }
         }
         let name = |ticket: u8| names.iter().zip(0..).find(|(old, _)| **old == ticket).map_or(0, |(_, new)| new);
-        self.line.iter_mut().for_each(|ticket| *ticket = name(*ticket));
+        self.list.iter_mut().for_each(|ticket| *ticket = name(*ticket));
         for waiter in &mut self.waiters {
             (waiter.ticket, waiter.before) = (name(waiter.ticket), name(waiter.before));
         }
@@ -242,7 +242,7 @@ impl State {
 
     /// Whether the queue may expire. It is refreshed together with each ticket, and has twice its TTL.
     fn may_expire_line(&self) -> bool {
-        self.alive == 0 && !self.line.is_empty() && !self.is_kept
+        self.alive == 0 && !self.list.is_empty() && !self.is_kept
     }
 
     fn expire_all(&mut self) {
@@ -252,7 +252,7 @@ impl State {
             }
         }
         if self.may_expire_line() {
-            self.line.clear();
+            self.list.clear();
         }
     }
 
@@ -269,13 +269,13 @@ impl State {
         let waiting = || self.waiters.iter().filter(|waiter| waiter.runs() && waiter.is_queued());
         let knows_place = |waiter: &Waiter| match self.place(waiter.ticket) {
             Some(0) => waiter.phase == Phase::First,
-            Some(1) => waiter.phase == Phase::Second && waiter.before == self.line[0],
-            Some(place) => waiter.phase == Phase::Waiting && waiter.before == self.line[place - 1],
+            Some(1) => waiter.phase == Phase::Second && waiter.before == self.list[0],
+            Some(place) => waiter.phase == Phase::Waiting && waiter.before == self.list[place - 1],
             None => false,
         };
         let tickets = waiting().fold(0, |tickets, waiter| tickets | 1 << waiter.ticket);
-        let first = &self.line[..self.line.len().min(waiting().count())];
-        let is_closed = first.iter().all(|ticket| tickets & 1 << ticket != 0) && (tickets > 0 || self.line.is_empty());
+        let first = &self.list[..self.list.len().min(waiting().count())];
+        let is_closed = first.iter().all(|ticket| tickets & 1 << ticket != 0) && (tickets > 0 || self.list.is_empty());
         is_closed && self.alive == tickets && waiting().all(knows_place)
     }
 }
@@ -329,15 +329,15 @@ impl Queue {
                 Phase::Push
             }
             Phase::Push => {
-                state.is_kept |= self.rule == Rule::TtlApart && state.line.is_empty();
-                state.line.push(ticket);
+                state.is_kept |= self.rule == Rule::TtlApart && state.list.is_empty();
+                state.list.push(ticket);
                 if state.is_kept { Phase::Expire } else { Phase::Look }
             }
             Phase::Expire => {
                 state.is_kept = false;
                 Phase::Look
             }
-            Phase::Look => match state.line[..] {
+            Phase::Look => match state.list[..] {
                 [only] if only == ticket => Phase::Announce,
                 [.., before, last] if last == ticket => state.watch(index, before),
                 _ => Phase::Find,
@@ -350,7 +350,7 @@ impl Queue {
                     Phase::Join
                 }
             },
-            Phase::Place(place) => match state.line.get(place - 1..=place) {
+            Phase::Place(place) => match state.list.get(place - 1..=place) {
                 Some(&[before, found]) if found == ticket => state.watch(index, before),
                 _ => Phase::Find,
             },
@@ -360,7 +360,7 @@ impl Queue {
                 (waiter.is_watching, waiter.is_told, waiter.has_timer) = (true, false, has_timer);
                 Phase::Top(has_timer)
             }
-            Phase::Top(is_alive) => match state.line.iter().take(2).position(|&other| other == ticket) {
+            Phase::Top(is_alive) => match state.list.iter().take(2).position(|&other| other == ticket) {
                 Some(0) => Phase::Announce,
                 Some(_) if is_alive || self.rule == Rule::TrustsFirst => Phase::Second,
                 _ if !is_alive => Phase::Remove,
@@ -487,7 +487,7 @@ impl Model for Queue {
                 state.waiters[index].health = Health::CutOff;
             }
             Action::Expire(ticket) if last.may_expire(ticket) => state.delete(ticket),
-            Action::ExpireLine if last.may_expire_line() => state.line.clear(),
+            Action::ExpireLine if last.may_expire_line() => state.list.clear(),
             _ => return None,
         }
         state.rename();

@@ -42,7 +42,7 @@ pub struct Extension {
     ttl: Ttl,
     session: usize,
     claim: Arc<Claim>,
-    is_kept: bool,
+    is_renewed: bool,
     pub valid_until: Option<Instant>,
     began_local: Nanos,
     began_shown: Instant,
@@ -206,7 +206,7 @@ impl World {
             ttl,
             session,
             claim: Arc::clone(&claim),
-            is_kept: hold.keeps,
+            is_renewed: hold.keeps,
             valid_until,
             began_local: self.clients[client].clock.steady(),
             began_shown: now,
@@ -337,7 +337,7 @@ impl World {
         let is_set = self.masters_set(op, &extension.claim.key);
         let arrived = extension.set_at_start.iter().zip(is_set).filter(|&(&before, now)| now && !before).count();
         let is_revived = held_at_start + arrived < quorum::majority(self.nodes.len());
-        if is_revived && !extension.is_kept && self.plan.broken.is_none() {
+        if is_revived && !extension.is_renewed && self.plan.broken.is_none() {
             self.violation(Rule::Revived, &format!("op {op} was on {held_at_start} masters and is extended"));
         }
     }
@@ -384,7 +384,7 @@ impl World {
         // After a release, the extension asks no more masters. The release may also remove the lock before the
         // extension asks.
         let goes_on = !extension.claim.has_release_begun() && !self.is_being_released(op);
-        let counts = had_time && in_time && !paused && goes_on && !extension.is_kept && self.plan.broken.is_none();
+        let counts = had_time && in_time && !paused && goes_on && !extension.is_renewed && self.plan.broken.is_none();
         if counts && could >= needed && !was_heard {
             let what = format!("op {op}: {could} masters had lost it, and it ends with {how}");
             self.violation(Rule::Unheard, &what);

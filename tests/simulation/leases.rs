@@ -109,7 +109,7 @@ enum Task {
 struct Book {
     lease: Arc<SharedLease>,
     worker: usize,
-    is_kept: bool,
+    is_renewed: bool,
     /// Whether an extension was written and has not ended yet.
     is_extending: bool,
     /// When its holder dropped it, by the client's clock.
@@ -191,7 +191,7 @@ impl World {
         let book = Book {
             lease: Arc::clone(&lease),
             worker,
-            is_kept: false,
+            is_renewed: false,
             is_extending: false,
             abandoned_at: None,
             released_at: None,
@@ -207,7 +207,7 @@ impl World {
     pub fn renew(&mut self, op: usize) -> Option<Nanos> {
         let Leases { habits, random, books, .. } = &mut self.leases;
         let book = books.get_mut(&op).unwrap();
-        book.is_kept = true;
+        book.is_renewed = true;
         let (lease, client) = (Arc::clone(&book.lease), self.workers[book.worker].client);
         let after = random.random_bool(habits.extends).then(|| random.random_range(0..=self.plan.ttl_ms * MS * 3 / 2));
         let longest = habits.max_hold.map(Duration::from_millis);
@@ -233,8 +233,8 @@ impl World {
     }
 
     /// Whether the lease is renewed.
-    pub fn is_kept(&self, op: usize) -> bool {
-        self.leases.books.get(&op).is_some_and(|book| book.is_kept)
+    pub fn is_renewed(&self, op: usize) -> bool {
+        self.leases.books.get(&op).is_some_and(|book| book.is_renewed)
     }
 
     /// Whether a caller that extends a plain lock says until when the lock is valid.
@@ -498,7 +498,7 @@ impl World {
 
     /// Checks that the holder of a renewed lease learns of its loss before the validity ends.
     pub fn check_told(&mut self, op: usize) {
-        let Some(Book { lease, worker, is_kept: true, .. }) = self.leases.books.get(&op) else { return };
+        let Some(Book { lease, worker, is_renewed: true, .. }) = self.leases.books.get(&op) else { return };
         let client = self.workers[*worker].client;
         let expires_at = lease.with(|state| state.expires_at());
         let absent_until = self.clients[client].paused_until.max(self.leases.drivers[client].late_until);
@@ -513,7 +513,7 @@ impl World {
 
     /// Whether the holder was told that its validity is over. This only matters if the lease is renewed.
     pub fn was_told(&self, op: usize) -> bool {
-        self.leases.books.get(&op).is_none_or(|book| !book.is_kept || book.lease.with(|state| state.has_ended()))
+        self.leases.books.get(&op).is_none_or(|book| !book.is_renewed || book.lease.with(|state| state.has_ended()))
     }
 
     fn note_released(&mut self) {
@@ -667,7 +667,8 @@ impl World {
 
     /// Whether a lock is renewed, or is being extended by hand.
     pub fn is_extended(&self, op: usize) -> bool {
-        self.leases.books.get(&op).is_some_and(|book| book.is_kept) || self.extensions.iter().any(|each| each.op == op)
+        self.leases.books.get(&op).is_some_and(|book| book.is_renewed)
+            || self.extensions.iter().any(|each| each.op == op)
     }
 
     /// Whether the driver released it, but was not scheduled all the time.

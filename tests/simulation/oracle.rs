@@ -848,9 +848,9 @@ impl World {
         let sent = self.oracle.attempts.get(key).into_iter().flat_map(|attempt| &attempt.conns);
         let of_idle = |conn: &Conn| conn.master == master && !self.slots[conn.session].attended;
         // On a master where the lock had expired before a late extension, it stays away if its deadline was not known.
-        let is_kept = self.is_kept(op);
+        let is_renewed = self.is_renewed(op);
         sent.map(|&conn| &self.conns[conn]).any(of_idle)
-            || self.facts_of(op, key, master).iter().any(|facts| facts.released || facts.not_there && !is_kept)
+            || self.facts_of(op, key, master).iter().any(|facts| facts.released || facts.not_there && !is_renewed)
     }
 
     /// What a master really did with a key, for each resource of an operation.
