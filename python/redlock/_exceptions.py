@@ -1,4 +1,4 @@
-"""The exceptions that callers catch."""
+"""The exceptions that callers catch, and how they are made from the masters' votes."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any

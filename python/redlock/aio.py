@@ -70,7 +70,8 @@ class CancelScope:
     """
 
     def __init__(self) -> None:
-        self.task = task = cast("asyncio.Task[Any]", asyncio.current_task())  # a coroutine runs in a task
+        task = cast("asyncio.Task[Any]", asyncio.current_task())  # a coroutine runs in a task
+        self.task: asyncio.Task[Any] = task
         self._cancelling = task.cancelling() if hasattr(task, "cancelling") else 0  # 3.10 does not count them
         self._is_cancelled = False
 

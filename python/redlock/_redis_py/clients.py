@@ -64,7 +64,7 @@ _TWINS: dict[object, Any] = {
 _ASYNC_POOLS = (redis.asyncio.ConnectionPool, redis.asyncio.BlockingConnectionPool)
 
 
-class _NotNativeError(Exception):
+class NotNativeError(Exception):
     """The engine cannot replace a client. The text says why, without the values of settings."""
 
 
@@ -151,7 +151,7 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
     """Return ``make(source)``. Like redlock-py, raise a Warning for every error, but without secrets in its text."""
     try:
         return make(source)
-    except _NotNativeError:
+    except NotNativeError:
         raise
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
         text = str(error)
@@ -335,7 +335,7 @@ def endpoint_of(server: SupportsSetEval) -> Endpoint | str:
     """
     try:
         return _endpoint(server)
-    except _NotNativeError as error:
+    except NotNativeError as error:
         return str(error)
 
 
@@ -357,9 +357,9 @@ def _endpoint(server: SupportsSetEval) -> Endpoint:
     kind = type(server)
     pool: Any = getattr(server, "connection_pool", None)
     if kind is not redis.client.Redis:
-        raise _NotNativeError(f"it is a {kind.__module__}.{kind.__qualname__}")
+        raise NotNativeError(f"it is a {kind.__module__}.{kind.__qualname__}")
     if type(pool) not in _POOLS or pool.connection_class not in _CONNECTIONS:
-        raise _NotNativeError(f"its connections are of a {type(pool).__qualname__} or a class that is not redis-py's")
+        raise NotNativeError(f"its connections are of a {type(pool).__qualname__} or a class that is not redis-py's")
     secrets = _secrets_of(pool.connection_kwargs)
     # A connection, which is never connected, has the defaults of this version of redis-py. It gets no local settings,
     # since redis-py warns of some of them.
@@ -369,7 +369,7 @@ def _endpoint(server: SupportsSetEval) -> Endpoint:
         is_known = option in _HONOURED or option in _LOCAL_SETTINGS
         is_honoured = value in _ONLY_AS[option] if option in _ONLY_AS else is_known or not value
         if not (is_honoured or (option == "connection_pool" and type(pool) is SentinelPool)):
-            raise _NotNativeError(f"its setting {option}")
+            raise NotNativeError(f"its setting {option}")
     return _or_warning(_read, connection, secrets)
 
 
@@ -419,7 +419,7 @@ def _text(value: object) -> str | None:
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         value = repr(value)
     if not isinstance(value, (str, type(None))):
-        raise _NotNativeError(f"its login has a part that is a {type(value).__qualname__}")
+        raise NotNativeError(f"its login has a part that is a {type(value).__qualname__}")
     return value or None
 
 
@@ -428,7 +428,7 @@ def _place(connection: Connection) -> dict[str, Any]:
         return {"path": connection.path}
     options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
     if not all(name in _TCP_OPTIONS and isinstance(value, int) for name, value in options.items()):
-        raise _NotNativeError("its setting socket_keepalive_options")
+        raise NotNativeError("its setting socket_keepalive_options")
     where = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
     if isinstance(connection, redis.sentinel.SentinelManagedConnection):
         where = _service(connection.connection_pool)
@@ -472,7 +472,7 @@ def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
     for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
         flags &= ~flag
     if flags & ~_KNOWN_FLAGS:
-        raise _NotNativeError("its setting ssl_include_verify_flags")
+        raise NotNativeError("its setting ssl_include_verify_flags")
     return flags
 
 
@@ -482,4 +482,4 @@ def _min_version(version: int | None) -> str | None:
     try:
         return _TLS_VERSIONS[ssl.TLSVersion(version)]
     except (KeyError, ValueError):
-        raise _NotNativeError("its setting ssl_min_version") from None
+        raise NotNativeError("its setting ssl_min_version") from None
