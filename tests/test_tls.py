@@ -119,7 +119,7 @@ CASES["P-521"].refused = "its key is P-521"
 
 
 @pytest.fixture
-def said(caplog):
+def logged(caplog):
     caplog.set_level(logging.DEBUG)
     return lambda: caplog.text
 
@@ -160,17 +160,21 @@ def engine_accepts(place):
     return bool(lock)
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", [*MODES, "system store"])
 @pytest.mark.parametrize("name", CASES)
-def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, said, name, mode):
+def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, monkeypatch, logged, name, mode):
     case = CASES[name]
     ca_file = written(tmp_path / "ca.pem", *(each.pem for each in case.trusted))
-    place = {**served(case), **MODES[mode], "ssl_ca_certs": str(ca_file)}
+    place = served(case)
+    if mode in MODES:
+        place |= {**MODES[mode], "ssl_ca_certs": str(ca_file)}
+    else:  # no settings at all
+        monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
     theirs, ours = redis_py_accepts(place), engine_accepts(place)
     if ours != theirs:
         assert theirs
         assert case.refused
-        assert case.refused in said()
+        assert case.refused in logged()
 
 
 UNUSUAL = ["version 1", "P-521", "common name only", "another name", "expired", "a CA's", "unknown critical extension"]
@@ -213,22 +217,22 @@ CURES_OF_STRICT = {
 
 
 @pytest.mark.parametrize("name", CURES_OF_STRICT)
-def test_the_log_explains_why_a_strict_ssl_context_refuses_a_certificate(served, tmp_path, said, name):
+def test_the_log_explains_why_a_strict_ssl_context_refuses_a_certificate(served, tmp_path, logged, name):
     case = CASES[name]
     ca_file = written(tmp_path / "ca.pem", *(each.pem for each in case.trusted))
     assert not engine_accepts({**served(case), **MODES["new"], "ssl_ca_certs": str(ca_file)})
-    assert CURES_OF_STRICT[name] in said()
+    assert CURES_OF_STRICT[name] in logged()
 
 
 @pytest.mark.parametrize("name", CURES)
-def test_the_log_explains_how_to_fix_a_refused_certificate(served, tmp_path, said, name):
+def test_the_log_explains_how_to_fix_a_refused_certificate(served, tmp_path, logged, name):
     case = CASES[name]
     ca_file = written(tmp_path / "ca.pem", *(each.pem for each in case.trusted))
     assert not engine_accepts({**served(case), **MODES["old"], "ssl_ca_certs": str(ca_file)})
-    assert CURES[name] in said()
+    assert CURES[name] in logged()
 
 
-def test_files_without_a_hashed_name_in_ssl_ca_path_are_not_trusted(served, tmp_path, said):
+def test_files_without_a_hashed_name_in_ssl_ca_path_are_not_trusted(served, tmp_path, logged):
     good = root()
     directory = tmp_path / "cas"
     directory.mkdir()
@@ -240,7 +244,7 @@ def test_files_without_a_hashed_name_in_ssl_ca_path_are_not_trusted(served, tmp_
     written(directory / "0a1b2c3d.0", root("another").pem)
     assert not redis_py_accepts(place)
     assert not engine_accepts(place)
-    assert "UnknownIssuer" in said()
+    assert "UnknownIssuer" in logged()
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl to name the files")
@@ -309,7 +313,7 @@ def test_certificates_replaced_on_disk_are_used_by_the_next_connection(masters, 
 
 
 @pytest.mark.parametrize("name", ["ca.pem", "tls.crt", "tls.key"])
-def test_a_certificate_file_that_breaks_later_is_a_connection_error(masters, fronts, mounted, authority, said, name):
+def test_a_certificate_file_that_breaks_later_is_a_connection_error(masters, fronts, mounted, authority, logged, name):
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=authority.ca)
     where = mounted(authority)
@@ -318,10 +322,10 @@ def test_a_certificate_file_that_breaks_later_is_a_connection_error(masters, fro
     other = Redlock([mutual(front, where)], 5, 0.1)
     (where / name).unlink()
     assert one.lock("r", TTL) is False
-    assert f"{where / name}: cannot be read" in said()
+    assert f"{where / name}: cannot be read" in logged()
     (where / name).write_text("-----BEGIN CERTIFICATE-----\n")
     assert other.lock("r", TTL) is False
-    assert f"{where / name}: expected" in said()
+    assert f"{where / name}: expected" in logged()
     assert front.accepted == 0
     mounted(authority)
     for dlm in (one, other):
