@@ -245,6 +245,16 @@ fn a_master_that_gets_the_lock_late_loses_it_if_another_process_has_released_it(
 }
 
 #[test]
+fn a_late_lock_that_its_own_holder_releases_is_released_without_asking_the_others() {
+    let (mut dialog, held) = Dialog::held("nil");
+    dialog.expect(2, &[("SET r", "OK")]);
+    held.claim.begin_release();
+    dialog.expect_silence(50);
+    dialog.expect(2, &[("EVAL", "1")]);
+    dialog.expect_silence(100);
+}
+
+#[test]
 fn a_master_is_asked_again_only_if_the_others_still_have_the_lock() {
     let (mut dialog, held) = Dialog::held("nil");
     dialog.expect(2, &[("SET r", "nil"), ("EVAL", "another")]);

@@ -72,7 +72,7 @@ mod planted_bugs {
         (Bug::ShunHung, 1_797_840_700_652_220_929),
         (Bug::TrustsLateGrants, 1_797_840_700_652_221_186),
         (Bug::LosesTurn, 1_797_840_700_652_221_301),
-        (Bug::ToldOnce, 1_797_840_700_652_219_966),
+        (Bug::ToldOnce, 1_797_840_700_652_220_646),
         (Bug::AwaitsAll, 674),
     ];
 
