@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 import tarfile
 from pathlib import Path
 
@@ -54,6 +55,44 @@ def run(python, program, *words, cwd=None):
         check=False,
     )
     return done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("installer", ["pip", "uv"])
+def test_redlock_py_over_this_library_is_reported_and_can_be_kept_out(installer, masters, tmp_path):
+    """Follows "Packages that require redlock-py" in docs/migrating.md."""
+
+    def call(*words, code=0):
+        done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def packages(verb, *words):
+        if installer == "uv":
+            return call(ROOT / ".venv/bin/uv", "pip", verb, "--python", "env", *words)
+        return call("env/bin/pip", verb, *(["--yes"] if verb == "uninstall" else []), *words)
+
+    (wheel,) = ROOT.glob("target/wheels/*.whl")
+    doctor = ("env/bin/redlock", "doctor", "--redis", masters(1)[0].url)
+    call(sys.executable, "-m", "venv", "env")
+    packages("install", wheel)
+    packages("install", PACKAGES[0])
+    repair = re.search("has replaced its files.*`pip uninstall (.*?)`", call(*doctor, code=2), re.DOTALL)
+    assert repair
+    packages("uninstall", *repair[1].split())
+
+    for_uv, for_pip = re.findall("```toml\n(.*?)```", (ROOT / "docs/migrating.md").read_text(), re.DOTALL)
+    requirements = [str(wheel), PACKAGES[0]]
+    if installer == "uv":
+        (tmp_path / "pyproject.toml").write_text(for_uv)
+    else:
+        (tmp_path / "no-redlock-py").mkdir()
+        (tmp_path / "no-redlock-py/pyproject.toml").write_text(for_pip)
+        requirements.append("./no-redlock-py")
+    (tmp_path / "requirements.txt").write_text("\n".join(requirements))
+    packages("install", "-r", "requirements.txt")
+    packages("install", "--upgrade", PACKAGES[0], "redlock-py")
+    call("env/bin/python", "-c", "import flask_redlock; from redlock import AsyncRedlock")
+    assert "ok installed" in call(*doctor, code=1)  # it warns of a single master
 
 
 FLASK = """

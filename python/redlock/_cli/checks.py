@@ -8,6 +8,7 @@ from datetime import date
 from importlib import metadata
 from typing import TYPE_CHECKING, NamedTuple
 
+from redlock._cli import REINSTALL
 from redlock._cli.durations import format_duration, percentile
 from redlock._cli.facts import RELEASING
 from redlock._redlock import majority
@@ -445,16 +446,18 @@ def _encryption(case: Case) -> Iterator[Finding]:
 def _installed(_case: Case) -> Iterator[Finding]:
     for other in ("redlock-py", "redlock"):
         try:
-            version = metadata.version(other)
+            version, files = metadata.version(other), metadata.files(other)
         except metadata.PackageNotFoundError:
             continue
+        if files and not any(file.parts[0] == "redlock" for file in files):
+            continue  # a placeholder, as in docs/migrating.md
         yield Finding(
             "installed",
             "wrong",
             None,
             f"{other} {version} is installed, too",
             "both install a package `redlock` and overwrite each other's files",
-            f"pip uninstall {other} redlock-rs; pip install redlock-rs",
+            REINSTALL,
         )
 
 

@@ -106,7 +106,3 @@ def _call(options: argparse.Namespace) -> int:
     # Import only what this subcommand needs: `lock` in a script should not wait for the imports of `doctor`.
     code: int = getattr(importlib.import_module(f"redlock._cli.{module}"), name)(options)
     return code
-
-
-if __name__ == "__main__":
-    main()

@@ -1,0 +1,21 @@
+"""The entry point of the command ``redlock``, under the name that it has in redlock-py.
+
+If redlock-py is installed after this library, it replaces ``redlock/__init__.py`` and adds ``redlock/cli.py``. Python
+prefers a package to a module of the same name. So this package still starts, and can say what has happened.
+"""
+
+import sys
+
+import redlock
+from redlock._cli import REINSTALL
+
+__all__ = ["main"]
+
+if "AsyncRedlock" not in getattr(redlock, "__all__", ()):
+    sys.stderr.write(
+        "error: `import redlock` does not give redlock-rs: the package redlock-py or redlock has replaced its files\n"
+        f"To repair this: {REINSTALL}\n"
+    )
+    sys.exit(2)  # what `redlock doctor` returns if something is wrong
+
+from redlock._cli.main import main
