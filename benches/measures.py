@@ -108,7 +108,7 @@ FULL = Effort(
     turns=20,
     turn=0.06,
     most=100,
-    bound=6.0,
+    bound=TTL + 2.0,  # a library that waits until its own stale keys expire does not hang
     crowds=(1, 4, 16, 64),
     crowd_turns=5,
     relays={"hand-over": ((2, 20), 2.5), "queue": ((2, 20, 200), 10.0)},
@@ -243,6 +243,7 @@ def _take_turns(effort: Effort, contenders: Sequence[Contender], turns: int) -> 
 def _first(contender: Contender, effort: Effort) -> float | None:
     """Measure the first call after a master broke, in microseconds."""
     contender.take_turn(0, 1, effort.bound)
+    contender.spent = 0.0  # one slow call must not cost it the turns that give its median
     return contender.pairs[0] if contender.pairs else None
 
 
@@ -701,31 +702,40 @@ def _start(command: Sequence[str]) -> tuple[float, int, int]:
         return (float(at) - begin) * 1000, max(resident(each) or 0 for each in processes), len(processes)
 
 
-def imports(bench: Bench) -> Iterator[list[Record]]:
-    """Measure what `import redlock` adds to the start of the interpreter, for this library and redlock-py."""
+def first_lock(bench: Bench) -> Iterator[list[Record]]:
+    """Measure the time from the start of a process until it holds a lock, for this library and redlock-py."""
     pythons = {
         library.name: library.command(bench.environments)[0] for library in LIBRARIES if library.adapter == "redlock"
     }
-    extra: dict[str, list[float | None]] = {name: [] for name in pythons}
-    for python in pythons.values():
-        _start_ms(python, "import redlock")
-    for _ in range(bench.effort.starts):
-        for name, python in pythons.items():
-            bare = _start_ms(python, "pass")
-            extra[name].append(_start_ms(python, "import redlock") - bare)
-    records = [Record("import", "", 0, 0, name, "ms") for name in pythons]
+    times: dict[str, list[float | None]] = {name: [] for name in pythons}
+    with setting(bench.kind, 1, Condition.HEALTHY) as masters:
+        for python in pythons.values():
+            _first_lock_ms(python, masters.urls)  # writes the bytecode files
+        for _ in range(bench.effort.starts):
+            for name, python in pythons.items():
+                times[name].append(_first_lock_ms(python, masters.urls))
+    records = [Record("first lock", "", 1, 1, name, "ms") for name in pythons]
     for record in records:
-        record.fill([sample for sample in extra[record.contender] if sample])
+        record.fill([sample for sample in times[record.contender] if sample])
         if record.contender != OURS:
-            record.compare(extra[OURS], extra[record.contender])
+            record.compare(times[OURS], times[record.contender])
     yield records
 
 
-def _start_ms(python: str, code: str) -> float:
-    environment = plain_environment()
-    begin = time.perf_counter()
-    subprocess.run([python, "-c", code], check=True, cwd="/", env=environment)
-    return (time.perf_counter() - begin) * 1000
+FIRST_LOCK = """
+import sys, time, redlock
+manager = redlock.Redlock(sys.argv[1:])
+lock = manager.lock("bench:first", 10_000)
+assert lock
+print(time.time())
+manager.unlock(lock)
+"""
+
+
+def _first_lock_ms(python: str, urls: Sequence[str]) -> float:
+    begin = time.time()
+    held = subprocess.check_output([python, "-c", FIRST_LOCK, *urls], cwd="/", env=plain_environment())
+    return (float(held) - begin) * 1000
 
 
 SCENARIOS: tuple[Callable[[Bench], Iterator[list[Record]]], ...] = (
@@ -742,5 +752,5 @@ SCENARIOS: tuple[Callable[[Bench], Iterator[list[Record]]], ...] = (
     managers,
     exits,
     run,
-    imports,
+    first_lock,
 )

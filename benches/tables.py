@@ -34,7 +34,7 @@ TITLES = {
     "managers": "lock and unlock, a new manager for each pair, N = {masters}; microseconds",
     "exits": "exit of an interpreter with {callers} leases that are renewed, N = {masters}; milliseconds",
     "run": "from the start of a program that locks until its command runs, N = {masters}; milliseconds",
-    "import": "import redlock, beyond a bare interpreter; milliseconds",
+    "first lock": "from the start of a process until it holds its first lock, N = 1; milliseconds",
 }
 
 
@@ -193,7 +193,7 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
         ("MiB", lambda record: number(record.memory and record.memory / 2**20)),
         ("processes", lambda record: str(record.processes)),
     ),
-    "import": (*MEDIAN, *REST),
+    "first lock": (*MEDIAN, *REST),
 }
 
 
