@@ -2,7 +2,6 @@
 # it is read: no web fonts, no external scripts, no analytics.
 site_name: redlock-rs
 site_description: A distributed lock for Python on several Redis or Valkey servers, which replaces redlock-py without a change in your code
-site_url: https://redlock-rs.github.io/redlock-rs/
 site_dir: target/site
 docs_dir: docs
 exclude_docs: |
@@ -43,10 +42,6 @@ theme:
 
 extra:
   generator: false
-  social:
-    - icon: fontawesome/brands/git-alt
-      link: https://github.com/redlock-rs/redlock-rs
-      name: Sources
 
 extra_css: [site.css]
 hooks: [docs/hooks.py]

@@ -87,15 +87,32 @@ def test_the_readme_has_no_hidden_code():
     assert not [block for block in BLOCKS["README.md"] if block.hidden]
 
 
-def test_links_to_the_repository_lead_to_files():
-    """PyPI shows the README, too. Relative links would be broken there."""
-    readme = PAGES["README.md"].read_text()
-    links = re.findall(r"\]\(([^)\s]+)\)|^\[[^\]]+\]: (\S+)$", readme, re.MULTILINE)
-    assert links
-    assert [link for pair in links for link in pair if link and not link.startswith("https://")] == []
-    for name, page in PAGES.items():
-        for path in re.findall(r"redlock-rs/redlock-rs/(?:blob/)?main/([\w./-]+)", page.read_text()):
-            assert (ROOT / path).is_file(), f"{name}: {path}"
+def links(page):
+    """The targets of a page's links and pictures."""
+    return re.findall(r'(?:\]\(|^\[[^\]]+\]: |(?:src|href)=")([^\s")]+)', page.read_text(), re.MULTILINE)
+
+
+@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "SECURITY.md"])
+def test_links_work_in_a_checkout(name):
+    """mkdocs checks the pages of the site."""
+    relative = [link.partition("#") for link in links(ROOT / name) if not link.startswith("https://")]
+    assert relative
+    for path, _, anchor in relative:
+        headings = re.findall(r"^#+ (.*)", (ROOT / (path or name)).read_text(), re.MULTILINE)
+        assert not anchor or anchor in [re.sub(r"[^\w-]", "", each.lower().replace(" ", "-")) for each in headings]
+
+
+def test_the_readme_for_pypi_has_absolute_links(tmp_path):
+    readme = tmp_path / "README.md"
+    readme.write_text(PAGES["README.md"].read_text())
+    github = {"GITHUB_SERVER_URL": "https://example.org", "GITHUB_REPOSITORY": "a/b", "GITHUB_SHA": "c"}
+    subprocess.run([sys.executable, ROOT / ".ci" / "pypi_readme.py"], cwd=tmp_path, env=github, check=True)
+    assert [link for link in links(readme) if not link.startswith(("https://", "#"))] == []
+    assert set(links(readme)) >= {
+        "https://example.org/a/b/raw/c/docs/img/demo.svg",
+        "https://example.org/a/b/blob/c/docs/operating.md#platforms",
+        "https://github.com/SPSCommerce/redlock-py",
+    }
 
 
 def public_names(module):

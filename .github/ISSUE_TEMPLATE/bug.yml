@@ -5,7 +5,7 @@ body:
     attributes:
       value: |
         Two clients that hold one lock, or a password that shows: please report that
-        [privately](https://github.com/redlock-rs/redlock-rs/security/policy).
+        privately, as SECURITY.md describes.
   - type: textarea
     id: what
     attributes:

@@ -37,6 +37,7 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
+      - run: python .ci/pypi_readme.py
       - name: One wheel for all with a GIL (abi3), one without
         uses: PyO3/maturin-action@86b9d133d34bc1b40018696f782949dac11bd380 # v1.49.4
         with:
@@ -71,6 +72,7 @@ jobs:
           python-version: |
             3.14t
             3.10
+      - run: python .ci/pypi_readme.py
       - name: One wheel for all with a GIL (abi3), one without
         uses: PyO3/maturin-action@86b9d133d34bc1b40018696f782949dac11bd380 # v1.49.4
         with:
@@ -104,6 +106,7 @@ jobs:
           python-version: |
             3.14t
             3.13
+      - run: python .ci/pypi_readme.py
       - name: One wheel for all with a GIL (abi3), one without
         uses: PyO3/maturin-action@86b9d133d34bc1b40018696f782949dac11bd380 # v1.49.4
         with:
@@ -126,6 +129,7 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
+      - run: python .ci/pypi_readme.py
       - uses: PyO3/maturin-action@86b9d133d34bc1b40018696f782949dac11bd380 # v1.49.4
         with:
           maturin-version: ${{ env.MATURIN_VERSION }}
