@@ -161,6 +161,7 @@ def test_clock_jump_is_logged_and_clock_guard_excludes_the_master(scripted, capl
         ({"restart_guard": "yes"}, "restart_guard: expected a bool or a TTL in milliseconds, not str"),
         ({"restart_guard": 1.5}, "restart_guard: expected a bool or a TTL in milliseconds, not float"),
         ({"restart_guard": None}, "restart_guard: expected a bool or a TTL in milliseconds, not NoneType"),
+        ({"min_replicas": True}, "min_replicas: expected an int, not bool: True"),
         ({"clock_guard": 1}, "clock_guard: expected a bool, not int"),
     ],
 )
@@ -169,7 +170,8 @@ def test_guards_of_a_wrong_type_are_rejected(wrong, error):
         Redlock(["redis://127.0.0.1:1"], **wrong)
 
 
-def test_guards_with_custom_clients_give_a_warning():
+@pytest.mark.parametrize("guard", [{"restart_guard": True}, {"min_replicas": 1}])
+def test_guards_with_custom_clients_give_a_warning(guard):
     class Custom:
         def set(self, *_, **__):
             return True
@@ -177,5 +179,5 @@ def test_guards_with_custom_clients_give_a_warning():
         def eval(self, *_):
             return 1
 
-    with pytest.raises(Warning, match="restart_guard and clock_guard need masters given as URLs"):
-        Redlock([Custom()], restart_guard=True)
+    with pytest.raises(Warning, match="restart_guard, clock_guard and min_replicas need masters given as URLs"):
+        Redlock([Custom()], **guard)

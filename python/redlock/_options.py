@@ -17,12 +17,14 @@ MAX_DELAY = 1e9
 MAX_OWNER = 256
 # A call with this many tries never ends, so it stands for infinity.
 MAX_TRIES = 2**31 - 1
+# No master has more replicas.
+MAX_REPLICAS = 1000
 
-Guards: TypeAlias = tuple[int | None, bool]
-"""``restart_guard`` and ``clock_guard`` for the engine. The first is the longest TTL in use, in milliseconds (0: the
-longest of this program), or ``None``."""
+Guards: TypeAlias = tuple[int | None, bool, int]
+"""``restart_guard``, ``clock_guard`` and ``min_replicas`` for the engine. The first is the longest TTL in use, in
+milliseconds (0: the longest of this program), or ``None``."""
 
-NO_GUARDS: Guards = (None, False)
+NO_GUARDS: Guards = (None, False, 0)
 
 
 def check_type(name: str, value: object) -> None:
@@ -166,12 +168,12 @@ def _number(name: str, value: float) -> float:
         raise TypeError(f"{name} must be a number, not {type(value).__name__}: {value!r:.80}") from None
 
 
-def guards(restart_guard: object, clock_guard: object) -> Guards:
+def guards(restart_guard: object, clock_guard: object, min_replicas: object) -> Guards:
     """Return the guards of the masters for the engine.
 
     Raises:
-        TypeError: a guard that is neither bool nor, for ``restart_guard``, int.
-        ValueError: a TTL that is not positive.
+        TypeError: a guard of the wrong type.
+        ValueError: a TTL that is not positive, or an impossible number of replicas.
     """
     if not isinstance(restart_guard, int):
         raise TypeError(
@@ -179,12 +181,16 @@ def guards(restart_guard: object, clock_guard: object) -> Guards:
         )
     if not isinstance(clock_guard, bool):
         raise TypeError(f"clock_guard: expected a bool, not {type(clock_guard).__qualname__}")
+    if isinstance(min_replicas, bool) or not isinstance(min_replicas, int):
+        raise TypeError(f"min_replicas: expected an int, not {type(min_replicas).__qualname__}: {min_replicas!r:.80}")
+    if not 0 <= min_replicas <= MAX_REPLICAS:
+        raise ValueError(f"min_replicas: expected a number from 0 to {MAX_REPLICAS}, not {min_replicas}")
     if not isinstance(restart_guard, bool):
         check_ttl(restart_guard)
         if restart_guard < 1:
             raise ValueError(f"restart_guard: expected a TTL of at least 1 ms, not {restart_guard}")
-        return restart_guard, clock_guard
-    return 0 if restart_guard else None, clock_guard
+        return restart_guard, clock_guard, min_replicas
+    return 0 if restart_guard else None, clock_guard, min_replicas
 
 
 class RetryPolicy(NamedTuple):

@@ -132,6 +132,7 @@ class Engine:
         restart_guard_ms: for how many milliseconds to ignore the votes of a master that may have lost its data. If a
             longer TTL is in use here, they are ignored for that time. ``None``: no guard.
         clock_guard: ignore the votes of a master whose clock has jumped.
+        min_replicas: how many replicas must confirm a grant or an extension.
         shares: whether to share sessions with other engines.
 
     Raises:
@@ -144,6 +145,7 @@ class Engine:
         log: Callable[[int, str], None],
         restart_guard_ms: int | None = None,
         clock_guard: bool = False,
+        min_replicas: int = 0,
         *,
         shares: bool = True,
     ) -> Engine: ...

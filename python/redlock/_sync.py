@@ -385,6 +385,7 @@ class Redlock:
         *,
         restart_guard: bool | int = False,
         clock_guard: bool = False,
+        min_replicas: int = 0,
         prefix: Encodable = "",
     ) -> None:
         """Read the connection list. Nothing connects yet.
@@ -401,6 +402,8 @@ class Redlock:
                 the longest ttl in use is over. If other programs use longer ttls than this one, pass the longest in
                 milliseconds. See "Performance, crash recovery and fsync" in the Redis documentation.
             clock_guard: ignore the votes of a master whose clock drifts more than ``clock_drift_factor`` allows.
+            min_replicas: count a master's grant or extension only when this many of its replicas have confirmed it,
+                for which they have 125 ms. See ``WAIT`` in the Redis documentation.
             prefix: put this before each name in Redis, for example ``"app:"``. Locks, errors and logs have the names
                 that were passed.
 
@@ -408,13 +411,13 @@ class Redlock:
             Warning: a master that cannot be used or guarded, or one that is listed twice.
             CannotObtainLock: ``connection_list`` is empty.
             TypeError: ``connection_list`` is not iterable, or ``prefix`` cannot be sent.
-            ValueError: a ``restart_guard`` that is not positive.
+            ValueError: a ``restart_guard`` that is not positive, or a negative ``min_replicas``.
         """
         if prefix:
             encode("prefix", prefix)
             self.prefix = prefix
         try:
-            self._guards = guards(restart_guard, clock_guard)
+            self._guards = guards(restart_guard, clock_guard, min_replicas)
             masters = _redis_py.Masters.of_items(connection_list, self._guards)
             self._masters, self._listed = masters, masters.clients
             if masters.servers is not None or "servers" in self.__dict__ or type(self).servers is not _SERVERS:

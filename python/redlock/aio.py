@@ -393,6 +393,7 @@ class AsyncRedlock:
         *,
         restart_guard: bool | int = False,
         clock_guard: bool = False,
+        min_replicas: int = 0,
         prefix: Encodable = "",
     ) -> None:
         """Read the connection list. Nothing connects yet, and no event loop is needed.
@@ -408,19 +409,22 @@ class AsyncRedlock:
                 ``default_retry_delay``.
             restart_guard: as in :class:`redlock.Redlock`.
             clock_guard: the same.
+            min_replicas: the same.
             prefix: the same.
 
         Raises:
             Warning: a master that cannot be used, or one that is listed twice.
             CannotObtainLock: ``connection_list`` is empty.
             TypeError: ``connection_list`` is not iterable, or ``prefix`` cannot be sent.
-            ValueError: a ``restart_guard`` that is not positive.
+            ValueError: a ``restart_guard`` that is not positive, or a negative ``min_replicas``.
         """
         if prefix:
             encode("prefix", prefix)
             self.prefix = prefix
         try:
-            masters, self._clients = Masters.of_async_items(connection_list, guards(restart_guard, clock_guard))
+            masters, self._clients = Masters.of_async_items(
+                connection_list, guards(restart_guard, clock_guard, min_replicas)
+            )
         except Warning as warning:
             # Error trackers show the variables of every frame, and these contain passwords.
             connection_list = ()

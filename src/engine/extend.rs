@@ -215,7 +215,13 @@ impl Attempt {
             let cheapest = connection.capabilities().compare_command;
             compare_and(connection, cheapest, still_needed, command, |reply| script::extension(reply, key))
         };
-        Ok(master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply?)
+        let replication = master.replication();
+        let exchange = |connection| replication.track(connection, exchange);
+        let answer = master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply?;
+        if answer == Extension::Extended {
+            replication.confirmed().await?;
+        }
+        Ok(answer)
     }
 }
 

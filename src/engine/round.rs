@@ -227,12 +227,15 @@ impl Attempt {
             let sent_claim = SentClaim { claim: Arc::clone(&self.claim), master: index };
             take(connection, resource, sent_claim, || self.ttl_ms, self.proposal, still_needed)
         };
+        let replication = master.replication();
+        let exchange = |connection| replication.track(connection, exchange);
         let response = master.call(Purpose::Take, resource, exchange, still_needed).await;
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
         lock(&self.state).answered[index] = true;
         match response.reply.map_err(|reply| why_not_taken(reply, self.proposal))? {
             (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
-            answer => Ok(answer),
+            answer @ (Grant::Refused, _) => Ok(answer),
+            answer => replication.confirmed().await.map(|()| answer),
         }
     }
 
@@ -242,7 +245,10 @@ impl Attempt {
         let propose_for = |resource| async move {
             let call = fence::Call::bump(resource, key, ttl_ms, token);
             let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
-            master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::why_not)
+            let replication = master.replication();
+            let exchange = |connection| replication.track(connection, exchange);
+            let reply = master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::why_not)?;
+            replication.confirmed().await.map(|()| reply)
         };
         Ok(for_all_resources(&self.claim.resources, propose_for).await?.iter().all(|reply| reply.accepted))
     }
@@ -258,7 +264,9 @@ impl Attempt {
     async fn is_ours(&self, resource: &[u8], master: &Master) -> Vote {
         let exchange = |connection| ask_holder(connection, resource);
         let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply;
-        Ok(holder.is_ok_and(|holder| holder.as_ref() == Some(&self.claim.key)).into())
+        let is_ours = holder.is_ok_and(|holder| holder.as_ref() == Some(&self.claim.key));
+        // Only the connection that has died could have asked whether the replicas have it.
+        if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
     }
 
     /// Returns the debts to the masters that do not have the lock and to which no `SET` is on its way.

@@ -61,7 +61,15 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
             Err(Refusal::HungUp(error)) => {
                 let is_again = hung_up.is_some();
                 let first = hung_up.get_or_insert(error);
-                if is_again && (handshake == Handshake::Bare || health.guards().restart || health.guards().clock) {
+                if is_again && health.guards().are_on() {
+                    let hint =
+                        "a proxy may lack what restart_guard, clock_guard and min_replicas need: INFO, TIME, WAIT";
+                    return Err(match first {
+                        Error::Connect(reason) => Error::connect(&format_args!("{reason} ({hint})")),
+                        other => other.clone(),
+                    });
+                }
+                if is_again && handshake == Handshake::Bare {
                     return Err(first.clone());
                 }
                 if is_again {

@@ -1,5 +1,6 @@
 //! One open connection to one master. Commands are sent, and carried out, in the order of the calls.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use futures_util::future::{BoxFuture, Either, select};
 use futures_util::task::AtomicWaker;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value};
+use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
 use crate::clock::Instant;
 use crate::error::Error;
@@ -27,6 +29,13 @@ const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
 const MIN_GRACE: Duration = Duration::from_millis(50);
 const GRACE_ROUND_TRIPS: u32 = 4;
 
+/// The longest time for which one `WAIT` blocks its connection. Two in a row must fit into a round, although an idle
+/// server ends each up to 100 ms late.
+const MAX_WAIT: Duration = Duration::from_millis(125);
+
+/// The reply to a `WAIT`, for all commands that were sent before it.
+pub(super) type WaitReply = futures_util::future::Shared<oneshot::Receiver<Result<Value, Error>>>;
+
 /// A connection after its handshake. Clones are the same connection.
 #[derive(Clone)]
 pub struct Connection(Arc<Shared>);
@@ -41,6 +50,11 @@ struct Shared {
     unanswered: Mutex<Vec<Pending>>,
     last_reply: Mutex<LastReply>,
     life: Arc<Life>,
+    commands_sent: AtomicUsize,
+    /// The `WAIT` that is not sent yet.
+    next_wait: Mutex<Option<WaitReply>>,
+    /// Held while a `WAIT` has no answer.
+    wait_in_flight: AsyncMutex<()>,
 }
 
 /// What the server can do and allows, as far as this connection has learned it.
@@ -148,6 +162,9 @@ impl Connection {
             unanswered: Mutex::default(),
             last_reply: Mutex::new(LastReply { at: handle.now(), usual: Duration::ZERO }),
             life,
+            commands_sent: AtomicUsize::new(0),
+            next_wait: Mutex::default(),
+            wait_in_flight: AsyncMutex::default(),
         }))
     }
 
@@ -273,6 +290,7 @@ impl Connection {
             unanswered => unanswered.flatten(),
         };
         let _expected = self.0.outstanding.expect();
+        self.0.commands_sent.fetch_add(1, Ordering::Relaxed);
         let (sent, absent) = (self.0.handle.now(), self.0.handle.unattended());
         let mut connection = self.0.connection.clone();
         let reply = std::pin::pin!(connection.send_packed_command(command));
@@ -289,6 +307,27 @@ impl Connection {
                 Err(Error::Timeout)
             }
         }
+    }
+
+    /// How many commands were sent so far.
+    pub(super) fn commands_sent(&self) -> usize {
+        self.0.commands_sent.load(Ordering::Relaxed)
+    }
+
+    /// Sends a `WAIT` for this many replicas behind all commands so far. It blocks the connection, so only one is in
+    /// flight, and all callers share the next one.
+    pub(super) fn wait_for_replicas(&self, replicas: u32) -> WaitReply {
+        let start = || {
+            let (this, (done, reply)) = (self.clone(), oneshot::channel());
+            self.0.handle.spawn(async move {
+                let _in_flight = this.0.wait_in_flight.lock().await;
+                *lock(&this.0.next_wait) = None;
+                let timeout_ms = MAX_WAIT.min(this.0.timeout / 4).as_millis().max(1); // 0 would mean no limit
+                _ = done.send(this.call(redis::cmd("WAIT").arg(replicas).arg(timeout_ms), None).await);
+            });
+            reply.shared()
+        };
+        lock(&self.0.next_wait).get_or_insert_with(start).clone()
     }
 
     /// Whether the master has not answered a claim yet: the one with this key, or any. A claim does not count if its
@@ -431,7 +470,6 @@ mod tests {
     use crate::wire::script::Grant;
     use redis::{AsyncConnectionConfig, RedisConnectionInfo};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
-    use tokio::sync::oneshot;
 
     const fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)

@@ -9,6 +9,7 @@ mod identity;
 pub mod invalidations;
 mod node;
 pub mod quarantine;
+pub mod replication;
 mod sentinel;
 
 use std::pin::{Pin, pin};
@@ -28,6 +29,7 @@ use connection::Connection;
 use endpoint::Endpoint;
 use health::Health;
 use node::Node;
+use replication::Replication;
 
 /// How many redirections of one command are followed. One is usual; there are two while a slot moves.
 const MAX_REDIRECTIONS: usize = 4;
@@ -142,6 +144,12 @@ impl Master {
     #[must_use]
     pub fn quarantine(&self) -> Option<Error> {
         self.health.quarantine(|| self.handle.now())
+    }
+
+    /// The replication of a vote that it is about to be asked for.
+    #[must_use]
+    pub fn replication(&self) -> Replication<'_> {
+        Replication::new(&self.health)
     }
 
     /// Compares its clock with ours now and then. The question is sent together with other commands.

@@ -22,6 +22,8 @@ pub struct Guards {
     pub restart: bool,
     /// Neither does the vote of a master whose clock has jumped.
     pub clock: bool,
+    /// A grant or an extension counts only when this many replicas have it.
+    pub min_replicas: u32,
     /// The longest TTL that other programs use, in milliseconds, as the caller says.
     others_ttl_ms: u64,
     /// The longest TTL known, in milliseconds: that of other programs, or one that was used here.
@@ -35,19 +37,20 @@ impl Guards {
     /// Guards as the caller chose them. `ttl_ms` is the longest TTL that other programs use.
     #[must_use]
     pub const fn new(restart: bool, clock: bool, ttl_ms: u64) -> Self {
-        Self { restart, clock, others_ttl_ms: ttl_ms, longest_ttl_ms: AtomicU64::new(ttl_ms) }
+        Self { restart, clock, min_replicas: 0, others_ttl_ms: ttl_ms, longest_ttl_ms: AtomicU64::new(ttl_ms) }
     }
 
     /// Whether there is any guard.
     #[must_use]
     pub const fn are_on(&self) -> bool {
-        self.restart || self.clock
+        self.restart || self.clock || self.min_replicas > 0
     }
 
     /// Whether the caller chose the same guards.
     #[must_use]
     pub fn are_as(&self, other: &Self) -> bool {
         (self.restart, self.clock, self.others_ttl_ms) == (other.restart, other.clock, other.others_ttl_ms)
+            && self.min_replicas == other.min_replicas
     }
 
     /// Notes the TTL of a lock that is about to be taken.

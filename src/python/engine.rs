@@ -35,7 +35,7 @@ pub(super) struct Engine {
 #[pymethods]
 impl Engine {
     #[new]
-    #[pyo3(signature = (endpoints, log, restart_guard_ms = None, clock_guard = false, *, shares = true))]
+    #[pyo3(signature = (endpoints, log, restart_guard_ms = None, clock_guard = false, min_replicas = 0, *, shares = true))]
     #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
     fn new(
         py: Python<'_>,
@@ -43,12 +43,14 @@ impl Engine {
         log: Py<PyAny>,
         restart_guard_ms: Option<u64>,
         clock_guard: bool,
+        min_replicas: u32,
         shares: bool,
     ) -> PyResult<Self> {
         if endpoints.is_empty() {
             return Err(PyValueError::new_err("endpoints: expected at least one"));
         }
-        let guards = Guards::new(restart_guard_ms.is_some(), clock_guard, restart_guard_ms.unwrap_or_default());
+        let mut guards = Guards::new(restart_guard_ms.is_some(), clock_guard, restart_guard_ms.unwrap_or_default());
+        guards.min_replicas = min_replicas;
         waiting::patched_select(py)?; // notes for event loops whether there are greenlets
         let endpoints = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.0)).collect();
         let pool = if shares { SharedPool::of(endpoints, guards) } else { SharedPool::alone(endpoints, guards) };

@@ -19,6 +19,14 @@ GOSSIP = 30.0  # seconds: the limit for sentinels or nodes to agree; they need t
 SLOTS = 16_384
 
 
+def replicate(master: Server, replica: Server) -> None:
+    """Make ``replica`` follow ``master``, and wait until it confirms writes."""
+    master.admin.config_set("repl-diskless-sync-delay", 0)
+    replica.admin.replicaof(master.host, str(master.port))
+    pipeline: Any = master.admin.pipeline(transaction=False)
+    wait_until(lambda: pipeline.publish("probe", "").wait(1, 50).execute()[1], GOSSIP)
+
+
 class Sentinel(Server):
     """One sentinel. It saves its state in its configuration file."""
 
@@ -73,7 +81,7 @@ class Watched:
     def _start(self, kind: ServerKind, password: str | None) -> None:
         auth = ("--masterauth", password) if password else ()
         for _ in range(2):
-            self.servers.append(Server(kind, *auth, password=password))
+            self.servers.append(Server(kind, *auth, "--repl-diskless-sync-delay", "0", password=password))
         first, second = self.servers
         second.admin.replicaof(first.host, str(first.port))  # first, or the sentinels notice it ten seconds late
         for _ in range(3):

@@ -198,14 +198,18 @@ def _failover(case: Case) -> Iterator[Finding]:
             continue
         automatic = each.info.get("cluster_enabled") or each.sentinels or each.by_sentinels
         how = "fails over automatically to" if automatic else "has"
+        if len(case.masters) == 1:
+            remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
+        else:
+            remedy = "remove the replicas: the other masters are the redundancy"
+            remedy += "; turn the failover off" if automatic else ""
         yield Finding(
             "failover",
             "warning",
             each.name,
             f"{how} {replicas} replica{'s' if replicas > 1 else ''}",
             "replication is asynchronous: a promoted replica may not have the lock, and may grant it again",
-            "remove the replicas: the other masters are the redundancy"
-            + ("; turn the failover off" if automatic else ""),
+            remedy,
         )
 
 

@@ -80,7 +80,8 @@ def manager(options: argparse.Namespace, retry_count: float | None = None, retry
         ValueError: a URL cannot be used, or :func:`urls` raises it.
     """
     given = urls(options)
-    made = _plain_manager(given) or Redlock(checked(given))
+    made = None if options.min_replicas or options.restart_guard else _plain_manager(given)
+    made = made or Redlock(checked(given), min_replicas=options.min_replicas, restart_guard=options.restart_guard)
     made.retry_count = retry_count or made.default_retry_count
     made.retry_delay = retry_delay or made.default_retry_delay
     return made

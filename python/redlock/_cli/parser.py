@@ -84,7 +84,7 @@ def build() -> Parser:
         epilog=EPILOG,
     )
     parser.add_argument("--version", action="version", version=f"redlock-rs {__version__}")
-    parser.set_defaults(more_redis=None, json=False, urls_file=None, quiet=False)
+    parser.set_defaults(more_redis=None, json=False, urls_file=None, quiet=False, min_replicas=0, restart_guard=False)
     _add_common(parser, "redis")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     for add in (_run, _lock, _unlock, _extend, _status, _watch, _doctor, _bench, _demo, _completion):
@@ -143,6 +143,23 @@ def _add(commands: Any, name: str, function: str, short: str, text: str = "") ->
 
 def _add_name(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="the name of the lock")
+
+
+def _add_guards(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--min-replicas",
+        type=int,
+        default=0,
+        metavar="N",
+        help="count a master only when N of its replicas have the lock (default: 0)",
+    )
+    parser.add_argument(
+        "--restart-guard",
+        type=durations.ttl,
+        default=False,
+        metavar="TIME",
+        help="take no lock on a master for this time after its restart or failover: the longest TTL in use",
+    )
 
 
 def _add_owner(parser: argparse.ArgumentParser, default: str) -> None:
@@ -240,6 +257,7 @@ def _run(commands: Any) -> None:
         help="the exit code if others hold the lock (default: 75)",
     )
     parser.add_argument("--fencing", action="store_true", help="get a fencing token, in REDLOCK_TOKEN")
+    _add_guards(parser)
     _add_owner(parser, "host name and process id")
     parser.add_argument("--hide-urls", action="store_true", help="remove REDLOCK_URLS from the command's environment")
     _add_name(parser)
@@ -268,6 +286,7 @@ def _lock(commands: Any) -> None:
         metavar="MS",
         help="longest pause between retries; 0 means 200 (default: 200)",
     )
+    _add_guards(parser)
     _add_owner(parser, "none")
     _add_name(parser)
     parser.add_argument(
@@ -299,6 +318,7 @@ def _unlock(commands: Any) -> None:
 
 def _extend(commands: Any) -> None:
     parser = _add(commands, "extend", "locks.extend", "extend a lock")
+    _add_guards(parser)
     _add_name(parser)
     parser.add_argument("key", metavar="KEY", help="what `redlock lock` printed")
     parser.add_argument(

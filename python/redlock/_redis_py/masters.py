@@ -160,7 +160,9 @@ class Masters:
         if self.engine or servers is None or InMemory.world_of(servers):
             return  # masters in memory never restart, and have one clock: they need no guards
         if guards != NO_GUARDS:
-            raise Warning("restart_guard and clock_guard need masters given as URLs, dicts or plain redis-py clients")
+            raise Warning(
+                "restart_guard, clock_guard and min_replicas need masters given as URLs, dicts or plain clients"
+            )
         _say_why_not(self.names, found, are_some_plain=bool(self.endpoints))
         if self.endpoints:
             plain = [server for server, each in zip(servers, found, strict=True) if not isinstance(each, str)]

@@ -1,0 +1,148 @@
+"""`min_replicas`: a master's grant or extension counts only when its replicas have it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from redlock import AsyncRedlock, LockContended, QuorumUnavailable, Redlock
+from support.command import redlock_
+from support.drivers import Driver
+from support.locks import PROMPT, TTL, occupy
+from support.scripted import NIL, Act
+from support.servers import wait_until
+from support.topology import replicate
+
+pytestmark = pytest.mark.once
+
+TOO_FEW = "too few replicas: 0 confirmed the lock, min_replicas is 1"
+
+
+@pytest.fixture
+def pair(spawn):
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    return master, replica
+
+
+def manager(*places):
+    return Redlock([place.url for place in places], min_replicas=1)
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("fencing", [False, True])
+@pytest.mark.parametrize("host", ["engine", "async engine"])
+def test_a_grant_counts_only_if_the_replica_has_it(pair, host, fencing):
+    master, replica = pair
+
+    def calls(dlm):
+        lease = yield dlm.acquire("a", TTL, timeout=PROMPT, fencing=fencing)
+        assert replica.get("a") == lease.key
+        replica.freeze()
+        with pytest.raises(QuorumUnavailable, match=TOO_FEW):
+            yield dlm.acquire("b", TTL, timeout=0, fencing=fencing)
+        yield lease.release()
+        assert master.admin.mget("a", "b") == [None, None]
+
+    Driver(host)([master], calls, min_replicas=1)
+
+
+def test_a_refusal_needs_no_replica(spawn):
+    master = spawn()
+    occupy([master])
+    with pytest.raises(LockContended):
+        manager(master).acquire("r", TTL, timeout=0)
+
+
+@pytest.mark.parametrize(
+    "options", [("--rename-command", "WAIT", ""), ["--user", "default", "on", "nopass", "~*", "+@all", "-wait"]]
+)
+def test_a_server_without_wait_gives_no_vote(spawn, options):
+    master = spawn(*options)
+    with pytest.raises(QuorumUnavailable, match="min_replicas needs WAIT"):
+        manager(master).acquire("r", TTL, timeout=0)
+    assert not master.keys()
+    assert Redlock([master.url]).lock("r", TTL)
+
+
+def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
+    master, replica = pair
+    lease = manager(master).acquire("r", 1500, auto_extend=True)
+    assert not lease.lost.wait(2)
+    replica.freeze()
+    assert lease.lost.wait(PROMPT)
+
+
+def test_a_master_that_got_the_lock_later_does_not_count_without_its_replica(pair, spawn):
+    second, late = spawn(), spawn()
+    replicate(second, spawn())
+    lease = manager(pair[0], second, late).acquire("r", 1500, auto_extend=True)
+    late.admin.delete("r")
+    wait_until(lambda: late.get("r") == lease.key)
+    second.kill()
+    assert lease.lost.wait(PROMPT)
+
+
+@pytest.mark.every_kind
+def test_the_command_does_not_count_time_that_only_the_master_has(pair):
+    """The second extension adds no time, and has a new connection. `WAIT` would confirm it if it wrote nothing."""
+    master, replica = pair
+    options = ("--redis", master.url, "--min-replicas", "1")
+    code, key, _ = redlock_("lock", *options, "r", "60s")
+    assert code == 0
+    replica.freeze()
+    for ttl in ("10m", "5m"):
+        code, _, error = redlock_("extend", *options, "r", key.strip(), ttl)
+        assert (code, TOO_FEW in error) == (3, True)
+    assert redlock_("run", *options, "other", "--", "true")[0] == 3
+    assert master.keys() == {b"r"}
+
+
+def test_a_grant_whose_connection_died_does_not_count(scripted):
+    def script(command):
+        if command.name == "SET":
+            keys.append(command.words[2])
+            return NIL if keys[1:] else Act.CLOSE
+        if command.name == "GET":
+            return b"$%d\r\n%b\r\n" % (len(keys[0]), keys[0])
+        return b":1\r\n" if command.name == "WAIT" else None
+
+    keys = []
+    with pytest.raises(QuorumUnavailable, match="connection closed"):
+        manager(scripted(script)).acquire("r", TTL, timeout=0)
+
+
+def test_wait_is_sent_before_the_grant_arrives(pair, through):
+    proxy = through(pair[0])
+    dlm = manager(proxy)
+    assert dlm.lock("a", TTL)
+    proxy.forget()
+    link = proxy.links[0]
+    link.sent.clear()
+    dlm.lock("b", TTL)
+    assert link.sent.index(b"SET") < link.sent.index(b"WAIT")
+
+
+def test_renewals_that_are_due_together_share_a_wait(pair):
+    master, _ = pair
+
+    async def hold():
+        dlm = AsyncRedlock([master.url], min_replicas=1)
+        leases = await asyncio.gather(*(dlm.acquire(name, 3000, auto_extend=True) for name in range(100)))
+        master.admin.config_resetstat()
+        await asyncio.sleep(3.1)
+        assert not any(lease.lost.is_set() for lease in leases)
+        assert master.info("cmdstat_wait")["calls"] < master.info("cmdstat_eval")["calls"] / 2
+        await asyncio.gather(*(lease.release() for lease in leases))
+
+    asyncio.run(hold())
+
+
+def test_the_doctor_suggests_it_for_a_single_master_with_replicas(pair):
+    assert "min_replicas=1" in redlock_("doctor", "--read-only", pair[0].url)[1]
+
+
+def test_a_negative_number_is_refused():
+    with pytest.raises(ValueError, match="min_replicas: expected a number from 0 to 1000, not -1"):
+        Redlock(["redis://a"], min_replicas=-1)
