@@ -1,4 +1,4 @@
-# `make hooks` installs them. They run the tools of .venv, which requirements-dev.txt pins: nothing is fetched.
+# `make hooks` installs them. They run the tools of .venv, which pyproject.toml pins: nothing is fetched.
 repos:
   - repo: local
     hooks:

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING
 
 from support.loop import RIG
 from support.proxy import Mode, Proxy
-from support.servers import Server, ServerKind
+from support.servers import Server, binaries
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,8 +97,8 @@ class Chaos:
     def __init__(self, seed: int) -> None:
         self.report = Report(seed)
         self._chance = random.Random(seed)
-        kinds = [ServerKind.VALKEY91, ServerKind.REDIS82]
-        self.servers = [Server(kinds[number % 2], aof=True) for number in range(MASTERS)]
+        kinds = list(binaries())
+        self.servers = [Server(kinds[number % len(kinds)], aof=True) for number in range(MASTERS)]
         self.proxies = [Proxy(server, seed) for server in self.servers]
         self.workers: list[subprocess.Popen[str]] = []
         self._faults: dict[str, Callable[[], Callable[[], object]]] = {

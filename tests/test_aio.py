@@ -826,6 +826,7 @@ def test_child_forked_inside_a_loop_makes_its_own_connections(masters, through):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.linux("/proc")
 def test_child_that_runs_its_parents_loop_does_not_read_the_parents_replies(masters, through):
     """The parent still gets them, although the child has closed all descriptors, as a daemon does."""
     servers = masters(3)

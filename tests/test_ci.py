@@ -1,4 +1,4 @@
-"""`.ci/pytest` and `.ci/summary.py`: failed tests are run once more, and the closing line covers both runs."""
+"""`.ci/total` counts every test once, and hides no failure. The Makefile says which tool is missing."""
 
 from __future__ import annotations
 
@@ -9,82 +9,61 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.check
 
 CI = Path(__file__).parents[1] / ".ci"
-# Flaky tests fail in their first run.
 SUITE = """
-import pathlib, pytest
-
-def once(name):
-    path = pathlib.Path(__file__).with_name(name)
-    if not path.exists():
-        path.touch()
-        pytest.fail("the first time")
-
-@pytest.fixture
-def flaky_teardown():
-    yield
-    once("teardown")
+import pytest
 
 def test_good(): pass
+def test_bad(): assert False
+
+@pytest.mark.parametrize("number", range(4))
+def test_flaky(number, request): assert request.node.execution_count == 2
 """
-FLAKY = "@pytest.mark.parametrize('number', range({}))\ndef test_flaky(number): once(f'flaky{{number}}')\n"
-FLAKY_TEARDOWN = "def test_flaky_teardown(flaky_teardown): pass\n"
-BAD = "def test_bad(): assert False\n"
-SKIPPED_LATER = "def test_skipped_later():\n    once('skipped')\n    pytest.skip('no longer')\n"
-
-
-def ci(directory, suite, other_status=0):
-    """Run one pytest session as `.ci/run` does; return the exit status and the printed summary."""
-    test = directory / "test_it.py"
-    test.write_text(SUITE + suite)
-    results = directory / "results"
-    results.mkdir()
-    env = {**os.environ, "RESULTS": str(results), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-
-    def run(*command):
-        return subprocess.run(command, env=env, cwd=directory, capture_output=True, check=False).returncode
-
-    status = run(CI / "pytest", "session", sys.executable, test) or other_status
-    again = results / "session.again"
-    if again.exists():
-        status = run("bash", again) or status
-    done = subprocess.run(
-        [sys.executable, CI / "summary.py", results, str(status)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert not done.stderr
-    return done.returncode, done.stdout
+MAKEFILE = f"""
+good bad flaky flaky[0]: ; "{sys.executable}" -m pytest -p pytest_rerunfailures --reruns=1 'test_it.py::test_$@'
+rust: ; @echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured; 7 filtered out; finished in 0.01s'
+lint: ; false
+nothing: ; true
+nested: ; "{CI}/total" rust lint
+"""
 
 
 @pytest.mark.parametrize(
-    "suite, other_status, status, closing",
+    "targets, status, total",
     [
-        ("", 0, 0, " 1 passed in "),
-        (FLAKY.format(3), 0, 0, " 4 passed, 3 rerun in "),
-        (FLAKY.format(4), 0, 1, " 4 failed, 1 passed in "),
-        (FLAKY_TEARDOWN, 0, 0, " 2 passed, 1 rerun in "),
-        (FLAKY.format(1) + BAD, 0, 1, " 1 failed, 2 passed, 1 rerun in "),
-        (SKIPPED_LATER, 0, 1, " 1 failed, 1 passed in "),
-        ("", 2, 1, " 1 passed, 1 error in "),
-        ("import no_such_module", 0, 1, " 1 error in "),
+        (["good", "rust"], 0, "6 passed, 2 skipped"),
+        (["bad good"], 1, "1 failed, 1 passed, 1 rerun"),
+        (["flaky[0]"], 0, "1 passed, 1 rerun"),
+        (["flaky"], 1, "4 passed, 4 rerun, 1 error"),
+        (["nested rust"], 1, "10 passed, 4 skipped, 1 error"),
+        (["nothing"], 1, "1 error"),
     ],
-    ids=["good", "flaky", "too-many-flaky", "teardown", "bad", "skipped-later", "a-lint", "not-collected"],
 )
-def test_the_closing_line_counts_each_test_once(suite, other_status, status, closing, tmp_path):
-    found, printed = ci(tmp_path, suite, other_status)
-    assert (found, closing in printed.splitlines()[-1]) == (status, True), printed
+def test_the_last_line_is_the_total(targets, status, total, tmp_path):
+    (tmp_path / "test_it.py").write_text(SUITE)
+    (tmp_path / "Makefile").write_text(MAKEFILE)
+    env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run([CI / "total", *targets], env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout.splitlines()[-1].strip("= ").partition(" in ")[0]) == (status, total)
 
 
-def test_flaky_tests_are_listed(tmp_path):
-    _, printed = ci(tmp_path, FLAKY.format(2) + BAD)
-    assert [line.strip() for line in printed.splitlines() if line.startswith("  ")] == [
-        "session: test_it::test_flaky[0]",
-        "session: test_it::test_flaky[1]",
-    ]
+@pytest.mark.parametrize(
+    "cargo, advice",
+    [("exit 127", "Install Rust"), ("echo cargo 1.9.0", "Install Rust"), ("echo cargo 1.200.0", "Install Python")],
+)
+def test_one_line_says_what_to_install(cargo, advice, tmp_path):
+    for name in ("Makefile", "Cargo.toml", "Cargo.lock", "pyproject.toml", "src", "python"):
+        (tmp_path / name).symlink_to(CI.parent / name)
+    (tmp_path / "cargo").write_text(f"#!/bin/sh\n{cargo}\n")
+    (tmp_path / "cargo").chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    done = subprocess.run(
+        ["make", "demo", "PYTHON="], env=env, cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    (line,) = (done.stdout + done.stderr).splitlines()
+    assert advice in line
 
 
 HOUSE = {

@@ -59,7 +59,7 @@ def test_doctor_reads_urls_from_standard_input(masters, doctor, monkeypatch):
 
 def test_doctor_can_ask_the_nodes_of_a_cluster(doctor):
     """A node refuses names that belong to another node."""
-    cluster = Cluster(ServerKind.REDIS82)
+    cluster = Cluster(ServerKind.VALKEY91)
     try:
         _, found = doctor(*places(cluster.nodes), ignore=("same-machine", "persistence", "version"))
     finally:
@@ -126,7 +126,7 @@ def test_doctor_finds_a_master_that_is_a_replica(masters, doctor):
 
 
 def test_doctor_warns_of_replicas_that_sentinels_promote(capsys):
-    watched = Watched(ServerKind.REDIS82)
+    watched = Watched(ServerKind.VALKEY91)
     try:
         master = name(watched.master)
         with pytest.raises(SystemExit) as caught:
@@ -229,7 +229,7 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
     ],
 )
 def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, level):
-    server = Server(ServerKind.REDIS82, password="pw")
+    server = Server(ServerKind.VALKEY91, password="pw")
     try:
         server.admin.acl_setuser(
             "most", enabled=True, passwords=["+pw"], keys=["*"], categories=["+@all"], commands=f"-{missing}".split()

@@ -79,6 +79,7 @@ def redirected(redirection, *words):
 
 @pytest.mark.parametrize("target, why", [("/dev/full", "No space left on device"), ("&-", "Bad file descriptor")])
 @pytest.mark.parametrize("words", [[], ["--json"]])
+@pytest.mark.linux("/dev/full")
 def test_lock_is_released_if_its_key_cannot_be_written(masters, words, target, why):
     servers = masters(1)
     said = redirected(f">{target}", *words, *urls(servers), "lock", "r", TTL)
@@ -95,6 +96,7 @@ def test_messages_to_a_closed_stderr_are_dropped(masters):
 
 
 @pytest.mark.parametrize("options", [[], ["--json"]])
+@pytest.mark.linux("/dev/full")
 def test_unwritable_stderr_changes_neither_the_job_nor_the_exit_code(masters, options):
     servers = masters(1)
 
@@ -109,6 +111,7 @@ def test_unwritable_stderr_changes_neither_the_job_nor_the_exit_code(masters, op
     assert run_waiting("60s") == (0, "ran\n", "")
 
 
+@pytest.mark.linux("/proc")
 def test_sockets_do_not_reuse_the_descriptors_of_closed_streams(masters):
     script = "readlink /proc/$PPID/fd/0 /proc/$PPID/fd/2"
     words = [*urls(masters(3)), "run", "r", "--", "sh", "-c", script]

@@ -84,6 +84,8 @@ class Run:
 
 def state(pid):
     """The state of a process as `ps` shows it, or an empty string if there is no such process."""
+    if sys.platform != "linux":  # there is no /proc; and a small Linux has no `ps`
+        return subprocess.getoutput(f"ps -o state= -p {pid}").strip()[:1]
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     return ""
@@ -406,6 +408,7 @@ def test_a_lost_lock_ends_a_stopped_command(masters):
         assert is_gone(pid)
 
 
+@pytest.mark.linux("prlimit")
 def test_handling_a_lost_lock_starts_no_thread(masters):
     """A limit on processes also counts threads. Here memory is limited instead: another thread's stack does not fit."""
     servers = masters(3)
@@ -525,6 +528,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
+@pytest.mark.linux("prctl")
 def test_run_reaps_orphans_like_init(masters):
     servers = masters(1)
     with Run(servers, "(sleep 0.1 & echo $!); read line", prefix=(sys.executable, "-c", SUBREAPER)) as run:

@@ -15,13 +15,13 @@ import redlock
 from redlock import fencing, instrumentation, otel, testing
 from support.pages import blocks, run
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.check
 
 ROOT = Path(__file__).parents[1]
 PAGES = {page.name: page for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))}
 BLOCKS = {name: blocks(page) for name, page in PAGES.items()}
 
-# Other packages that the pages use. They are in requirements-dev.txt, so some test environments do not have them.
+# Other packages that the pages use. They are in the group `check`, so some test environments do not have them.
 NEEDS = {
     "leases.md": ("prometheus_client", "opentelemetry"),
     "recipes.md": ("apscheduler", "celery", "django", "fastapi", "httpx"),
@@ -36,7 +36,7 @@ def addresses(servers):
 def test_the_examples_of_a_page_run(name, masters):
     for module in NEEDS.get(name, ()):
         if importlib.util.find_spec(module) is None:
-            pytest.skip(f"{module} is in requirements-dev.txt, and not in this environment")
+            pytest.skip(f"{module} is in the group `check`, and not in this environment")
     run(PAGES[name], addresses(masters(5)))
 
 

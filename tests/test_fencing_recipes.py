@@ -8,12 +8,14 @@ import threading
 from pathlib import Path
 from typing import Any
 
-import boto3
 import pytest
-from moto import mock_aws
 
 from redlock.fencing import FencedResource, StaleToken
-from support.postgres import Postgres
+
+boto3, moto, database = [
+    pytest.importorskip(name, reason="`make check` runs the recipes") for name in ("boto3", "moto", "support.postgres")
+]
+pytestmark = pytest.mark.check
 
 DOCUMENT = (Path(__file__).parents[1] / "docs" / "fencing.md").read_text()
 EARLIER, LATER = 1_789_000_000_000_001, 1_789_000_000_000_002
@@ -46,7 +48,7 @@ def check(write, read):
 
 @pytest.fixture(scope="module")
 def postgres():
-    server = Postgres()
+    server = database.Postgres()
     yield server
     server.stop()
 
@@ -103,7 +105,7 @@ def test_postgres_keeps_the_later_holders_value_on_concurrent_writes(connect):
 
 @pytest.fixture
 def s3():
-    with mock_aws():
+    with moto.mock_aws():
         client = boto3.client("s3", "us-east-1", aws_access_key_id="made", aws_secret_access_key="up")
         client.create_bucket(Bucket="bucket")
         yield client

@@ -1,4 +1,4 @@
-"""The wheels that are uploaded, if any were built. `.ci/matrix` builds one before it runs the tests on it."""
+"""The wheels that are uploaded, if any were built. `make check` builds one."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ WHEELS = sorted((Path(__file__).parents[1] / "target" / "wheels").glob("*.whl"))
 MOST = 2_500_000  # bytes, as docs/operating.md promises
 
 pytestmark = [
+    pytest.mark.check,
     pytest.mark.skipif(not WHEELS, reason="no wheel was built"),
     pytest.mark.parametrize("wheel", WHEELS, ids=lambda wheel: wheel.name),
 ]

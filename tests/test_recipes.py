@@ -22,10 +22,10 @@ from support.pages import blocks, placed
 from support.servers import wait_until
 
 celery, httpx, *_ = [
-    pytest.importorskip(name, reason="it is in requirements-dev.txt, and not in this environment")
+    pytest.importorskip(name, reason="`make check` runs the recipes")
     for name in ("celery", "httpx", "django", "fastapi", "gevent", "gunicorn", "uvicorn")
 ]
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.check
 
 DOCS = Path(__file__).parents[1] / "docs"
 SHOWN = [block for page in sorted(DOCS.glob("*.md")) for block in blocks(page) if not block.hidden]

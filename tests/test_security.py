@@ -154,6 +154,7 @@ def faulthandler_signal():
     return signal.SIGUSR1
 
 
+@pytest.mark.linux("/proc")
 def test_a_login_is_not_in_the_arguments_of_the_command(masters):
     """Every user of a machine can read the arguments of a process. Only its own user can read its environment."""
     (server,) = masters(1)

@@ -16,7 +16,7 @@ concurrency:
   cancel-in-progress: false # a release must not be interrupted
 
 env:
-  MATURIN_VERSION: v1.16.0 # as in requirements-dev.txt
+  MATURIN_VERSION: v1.16.0 # as in pyproject.toml
 
 jobs:
   linux:
@@ -171,7 +171,8 @@ jobs:
       - name: In an environment with nothing else in it
         run: |
           python -m venv fresh
-          fresh/bin/pip install -r tests/requirements.txt
+          fresh/bin/pip install --upgrade pip # for --group
+          fresh/bin/pip install --group test
           fresh/bin/pip install --no-index --no-deps --find-links target/wheels redlock-rs
           fresh/bin/python -m pytest
 

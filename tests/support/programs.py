@@ -31,7 +31,7 @@ def hear():
 def fork():
     # Python 3.13 warns if other threads run during a fork. The engine has one while it has work left for the masters.
     end = time.monotonic() + 2
-    while len(os.listdir("/proc/self/task")) > 1 and time.monotonic() < end:
+    while (sys.platform != "linux" or len(os.listdir("/proc/self/task")) > 1) and time.monotonic() < end:
         time.sleep(0.005)
     return os.fork()
 
