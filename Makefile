@@ -154,14 +154,14 @@ test-planted: planted # the long simulation, and the examples in the reference
 check-groups: | $(UV) # what `demo` and `test` install has wheels for each interpreter and platform
 	for python in 3.{10..15}; do for platform in {x86_64,aarch64}-{manylinux_2_28,apple-darwin}; do \
 		$(UV) pip compile --quiet --only-binary :all: --python-version $$python --python-platform $$platform \
-			pyproject.toml --extra demo --group build --group test --group redlock-py >/dev/null \
+			pyproject.toml --extra demo --group build --group test --group redis-py >/dev/null \
 			|| { echo "no wheels for Python $$python on $$platform"; exit 1; }; \
 	done; done
 
 test-windows: .venv/.engine ## the engine, built for Windows and run by wine; installs system packages by apt-get
 	.ci/windows
 
-test-musl: .venv/.engine ## the engine, built for Linux with musl; installs system packages by apt-get
+test-musl: $(TESTABLE) ## the engine, built for Linux with musl; installs system packages by apt-get
 	.ci/musl
 
 SIM := $(RUST_TESTS) --test simulation

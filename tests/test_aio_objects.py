@@ -40,6 +40,7 @@ class Own(redis.asyncio.Redis):
 @pytest.fixture
 def fakes():
     """Three fakeredis clients of one event loop."""
+    pytest.importorskip("lupa")
     return [fakeredis.FakeAsyncRedis(server=fakeredis.FakeServer()) for _ in range(3)]
 
 

@@ -248,6 +248,7 @@ def test_mocked_strict_redis_can_return_one_client_for_all_masters():
 
 
 def test_fakeredis_can_replace_strict_redis():
+    pytest.importorskip("lupa")
     with mock.patch("redis.StrictRedis", fakeredis.FakeStrictRedis):
         dlm = Redlock([{"host": host} for host in "abc"], 1)
     lock = dlm.lock("r", TTL)
@@ -257,6 +258,7 @@ def test_fakeredis_can_replace_strict_redis():
 
 
 def test_fakeredis_clients_are_accepted():
+    pytest.importorskip("lupa")
     clients = [fakeredis.FakeRedis(server=fakeredis.FakeServer()) for _ in range(3)]
     dlm = Redlock(clients)
     assert dlm.lock("r", TTL)

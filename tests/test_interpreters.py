@@ -13,7 +13,6 @@ import threading
 
 import pytest
 
-import redlock
 from redlock._loop import LoopHost
 from redlock._redlock import LoopSession, Operation, close_unused
 from support.locks import TTL, held, manager, nothing_left
@@ -256,8 +255,23 @@ def test_subinterpreter_works_or_raises_import_error(masters, used):
 # -- without the GIL ---------------------------------------------------------------------------------------------------
 
 
-def test_engine_does_not_enable_the_gil(masters):
-    """The module declares that it does not need the GIL. On a build with a GIL, this only tests that locks work."""
+SIXTEEN = """
+    from concurrent.futures import ThreadPoolExecutor
+
+    def in_16_threads(work):
+        start = threading.Barrier(16)
+        with ThreadPoolExecutor(16) as pool:
+            return list(pool.map(lambda _: (start.wait(), work())[1], range(16)))
+"""
+
+
+@pytest.mark.skipif(not sysconfig.get_config_var("Py_GIL_DISABLED"), reason="`make test-free-threaded` runs this")
+def test_engine_does_not_enable_the_gil(servers, monkeypatch):
+    monkeypatch.delenv("PYTHON_GIL", raising=False)
+    assert run("Redlock(sys.argv[1:]).lock('r', 1000); say(sys._is_gil_enabled())", *urls(servers)) == "False\n"
+
+
+def test_16_threads_share_one_manager(masters):
     servers = masters(3)
     source = """
     dlm = Redlock(sys.argv[1:], 100_000, 0.005)
@@ -271,17 +285,46 @@ def test_engine_does_not_enable_the_gil(masters):
             counter[0] = value + 1
             dlm.unlock(lock)
 
-    threads = [threading.Thread(target=work) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    say(counter[0], getattr(sys, "_is_gil_enabled", lambda: True)())
+    in_16_threads(work)
+    say(counter[0])
     """
-    counter, gil = run(source, *urls(servers)).split()
-    assert counter == "160"
-    assert gil == str(not sysconfig.get_config_var("Py_GIL_DISABLED"))
-    assert redlock.Redlock.__module__ == "redlock"
+    assert run(SIXTEEN + source, *urls(servers)) == "320\n"
+    nothing_left(servers)
+
+
+def test_16_threads_share_one_lease(servers):
+    """All extend it, and all release it. Then all find that another lease is lost, which is reported once."""
+    source = """
+    import queue
+    from redlock import LockLost
+
+    dlm = Redlock(sys.argv[1:])
+    losses = queue.Queue()
+
+    def extend():
+        try:
+            for _ in range(10):
+                lease.extend()
+        except LockLost:
+            return "lost"
+        return "held"
+
+    for _ in range(5):
+        lease = dlm.acquire("r", 60_000, auto_extend=True, on_lost=losses.put)
+        assert set(in_16_threads(extend)) == {"held"}
+        in_16_threads(lease.release)
+        assert lease.released_in_time
+
+    lease = dlm.acquire("taken", 60_000, auto_extend=True, on_lost=losses.put)
+    for server in dlm.servers:
+        server.set("taken", "by another")
+    assert set(in_16_threads(extend)) == {"lost"}
+    assert losses.get(timeout=20) is lease
+    for server in dlm.servers:
+        assert server.getdel("taken") == b"by another"
+    assert losses.empty()
+    """
+    run(SIXTEEN + source, *urls(servers))
     nothing_left(servers)
 
 

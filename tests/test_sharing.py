@@ -322,6 +322,7 @@ def test_equal_credential_providers_do_not_share_connections(masters):
 
 
 def test_outage_logged_by_a_manager_with_client_objects_is_logged_again(masters, caplog):
+    pytest.importorskip("lupa")
     servers = masters(2)
     mixed = Redlock([servers[0].url, fakeredis.FakeRedis()], 1)
     alone = manager(servers[:1])

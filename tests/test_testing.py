@@ -307,6 +307,7 @@ def test_memory_masters_from_different_lists_give_no_fencing_tokens():
 
 def test_fakeredis_is_accepted(manager, result):
     """Its scripts need `fakeredis[lua]`."""
+    pytest.importorskip("lupa")
     kind = fakeredis.FakeRedis if manager is Redlock else fakeredis.FakeAsyncRedis
     dlm = manager([kind(server=fakeredis.FakeServer()) for _ in range(3)], 1)
     with pytest.raises(LockContended):

@@ -1,4 +1,4 @@
-# The checks before a change is merged. They are the same as `make test` on a developer's machine.
+# The checks before a change is merged. They are the same as `make test` and `make check` on a developer's machine.
 name: CI
 
 on:
@@ -14,7 +14,7 @@ concurrency:
 
 jobs:
   test:
-    name: make test
+    name: make test and make check
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     permissions:
@@ -30,6 +30,31 @@ jobs:
             3.13
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
       - run: .ci/run
+
+  user:
+    name: make ${{ matrix.targets }} on ${{ matrix.runner }}, Python ${{ matrix.python }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {runner: ubuntu-24.04, python: "3.10", targets: demo test}
+          - {runner: macos-15, python: "3.14", targets: demo test}
+          - {runner: ubuntu-24.04, python: "3.14t", targets: test-free-threaded}
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: ${{ matrix.python }}
+      - run: rustup toolchain install stable --profile minimal
+      - run: make PYTHON=python $TARGETS
+        env:
+          TARGETS: ${{ matrix.targets }}
 
   oldest-rust:
     name: Rust 1.88

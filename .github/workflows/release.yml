@@ -156,7 +156,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.13"] # all servers have wheels for these versions
+        python: ["3.10", "3.14"]
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -220,7 +220,7 @@ jobs:
       contents: read
     strategy:
       fail-fast: false
-      matrix: # only the demo's server has wheels for all of these, the tests' servers do not
+      matrix:
         include:
           - {wheels: manylinux_2_28-x86_64, runner: ubuntu-24.04, python: "3.14t"}
           - {wheels: manylinux_2_28-aarch64, runner: ubuntu-24.04-arm, python: "3.14"}
