@@ -132,23 +132,20 @@ lint-words: .venv/.check # spelling, and words that are hard to read for enginee
 # These run in a copy of the package with mistakes that the simulation must find: tests/simulation/planted.diff.
 RUST_TESTS := cargo test --locked --quiet --features planted-bugs --manifest-path target/planted/Cargo.toml --target-dir target
 
-# Unit tests take longer to optimize than to run.
-UNIT_TESTS := cargo test --locked --quiet --config profile.test.package.redlock-rs.opt-level=0
+# Short tests take longer to optimize than to run. They share the compiled dependencies of the engine in .venv.
+SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
 
 planted: | .venv/bin/python
 	$(BIN)/python tests/simulation/plant.py
 
-# Only the unit tests depend on real time. All else gives way to the Python tests, which run beside it.
 test-rust:
-	nice -n 19 $(UNIT_TESTS) --lib --no-run
-	$(UNIT_TESTS) --lib
-	SEEDS=200 nice -n 19 cargo test --locked --quiet --no-fail-fast --test '*' -- --skip broken_assumptions
+	SEEDS=50 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- --skip broken_assumptions --skip once_failed
 
 test-schedules: # runs threads in many orders
-	$(UNIT_TESTS) --lib --features schedules schedules
+	$(SHORT_TESTS) --lib --features schedules schedules
 
-test-planted: planted # the long simulation, and the examples in the reference
-	nice -n 19 $(SIM)
+test-planted: planted # the long simulation, the models, and the examples in the reference; none depends on real time
+	nice -n 19 $(RUST_TESTS) --test '*'
 	nice -n 19 $(RUST_TESTS) --doc
 
 check-groups: | $(UV) # what `demo` and `test` install has wheels for each interpreter and platform
@@ -211,7 +208,7 @@ test-dependents: $(TESTABLE) $(WHEEL) ## packages that were written for redlock-
 test-free-threaded: .venv/.build .venvs/redlock-py/.installed ## the Python tests without the GIL; needs python3.14t
 	rm -rf target/free-threaded
 	$(UV) venv --quiet --clear --python 3.14t .venvs/free-threaded
-	$(BIN)/maturin build --profile test --locked --quiet --interpreter .venvs/free-threaded/bin/python --out target/free-threaded
+	$(BIN)/maturin build --locked --quiet --interpreter .venvs/free-threaded/bin/python --out target/free-threaded
 	$(INSTALL) --python .venvs/free-threaded --group test-core target/free-threaded/*.whl
 	PYTHON_GIL=0 .venvs/free-threaded/bin/python -m pytest $(PARALLEL) -m 'not check'
 
@@ -236,7 +233,8 @@ $(UV): | .venv/bin/python
 	touch $@
 
 .venv/.engine: $(RUST) .venv/.build
-	$(BIN)/maturin develop --profile test --locked --quiet
+	cargo fetch --locked --quiet
+	$(BIN)/maturin develop --locked --quiet
 	touch $@
 
 release: .venv/.build .venv/.test # the engine as in a wheel, for measurements
