@@ -97,7 +97,6 @@ impl Listener for Holder {
         println!("the lease is lost: {reason:?}");
     }
     fn renew(&self, _: Ttl) {}
-    fn release(&self) {}
     fn news(&self) {}
 }
 

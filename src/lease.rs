@@ -42,6 +42,16 @@ impl Ttl {
     pub const fn expires_at(self, start: Instant) -> Instant {
         quorum::expires_at(start, self.ms, self.drift_ms)
     }
+
+    /// This TTL, or `ms` with its share of the drift if that is less. Two milliseconds of the drift are for the
+    /// precision of the masters, and do not shrink.
+    fn at_most(self, ms: u64) -> Self {
+        if ms >= self.ms {
+            return self;
+        }
+        let share = u128::from(self.drift_ms) * u128::from(ms) / u128::from(self.ms);
+        Self { ms, drift_ms: u64::try_from(share + 2).unwrap_or(u64::MAX).min(self.drift_ms) }
+    }
 }
 
 /// Why the holder cannot rely on a lease.
@@ -62,12 +72,10 @@ pub enum Reason {
 pub enum Step {
     /// Wait until this instant.
     Wait(Instant),
-    /// Ask the masters to extend the lock to this TTL.
+    /// Ask the masters to extend the lock to this TTL, [capped](Lease::capped).
     Renew(Ttl),
     /// Notify the holder that the lease is lost.
     Lose(Reason),
-    /// Release it at this instant, when it has been held as long as it may be.
-    ReleaseAt(Instant),
     /// Nothing: the lease has ended.
     Over,
 }
@@ -75,6 +83,7 @@ pub enum Step {
 /// A lease.
 #[derive(Debug, Clone)]
 pub struct Lease {
+    first_ttl_ms: u64,
     ttl: Ttl,
     validity: Duration,
     expires_at: Instant,
@@ -98,6 +107,7 @@ impl Lease {
     #[must_use]
     pub const fn new(now: Instant, ttl: Ttl, expires_at: Instant) -> Self {
         Self {
+            first_ttl_ms: ttl.ms,
             ttl,
             validity: expires_at.since(now),
             expires_at,
@@ -109,11 +119,27 @@ impl Lease {
         }
     }
 
-    /// Renews it from now on. With `max_hold`, it ends when it has been held for that time.
+    /// Renews it from now on. With `max_hold`, it ends that long after the masters were asked for it. The TTL of the
+    /// grant should be no longer than that, or the masters keep the lock after the lease has ended.
     pub fn renew(&mut self, now: Instant, max_hold: Option<Duration>) {
-        let hold_until = max_hold.map(|longest| now.after(longest));
+        let asked_at = self.expires_at.before(Duration::from_millis(self.ttl.ms.saturating_sub(self.ttl.drift_ms)));
+        let hold_until = max_hold.map(|longest| asked_at.after(longest));
         self.renewal = Some(Renewal { renew_at: now, lost_at: now, hold_until });
-        self.plan(self.ttl, self.expires_at);
+        self.plan(now, self.expires_at);
+    }
+
+    /// The TTL to send to the masters `now`: `ttl`, or the rest of `max_hold` if that is less.
+    #[must_use]
+    pub fn capped(&self, now: Instant, ttl: Ttl) -> Ttl {
+        let Some(end) = self.renewal.and_then(|renewal| renewal.hold_until) else { return ttl };
+        ttl.at_most(u64::try_from(end.since(now).as_millis()).unwrap_or(u64::MAX).max(1))
+    }
+
+    /// Whether a master may simply overwrite the TTL of the lock with `ttl`. That shortens nothing as long as the lease
+    /// keeps its first TTL.
+    #[must_use]
+    pub fn may_overwrite(&self, now: Instant, ttl: Ttl) -> bool {
+        ttl.ms == self.first_ttl_ms && self.expires_at <= now.after(ttl.duration())
     }
 
     /// The TTL that was set last.
@@ -179,41 +205,19 @@ impl Lease {
     /// What to do next.
     #[must_use]
     pub fn next(&self, now: Instant) -> Step {
-        let Some(renewal) = self.renewal else { return Step::Over };
-        if self.end.is_some() {
-            // The masters would keep the lock for longer than the lease may be held.
-            let is_kept = self.is_notified && self.release.is_none() && renewal.hold_until == Some(self.expires_at);
-            return if is_kept { Step::ReleaseAt(self.expires_at) } else { Step::Over };
-        }
+        let (Some(renewal), None) = (self.renewal, self.end) else { return Step::Over };
+        // The masters already keep the lock until the end of `max_hold`, but for a millisecond of rounding.
+        let kept_until = self.expires_at.after(Duration::from_millis(self.ttl.drift_ms.saturating_add(1)));
+        let is_final = renewal.hold_until.is_some_and(|end| end <= kept_until);
         if now >= renewal.lost_at {
-            return Step::Lose(self.why_lost(now, renewal));
-        }
-        match self.renewal_ttl(now, renewal) {
-            Some(ttl) if now >= renewal.renew_at => Step::Renew(ttl),
-            Some(_) => Step::Wait(renewal.renew_at.min(renewal.lost_at)),
-            None => Step::Wait(renewal.lost_at),
-        }
-    }
-
-    fn why_lost(&self, now: Instant, renewal: Renewal) -> Reason {
-        if now >= self.expires_at || self.renewal_ttl(now, renewal).is_none() {
-            Reason::Expired
+            Step::Lose(if is_final || now >= self.expires_at { Reason::Expired } else { Reason::Unavailable })
+        } else if is_final {
+            Step::Wait(renewal.lost_at)
+        } else if now >= renewal.renew_at {
+            Step::Renew(self.ttl)
         } else {
-            Reason::Unavailable
+            Step::Wait(renewal.renew_at.min(renewal.lost_at))
         }
-    }
-
-    /// The TTL of the next renewal: the usual one, or the time until `hold_until` if that is less. `None` if the
-    /// renewal would not make the lease last longer.
-    fn renewal_ttl(&self, now: Instant, renewal: Renewal) -> Option<Ttl> {
-        let Some(end) = renewal.hold_until else { return Some(self.ttl) };
-        let at = now.max(renewal.renew_at);
-        if at >= end {
-            return None;
-        }
-        let left = u64::try_from(end.since(at).as_millis()).unwrap_or(u64::MAX);
-        let ttl = Ttl { ms: self.ttl.ms.min(left), ..self.ttl };
-        (ttl.expires_at(at) > self.expires_at.after(Duration::from_millis(1))).then_some(ttl)
     }
 
     /// When the lease is lost, unless it is extended before. If it is renewed, that is a little before its validity
@@ -223,45 +227,35 @@ impl Lease {
         self.renewal.map_or(self.expires_at, |renewal| renewal.lost_at)
     }
 
-    /// Notes that the masters are about to be asked for an extension. They may carry it out although it seems to fail.
-    /// So if it would end the lease earlier, the lease ends earlier from now on.
-    ///
-    /// Returns until when the extension may take: after that it is too late. `Err` if the lease has ended.
-    pub fn extension_sent(&mut self, now: Instant, ttl: Ttl) -> Result<Instant, Reason> {
-        if let Some(reason) = self.why_not(now) {
-            return Err(reason);
-        }
-        let worst = ttl.expires_at(now);
-        if worst < self.expires_at {
-            let before = self.renewal;
-            self.plan(ttl, worst);
-            if let (Some(renewal), Some(before)) = (&mut self.renewal, before) {
-                renewal.renew_at = renewal.renew_at.min(before.renew_at);
-            }
-        }
-        Ok(self.lost_at())
-    }
-
-    /// Notes that a quorum of masters has extended it. `Err` if it had ended before.
+    /// Notes that a quorum of masters keeps it until `expires_at` at least. Later renewals use `ttl`, too. `Err` if it
+    /// had ended before.
     pub fn extended(&mut self, now: Instant, ttl: Ttl, expires_at: Instant) -> Result<(), Reason> {
         if let Some(reason) = self.why_not(now) {
             return Err(reason);
         }
-        (self.ttl, self.validity) = (ttl, expires_at.since(now));
-        self.plan(ttl, expires_at);
+        self.ttl = ttl;
+        self.plan(now, expires_at);
+        self.validity = self.expires_at.since(now);
         Ok(())
     }
 
-    /// Sets the end of the lease, and when it is renewed. An extension by hand sets the TTL of later renewals, too.
-    fn plan(&mut self, ttl: Ttl, expires_at: Instant) {
-        self.expires_at = expires_at;
+    /// Sets when the lease is renewed next, and moves its end to `expires_at` if that is later.
+    fn plan(&mut self, now: Instant, expires_at: Instant) {
+        let full = self.capped(now, self.ttl).duration();
+        self.expires_at = self.expires_at.max(expires_at);
         if let Some(renewal) = &mut self.renewal {
-            let end = renewal.hold_until.map_or(expires_at, |end| end.min(expires_at));
-            self.expires_at = end;
-            let full = ttl.duration();
+            self.expires_at = renewal.hold_until.map_or(self.expires_at, |end| end.min(self.expires_at));
             let notice = (full / NOTICE_PART).max(MIN_NOTICE).min(full / RENEWAL_PART);
-            renewal.lost_at = end.before(notice);
+            renewal.lost_at = renewal.lost_at.max(expires_at.min(self.expires_at).before(notice));
             renewal.renew_at = expires_at.before(full.saturating_sub(full / RENEWAL_PART));
+        }
+    }
+
+    /// Lets time pass for the validity alone. The masters of `redlock.testing` have a clock that tests can advance.
+    pub fn advance(&mut self, time: Duration) {
+        self.expires_at = self.expires_at.before(time);
+        if let Some(renewal) = &mut self.renewal {
+            (renewal.renew_at, renewal.lost_at) = (renewal.renew_at.before(time), renewal.lost_at.before(time));
         }
     }
 
@@ -381,14 +375,15 @@ mod tests {
     #[test]
     fn a_lease_with_max_hold_ends_on_time() {
         let mut lease = renewed(9000, Some(10_000));
-        assert_eq!(lease.next(at(3000)), Step::Renew(ttl(7000)));
-        lease.extended(at(3000), ttl(7000), at(10_000)).unwrap();
+        assert_eq!(lease.next(at(3000)), Step::Renew(ttl(9000)));
+        assert_eq!(lease.capped(at(3000), ttl(9000)), ttl(7000));
+        lease.extended(at(3000), ttl(9000), at(10_000)).unwrap();
         assert_eq!(lease.expires_at(), at(10_000));
         // No renewal would make it longer.
         assert_eq!(lease.next(at(9000)), Step::Wait(lease.lost_at()));
         assert_eq!(lease.next(lease.lost_at()), Step::Lose(Reason::Expired));
         assert!(lease.lose(Reason::Expired));
-        assert_eq!(lease.next(at(9800)), Step::ReleaseAt(at(10_000)));
+        assert_eq!(lease.next(at(9800)), Step::Over);
         assert_eq!(lease.remaining(at(9800)), Duration::ZERO);
         assert!(lease.begin_release(at(10_000)));
         assert_eq!(lease.next(at(10_000)), Step::Over);
@@ -397,42 +392,31 @@ mod tests {
     #[test]
     fn a_lease_is_not_renewed_for_one_more_millisecond() {
         assert_eq!(renewed(9000, Some(9001)).next(at(3000)), Step::Wait(at(8550)));
-        assert_eq!(renewed(9000, Some(9002)).next(at(3000)), Step::Renew(ttl(6002)));
+        assert_eq!(renewed(9000, Some(9002)).next(at(3000)), Step::Renew(ttl(9000)));
     }
 
     #[test]
-    fn a_lease_with_max_hold_below_its_ttl_is_released() {
-        let mut lease = renewed(9000, Some(2000));
+    fn the_notice_and_the_drift_shrink_with_a_capped_ttl() {
+        let lease = renewed(600_000, Some(2000));
         assert_eq!(lease.remaining(at(0)), Duration::from_secs(2));
-        assert_eq!(lease.next(at(0)), Step::Wait(at(1550)));
-        lease.lose(Reason::Expired);
-        assert_eq!(lease.next(at(1550)), Step::ReleaseAt(at(2000)));
+        assert_eq!(lease.next(at(0)), Step::Wait(at(1900)));
+        assert_eq!(lease.capped(at(1000), Ttl { ms: 600_000, drift_ms: 6002 }), Ttl { ms: 1000, drift_ms: 12 });
     }
 
     #[test]
-    fn a_lost_lease_with_max_hold_is_not_released() {
-        let mut lease = renewed(9000, Some(60_000));
-        lease.lose(Reason::TakenOver);
-        assert_eq!(lease.next(at(1)), Step::Over);
-    }
-
-    #[test]
-    fn an_extension_for_a_shorter_time_may_take_effect_though_it_fails() {
+    fn a_shorter_ttl_changes_the_renewals_and_not_the_end() {
         let mut lease = renewed(9000, None);
-        let until = lease.extension_sent(at(1000), ttl(2000)).unwrap();
-        assert_eq!(lease.expires_at(), at(3000));
-        assert_eq!(until, at(2900));
-        assert!(!lease.extension_failed(at(1500), Reason::Unavailable));
-        assert_eq!(lease.remaining(at(1500)), Duration::from_millis(1500));
+        lease.extended(at(1000), ttl(3000), at(4000)).unwrap();
+        assert_eq!((lease.expires_at(), lease.lost_at()), (at(9000), at(8550)));
+        assert_eq!(lease.next(at(2000)), Step::Renew(ttl(3000)));
     }
 
     #[test]
-    fn an_extension_that_fails_leaves_the_later_end() {
+    fn only_the_first_ttl_may_overwrite_and_only_if_it_is_the_longest() {
         let mut lease = renewed(9000, None);
-        assert_eq!(lease.extension_sent(at(1000), ttl(8000)), Ok(at(8550)), "this would end at the same time");
-        lease.extension_sent(at(3000), ttl(9000)).unwrap();
-        lease.extension_failed(at(3500), Reason::Unavailable);
-        assert_eq!(lease.expires_at(), at(9000));
+        assert_eq!([8999, 9000, 9001].map(|ms| lease.may_overwrite(at(1000), ttl(ms))), [false, true, false]);
+        lease.extended(at(0), ttl(20_000), at(20_000)).unwrap();
+        assert_eq!([10_999, 11_000].map(|now| lease.may_overwrite(at(now), ttl(9000))), [false, true]);
     }
 
     #[test]
@@ -442,7 +426,6 @@ mod tests {
         assert!(!lease.lose(Reason::Unavailable));
         assert_eq!(lease.why_not(at(10_000)), Some(Reason::TakenOver));
         assert_eq!(lease.extended(at(3000), ttl(9000), at(12_000)), Err(Reason::TakenOver));
-        assert_eq!(lease.extension_sent(at(3000), ttl(9000)), Err(Reason::TakenOver));
         assert!(lease.is_notified());
     }
 
@@ -469,7 +452,7 @@ mod tests {
         #[test]
         fn a_lease_lasts_longer_only_when_extended(
             max_hold in proptest::option::of(1_u64..20_000),
-            steps in prop::collection::vec((0_u64..3000, 1_u64..12_000, 0..4), 1..40),
+            steps in prop::collection::vec((0_u64..3000, 1_u64..12_000, 1..4), 1..40),
         ) {
             let mut lease = renewed(9000, max_hold);
             let mut now = 0;
@@ -478,14 +461,13 @@ mod tests {
                 let before = end(&lease, now);
                 now += pause;
                 match what {
-                    0 => _ = lease.extension_sent(at(now), ttl(ms)),
                     1 => _ = lease.extension_failed(at(now), Reason::Unavailable),
                     2 if lease.lose(Reason::TakenOver) => prop_assert_eq!(lease.remaining(at(now)), Duration::ZERO),
                     2 => {}
                     _ => {
                         let granted = lease.extended(at(now), ttl(ms), ttl(ms).expires_at(at(now)));
                         prop_assert_eq!(granted.is_ok(), before > at(now));
-                        prop_assert!(lease.remaining(at(now)) <= ttl(ms).duration());
+                        prop_assert!((before..=before.max(at(now + ms))).contains(&end(&lease, now)));
                         let longest = max_hold.map_or(Instant::from_zero(Duration::MAX), at);
                         prop_assert!(lease.expires_at() <= longest);
                         continue;

@@ -111,26 +111,6 @@ def forget(acquisition):
     gc.collect()
 
 
-# -- extending ---------------------------------------------------------------------------------------------------------
-
-
-def test_cancelled_extend_to_a_shorter_ttl_shortens_the_lease(servers, adlm, loop):
-    """The extension may have taken effect on some masters."""
-
-    async def main():
-        lease = await adlm.acquire("r", TTL)
-        for server in servers[1:]:
-            server.freeze()
-        task = asyncio.ensure_future(lease.extend(3000))
-        await asyncio.sleep(0.01)
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert lease.remaining < 3000
-
-    run(main(), loop)
-
-
 # -- loss --------------------------------------------------------------------------------------------------------------
 
 
@@ -454,7 +434,7 @@ def test_holder_can_also_extend_an_auto_extended_lease(servers, adlm, loop):
             await lease.extend(SHORT)  # later renewals use this ttl
             await asyncio.sleep(SHORT * 3 / 1000)
             lease.ensure()
-            assert lease.remaining <= SHORT
+            assert lease.ttl == SHORT < lease.remaining
 
     run(main(), loop)
     nothing_left(servers)

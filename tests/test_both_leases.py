@@ -247,8 +247,6 @@ def test_extend_renews_the_ttl(servers, dlm):
         lease.extend()
         assert lease.ttl == 2 * TTL
         wait_until(lambda: all(server.admin.pttl("r") > TTL for server in servers))
-        lease.extend(3000)
-        assert lease.remaining <= 3000
 
 
 def test_extend_raises_lock_lost_when_the_key_was_deleted(servers, dlm):
@@ -349,25 +347,12 @@ def extend_in_vain(servers, lease, ttl):
     assert caught.value.reason == "unavailable"
 
 
-def test_lease_ends_earlier_after_a_failed_extension_with_a_shorter_ttl(servers, face, dlm):
-    lease = dlm.acquire("r", TTL)
-    extend_in_vain(servers, lease, 3000)
-    assert lease.remaining < 3000
-    for server in servers[1:]:
-        server.thaw()
-    with face(servers).acquire("r", TTL, timeout=2 * PROMPT):
-        assert lease.lost.is_set()
-        with pytest.raises(LockLost):
-            lease.ensure()
-    lease.release()
-
-
-def test_on_lost_is_called_after_a_failed_extension_with_a_shorter_ttl(servers, dlm):
-    told = threading.Event()
-    lease = dlm.acquire("r", TTL, auto_extend=True, on_lost=lambda _: told.set())
-    extend_in_vain(servers, lease, 3000)
-    assert told.wait(2 * PROMPT)
-    lease.release()
+def test_failed_extension_with_a_shorter_ttl_leaves_the_deadline(servers, dlm):
+    with dlm.acquire("r", 6 * TTL) as lease:
+        extend_in_vain(servers, lease, 3000)
+        for server in servers[1:]:
+            server.thaw()
+        assert min(server.admin.pttl("r") for server in servers) >= lease.remaining > TTL
 
 
 def test_expired_lease_cannot_be_extended(servers, dlm):

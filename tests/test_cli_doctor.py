@@ -221,7 +221,9 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
     "missing, level",
     [
         ("set", "wrong"),
-        ("eval", "wrong"),
+        ("eval -delifeq", "wrong"),
+        ("eval", "warning"),
+        ("get", "warning"),
         ("pexpire", "warning"),
         ("pttl", "warning"),
         ("rpush -lpos", "warning"),

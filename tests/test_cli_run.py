@@ -489,7 +489,7 @@ def test_command_that_ignores_sigterm_is_killed_if_only_run_is_stopped(masters):
         assert run.finish()[0] == 76
 
 
-@pytest.mark.parametrize("longest", ["0", "100ms", "1s"])
+@pytest.mark.parametrize("longest", ["500ms", f"{KEPT + 500}ms"])
 def test_max_hold_ends_the_command(masters, longest):
     servers = masters(1)
     with Run(servers, "sleep 60", f"--ttl={KEPT}ms", f"--max-hold={longest}") as run:

@@ -16,7 +16,6 @@ import redis
 
 import redlock
 from redlock import CannotObtainLock, LockContended, LockLost, MultipleRedlockException, QuorumUnavailable, Redlock
-from redlock._backend import EngineBackend
 from redlock._redlock import Vote, now, why_not_granted
 from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy, refusal, warm
 from support.programs import Program, run
@@ -153,22 +152,6 @@ def test_acquire_rejects_an_async_on_lost(servers, dlm):
 
 
 # -- extending ---------------------------------------------------------------------------------------------------------
-
-
-def test_lease_ends_earlier_after_an_interrupted_extension_with_a_shorter_ttl(servers, dlm, monkeypatch):
-    lease = dlm.acquire("r", TTL)
-    extend = EngineBackend.extend_lease
-
-    def interrupted(*args):
-        extend(*args)
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(EngineBackend, "extend_lease", interrupted)
-    with pytest.raises(KeyboardInterrupt):
-        lease.extend(3000)
-    assert sum(server.admin.pttl("r") <= 3000 for server in servers) >= 2
-    assert lease.remaining < 3000
-    lease.release()
 
 
 def test_lock_lost_errors_can_be_pickled_and_copied(dlm):

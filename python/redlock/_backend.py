@@ -486,11 +486,11 @@ class Backend(BaseBackend[E], ABC):
         return lease.in_turn(lambda: self._extend_lease(lease, ttl_and_drift(ttl, self.drift_factor)))
 
     def _extend_lease(self, lease: Holding, times: tuple[int, int]) -> Reason | None:
-        if reason := lease.state.begin_extension(*times):
+        if reason := lease.state.why_not:
             return reason
         outcome: Grant | list[Vote] | None = None
         try:
-            outcome = self.extend(lease.resources, lease.key, times[0])
+            outcome = self.extend(lease.resources, lease.key, lease.state.capped_ttl(times[0]))
         finally:
             reason = self._end_extension(lease, times, outcome)
         return reason

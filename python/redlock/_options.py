@@ -261,3 +261,17 @@ class Request(NamedTuple):
     renewal: RenewalOptions
     fencing: bool
     owner: bytes = b""
+
+    def capped(self, drift_factor: float) -> "Request":
+        """Return the request with a ttl that is no longer than ``max_hold``.
+
+        Raises:
+            ValueError: ``max_hold`` leaves no validity.
+        """
+        max_hold = self.renewal.max_hold
+        if max_hold is None:
+            return self
+        ttl, drift = ttl_and_drift(min(self.ttl, max(1, int(seconds(max_hold, "max_hold") * 1000))), drift_factor)
+        if ttl <= drift:
+            raise ValueError(f"max_hold must leave some validity; of {max_hold!r} s, {drift} ms are for drift")
+        return self._replace(ttl=ttl)

@@ -328,8 +328,7 @@ class Operation(Generic[_T_co]):
 
         Returns:
             The lock; otherwise each master's answer: extended, taken (another client holds it), absent, not awaited or
-            its failure. Then the lock ends at its old deadline, or at the one that ``ttl_ms`` would have set if that is
-            earlier.
+            its failure. Then the lock ends at its old deadline.
         """
 
     @staticmethod
@@ -436,12 +435,11 @@ class LeaseState:
     def lose(self, reason: Reason) -> bool:
         """Note that the lease is lost for this reason. Return whether it was held until now."""
 
-    def begin_extension(self, ttl_ms: int, drift_ms: int) -> Reason | None:
-        """Note that clients' own methods are about to extend the lease.
+    def capped_ttl(self, ttl_ms: int) -> int:
+        """Return the TTL for an extension by clients' own methods: ``ttl_ms``, but at most the rest of ``max_hold``."""
 
-        Returns:
-            Why they must not, if the lease has ended; otherwise ``None``.
-        """
+    def advance(self, seconds: float) -> None:
+        """Have the validity end earlier, since the clock of masters in memory was advanced."""
 
     def end_extension(
         self, ttl_ms: int, drift_ms: int, expires_at: float | None, reason: Reason | None
@@ -483,9 +481,8 @@ class Events:
             seconds: how long to wait at most.
 
         Returns:
-            For each event the number of the lease; ``"lost"``, ``"renew"`` or ``"release"`` (clients' own methods
-            must extend or release it) or ``"log"`` (there is something to log); and for ``"renew"`` the TTL in
-            milliseconds.
+            For each event the number of the lease; ``"lost"``, ``"renew"`` (clients' own methods must extend it) or
+            ``"log"`` (there is something to log); and for ``"renew"`` the TTL in milliseconds.
         """
 
 @final

@@ -168,16 +168,15 @@ class Lease(LeaseBase):
         return Loss(self.resource, self._why_not, self._wait_over)
 
     def extend(self, ttl: int | None = None) -> None:
-        """Extend the lease on a quorum of masters, by a new ttl from now on. A lease that was lost stays lost.
+        """Extend the lease on a quorum of masters, to at least ttl from now on. A lease that was lost stays lost.
 
         Args:
             ttl: milliseconds; by default the same as before. Later extensions use it, too.
 
         Raises:
             LockLost: no quorum extended it. If the reason is ``"unavailable"``, another try may succeed. Until then the
-                lease ends at its old deadline, or at the one that ``ttl`` would have set if that is earlier: some
-                masters may have extended it although their answers did not arrive.
-            ValueError: a ttl that leaves no validity.
+                lease ends at its old deadline.
+            ValueError: a ttl that leaves no validity, or another ttl than the first if the masters forbid scripts.
             TypeError: a ttl that is not a number.
             NotImplementedError: ``lock_instance`` is overridden.
         """
@@ -268,8 +267,6 @@ class Lease(LeaseBase):
         """Handle an event of the engine, in the thread of the renewer."""
         if event == "renew":
             self._choose().extend_lease(self._holding, ttl)
-        elif event == "release":
-            self.release()
         elif event == "log" and (engine := self._choose().engine):
             engine.write_log()
         self._tell_loss()
@@ -301,6 +298,7 @@ def _acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
     if renewal.auto_extend:
         backend.check_extends()
     backend.usable_ttl(request.ttl)
+    request = request.capped(backend.drift_factor)
     start = now()
     leases: list[Lease] = []
     try:
@@ -549,8 +547,7 @@ class Redlock:
 
         Returns:
             A true result with the lock and its new validity, or a false one with the reason. If that is
-            ``"unavailable"``, another try may succeed. Until then the lock ends at its old deadline, or at the one that
-            ``ttl`` would have set if that is earlier.
+            ``"unavailable"``, another try may succeed. Until then the lock ends at its old deadline.
 
         Raises:
             AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
@@ -617,7 +614,7 @@ class Redlock:
         return _acquire(self._backend, Request(resource, ttl, retry, renewal, fencing, owner_label(owner)))
 
     def extend(self, lock: SupportsUnlock, ttl: int) -> Lock | Literal[False]:
-        """Extend a lock by a new ttl from now on. A lock that has expired or was taken over stays lost.
+        """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
 
         Args:
             lock: the result of :meth:`lock`, of this or another process, or any object with its ``resource`` and
@@ -626,7 +623,7 @@ class Redlock:
 
         Returns:
             The lock with its new validity; ``False`` if no quorum of masters still has it, or no quorum answered. Then
-            it ends at its old deadline, or at the one that ``ttl`` would have set if that is earlier.
+            it ends at its old deadline.
 
         Raises:
             AttributeError: ``lock`` has no resource or key, for example because it is ``False``.

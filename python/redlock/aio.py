@@ -157,16 +157,15 @@ class AsyncLease(LeaseBase):
         return AsyncLoss(self.resource, self._why_not, self._wait_over)
 
     async def extend(self, ttl: int | None = None) -> None:
-        """Extend the lease on a quorum of masters, by a new ttl from now on. A lease that was lost stays lost.
+        """Extend the lease on a quorum of masters, to at least ttl from now on. A lease that was lost stays lost.
 
         Args:
             ttl: milliseconds; by default the same as before. Later extensions use it, too.
 
         Raises:
             LockLost: no quorum extended it. If the reason is ``"unavailable"``, another try may succeed. Until then the
-                lease ends at its old deadline, or at the one that ``ttl`` would have set if that is earlier: some
-                masters may have extended it although their answers did not arrive.
-            ValueError: a ttl that leaves no validity.
+                lease ends at its old deadline.
+            ValueError: a ttl that leaves no validity, or another ttl than the first if the masters forbid scripts.
             TypeError: a ttl that is not a number.
         """
         ttl = self.ttl if ttl is None else self._choose().usable_ttl(ttl)
@@ -236,8 +235,6 @@ class AsyncLease(LeaseBase):
     def _handle(self, event: str, ttl: int) -> None:
         if event == "renew":
             self._start(self._choose().extend_lease(self._holding, ttl))
-        elif event == "release":
-            self._start(self.release())
         elif event == "log" and (engine := self._choose().engine):
             engine.write_log()
         self._tell_loss()
@@ -336,6 +333,7 @@ async def _acquire(choose: Callable[[], AsyncBackend[Any]], request: Request) ->
     names = names_of(request.resource)
     backend = choose()
     backend.usable_ttl(request.ttl)
+    request = request.capped(backend.drift_factor)
     start = now()
     ttl, fencing, owner = request.ttl, request.fencing, request.owner
     outcome = await backend.acquire(names, ttl, request.retry, fencing=fencing, owner=owner)
@@ -547,8 +545,7 @@ class AsyncRedlock:
 
         Returns:
             A true result with the lock and its new validity, or a false one with the reason. If that is
-            ``"unavailable"``, another try may succeed. Until then the lock ends at its old deadline, or at the one that
-            ``ttl`` would have set if that is earlier.
+            ``"unavailable"``, another try may succeed. Until then the lock ends at its old deadline.
 
         Raises:
             AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
@@ -615,7 +612,7 @@ class AsyncRedlock:
         return Acquisition(_acquire(self._backend, request))
 
     async def extend(self, lock: SupportsUnlock, ttl: int) -> Lock | Literal[False]:
-        """Extend a lock by a new ttl from now on. A lock that has expired or was taken over stays lost.
+        """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
 
         Args:
             lock: the result of :meth:`lock`, of this or another process, or any object with its ``resource`` and
@@ -624,7 +621,7 @@ class AsyncRedlock:
 
         Returns:
             The lock with its new validity; ``False`` if no quorum of masters still has it, or no quorum answered. Then
-            it ends at its old deadline, or at the one that ``ttl`` would have set if that is earlier.
+            it ends at its old deadline.
 
         Raises:
             AttributeError: ``lock`` has no resource or key, for example because it is ``False``.

@@ -157,7 +157,8 @@ class MemoryMaster(InMemory):
                 return -1 if found and words == _EXTEND else 0
             if words == _RELEASE:
                 return self.delete(name)
-            self._put(name, found[0], int(ttl[0]))
+            if not self._world.now() + int(ttl[0]) / 1000 <= found[1] < math.inf:
+                self._put(name, found[0], int(ttl[0]))
             return 1
 
     def _find(self, name: Encodable) -> tuple[bytes, float] | None:
@@ -303,7 +304,7 @@ class _World:
         if not state.is_renewed or state.why_not:
             return False
         ttl, drift = ttl_and_drift(state.ttl_ms, 0.01)
-        until = ttl + math.ceil(duration * 1000)
+        until = max(ttl, state.remaining_ms + drift) + math.ceil(duration * 1000)
         votes = [extend_at(ClientMaster(master), names, lease.key, until) for master in self._masters]
         if votes.count(Vote.EXTENDED) >= majority(len(votes)):
             return state.end_extension(ttl, drift, now() + (ttl - drift) / 1000, None) is None
@@ -339,7 +340,7 @@ def _age(lease: LeaseBase, duration: float) -> None:
     """Have the validity of a lease end earlier by this number of seconds."""
     state = lease._state
     if state.why_not is None:
-        state.end_extension(state.ttl_ms, 0, max(0.0, state.expires_at - duration), None)
+        state.advance(duration)
     if state.why_not is None:
         return
     # Wake the threads and tasks that wait for the end of the lease. They rely on the real clock.

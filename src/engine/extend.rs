@@ -1,4 +1,4 @@
-//! Extends a lock: it sets a new TTL, and never creates a key that is gone.
+//! Extends a lock: it never shortens a TTL, and never creates a key that is gone.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use futures_util::future::{join_all, select};
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::compare_and;
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, DebtKind};
 use crate::error::Error;
@@ -20,14 +19,14 @@ use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::Handle;
 use crate::wire::claim::{Claim, Decision};
-use crate::wire::script::{self, CompareAndDelete, Extension};
+use crate::wire::script::{self, Extension};
 
 /// A request to extend a lock.
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The lock.
     pub claim: Arc<Claim>,
-    /// How long the masters keep the lock from now on, in milliseconds.
+    /// How long the masters keep the lock from now on at least, in milliseconds.
     pub ttl_ms: u64,
     /// How much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
     pub drift_ms: u64,
@@ -36,6 +35,9 @@ pub struct Request {
     /// Until when the lock is known to be ours. An extension that is not granted by then fails. If this is `None`,
     /// masters that have lost the lock do not get it again.
     pub valid_until: Option<Instant>,
+    /// The TTL for masters that forbid scripts, in milliseconds. They cannot compare TTLs, so it must be the same in
+    /// each extension of a lock, and at least `ttl_ms`. If this is `None`, they do not extend the lock.
+    pub fixed_ttl_ms: Option<u64>,
 }
 
 /// What one master answered to an extension.
@@ -56,8 +58,7 @@ pub struct Extended {
 
 /// Extends the lock on the masters that still have it. Succeeds if a quorum still had it, in time.
 ///
-/// `Err` has the answers of all masters. Some of them may have set the new TTL all the same, so the lock then ends at
-/// its old deadline or at the new one, whichever is earlier.
+/// `Err` has the answers of all masters. The lock then keeps its old deadline.
 ///
 /// This sets a TTL and never a key, so it cannot revive a lock that has expired or that another client holds. Source:
 /// "Making the algorithm more reliable: Extending the lock" in the Redis documentation.
@@ -69,10 +70,8 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let deadline = request.valid_until.map_or(timeout_at, |until| until.min(timeout_at));
     let claim = masters.known(&request.claim);
     let _unfinished = masters.owed.unfinished(&claim, start);
-    // Some masters may set the new TTL even if the extension fails. So no master gets the lock for longer than that.
-    claim.extend_until(claim.until().map_or(expires_at, |until| until.min(expires_at)));
 
-    let attempt = Arc::new(Attempt::new(masters, &claim, request.ttl_ms, deadline));
+    let attempt = Arc::new(Attempt::new(masters, &claim, request, deadline));
     let is_extended = |answer: &Extension| *answer == Extension::Extended;
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
     for (index, master) in masters.iter().enumerate() {
@@ -84,6 +83,7 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let is_in_time = request.valid_until.is_none_or(|until| masters.handle().now() < until);
     let verdict = if is_in_time { fanout.verdict() } else { Verdict::Denied };
     if verdict == Verdict::Granted {
+        claim.extend_until(expires_at);
         fanout.take_all().now_or_never(); // a master that has answered is owed nothing
         masters.finish(start, fanout.take_all()).await;
     } else {
@@ -109,6 +109,13 @@ pub fn why_not(answers: &[Answer], quorum: usize) -> Reason {
         (0, _) => Reason::Expired,
         _ => Reason::TakenOver,
     }
+}
+
+/// Whether so many masters forbid scripts that no quorum can extend a lock by this TTL.
+#[must_use]
+pub fn needs_scripts(answers: &[Answer], quorum: usize) -> bool {
+    let refused = answers.iter().filter(|answer| **answer == Err(Error::NeedsScripts)).count();
+    !quorum::is_possible(answers.len(), refused, quorum)
 }
 
 /// Whether the result is known. A quorum has extended the lock, or it no longer can. In the second case this is `false`
@@ -168,6 +175,7 @@ fn debt(request: &Request, claim: &Arc<Claim>, master: usize, answer: &Answer) -
 struct Attempt {
     claim: Arc<Claim>,
     ttl_ms: u64,
+    fixed_ttl_ms: Option<u64>,
     handle: Handle,
     deadline: Instant,
     /// Whether the lock was released before this began. Then the masters are still asked, and their answers show it.
@@ -176,13 +184,21 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn new(masters: &Masters, claim: &Arc<Claim>, ttl_ms: u64, deadline: Instant) -> Self {
+    fn new(masters: &Masters, claim: &Arc<Claim>, request: &Request, deadline: Instant) -> Self {
+        let Request { ttl_ms, fixed_ttl_ms, .. } = *request;
         let (handle, was_released) = (masters.handle().clone(), claim.has_release_begun());
-        Self { claim: Arc::clone(claim), ttl_ms, handle, deadline, was_released, has_failed: AtomicBool::new(false) }
+        Self {
+            claim: Arc::clone(claim),
+            ttl_ms,
+            fixed_ttl_ms,
+            handle,
+            deadline,
+            was_released,
+            has_failed: AtomicBool::new(false),
+        }
     }
 
-    /// Whether a further master may be asked. After the deadline, a later extension over another connection may have
-    /// set a longer TTL.
+    /// Whether a further master may be asked. After the deadline, it would keep the lock for too long.
     fn is_still_needed(&self) -> bool {
         self.handle.now() < self.deadline
             && !self.has_failed.load(Ordering::Relaxed)
@@ -210,14 +226,24 @@ impl Attempt {
 
     async fn ask_for(&self, resource: &[u8], master: &Master) -> Answer {
         let (key, ttl_ms, still_needed) = (&self.claim.key, self.ttl_ms, || self.is_still_needed());
-        let command = |compare_command: CompareAndDelete| compare_command.extend(resource, key, ttl_ms);
-        let exchange = |connection: Connection| {
-            let cheapest = connection.capabilities().compare_command;
-            compare_and(connection, cheapest, still_needed, command, |reply| script::extension(reply, key))
+        let lacks_script = &AtomicBool::new(false);
+        let exchange = |connection: Connection| async move {
+            if !still_needed() {
+                return Err(Error::NotSent);
+            }
+            let forbids_scripts = connection.capabilities().forbids_scripts;
+            lacks_script.store(forbids_scripts && self.fixed_ttl_ms.is_none(), Ordering::Relaxed);
+            let command = match self.fixed_ttl_ms {
+                Some(fixed) if forbids_scripts => script::overwrite_ttl(resource, key, fixed),
+                _ => script::extend(resource, key, ttl_ms),
+            };
+            connection.ask(&command, None, |reply| script::extension(reply, key)).await
         };
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
-        let answer = master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply?;
+        let reply = master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply;
+        let answer = reply
+            .map_err(|reply| if lacks_script.load(Ordering::Relaxed) { Error::NeedsScripts } else { reply.into() })?;
         if answer == Extension::Extended {
             replication.confirmed().await?;
         }
@@ -271,7 +297,14 @@ mod tests {
         let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
         claim.confirm(now, now.after(Duration::from_secs(1)));
         let owed = |valid_until, answer: Answer| {
-            let request = Request { claim: Arc::clone(&claim), ttl_ms: 1000, drift_ms: 12, quorum: 2, valid_until };
+            let request = Request {
+                claim: Arc::clone(&claim),
+                ttl_ms: 1000,
+                drift_ms: 12,
+                quorum: 2,
+                valid_until,
+                fixed_ttl_ms: None,
+            };
             claim.note_at(1);
             let debt = debt(&request, &claim, 1, &answer).map(|debt| (debt.kind, debt.is_sent));
             (debt, claim.is_at(1))

@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,9 +36,6 @@ pub trait Listener: Send + Sync {
     /// [`SharedLease::extension_ended`].
     fn renew(&self, ttl: Ttl);
 
-    /// The lease must be released through the clients' own methods.
-    fn release(&self);
-
     /// There is something to log about the masters.
     fn news(&self);
 }
@@ -52,8 +49,6 @@ pub struct SharedLease {
     turn: AsyncMutex<()>,
     /// Notifies the task that renews the lease of changes to the state.
     changed: Change,
-    /// Wakes the driver, since the task that renews the lease may not have started yet.
-    hurry: OnceLock<fn()>,
     is_abandoned: AtomicBool,
     /// Whether a signal handler released the lease without waiting for the extension that it had interrupted.
     is_interrupted: AtomicBool,
@@ -95,7 +90,6 @@ impl SharedLease {
             state: Mutex::new(state),
             turn: AsyncMutex::default(),
             changed: Change::default(),
-            hurry: OnceLock::new(),
             is_abandoned: AtomicBool::new(false),
             is_interrupted: AtomicBool::new(false),
             listener,
@@ -134,9 +128,6 @@ impl SharedLease {
     /// Has the lease renewed from now on, for `max_hold` at most if that is given.
     pub fn renew(&self, now: Instant, max_hold: Option<Duration>) {
         self.with(|state| state.renew(now, max_hold));
-        if let Some(longest) = max_hold {
-            self.claim.end_at(now.after(longest));
-        }
     }
 
     /// Notes that the lease is lost, and tells the holder once.
@@ -168,33 +159,42 @@ impl SharedLease {
     }
 
     /// Asks the masters once to extend the lease. The caller must have the turn.
-    async fn try_to_extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), Reason> {
+    async fn try_to_extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), ExtendError> {
         let start = masters.handle().now();
-        let until = self.sent(start, ttl)?;
+        let state = self.with(|state| state.clone());
+        if let Some(reason) = state.why_not(start) {
+            return Err(ExtendError::Failed(reason));
+        }
+        let capped = state.capped(start, ttl);
         let request = extend::Request {
             claim: Arc::clone(&self.claim),
-            ttl_ms: ttl.ms,
-            drift_ms: ttl.drift_ms,
+            ttl_ms: capped.ms,
+            drift_ms: capped.drift_ms,
             quorum: self.quorum,
-            valid_until: Some(until),
+            valid_until: Some(state.lost_at()),
+            fixed_ttl_ms: state.may_overwrite(start, ttl).then_some(ttl.ms),
         };
         let extended = extend::extend(masters, &request).await;
         let now = masters.handle().now();
         self.listener.asked(extended.is_ok(), now.since(start));
+        let needs_scripts = extended.as_ref().is_err_and(|answers| extend::needs_scripts(answers, self.quorum));
         let answers = match extended {
             Ok(extended) => Ok(extended.expires_at),
             Err(answers) => match extend::why_not(&answers, self.quorum) {
-                Reason::Unavailable => self.extended_meanwhile(start, ttl).ok_or(Reason::Unavailable),
+                Reason::Unavailable => self.extended_meanwhile(start, capped).ok_or(Reason::Unavailable),
                 reason => Err(reason),
             },
         };
-        self.extension_ended(now, ttl, answers)
+        self.extension_ended(now, ttl, answers).map_err(|reason| match reason {
+            Reason::Unavailable if needs_scripts => ExtendError::NeedsScripts(ttl),
+            reason => ExtendError::Failed(reason),
+        })
     }
 
-    /// The end of the validity, if another extension has set the same TTL after `start`. See [`renew`].
+    /// The end of the validity that `ttl` asked for, if another extension has reached it after `start`. See [`renew`].
     fn extended_meanwhile(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
-        let (expires_at, last_ttl) = self.with(|state| (state.expires_at(), state.ttl()));
-        (last_ttl == ttl && expires_at >= ttl.expires_at(start)).then_some(expires_at)
+        let wanted = ttl.expires_at(start);
+        (self.claim.confirmed_at() > start && self.with(|state| state.expires_at()) >= wanted).then_some(wanted)
     }
 
     /// Notes the result of an extension: the new end of the validity, or why the masters did not extend the lease.
@@ -212,24 +212,10 @@ impl SharedLease {
         result
     }
 
-    /// Notes that an extension is about to start, perhaps through the clients' own methods.
-    ///
-    /// Returns until when the extension may go on. `Err` if the lease has ended.
-    pub fn sent(&self, now: Instant, ttl: Ttl) -> Result<Instant, Reason> {
-        let (until, is_sooner) = self.with(|state| {
-            let before = state.lost_at();
-            (state.extension_sent(now, ttl), state.lost_at() < before)
-        });
-        if is_sooner {
-            self.changed.notify();
-            self.hurry.get().inspect(|hurry| hurry());
-        }
-        until
-    }
-
-    /// Sets the function to call when something is due earlier than before.
-    pub fn on_hurry(&self, hurry: fn()) {
-        _ = self.hurry.set(hurry);
+    /// Does [`Lease::advance`], and tells the task that renews the lease.
+    pub fn advance(&self, time: Duration) {
+        self.with(|state| state.advance(time));
+        self.changed.notify();
     }
 
     /// Notes that the lease is about to be released. Returns `false` if a release has begun before.
@@ -250,11 +236,7 @@ impl SharedLease {
 
 /// Renews a lease until it ends, each time that a part of its TTL has passed. If the lease is lost, the holder is told
 /// before the validity ends.
-///
-/// Returns whether the caller must release the lease now, since its holder has kept it for as long as it may. This
-/// function does not release it: another session may still wait for the answer to the `SET` that took the lock, and no
-/// release may overtake that.
-pub async fn keep(masters: Arc<Masters>, lease: Arc<SharedLease>) -> bool {
+pub async fn keep(masters: Arc<Masters>, lease: Arc<SharedLease>) {
     let handle = masters.handle();
     loop {
         match lease.next(handle.now()) {
@@ -262,13 +244,7 @@ pub async fn keep(masters: Arc<Masters>, lease: Arc<SharedLease>) -> bool {
             // On the heap, since only a few of thousands of leases are renewed at the same time.
             Step::Renew(ttl) => Box::pin(renew(&lease, &masters, ttl)).await,
             Step::Lose(reason) => lease.lose(reason),
-            Step::ReleaseAt(at) if handle.now() < at => wait(&lease, handle, at).await,
-            Step::ReleaseAt(_) if masters.is_empty() => {
-                lease.listener.release();
-                return false;
-            }
-            Step::ReleaseAt(_) => return true,
-            Step::Over => return false,
+            Step::Over => return,
         }
     }
 }
@@ -290,8 +266,8 @@ async fn wait_for_loss(lease: &SharedLease, handle: &Handle) {
 /// Renews the lease.
 ///
 /// If an event loop extends the lease by hand and is then blocked, it keeps the turn and reads no answer. So this waits
-/// for the turn only for part of the time that is left. Two extensions at the same time do no harm, since they set the
-/// same TTL, unless the holder asked for another one.
+/// for the turn only for part of the time that is left. Two extensions at the same time do no harm, since neither
+/// shortens the lock.
 async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
     let handle = masters.handle();
     if masters.is_empty() {
@@ -325,14 +301,22 @@ pub enum TurnPolicy {
     Interrupt,
 }
 
-/// Extends a lease when it is the caller's turn. `Err` says why it could not be extended. Another try may succeed only
-/// after [`Reason::Unavailable`].
+/// Why a lease was not extended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExtendError {
+    /// No quorum has extended it. Another try may succeed only after [`Reason::Unavailable`].
+    Failed(Reason),
+    /// This is not its first TTL, and too many masters forbid scripts. The lease is still valid.
+    NeedsScripts(Ttl),
+}
+
+/// Extends a lease when it is the caller's turn, so that it lasts for `ttl` at least, but not beyond `max_hold`.
 pub async fn extend_lease(
     masters: &Masters,
     lease: &SharedLease,
     ttl: Ttl,
     turn_policy: TurnPolicy,
-) -> Result<(), Reason> {
+) -> Result<(), ExtendError> {
     let turn = match turn_policy {
         TurnPolicy::Wait => Some(lease.turn(masters.handle()).await),
         TurnPolicy::Interrupt => None,
@@ -372,9 +356,7 @@ pub async fn release_lease(
 mod tests {
     use super::*;
     use crate::engine::Session;
-    use crate::engine::tests::session;
     use crate::runtime::tests::VirtualTime;
-    use std::sync::atomic::AtomicUsize;
     use std::task::Waker;
 
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
@@ -392,8 +374,6 @@ mod tests {
         }
 
         fn renew(&self, _: Ttl) {}
-
-        fn release(&self) {}
 
         fn news(&self) {}
     }
@@ -445,46 +425,17 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_ttl_is_urgent() {
-        static HURRIES: AtomicUsize = AtomicUsize::new(0);
-        let (lease, _) = lease();
-        lease.on_hurry(|| _ = HURRIES.fetch_add(1, Ordering::Relaxed));
-        for (ttl, hurries) in [(TTL, 0), (Ttl { ms: 2000, ..TTL }, 0), (Ttl { ms: 500, ..TTL }, 1)] {
-            assert_eq!(lease.sent(START, ttl), Ok(after(ttl.ms.min(1000) - 12)));
-            assert_eq!((HURRIES.load(Ordering::Relaxed), has_changed(&lease)), (hurries, hurries > 0));
-        }
-        assert_eq!(lease.sent(after(600), TTL), Err(Reason::Expired));
-    }
-
-    #[test]
     fn another_extension_counts_if_it_is_as_good() {
         let (lease, _) = lease();
         assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));
+        lease.claim().confirm(after(110), expires_at);
         assert_eq!(lease.extension_ended(after(110), TTL, Ok(expires_at)), Ok(()));
         assert_eq!(
             [50, 100, 101].map(|start| lease.extended_meanwhile(after(start), TTL).is_some()),
             [true, true, false]
         );
-        assert_eq!(lease.extended_meanwhile(after(50), Ttl { ms: 900, ..TTL }), None);
-    }
-    #[test]
-    fn a_lease_that_was_held_for_as_long_as_it_may_be_is_released_then() {
-        let (session, _) = session();
-        let now = session.masters.handle().now();
-        let kept = |granted_at: Instant, is_released| {
-            let mut state = Lease::new(granted_at, TTL, TTL.expires_at(granted_at));
-            state.renew(granted_at, Some(Duration::from_millis(500)));
-            state.lose(Reason::Expired);
-            let lease = SharedLease::new(Arc::clone(lease().0.claim()), 2, state, Arc::<Losses>::default());
-            if is_released {
-                lease.begin_release(now);
-            }
-            keep(Arc::clone(&session.masters), Arc::new(lease)).now_or_never()
-        };
-        assert_eq!(kept(now.before(Duration::from_secs(1)), false), Some(true));
-        assert_eq!(kept(now.before(Duration::from_secs(1)), true), Some(false));
-        assert_eq!(kept(now.after(Duration::from_secs(60)), false), None);
+        assert_eq!(lease.extended_meanwhile(after(110), Ttl { ms: 900, ..TTL }), None);
     }
 
     #[test]

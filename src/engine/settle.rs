@@ -305,7 +305,7 @@ async fn give(
 async fn prolong(masters: &Masters, master: &Master, debt: &Debt, resource: &[u8]) -> Result<bool, Error> {
     let (key, handle) = (&debt.claim.key, masters.handle());
     let exchange = |connection: Connection| async move {
-        let mut reply = connection.call(&script::prolong(resource, key, debt.left(handle.now())), None).await?;
+        let mut reply = connection.call(&script::extend(resource, key, debt.left(handle.now())), None).await?;
         // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the
         // lock.
         if matches!(reply, Value::ServerError(_)) {

@@ -77,13 +77,11 @@ pub trait SessionSource: Send + Sync {
 pub fn renew(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
     let due = match lease.with(|state| state.next(now)) {
-        Step::Wait(at) | Step::ReleaseAt(at) => at,
+        Step::Wait(at) => at,
         Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),
     };
-    let driver = current();
-    lease.on_hurry(|| current().hurry());
-    driver.post(Job { home, task: Task::Renew(Renewal::new(lease)) }, due)
+    current().post(Job { home, task: Task::Renew(Renewal::new(lease)) }, due)
 }
 
 /// Settles what calls in this process still owe to masters.
@@ -258,13 +256,6 @@ impl Driver {
             mailbox.wake();
         }
         Ok(())
-    }
-
-    /// Has the thread look for jobs now, since one is due earlier than before.
-    fn hurry(&self) {
-        let mut mailbox = lock(&self.mailbox);
-        mailbox.wakes_at = Instant::default();
-        mailbox.wake();
     }
 
     /// Starts the thread. It goes on with what the last one has left behind. If this fails, that work is dropped, and
@@ -512,7 +503,7 @@ impl Lane {
     }
 
     fn begin(&mut self, task: Task) {
-        let (at_work, home) = (Arc::clone(&self.at_work), Arc::clone(&self.home));
+        let at_work = Arc::clone(&self.at_work);
         match task {
             Task::Run(operation) => {
                 let waits = Arc::clone(&self.waits);
@@ -523,14 +514,9 @@ impl Lane {
                 self.leases.push(Arc::downgrade(&renewal.lease));
                 self.lingers = LINGER;
                 self.session.spawn(|masters| async move {
-                    let is_due = keep(masters, Arc::clone(&renewal.lease)).await;
+                    keep(masters, Arc::clone(&renewal.lease)).await;
                     renewal.is_renewed = false;
-                    if is_due {
-                        // This thread picks up the job in its next turn.
-                        let task = Task::Release(Arc::clone(&renewal.lease));
-                        _ = current().post(Job { home, task }, Instant::default());
-                    }
-                    drop(at_work);
+                    drop((renewal, at_work));
                 });
             }
             Task::Release(lease) => self.session.spawn(|masters| async move {
@@ -615,10 +601,6 @@ mod tests {
         fn renew(&self, _: Ttl) {
             _ = self.told.send("renew");
             (self.on_renewal)();
-        }
-
-        fn release(&self) {
-            _ = self.told.send("release");
         }
 
         fn news(&self) {}

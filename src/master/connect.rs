@@ -166,7 +166,7 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
     if !is_refused || !may_run(connection, compare_command).await? {
         may_eval?;
     }
-    connection.learn(|server| server.compare_command = compare_command);
+    connection.learn(|server| (server.compare_command, server.forbids_scripts) = (compare_command, is_refused));
     Ok(())
 }
 

@@ -62,6 +62,8 @@ struct Shared {
 pub struct Capabilities {
     /// The command with which it compares and deletes.
     pub compare_command: CompareAndDelete,
+    /// Whether it refuses `EVAL`.
+    pub forbids_scripts: bool,
     /// Whether it has run the release script, so that it knows the hash.
     pub knows_script: bool,
     /// The form in which it accepts fencing scripts.

@@ -85,21 +85,18 @@ impl LoopSession {
         lock(&self.state).start(operation)
     }
 
-    fn turn<'py>(&self, py: Python<'py>) -> PyResult<Report<Bound<'py, PyAny>>> {
+    fn turn<'py>(&self, py: Python<'py>) -> Report<Bound<'py, PyAny>> {
         if self.is_inherited() {
-            return Ok(Report::default());
+            return Report::default();
         }
         let (finished, queue, pause) = lock(&self.state).turn();
         credentials::start_greenlets();
-        let panicked = || PanicException::new_err("the engine has panicked; standard error says why").into_value(py);
+        let panicked = || PanicException::new_err("the engine has panicked; standard error says why");
         let finished = finished.into_iter().map(|(operation, outcome)| {
-            let outcome = match outcome {
-                Some(outcome) => outcome.into_python(py)?,
-                None => panicked().into_bound(py).into_any(),
-            };
-            Ok((operation, outcome))
+            let outcome = outcome.ok_or_else(panicked).and_then(|outcome| outcome.into_python(py));
+            (operation, outcome.unwrap_or_else(|error| error.into_value(py).into_bound(py).into_any()))
         });
-        Ok((finished.collect::<PyResult<_>>()?, queue, pause, self.home.event_log().has_events()))
+        (finished.collect(), queue, pause, self.home.event_log().has_events())
     }
 
     fn cancel(&self, operation: u64) {

@@ -59,7 +59,6 @@ impl Renewals {
 enum Event {
     Lost,
     Renew(Ttl),
-    Release,
     Log,
 }
 
@@ -97,10 +96,6 @@ impl Listener for Notifier {
 
     fn renew(&self, ttl: Ttl) {
         self.notify(Event::Renew(ttl));
-    }
-
-    fn release(&self) {
-        self.notify(Event::Release);
     }
 
     fn news(&self) {
@@ -150,7 +145,6 @@ impl Events {
         let in_words = |(number, event)| match event {
             Event::Lost => (number, "lost", 0),
             Event::Renew(ttl) => (number, "renew", ttl.ms),
-            Event::Release => (number, "release", 0),
             Event::Log => (number, "log", 0),
         };
         Ok(events.into_iter().map(in_words).collect())
@@ -250,13 +244,18 @@ impl LeaseState {
         self.read(|state| state.lose(reason)).unwrap_or_default()
     }
 
-    /// Notes that an extension by the clients' own methods begins. If the lease has ended, returns why.
-    fn begin_extension(&self, ttl_ms: u64, drift_ms: u64) -> Option<&'static str> {
-        self.lease.sent(BootClock.now(), Ttl { ms: ttl_ms, drift_ms }).err().map(word)
+    /// The TTL for an extension by the clients' own methods: `ttl_ms`, or the rest of `max_hold` if that is less.
+    fn capped_ttl(&self, ttl_ms: u64) -> u64 {
+        self.read(|state| state.capped(BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 0 }).ms).unwrap_or(ttl_ms)
     }
 
-    /// Notes that this extension has ended: `expires_at` is the new end of the validity, or `reason` says why there is
-    /// none. Returns why the lease was not extended, if it was not.
+    /// Has its validity end earlier, since the clock of masters in memory was advanced.
+    fn advance(&self, seconds: f64) {
+        self.lease.advance(Duration::try_from_secs_f64(seconds).unwrap_or_default());
+    }
+
+    /// Notes that an extension by the clients' own methods has ended: `expires_at` is the end of its validity, or
+    /// `reason` says why there is none. Returns why the lease was not extended, if it was not.
     fn end_extension(
         &self,
         ttl_ms: u64,

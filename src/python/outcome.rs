@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pyo3::IntoPyObjectExt;
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyString};
 
@@ -10,6 +11,7 @@ use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::extend::{self, Extended};
 use crate::engine::inspect::{Known, MasterView};
 use crate::engine::release;
+use crate::engine::renew::ExtendError;
 use crate::engine::request::{self, Token};
 use crate::error::Error;
 use crate::lease::Reason;
@@ -22,7 +24,7 @@ pub(super) enum Outcome {
     Released(Vec<release::Answer>),
     Extended(Result<Extended, Vec<extend::Answer>>),
     /// `Err` says why the lease was not extended.
-    LeaseExtended(Result<(), Reason>),
+    LeaseExtended(Result<(), ExtendError>),
     /// The answer of each master, or `None` if the lease was released before.
     LeaseReleased(Option<Vec<release::Answer>>),
     Inspected(Vec<MasterView>),
@@ -36,7 +38,12 @@ impl Outcome {
             Self::Released(answers) => Ok(PyList::new(py, all(&answers))?.into_any()),
             Self::Extended(Ok(extended)) => Held::from(extended).into_bound_py_any(py),
             Self::Extended(Err(answers)) => Ok(PyList::new(py, all(&answers))?.into_any()),
-            Self::LeaseExtended(result) => result.err().map(word).into_bound_py_any(py),
+            Self::LeaseExtended(Ok(())) => Ok(py.None().into_bound(py)),
+            Self::LeaseExtended(Err(ExtendError::Failed(reason))) => word(reason).into_bound_py_any(py),
+            Self::LeaseExtended(Err(ExtendError::NeedsScripts(ttl))) => Err(PyValueError::new_err(format!(
+                "ttl {} ms: the masters forbid scripts, so a lease keeps its first ttl; allow +eval +get +pttl +pexpire",
+                ttl.ms
+            ))),
             Self::LeaseReleased(answers) => answers.map(|answers| all(&answers)).into_bound_py_any(py),
             Self::Inspected(master_views) => Ok(PyList::new(py, master_views.into_iter().map(master_view))?.into_any()),
         }

@@ -34,8 +34,6 @@ struct State {
     until: Option<Instant>,
     /// When a quorum last said that it has the lock.
     confirmed_at: Instant,
-    /// When it ends at the latest, however often it is extended.
-    ends_at: Option<Instant>,
     each: Vec<AtMaster>,
 }
 
@@ -194,10 +192,10 @@ impl Claim {
         lock(&self.state).has_release_begun
     }
 
-    /// Notes that a quorum has the lock now, and until when it is valid.
+    /// Notes that a quorum has the lock now, and until when it is valid at least.
     pub fn confirm(&self, now: Instant, until: Instant) {
         let mut state = lock(&self.state);
-        (state.confirmed_at, state.until) = (now, Some(until));
+        (state.confirmed_at, state.until) = (now, state.until.max(Some(until)));
     }
 
     /// When a quorum last said that it has the lock.
@@ -206,21 +204,16 @@ impl Claim {
         lock(&self.state).confirmed_at
     }
 
-    /// Sets the end of its validity.
+    /// Moves the end of its validity to `until`, if that is later.
     pub fn extend_until(&self, until: Instant) {
-        lock(&self.state).until = Some(until);
-    }
-
-    /// Sets when it ends at the latest, however often it is extended.
-    pub fn end_at(&self, end: Instant) {
-        lock(&self.state).ends_at = Some(end);
+        let mut state = lock(&self.state);
+        state.until = state.until.max(Some(until));
     }
 
     /// When its validity ends, if it is granted and that is known.
     #[must_use]
     pub fn until(&self) -> Option<Instant> {
-        let state = lock(&self.state);
-        state.until.map(|until| state.ends_at.map_or(until, |end| end.min(until)))
+        lock(&self.state).until
     }
 
     /// Notes that its key is about to be used for another lock: no release of this one may be sent any more.
@@ -421,15 +414,16 @@ mod tests {
     }
 
     #[test]
-    fn an_extended_lock_ends_at_its_limit() {
+    fn an_extension_never_shortens_the_validity() {
         let (claim, at) = (claim(), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
         assert_eq!(claim.until(), None);
         claim.confirm(at(1), at(10));
         assert_eq!((claim.confirmed_at(), claim.until()), (at(1), Some(at(10))));
-        claim.end_at(at(15));
+        claim.extend_until(at(5));
+        claim.confirm(at(2), at(5));
         assert_eq!(claim.until(), Some(at(10)));
         claim.extend_until(at(20));
-        assert_eq!(claim.until(), Some(at(15)));
+        assert_eq!(claim.until(), Some(at(20)));
     }
 
     #[test]

@@ -21,27 +21,18 @@ pub const UNLOCK: &str = r#"
         return 0
     end"#;
 
-/// The script that extends. It sets a new TTL, and never a key.
+/// The script that extends. It never sets a key, and never shortens a TTL. So extensions may arrive in any order.
+/// It writes even if the TTL stays, since `WAIT` covers only what its own connection has written.
 ///
 /// - `KEYS[1]`: the resource
 /// - `ARGV[1]`: the key that the caller believes to hold
-/// - `ARGV[2]`: the new TTL in milliseconds
+/// - `ARGV[2]`: the least TTL in milliseconds
 /// - returns the key that was found, nil if there was none
 pub const EXTEND: &str = r#"
     local found = redis.call("get",KEYS[1])
     if found == ARGV[1] then
-        redis.call("pexpire",KEYS[1],ARGV[2])
-    end
-    return found"#;
-
-/// The script for a master that may already have the lock. It never shortens a TTL, since an extension over another
-/// connection may have been there first.
-///
-/// - `KEYS[1]`, `ARGV[1]`, `ARGV[2]` and the result are those of [`EXTEND`]
-pub const PROLONG: &str = r#"
-    local found = redis.call("get",KEYS[1])
-    if found == ARGV[1] and redis.call("pttl",KEYS[1]) < tonumber(ARGV[2]) then
-        redis.call("pexpire",KEYS[1],ARGV[2])
+        local left = redis.call("pttl",KEYS[1])
+        redis.call("pexpire",KEYS[1],left > tonumber(ARGV[2]) and left or ARGV[2])
     end
     return found"#;
 
@@ -101,7 +92,7 @@ pub enum Release {
 /// A master's answer to an extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extension {
-    /// The lock was ours, and has the new TTL.
+    /// The lock was ours, and has at least the new TTL.
     Extended,
     /// Another client holds the lock.
     Taken,
@@ -132,10 +123,18 @@ pub fn get(resource: &[u8]) -> Cmd {
     command
 }
 
-/// Runs [`PROLONG`], and sends the whole script. [`extension`] reads the reply.
+/// Runs [`EXTEND`], and sends the whole script: when a quorum has decided, no task may be left to react to another
+/// master's `NOSCRIPT`. [`extension`] reads the reply.
 #[must_use]
-pub fn prolong(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
-    cmd("EVAL").arg(PROLONG).arg(1).arg(resource).arg(key).arg(ttl_ms).take()
+pub fn extend(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
+    cmd("EVAL").arg(EXTEND).arg(1).arg(resource).arg(key).arg(ttl_ms).take()
+}
+
+/// `SET resource key IFEQ key GET PX ttl`, for masters that forbid scripts. Unlike [`extend`], it can shorten the TTL,
+/// and it fails at `maxmemory`. [`extension`] reads the reply.
+#[must_use]
+pub fn overwrite_ttl(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
+    cmd("SET").arg(resource).arg(key).arg("IFEQ").arg(key).arg("GET").arg("PX").arg(ttl_ms).take()
 }
 
 /// The script that releases: redlock-py's own, or the one that a caller uses instead.
@@ -228,21 +227,6 @@ impl CompareAndDelete {
         let compare_command = self.for_script(script);
         let compare_command = if compare_command == Self::Evalsha { Self::Eval } else { compare_command };
         compare_command.release(script, resource, key)
-    }
-
-    /// Returns the command that sets a new TTL for `resource` if `key` holds it. [`extension`] reads the reply.
-    ///
-    /// Servers that can compare and delete natively can also compare and set, and return what they found.
-    #[must_use]
-    pub fn extend(self, resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
-        match self {
-            Self::Delifeq | Self::Delex => {
-                cmd("SET").arg(resource).arg(key).arg("IFEQ").arg(key).arg("GET").arg("PX").arg(ttl_ms).take()
-            }
-            // Send the whole script. When a quorum has decided, no task may be left to react to another master's
-            // `NOSCRIPT`.
-            Self::Evalsha | Self::Eval => cmd("EVAL").arg(EXTEND).arg(1).arg(resource).arg(key).arg(ttl_ms).take(),
-        }
     }
 }
 
@@ -361,15 +345,14 @@ mod tests {
         use CompareAndDelete::{Delex, Delifeq, Eval, Evalsha};
         let script = UnlockScript::default();
         let commands = |way: CompareAndDelete| {
-            [way.release(&script, b"r", b"k"), way.release_in_full(&script, b"r", b"k"), way.extend(b"r", b"k", 9)]
-                .map(|command| words(&command))
+            [way.release(&script, b"r", b"k"), way.release_in_full(&script, b"r", b"k")].map(|command| words(&command))
         };
         let in_full = format!("EVAL {UNLOCK} 1 r k");
-        let (set, extend) = ("SET r k IFEQ k GET PX 9", format!("EVAL {EXTEND} 1 r k 9"));
-        assert_eq!(commands(Delifeq), ["DELIFEQ r k", "DELIFEQ r k", set]);
-        assert_eq!(commands(Delex), ["DELEX r IFEQ k", "DELEX r IFEQ k", set]);
-        assert_eq!(commands(Evalsha), [format!("EVALSHA {} 1 r k", script.hash), in_full.clone(), extend.clone()]);
-        assert_eq!(commands(Eval), [in_full.clone(), in_full, extend]);
+        assert_eq!(words(&overwrite_ttl(b"r", b"k", 9)), "SET r k IFEQ k GET PX 9");
+        assert_eq!(commands(Delifeq), ["DELIFEQ r k", "DELIFEQ r k"]);
+        assert_eq!(commands(Delex), ["DELEX r IFEQ k", "DELEX r IFEQ k"]);
+        assert_eq!(commands(Evalsha), [format!("EVALSHA {} 1 r k", script.hash), in_full.clone()]);
+        assert_eq!(commands(Eval), [in_full.clone(), in_full]);
     }
 
     #[test]
@@ -401,7 +384,7 @@ mod tests {
     #[test]
     fn the_holder_and_its_time_are_read() {
         assert_eq!((words(&get(b"r")), words(&pttl(b"r"))), ("GET r".into(), "PTTL r".into()));
-        assert_eq!(words(&prolong(b"r", b"k", 9)), format!("EVAL {PROLONG} 1 r k 9"));
+        assert_eq!(words(&extend(b"r", b"k", 9)), format!("EVAL {EXTEND} 1 r k 9"));
         assert_eq!(holder(Value::BulkString(b"k".to_vec())), Ok(Some(b"k".to_vec())));
         assert_eq!(holder(Value::Nil), Ok(None));
         assert!(holder(Value::Okay).is_err() && ttl(Value::Nil).is_err());

@@ -277,8 +277,14 @@ fn a_master_does_not_count_if_the_lock_was_extended_while_it_was_on_its_way() {
 fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answers() {
     for order in [[2, 0, 1], [0, 1, 2]] {
         let (mut dialog, Held { claim, expires_at, .. }) = Dialog::held("OK");
-        let request =
-            extend::Request { claim, ttl_ms: TTL_MS, drift_ms: DRIFT_MS, quorum: 2, valid_until: Some(expires_at) };
+        let request = extend::Request {
+            claim,
+            ttl_ms: TTL_MS,
+            drift_ms: DRIFT_MS,
+            quorum: 2,
+            valid_until: Some(expires_at),
+            fixed_ttl_ms: None,
+        };
         let mut result = dialog.harness.session.start(|masters| async move { extend(&masters, &request).await });
         dialog.harness.turn();
         for master in order {

@@ -191,7 +191,14 @@ fn the_last_call_of_a_process_reaches_masters_that_connect_late() {
 
 /// An extension on one master.
 fn extension(claim: Arc<Claim>, valid_until: Instant) -> extend::Request {
-    extend::Request { claim, ttl_ms: TTL_MS, drift_ms: DRIFT_MS, quorum: 1, valid_until: Some(valid_until) }
+    extend::Request {
+        claim,
+        ttl_ms: TTL_MS,
+        drift_ms: DRIFT_MS,
+        quorum: 1,
+        valid_until: Some(valid_until),
+        fixed_ttl_ms: None,
+    }
 }
 
 #[test]

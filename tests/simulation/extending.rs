@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 use redlock::clock::Instant;
 use redlock::engine::extend::{Answer, Extended, Request, extend};
-use redlock::engine::renew::{SharedLease, TurnPolicy, extend_lease};
+use redlock::engine::renew::{ExtendError, SharedLease, TurnPolicy, extend_lease};
 use redlock::engine::request::Held;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
@@ -60,7 +60,7 @@ pub struct Extension {
 /// The result of an extension, of a plain lock or of a lease.
 enum Ended {
     Plain(Result<Extended, Vec<Answer>>),
-    Lease(Result<(), Reason>),
+    Lease(Result<(), ExtendError>),
 }
 
 impl World {
@@ -193,11 +193,8 @@ impl World {
         let claim = if hold.is_plain { Arc::new(by_key()) } else { Arc::clone(&claim) };
         self.log(|| format!("worker {worker} extends, op {}", hold.op));
         self.note_change(hold.op);
+        self.note_ttl(hold.op, ttl);
         let now = self.shown(client);
-        if hold.is_plain {
-            // The extension may take effect even if it seems to fail.
-            _ = lease.sent(now, ttl);
-        }
         let knows = !hold.is_plain || self.knows_deadline();
         let valid_until = knows.then(|| lease.with(|state| state.expires_at()));
         let mut extension = Extension {
@@ -221,7 +218,8 @@ impl World {
         let slot = &self.slots[session].session;
         extension.result = if hold.is_plain {
             let quorum = quorum::majority(self.nodes.len());
-            let request = Request { claim, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until };
+            let request =
+                Request { claim, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until, fixed_ttl_ms: None };
             slot.start(move |masters| async move { Ended::Plain(extend(&masters, &request).await) })
         } else {
             slot.start(move |masters| async move {
@@ -230,16 +228,13 @@ impl World {
         };
         self.dirty.insert(session);
         self.extensions.push(extension);
-        self.look_by(worker, hold, ttl.expires_at(now));
     }
 
-    /// Draws the TTL of an extension. It is mostly the same as before, or shorter.
-    ///
-    /// It is never longer, because a server may run commands from two connections in any order.
+    /// Draws the TTL of an extension. It is mostly the same as before, and otherwise shorter or longer.
     fn draw_ttl(&mut self, lease: &SharedLease) -> Ttl {
         let mut ms = lease.with(|state| state.ttl().ms);
-        if self.plan.shortens > 0.0 && self.random.random_bool(self.plan.shortens) {
-            ms = log_uniform(&mut self.random, ms.div_ceil(8).max(4), ms.max(5));
+        if self.plan.mixes_ttls > 0.0 && self.random.random_bool(self.plan.mixes_ttls) {
+            ms = log_uniform(&mut self.random, ms.div_ceil(8).max(4), self.plan.longest_ttl_ms());
         }
         Ttl { ms, drift_ms: drift_ms(ms) }
     }
@@ -277,7 +272,11 @@ impl World {
             }
             Ended::Lease(Ok(())) => self.check_held(extension),
             Ended::Lease(Err(reason)) => {
-                self.check_heard(extension, *reason != Reason::Unavailable, &format!("{reason:?}"));
+                self.check_heard(
+                    extension,
+                    *reason != ExtendError::Failed(Reason::Unavailable),
+                    &format!("{reason:?}"),
+                );
             }
         }
         let activity = std::mem::replace(&mut self.workers[extension.worker].activity, Activity::Resting);
@@ -298,6 +297,11 @@ impl World {
         // If the extension had to wait for its turn, the lease ends later than was expected at first.
         let expires_at = hold.lease.with(|state| state.expires_at());
         self.look_by(extension.worker, &mut hold, expires_at);
+        // The next extension may overtake this one.
+        if self.plan.mixes_ttls > 0.0 && self.random.random_bool(self.plan.mixes_ttls) {
+            let pause = log_uniform(&mut self.random, MS / 10, self.plan.ttl_ms * MS);
+            self.extend_after(extension.worker, hold.op, pause);
+        }
         self.workers[extension.worker].activity = Activity::Holding(hold);
     }
 
@@ -309,9 +313,9 @@ impl World {
         self.check_held(extension);
         self.end_belief(&extension.claim.key);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
-        // An extension of a plain lock, even a late one, begins a new lease.
+        // An extension of a plain lock, even a late one, begins a new lease. The old validity still holds.
         let now = self.shown(self.workers[extension.worker].client);
-        hold.lease.with(|state| *state = Lease::new(now, extension.ttl, extended.expires_at));
+        hold.lease.with(|state| *state = Lease::new(now, extension.ttl, extended.expires_at.max(state.expires_at())));
         self.begin_belief(op, &hold.lease);
     }
 

@@ -62,10 +62,6 @@ impl Listener for Recorder {
         unreachable!("there are masters");
     }
 
-    fn release(&self) {
-        unreachable!("there are masters");
-    }
-
     fn news(&self) {}
 }
 
@@ -109,6 +105,8 @@ enum Task {
 struct Book {
     lease: Arc<SharedLease>,
     worker: usize,
+    /// The shortest TTL that its holder has asked for. An extension may take half its TTL.
+    shortest_ttl: Ttl,
     is_renewed: bool,
     /// Whether an extension was written and has not ended yet.
     is_extending: bool,
@@ -118,13 +116,6 @@ struct Book {
     released_at: Option<(Instant, Nanos)>,
     /// Whether the driver released it, but was not scheduled for a while. Some connections may have been made too late.
     is_released_late: bool,
-}
-
-/// A lease that a driver renews. The result says whether it must be released in the end.
-struct Renewing {
-    op: usize,
-    session: usize,
-    result: oneshot::Receiver<bool>,
 }
 
 /// A release by a driver.
@@ -145,14 +136,14 @@ pub struct Leases {
     ops: BTreeMap<Vec<u8>, usize>,
     /// The leases that are not being released yet.
     held: Vec<usize>,
-    renewing: Vec<Renewing>,
     releases: Vec<Release>,
 }
 
 impl Leases {
     pub fn new(plan: &Plan) -> Self {
         let mut random = StdRng::seed_from_u64(plan.seed ^ 0x1ea5e);
-        let longest = log_uniform(&mut random, plan.ttl_ms.div_ceil(2), 6 * plan.ttl_ms);
+        // No grant has a longer TTL than `max_hold`.
+        let longest = log_uniform(&mut random, plan.ttl_ms.div_ceil(2), 6 * plan.ttl_ms).max(plan.ttl_ms + 8);
         let habits = Habits {
             abandons: *[0.0, 0.2, 0.5].choose(&mut random).unwrap(),
             extends: *[0.0, 0.5].choose(&mut random).unwrap(),
@@ -160,8 +151,8 @@ impl Leases {
             is_late: *[0.0, 0.0, 0.02, 0.2].choose(&mut random).filter(|_| !plan.hands_over).unwrap_or(&0.0),
         };
         let drivers = plan.clients.iter().map(|_| Driver::default()).collect();
-        let (inbox, books, ops, held, renewing, releases) = Default::default();
-        Self { habits, random, inbox, drivers, books, ops, held, renewing, releases }
+        let (inbox, books, ops, held, releases) = Default::default();
+        Self { habits, random, inbox, drivers, books, ops, held, releases }
     }
 }
 
@@ -191,6 +182,7 @@ impl World {
         let book = Book {
             lease: Arc::clone(&lease),
             worker,
+            shortest_ttl: ttl,
             is_renewed: false,
             is_extending: false,
             abandoned_at: None,
@@ -232,6 +224,12 @@ impl World {
         random.random_bool(habits.abandons) && !owes
     }
 
+    /// A holder asks for an extension by this TTL.
+    pub fn note_ttl(&mut self, op: usize, ttl: Ttl) {
+        let shortest = &mut self.leases.books.get_mut(&op).unwrap().shortest_ttl;
+        *shortest = std::cmp::min_by_key(*shortest, ttl, |ttl| ttl.ms);
+    }
+
     /// Whether the lease is renewed.
     pub fn is_renewed(&self, op: usize) -> bool {
         self.leases.books.get(&op).is_some_and(|book| book.is_renewed)
@@ -261,7 +259,7 @@ impl World {
 
     /// The longest time that the release of a lease may take. It may have to wait for an extension.
     pub fn lease_bound(&self) -> Nanos {
-        let extension = (self.plan.ttl_ms * MS / 2).min(500 * MS) + self.release_bound();
+        let extension = (self.plan.longest_ttl_ms() * MS / 2).min(500 * MS) + self.release_bound();
         extension + self.release_bound() + self.lateness()
     }
 
@@ -351,8 +349,7 @@ impl World {
         let lease = Arc::clone(&self.leases.books[&op].lease);
         if task == Task::Keep {
             let session = self.driver_session(client);
-            let result = self.slots[session].session.start(|masters| keep(masters, lease));
-            self.leases.renewing.push(Renewing { op, session, result });
+            self.slots[session].session.spawn(|masters| keep(masters, lease));
             return Some(session);
         }
         let session = self.lend_to_driver(client, op);
@@ -432,7 +429,6 @@ impl World {
         }
         self.note_released();
         let client = self.slots[session].client;
-        self.end_renewals(client, session);
         self.end_releases(session);
         let Leases { habits, random, .. } = &mut self.leases;
         if self.slots[session].is_lane && habits.is_late > 0.0 && random.random_bool(habits.is_late) {
@@ -478,7 +474,8 @@ impl World {
         let (ttl, lost_at, claim) =
             (lease.with(|state| state.ttl()), lease.with(|state| state.lost_at()), lease.claim());
         let enough = 16 * self.plan.longest_delay();
-        let had_time = ttl.ms * MS / 2 > enough && began.after(Duration::from_nanos(enough)) < lost_at;
+        let asked = lease.with(|state| state.capped(began, self.leases.books[&op].shortest_ttl));
+        let had_time = asked.ms * MS / 2 > enough && began.after(Duration::from_nanos(enough)) < lost_at;
         let was_paused = self.clients[client].paused_in_all > 0 || self.clients[client].paused_at > 0;
         let is_late = self.lateness() > 0 || self.plan.late_per_mille > 0;
         let since = self.now().saturating_sub(ttl.ms * MS);
@@ -534,19 +531,6 @@ impl World {
         let (book, now) = (&self.leases.books[&op], self.now());
         let shown = self.shown(self.workers[book.worker].client);
         self.leases.books.get_mut(&op).unwrap().released_at.get_or_insert((shown, now));
-    }
-
-    /// Releases the leases that have reached their limit.
-    fn end_renewals(&mut self, client: usize, session: usize) {
-        let mut given_back = Vec::new();
-        self.leases.renewing.retain_mut(|renewing| {
-            let ended = if renewing.session == session { renewing.result.try_recv().ok() } else { None };
-            given_back.extend(ended.filter(|&has_release_begun| has_release_begun).map(|_| renewing.op));
-            ended.is_none()
-        });
-        for op in given_back {
-            self.post(client, op, Task::Release, 0);
-        }
     }
 
     fn end_releases(&mut self, session: usize) {
@@ -619,14 +603,13 @@ impl World {
         let paused = self.clients[client].paused_in_all > 0 || self.clients[client].paused_at > 0;
         // The thread that settles debts does not know yet of an extension that begins at the same moment.
         let is_late = paused || self.lateness() > 0 || self.plan.late_per_mille > 0 || self.begins_to_extend(op);
-        // A lease with a limit gets its end just after it is granted.
-        if self.is_just_extended(op, client) || is_late || self.leases.habits.max_hold.is_some() {
+        if self.is_just_extended(op, client) || is_late {
             return u64::MAX;
         }
         let left = lease.with(|state| state.expires_at().since(self.shown(client)));
         // The lock may have been owed since before an extension to a shorter TTL. It then has the drift of the longer
         // one.
-        let longest = self.oracle.ttl_ms(op).max(lease.with(|state| state.ttl().ms));
+        let longest = self.oracle.ttl_ms(op).max(self.plan.longest_ttl_ms());
         u64::try_from(left.as_millis()).unwrap() + drift_ms(longest) + 4 * self.plan.longest_delay() / MS + 3
     }
 
@@ -689,7 +672,7 @@ pub const fn drift_ms(ttl_ms: u64) -> u64 {
 pub fn extending(request: &Request) -> Option<&[u8]> {
     let words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     match *words {
-        [b"SET", _, key, b"IFEQ", ..] | [b"EVAL", _, b"1", _, key, _] => Some(key),
+        [b"EVAL", _, b"1", _, key, _] => Some(key),
         _ => None,
     }
 }

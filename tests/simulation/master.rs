@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redlock::wire::script::{EXTEND, PROLONG, UNLOCK, UnlockScript};
+use redlock::wire::script::{EXTEND, UNLOCK, UnlockScript};
 
 use super::fencing::Script;
 use super::plain::WRONG_TYPE;
@@ -14,6 +14,9 @@ const NOPERM: &[u8] = b"-NOPERM User caller has no permissions to run the 'clien
 
 /// The extension of the planted bug, which does not compare the key.
 const REVIVE: &[u8] = b"redis.call('set', KEYS[1], ARGV[1], 'px', ARGV[2]) return ARGV[1]";
+
+/// The extension of another planted bug, which does not compare the TTL.
+const OVERWRITE: &[u8] = b"return redis.call('set', KEYS[1], ARGV[1], 'ifeq', ARGV[1], 'get', 'px', ARGV[2])";
 
 /// The kind of server. It decides how a lock is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -232,27 +235,13 @@ impl Master {
             [b"TIME"] => (self.time(), Did::Other),
             [b"PTTL", resource] => (self.pttl(resource), Did::Other),
             [b"GET", resource] => self.get(resource, *protocol),
-            [b"SET", resource, key, b"IFEQ", _, b"GET", b"PX", ttl_ms]
-                if matches!(self.kind, Kind::Redis8 | Kind::Valkey9) =>
-            {
-                if self.out_of_memory {
-                    return (OOM.to_vec(), Did::Refused);
-                }
-                self.extend(resource, key, number(ttl_ms), *protocol)
-            }
-            [b"EVAL", text, b"1", resource, key, ttl_ms] if text == PROLONG.as_bytes() => {
-                if self.holder(resource) == Some(key) && self.left(resource) >= Some(number(ttl_ms)) {
-                    self.get(resource, *protocol)
-                } else {
-                    self.extend(resource, key, number(ttl_ms), *protocol)
-                }
-            }
             [b"EVAL", text, b"1", resource, key, ttl_ms] => {
+                assert!([EXTEND.as_bytes(), REVIVE, OVERWRITE].contains(&text), "this server does not know the script");
                 if text == REVIVE {
                     self.store(resource, key, number(ttl_ms));
                 }
-                assert!(text == EXTEND.as_bytes() || text == REVIVE, "this server does not know the script");
-                self.extend(resource, key, number(ttl_ms), *protocol)
+                let left = self.left(resource).filter(|_| text != OVERWRITE).unwrap_or(0);
+                self.extend(resource, key, number(ttl_ms).max(left), *protocol)
             }
             [b"DELIFEQ", resource, key] if self.kind == Kind::Valkey9 => self.release(resource, key),
             [b"DELEX", resource, b"IFEQ", key] if self.kind == Kind::Redis8 => self.release(resource, key),

@@ -110,8 +110,8 @@ pub struct Plan {
     /// The share of holders that extend by hand, and the share that have their lease renewed.
     pub extends: f64,
     pub keeps: f64,
-    /// The share of extensions that set a shorter TTL.
-    pub shortens: f64,
+    /// The share of extensions that ask for another TTL.
+    pub mixes_ttls: f64,
     pub cancels: f64,
     pub ttl_ms: u64,
     pub tries: u64,
@@ -135,6 +135,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The longest TTL that an extension asks for, in milliseconds.
+    pub fn longest_ttl_ms(&self) -> u64 {
+        if self.mixes_ttls > 0.0 { 4 * self.ttl_ms } else { self.ttl_ms }
+    }
+
     /// Draws the plan of `seed`. It does not depend on the planted bug.
     pub fn new(seed: u64, broken: Option<Broken>) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
@@ -161,7 +166,7 @@ impl Plan {
             several: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
             extends: *[0.0, 0.6].choose(&mut random).unwrap(),
             keeps: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
-            shortens: 0.0,
+            mixes_ttls: 0.0,
             cancels: *[0.05, 0.05, 0.3].choose(&mut random).unwrap(),
             ttl_ms,
             tries: log_uniform(&mut random, 1, 20),
@@ -189,7 +194,7 @@ impl Plan {
             plan.late_per_mille = *[0, 0, 1, 10].choose(&mut random).unwrap();
             plan.draw_faults(&mut random);
         }
-        plan.shortens = *[0.0, 0.0, 0.5].choose(&mut random).unwrap();
+        plan.mixes_ttls = *[0.0, 0.0, 0.5].choose(&mut random).unwrap();
         if !plan.faults.is_empty() && broken.is_none() && random.random_bool(0.15) {
             plan.silence(&mut random);
         }

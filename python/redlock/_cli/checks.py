@@ -311,9 +311,9 @@ class Right(NamedTuple):
 _RIGHTS = {
     "get": Right("a release by script fails", "wrong"),
     "del": Right("a release by script fails", "wrong"),
-    "pexpire": Right("locks cannot be extended"),
+    "pexpire": Right("scripts cannot extend locks", by_script=False),
     "evalsha": Right("each release sends its script"),
-    "pttl": Right("waiting clients do not know when the lock expires, and ask more often", by_script=False),
+    "pttl": Right("scripts cannot extend locks, and waiting clients ask more often", by_script=False),
     "client|tracking": Right(
         "waiting clients are not notified when the lock is free, and ask more often", by_script=False
     ),
@@ -348,6 +348,10 @@ def _missing(each: Facts, denied: set[str]) -> Iterator[tuple[str, str, Level]]:
             "no lock could be released there, so it is not asked for locks",
             "wrong",
         )
+    elif "eval" in denied:
+        yield "EVAL", "only leases can be extended, and only by their first TTL", "warning"
+    elif "get" in denied and ways[0] != "eval":
+        yield "GET", "scripts cannot extend locks", "warning"
     missing: dict[Right, list[str]] = {}
     for command, right in _RIGHTS.items():
         if command in denied and not (right.by_script and ways[:1] != ["eval"]):

@@ -192,7 +192,7 @@ def _verdict(out: Output, lease: Lease, options: argparse.Namespace, held_since:
     reason: str = lease.lost.reason or "expired"
     # The lease ends a little before `max_hold` is over, by a third of the TTL at most.
     longest = inf if options.max_hold is None else options.max_hold
-    if reason == "expired" and now() > held_since + longest - options.ttl / 3000:
+    if reason == "expired" and now() > held_since + longest - lease.ttl / 3000:
         reason = "--max-hold is over"
     code = as_in_shells(code)
     out.warn(f"error: {options.name}: the lock was lost ({reason}); the command ended with {code}")

@@ -36,14 +36,17 @@ FAILURES = (RedisError, RedisClusterException)
 # The vote of every master if a fencing token is asked for: clients' own methods cannot send those scripts.
 _UNFENCED = Vote.unfenced("its client's own methods are called")
 
-# Sets a new TTL, but never a key, so a lock that was lost stays lost. It answers in numbers, since clients may decode
-# text.
+# Never shortens a TTL, and never sets a key, so a lock that was lost stays lost. It answers in numbers, since clients
+# may decode text.
 # KEYS[1]: the resource. ARGV[1]: the key. ARGV[2]: the ttl in milliseconds.
 # Returns 1 if it was extended, 0 if there is no such lock, and -1 if another client holds it.
 EXTEND_SCRIPT = """
     local held = redis.call("get",KEYS[1])
     if held == ARGV[1] then
-        return redis.call("pexpire",KEYS[1],ARGV[2])
+        if redis.call("pttl",KEYS[1]) < tonumber(ARGV[2]) then
+            redis.call("pexpire",KEYS[1],ARGV[2])
+        end
+        return 1
     else
         return held and -1 or 0
     end"""
@@ -490,11 +493,11 @@ class AsyncClientBackend(AsyncBackend[None]):
         """Extend a lease when no other task extends or releases it. Return why it was not extended."""
         times = ttl_and_drift(ttl, self.drift_factor)
         async with _turn(lease):
-            if reason := lease.state.begin_extension(*times):
+            if reason := lease.state.why_not:
                 return reason
             outcome: Grant | list[Vote] | None = None
             try:
-                outcome = await self.extend(lease.resources, lease.key, times[0])
+                outcome = await self.extend(lease.resources, lease.key, lease.state.capped_ttl(times[0]))
             finally:
                 reason = self._end_extension(lease, times, outcome)
             return reason
