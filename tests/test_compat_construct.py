@@ -468,7 +468,7 @@ PLAIN = {
         ({"socket_keepalive": False}, {"socket_keepalive": False, "socket_keepalive_options": None}),
         (
             {"socket_keepalive": True, "socket_keepalive_options": {socket.TCP_KEEPINTVL: 9}},
-            {"socket_keepalive": True, "socket_keepalive_options": {socket.TCP_KEEPINTVL: 9}},
+            {"socket_keepalive": True, "socket_keepalive_options": {"TCP_KEEPINTVL": 9}},
         ),
         (
             {"socket_timeout": 0, "socket_connect_timeout": 0.0},

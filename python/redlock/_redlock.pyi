@@ -66,7 +66,7 @@ class Endpoint:
         socket_connect_timeout: how long making a connection may take, in seconds; ``None``: 5. A call may end earlier.
             The connection is then still made, for the next call.
         socket_keepalive: whether to use TCP keep-alive.
-        socket_keepalive_options: the values for ``setsockopt`` by the number of the option.
+        socket_keepalive_options: the values for ``setsockopt`` by the name of the option, such as ``TCP_KEEPIDLE``.
         health_check_interval: seconds without an answer after which a connection is asked ``PING`` before it is used;
             ``None``: never.
         tls: the TLS settings below; ``None``: no TLS.
@@ -105,7 +105,7 @@ class Endpoint:
         socket_timeout: float | None = None,
         socket_connect_timeout: float | None = None,
         socket_keepalive: bool = False,
-        socket_keepalive_options: Mapping[int, int] | None = None,
+        socket_keepalive_options: Mapping[str, int] | None = None,
         health_check_interval: float | None = None,
         tls: Mapping[str, object] | None = None,
         service: str | None = None,

@@ -95,8 +95,11 @@ async fn connect_tcp(address: SocketAddr, keepalive: &Keepalive, handle: &Handle
     let socket = connected(TcpStream::connect(address)?.into(), handle).await?;
     // A command is one small packet. It must not wait for the acknowledgement of the one before.
     socket.source().socket().set_nodelay(true)?;
-    set_keepalive(&socket, keepalive)?;
-    Ok(socket)
+    match set_keepalive(&socket, keepalive) {
+        // redis-py tunes keep-alive by default, and no lock depends on it. A system without these options keeps its own.
+        Ok(()) | Err(rustix::io::Errno::NOPROTOOPT) => Ok(socket),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Waits until a socket that connects has done so.
@@ -109,7 +112,7 @@ async fn connected(socket: OwnedFd, handle: &Handle) -> io::Result<Socket> {
     }
 }
 
-fn set_keepalive(socket: &Socket, keepalive: &Keepalive) -> io::Result<()> {
+fn set_keepalive(socket: &Socket, keepalive: &Keepalive) -> rustix::io::Result<()> {
     let socket = socket.source().socket();
     sockopt::set_socket_keepalive(socket, keepalive.enabled)?;
     if let Some(idle) = keepalive.idle {

@@ -38,7 +38,7 @@ impl Endpoint {
         socket_timeout: Option<f64>,
         socket_connect_timeout: Option<f64>,
         socket_keepalive: bool,
-        socket_keepalive_options: Option<HashMap<i64, i64>>,
+        socket_keepalive_options: Option<HashMap<String, i64>>,
         health_check_interval: Option<f64>,
         tls: Option<&Bound<'_, PyDict>>,
         service: Option<String>,
@@ -128,23 +128,19 @@ fn seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
     }
 }
 
-/// redis-py passes these options to `setsockopt` by number. The numbers are those of Linux and of Apple's systems.
-fn keepalive(enabled: bool, options: HashMap<i64, i64>) -> PyResult<Keepalive> {
-    const IDLE_THRESHOLD: i64 = if cfg!(target_vendor = "apple") { 0x10 } else { 4 };
-    const INTERVAL: i64 = if cfg!(target_vendor = "apple") { 0x101 } else { 5 };
-    const COUNT: i64 = if cfg!(target_vendor = "apple") { 0x102 } else { 6 };
-    const USER_TIMEOUT: Option<i64> = if cfg!(target_os = "linux") { Some(18) } else { None };
+/// The options come by name, since each system has its own numbers for them. `TCP_KEEPALIVE` is Apple's name.
+fn keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive> {
     let mut keepalive = Keepalive { enabled, ..Keepalive::default() };
     for (option, value) in options {
-        let positive = u32::try_from(value).ok().filter(|&value| value > 0 || Some(option) == USER_TIMEOUT);
+        let positive = u32::try_from(value).ok().filter(|&value| value > 0 || option == "TCP_USER_TIMEOUT");
         let value = positive.ok_or_else(|| {
             PyValueError::new_err(format!("socket_keepalive_options {option}: {value}: expected more than 0"))
         })?;
-        match option {
-            IDLE_THRESHOLD => keepalive.idle = Some(Duration::from_secs(value.into())),
-            INTERVAL => keepalive.interval = Some(Duration::from_secs(value.into())),
-            COUNT => keepalive.count = Some(value),
-            option if Some(option) == USER_TIMEOUT => keepalive.user_timeout = Some(value),
+        match option.as_str() {
+            "TCP_KEEPIDLE" | "TCP_KEEPALIVE" => keepalive.idle = Some(Duration::from_secs(value.into())),
+            "TCP_KEEPINTVL" => keepalive.interval = Some(Duration::from_secs(value.into())),
+            "TCP_KEEPCNT" => keepalive.count = Some(value),
+            "TCP_USER_TIMEOUT" if cfg!(target_os = "linux") => keepalive.user_timeout = Some(value),
             _ => {
                 return Err(PyValueError::new_err(format!(
                     "socket_keepalive_options {option}: expected TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT or, on Linux, \

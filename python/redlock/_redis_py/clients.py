@@ -311,11 +311,11 @@ _CONNECTIONS = (
     redis.sentinel.SentinelManagedConnection,
     redis.sentinel.SentinelManagedSSLConnection,
 )
-_TCP_OPTIONS = frozenset(
-    getattr(socket, option)
+_TCP_OPTIONS = {
+    getattr(socket, option): option
     for option in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
     if hasattr(socket, option)
-)
+}
 _DEFAULTS = inspect.signature(redis.connection.AbstractConnection.__init__).parameters
 
 _CERT_REQS = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
@@ -435,7 +435,7 @@ def _place(connection: Connection) -> dict[str, Any]:
     return {
         **where,
         "socket_keepalive": bool(connection.socket_keepalive),
-        "socket_keepalive_options": options or None,
+        "socket_keepalive_options": {_TCP_OPTIONS[number]: value for number, value in options.items()} or None,
     }
 
 
