@@ -71,6 +71,8 @@ def write(text: str, stream: TextIO) -> None:
     try:
         stream.write(f"{text}\n")
         stream.flush()
+    except UnicodeEncodeError:  # on Windows, pipes and files have an encoding that lacks most letters
+        write(text.encode("ascii", "backslashreplace").decode(), stream)
     except OSError as error:
         if stream is sys.stderr:
             return
