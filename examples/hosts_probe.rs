@@ -1,9 +1,9 @@
 //! Takes and releases locks, waits for one, and renews a lease, through the hosts that the Python package uses.
 //!
-//! `make test-windows` and `make test-musl` run it on real servers. It panics at the first thing that is wrong.
+//! `make test-musl` runs it on real servers. It panics at the first thing that is wrong.
 //!
 //! ```text
-//! hosts_probe HOST:PORT...
+//! TEST_MASTERS="HOST:PORT ..." hosts_probe
 //! ```
 #![allow(clippy::print_stdout, reason = "a program's answer")]
 #![allow(clippy::disallowed_methods, reason = "a holder that works for a while")]
@@ -101,7 +101,7 @@ impl Listener for Holder {
 }
 
 fn main() {
-    let addresses: Vec<String> = env::args().skip(1).collect();
+    let addresses: Vec<String> = env::var("TEST_MASTERS").expect("addresses").split(' ').map(String::from).collect();
     let client = Arc::new(Client::new(&addresses));
     lock_and_unlock(&client);
     wait_in_turn(&client);

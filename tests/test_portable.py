@@ -1,6 +1,7 @@
-"""Tests for every system. On Windows, no other tests run: they need processes that fork, and real servers.
+"""Tests for every system. On Windows, no other tests run: they need processes that fork, and signals.
 
-The masters are fakeredis servers in threads of this process. This file uses no fixtures of other files::
+`make test-windows` names real servers in `TEST_MASTERS`. Otherwise the masters are fakeredis servers in threads of this
+process, since no real server runs on Windows. This file uses no fixtures of other files::
 
     python -m pytest --noconftest tests/test_portable.py
 """
@@ -8,24 +9,31 @@ The masters are fakeredis servers in threads of this process. This file uses no 
 import _thread
 import asyncio
 import os
+import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
+from pathlib import Path
 
 import pytest
 from fakeredis import TcpFakeServer
 
-from redlock import AsyncRedlock, LockContended, Redlock
+from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 
 TTL = 20_000
 SHORT_TTL = 1000
+REAL_MASTERS = os.environ.get("TEST_MASTERS", "").split()
 IS_WINDOWS = sys.platform == "win32"
 LOOPS = [asyncio.SelectorEventLoop, *([asyncio.ProactorEventLoop] if IS_WINDOWS else [])]
 
 
 @pytest.fixture(scope="module")
 def urls():
+    if REAL_MASTERS:
+        yield [f"redis://{address}" for address in REAL_MASTERS]
+        return
     servers = [TcpFakeServer(("127.0.0.1", 0)) for _ in range(3)]
     for server in servers:
         server.daemon_threads, server.block_on_close = True, False
@@ -36,6 +44,11 @@ def urls():
         server.server_close()
 
 
+def for_redis_py(urls):
+    """redis-py itself cannot connect under wine 8, which lacks the options of TCP keep-alive."""
+    return [f"{url}?socket_keepalive=no" for url in urls]
+
+
 def test_a_lock_excludes_others_until_it_is_released(urls):
     dlm, other = Redlock(urls), Redlock(urls)
     for _ in range(20):
@@ -43,6 +56,28 @@ def test_a_lock_excludes_others_until_it_is_released(urls):
         assert lock
         assert not other.try_lock("r", TTL)
         dlm.unlock(lock)
+
+
+def test_the_engine_takes_the_keepalive_options_of_this_system(urls):
+    """Each system has its own numbers for them. redis-py 8 sets them by default."""
+    names = ("TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT")
+    options = {getattr(socket, name): 9 for name in names}
+    port = int(urls[0].rpartition(":")[2])
+    dlm = Redlock([{"port": port, "socket_keepalive": True, "socket_keepalive_options": options}])
+    assert dlm._masters.engine is not None
+    assert dlm.lock("keepalive", TTL)
+
+
+@pytest.mark.parametrize("fault", ["dead", "hung"])
+def test_a_lock_needs_only_a_majority(urls, fault):
+    with socket.socket() as broken:
+        broken.bind(("127.0.0.1", 0))
+        if fault == "hung":
+            broken.listen()
+        url = f"redis://127.0.0.1:{broken.getsockname()[1]}"
+        with Redlock([url, *urls[:2]]).acquire(fault, TTL, timeout=60):
+            pass
+        assert not Redlock([url, urls[0]]).try_lock(fault, SHORT_TTL)
 
 
 def test_threads_wait_and_get_the_lock_one_after_another(urls):
@@ -74,6 +109,20 @@ def test_a_lease_is_extended_for_longer_than_its_ttl(urls):
         with pytest.raises(LockContended):
             dlm.acquire("lease", TTL, timeout=0)
     assert lease.released_in_time
+
+
+def test_the_holder_learns_of_a_lost_lease(urls):
+    dlm, lost = Redlock(for_redis_py(urls)), threading.Event()
+    with pytest.raises(LockLost), dlm.acquire("lost", 3000, auto_extend=True, on_lost=lambda _: lost.set()):
+        for server in dlm.servers:
+            server.set("lost", "another holder")
+        assert lost.wait(30)
+
+
+def test_a_process_ends_although_its_lease_is_renewed(urls):
+    program = f"import redlock; lease = redlock.Redlock({urls}).acquire('exit', 3000, timeout=30, auto_extend=True)"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
+    Redlock(urls).acquire("exit", TTL, timeout=30).release()
 
 
 def test_ctrl_c_ends_a_wait(urls):
@@ -113,7 +162,7 @@ def test_tasks_exclude_each_other_in_every_event_loop(urls, make_loop):
 
 
 def redlock(urls, *arguments):
-    command = [sys.executable, "-m", "redlock", *arguments]
+    command = [Path(sysconfig.get_path("scripts"), "redlock"), *arguments]
     environment = {**os.environ, "REDLOCK_URLS": " ".join(urls)}
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
@@ -123,6 +172,24 @@ def test_command_locks_and_unlocks(urls):
     assert key
     assert redlock(urls, "lock", "--retry-count=0", "shell", str(TTL)).returncode == 1
     assert redlock(urls, "unlock", "shell", key).returncode == 0
+
+
+@pytest.mark.skipif(not REAL_MASTERS, reason="fakeredis lacks commands that these need")
+@pytest.mark.parametrize(
+    "words, shown",
+    [
+        ("status seen-ł", "seen-"),
+        ("watch --count=1 seen*", "seen-"),
+        ("doctor", "ok trial"),
+        ("bench --time=1s", "p50"),
+    ],
+)
+def test_commands_that_report(urls, words, shown):
+    """On Windows, a pipe has an encoding that lacks most letters."""
+    with Redlock(urls).acquire("seen-ł", 5 * TTL):
+        done = redlock(for_redis_py(urls), *words.split())
+    assert not done.stderr
+    assert shown in done.stdout.lower()
 
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="works on other systems")

@@ -1,0 +1,15 @@
+"""Run a command with three real servers. It finds their addresses in `TEST_MASTERS`, as `HOST:PORT ...`."""
+
+import os
+import subprocess
+import sys
+
+from support.servers import Server, ServerKind
+
+servers = [Server(ServerKind.VALKEY91) for _ in range(3)]
+try:
+    os.environ["TEST_MASTERS"] = " ".join(f"localhost:{server.port}" for server in servers)
+    sys.exit(subprocess.call(sys.argv[1:], timeout=900))
+finally:
+    for server in servers:
+        server.stop()
