@@ -19,7 +19,7 @@ use redlock::address::Address;
 use redlock::clock::{BootClock, Clock};
 use redlock::engine::Masters;
 use redlock::engine::release::{self, release};
-use redlock::engine::renew::{Listener, SharedLease, TurnPolicy, release_lease};
+use redlock::engine::renew::{Listener, SharedLease};
 use redlock::engine::request::{Cancel, Held, Progress, Request, Vote};
 use redlock::host::blocking::{self, Completion};
 use redlock::host::driver;
@@ -150,8 +150,7 @@ fn renew(client: &Client) {
     assert_eq!(lease.with(|state| state.why_not(BootClock.now())), None);
     assert!(client.acquire("lease", TTL, None).is_err(), "it is held");
     let (key, shared) = (lease.claim().key.clone(), Arc::clone(&lease));
-    let work =
-        |masters: Arc<Masters>, _: Cancel| async move { release_lease(&masters, &shared, TurnPolicy::Wait).await };
+    let work = |masters: Arc<Masters>, _: Cancel| async move { shared.release(&masters).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
     finished(client.pool.here().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
     let next = client.acquire("lease", TTL, None).expect("it is free again");

@@ -89,8 +89,8 @@ pub struct Lease {
     expires_at: Instant,
     renewal: Option<Renewal>,
     end: Option<Reason>,
-    is_notified: bool,
-    release: Option<bool>,
+    /// How many releases have begun.
+    releases: u32,
     has_release_ended: bool,
 }
 
@@ -113,8 +113,7 @@ impl Lease {
             expires_at,
             renewal: None,
             end: None,
-            is_notified: false,
-            release: None,
+            releases: 0,
             has_release_ended: false,
         }
     }
@@ -126,6 +125,13 @@ impl Lease {
         let hold_until = max_hold.map(|longest| asked_at.after(longest));
         self.renewal = Some(Renewal { renew_at: now, lost_at: now, hold_until });
         self.plan(now, self.expires_at);
+    }
+
+    /// Renews it no more, so that it expires.
+    pub const fn stop_renewal(&mut self) {
+        if let Some(renewal) = &mut self.renewal {
+            renewal.hold_until = Some(self.expires_at);
+        }
     }
 
     /// The TTL to send to the masters `now`: `ttl`, or the rest of `max_hold` if that is less.
@@ -178,16 +184,16 @@ impl Lease {
         self.end.is_some()
     }
 
-    /// Whether its holder was notified of its loss.
+    /// Why it was lost. `None` if it is held, or was released in time.
     #[must_use]
-    pub const fn is_notified(&self) -> bool {
-        self.is_notified
+    pub fn loss(&self) -> Option<Reason> {
+        self.end.filter(|&reason| reason != Reason::Released)
     }
 
     /// Whether it was released.
     #[must_use]
     pub const fn is_released(&self) -> bool {
-        self.release.is_some()
+        self.releases > 0
     }
 
     /// Whether the masters have answered its release.
@@ -198,8 +204,8 @@ impl Lease {
 
     /// Whether it was still valid when it was released. `None` if it was not released.
     #[must_use]
-    pub const fn released_in_time(&self) -> Option<bool> {
-        self.release
+    pub fn released_in_time(&self) -> Option<bool> {
+        self.is_released().then(|| self.loss().is_none())
     }
 
     /// What to do next.
@@ -261,44 +267,44 @@ impl Lease {
 
     /// Notes that no quorum of masters has extended it. After [`Reason::Unavailable`] there is another try. Any other
     /// reason is final.
-    ///
-    /// Returns whether the holder has to be notified.
-    pub fn extension_failed(&mut self, now: Instant, reason: Reason) -> bool {
+    pub fn extension_failed(&mut self, now: Instant, reason: Reason) {
         if reason != Reason::Unavailable {
-            return self.lose(reason);
+            self.lose(reason);
+        } else if let Some(renewal) = &mut self.renewal {
+            renewal.renew_at = now.after((self.ttl.duration() / RETRY_PART).min(MAX_PAUSE));
         }
-        let pause = (self.ttl.duration() / RETRY_PART).min(MAX_PAUSE);
-        if let Some(renewal) = &mut self.renewal {
-            renewal.renew_at = now.after(pause);
-        }
-        false
     }
 
-    /// Notes that it is lost, and that its holder is notified. Returns `false` if it had ended before.
-    pub fn lose(&mut self, reason: Reason) -> bool {
-        let is_new = self.end.is_none();
-        if is_new {
-            self.end = Some(reason);
-            self.is_notified = true;
-        }
-        is_new
+    /// Makes it lost, unless it has ended. This is the only transition to a loss, and it is final.
+    pub fn lose(&mut self, reason: Reason) {
+        debug_assert_ne!(reason, Reason::Released);
+        self.end.get_or_insert(reason);
     }
 
-    /// Notes that it is about to be released. Returns `false` if it was released before: it is released only once.
+    /// Makes it lost if its validity is over. Returns why it has ended, if it has.
+    pub fn check(&mut self, now: Instant) -> Option<Reason> {
+        if now >= self.expires_at {
+            self.lose(Reason::Expired);
+        }
+        self.end
+    }
+
+    /// Notes that it is about to be released. Returns `false` if the masters have already answered a release.
     pub fn begin_release(&mut self, now: Instant) -> bool {
-        if self.release.is_some() {
-            return false;
-        }
-        let reason = self.why_not(now).unwrap_or(Reason::Released);
-        self.end = Some(reason);
-        self.release = Some(reason == Reason::Released);
-        true
+        self.end = self.check(now).or(Some(Reason::Released));
+        self.releases = self.releases.saturating_add(1);
+        !self.has_release_ended
     }
 
-    /// Notes that the masters have answered the release, and whether a quorum still had the lock.
+    /// Notes that the masters have answered the release. If no quorum still had the lock, it was lost before, unless
+    /// another release of this lease may have deleted it.
     pub fn end_release(&mut self, was_held: bool) {
-        self.release = self.release.map(|in_time| in_time && was_held);
+        debug_assert!(self.is_released());
         self.has_release_ended = true;
+        if !was_held && self.releases == 1 {
+            self.end = self.loss();
+            self.lose(Reason::Expired);
+        }
     }
 }
 
@@ -354,7 +360,7 @@ mod tests {
         for (ms, pause) in [(9000, 450), (60_000, 1000)] {
             let mut lease = renewed(ms, None);
             let now = ms / 3;
-            assert!(!lease.extension_failed(at(now), Reason::Unavailable));
+            lease.extension_failed(at(now), Reason::Unavailable);
             assert_eq!(lease.next(at(now)), Step::Wait(at(now + pause)));
             assert_eq!(lease.next(at(now + pause)), Step::Renew(ttl(ms)));
         }
@@ -382,7 +388,7 @@ mod tests {
         // No renewal would make it longer.
         assert_eq!(lease.next(at(9000)), Step::Wait(lease.lost_at()));
         assert_eq!(lease.next(lease.lost_at()), Step::Lose(Reason::Expired));
-        assert!(lease.lose(Reason::Expired));
+        lease.lose(Reason::Expired);
         assert_eq!(lease.next(at(9800)), Step::Over);
         assert_eq!(lease.remaining(at(9800)), Duration::ZERO);
         assert!(lease.begin_release(at(10_000)));
@@ -422,11 +428,11 @@ mod tests {
     #[test]
     fn the_first_reason_stays() {
         let mut lease = renewed(9000, None);
-        assert!(lease.extension_failed(at(3000), Reason::TakenOver));
-        assert!(!lease.lose(Reason::Unavailable));
+        lease.extension_failed(at(3000), Reason::TakenOver);
+        lease.lose(Reason::Unavailable);
         assert_eq!(lease.why_not(at(10_000)), Some(Reason::TakenOver));
         assert_eq!(lease.extended(at(3000), ttl(9000), at(12_000)), Err(Reason::TakenOver));
-        assert!(lease.is_notified());
+        assert_eq!(lease.loss(), Some(Reason::TakenOver));
     }
 
     #[test]
@@ -435,16 +441,31 @@ mod tests {
             let mut lease = renewed(9000, None);
             assert_eq!(lease.released_in_time(), None);
             assert!(!lease.has_ended() && !lease.is_released());
-            assert!(lease.begin_release(at(now)) && !lease.begin_release(at(now)));
+            assert!(lease.begin_release(at(now)));
             assert!(lease.has_ended() && lease.is_released() && !lease.has_release_ended());
             lease.end_release(was_held);
             assert!(lease.has_release_ended());
-            assert!(!lease.is_notified());
+            assert!(!lease.begin_release(at(now)));
             (lease.released_in_time().unwrap(), lease.why_not(at(now)).unwrap())
         };
         assert_eq!(released(8999, true), (true, Reason::Released));
-        assert_eq!(released(8999, false), (false, Reason::Released));
+        assert_eq!(released(8999, false), (false, Reason::Expired));
         assert_eq!(released(9000, true), (false, Reason::Expired));
+    }
+
+    #[test]
+    fn a_key_that_a_second_release_has_deleted_shows_no_loss() {
+        let mut lease = renewed(9000, None);
+        assert!(lease.begin_release(at(1)) && lease.begin_release(at(2)));
+        lease.end_release(false);
+        assert_eq!(lease.loss(), None);
+    }
+
+    #[test]
+    fn a_lease_whose_renewal_has_stopped_expires() {
+        let mut lease = renewed(9000, None);
+        lease.stop_renewal();
+        assert_eq!([3000, 8550].map(|now| lease.next(at(now))), [Step::Wait(at(8550)), Step::Lose(Reason::Expired)]);
     }
 
     proptest! {
@@ -461,9 +482,8 @@ mod tests {
                 let before = end(&lease, now);
                 now += pause;
                 match what {
-                    1 => _ = lease.extension_failed(at(now), Reason::Unavailable),
-                    2 if lease.lose(Reason::TakenOver) => prop_assert_eq!(lease.remaining(at(now)), Duration::ZERO),
-                    2 => {}
+                    1 => lease.extension_failed(at(now), Reason::Unavailable),
+                    2 => lease.lose(Reason::TakenOver),
                     _ => {
                         let granted = lease.extended(at(now), ttl(ms), ttl(ms).expires_at(at(now)));
                         prop_assert_eq!(granted.is_ok(), before > at(now));

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import gc
@@ -249,7 +250,7 @@ def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(serv
                     await asyncio.wait_for(lease.extend(), 0.05)
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
-        assert caught.value.reason == "taken over"
+        assert caught.value.reason == "expired"
         flush(servers)
 
     run(main(), loop)
@@ -267,8 +268,8 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_is_cancelled(servers
                 step()
 
         def lose():
-            lease._state.lose("taken over")
-            lease._tell_loss()
+            lease._state.advance(TTL)
+            assert lease.lost
 
         task = asyncio.current_task()
         await awarm(adlm, servers)
@@ -283,7 +284,7 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_is_cancelled(servers
                     task.uncancel()  # as an expired timeout does
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
-        assert caught.value.reason == "taken over"
+        assert caught.value.reason == "expired"
 
     run(main(), loop)
 
@@ -293,21 +294,22 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, ad
 
     async def main():
         def lose():
-            lease._state.lose("taken over")
-            lease._tell_loss()
+            lease._state.advance(TTL)
+            assert lease.lost
 
-        async def extend_and_lose(ttl):
-            reason = await extend(ttl)
-            asyncio.get_running_loop().call_soon(lose)
-            return reason
+        @contextlib.contextmanager
+        def lose_after(call):
+            yield
+            if call.operation == "extend":
+                asyncio.get_running_loop().call_soon(lose)
 
         with pytest.raises(LockLost) as caught:
             async with adlm.acquire("r", TTL) as lease:
-                extend, lease._extend = lease._extend, extend_and_lose
+                adlm.hooks = [lose_after]
                 await lease.extend()
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
-        assert caught.value.reason == "taken over"
+        assert caught.value.reason == "expired"
 
     run(main(), loop)
 
@@ -325,7 +327,7 @@ def test_block_of_a_lease_that_is_already_lost_is_cancelled_at_once(servers, adl
                 if waits:
                     await asyncio.sleep(PROMPT)
                     pytest.fail("it was not cancelled")
-        assert caught.value.reason == "taken over"
+        assert caught.value.reason == "expired"
         await asyncio.sleep(0.01)  # no cancellation is pending any more
         flush(servers)
 
@@ -662,6 +664,7 @@ def test_forked_child_does_not_hold_its_parents_lease(masters):
     servers = masters(3)
     source = """
     import asyncio
+import contextlib
     from redlock import AsyncRedlock, LockLost
     adlm = AsyncRedlock(sys.argv[1:])
 
@@ -703,7 +706,7 @@ def run_and_close(main):
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from tasks of a closed loop
 @pytest.mark.parametrize("ends", [asyncio.run, run_and_close], ids=["tasks are cancelled", "tasks are abandoned"])
 @pytest.mark.parametrize("by_hand", [True, False], ids=["extended by hand", "kept"])
-def test_task_cancelled_twice_during_an_extension_leaves_no_lock(servers, through, by_hand, ends):
+def test_task_cancelled_again_and_again_during_an_extension_leaves_no_lock(servers, through, by_hand, ends):
     proxies = [through(server) for server in servers]
 
     async def hold(adlm, entered):
@@ -722,28 +725,10 @@ def test_task_cancelled_twice_during_an_extension_leaves_no_lock(servers, throug
         task = asyncio.create_task(hold(adlm, entered))
         await entered.wait()
         await asyncio.sleep(0.1 if by_hand else 1.1)  # an extension is in progress now
-        for _ in range(2):
+        for _ in range(3):  # the block, its release, and the wait for the release
             task.cancel()
             await asyncio.sleep(0.02)
         assert task.cancelled()
 
     ends(main())
     nothing_left(servers, 1.0)
-
-
-def test_lease_that_is_garbage_collected_warns_and_is_no_longer_held(servers):
-    async def main():
-        adlm = amanager(servers)
-        await awarm(adlm, servers)
-        lease = await adlm.acquire("r", 600, auto_extend=True)
-        await asyncio.sleep(0.5)
-        assert (adlm.stats().held, lease.lost.is_set()) == (1, False)
-        leases = [lease]
-        del lease
-        with pytest.warns(ResourceWarning, match="a lease on 'r' was dropped"):
-            leases.clear()
-        assert adlm.stats().held == 0
-        await asyncio.sleep(1.2)
-        assert held(servers) == [None] * 3
-
-    asyncio.run(main())

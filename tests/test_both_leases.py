@@ -87,13 +87,6 @@ def test_exception_in_the_with_block_is_not_masked_by_a_lost_lease(servers, dlm)
     nothing_left(servers)
 
 
-def test_releasing_a_lease_deleted_on_the_masters_logs_a_warning(servers, dlm, caplog):
-    with dlm.acquire("r", TTL) as lease:
-        flush(servers)
-    assert lease.released_in_time is False
-    assert "released too late" in caplog.text
-
-
 def test_key_is_not_shown_in_reprs_errors_or_logs(servers, dlm, caplog):
     caplog.set_level("DEBUG")
     lease = dlm.acquire("r", TTL)

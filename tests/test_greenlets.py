@@ -298,3 +298,15 @@ say(short.lost.wait())
     assert int(count) > 20  # a fast machine reaches 300
     assert (lost, in_time, told) == ("False", "True", "True")
     nothing_left(servers)
+
+
+def test_descriptors_beyond_the_limit_of_select_are_waited_for(program, servers):
+    source = """
+import resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
+say(bool(dlm.lock("r", 500)))
+with dlm.acquire("r", 20_000, auto_extend=True):
+    sleep(0.1)
+"""
+    assert program(source, servers) == ["True"]

@@ -47,12 +47,12 @@ def test_exception_in_the_with_block_is_not_masked_by_a_failing_release(servers)
 
 
 def test_releasing_an_expired_lease_logs_a_warning(servers, dlm, caplog):
-    with dlm.acquire("r", SHORT) as lease:
+    with pytest.raises(LockLost), dlm.acquire("r", SHORT) as lease:
         wait_until(lease.lost.is_set)
         occupy(servers)
     assert lease.released_in_time is False
     assert lease.lost.reason == "expired"
-    assert "released too late" in caplog.text
+    assert "is lost" in caplog.text
     assert held(servers) == [b"another"] * 3
 
 

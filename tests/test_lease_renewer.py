@@ -11,7 +11,7 @@ import textwrap
 import threading
 import time
 import tracemalloc
-import warnings
+from unittest import mock
 
 import pytest
 
@@ -33,7 +33,7 @@ def dlm(servers):
 
 
 def renewers():
-    return [thread for thread in threading.enumerate() if thread.name == "redlock-keeper"]
+    return [thread for thread in threading.enumerate() if thread.name == "redlock-events"]
 
 
 def wait_for_no_renewer():
@@ -238,7 +238,7 @@ def test_acquire_releases_the_lock_if_the_renewer_thread_cannot_start(servers):
         + NO_THREADS
         + """
         try:
-            dlm.acquire("r", 20_000, auto_extend=True)
+            dlm.acquire("r", 20_000, auto_extend=True, on_lost=print)
         except RuntimeError as error:
             say(error)
         say(dlm.stats().held)
@@ -458,32 +458,10 @@ def test_signal_handler_can_release_a_lease_during_its_extension_and_raise(serve
 
 def drop(lease):
     """Drop a lease and return its warnings. The list must hold the only reference to it: `drop([lease])`."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with mock.patch("redlock._lease.logger.warning") as warning:
         lease.clear()
         gc.collect()
-    return [each for each in caught if issubclass(each.category, ResourceWarning) and "lease" in str(each.message)]
-
-
-def test_dropped_lease_is_released(servers, dlm):
-    before = dlm.stats()
-    leases = [dlm.acquire(["r", "s"], TTL, auto_extend=True)]
-    assert dlm.stats().held == 1
-    (warning,) = drop(leases)
-    assert "['r', 's']" in str(warning.message)
-    assert dlm.stats().held == 0
-    nothing_left(servers)
-    wait_for_no_renewer()
-    assert (dlm.stats().released, dlm.stats().lost) == (before.released + 1, before.lost)
-
-
-def test_lease_dropped_with_its_manager_is_released(servers):
-    dlm = manager(servers)
-    leases = [dlm.acquire("r", TTL, auto_extend=True)]
-    del dlm
-    assert len(drop(leases)) == 1
-    nothing_left(servers)
-    wait_for_no_renewer()
+    return [call for call in warning.call_args_list if "dropped" in call.args[0]]
 
 
 @pytest.mark.filterwarnings("ignore:a lease on:ResourceWarning")  # if the renewer has the last reference
@@ -526,13 +504,6 @@ def test_dropping_a_lost_lease_gives_no_warning(servers, dlm):
     assert drop(leases) == []
     assert held(servers) == [b"another"] * 3
     assert dlm.stats().held == 0
-
-
-def test_dropped_lease_without_auto_extend_is_left_to_expire(servers, dlm):
-    leases = [dlm.acquire("r", TTL)]
-    assert drop(leases) == []
-    assert dlm.stats().held == 0
-    assert dlm.locked("r")
 
 
 # -- no extension after the release ------------------------------------------------------------------------------------

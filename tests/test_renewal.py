@@ -116,23 +116,6 @@ def test_driver_thread_runs_only_while_it_is_needed(servers):
     wait_until(lambda: not is_there(), timeout=30)
 
 
-def test_dropped_lease_is_released_and_no_longer_counted_as_held(servers):
-    dlm = manager(servers)
-    lease = dlm.acquire("r", TTL, auto_extend=True)
-    assert dlm.stats().held == 1
-    with pytest.warns(ResourceWarning, match="dropped"):
-        del lease
-    nothing_left(servers)
-    assert dlm.stats().held == 0
-    wait_until(lambda: dlm.stats().released == 1)
-
-
-def test_lease_is_released_when_its_manager_is_garbage_collected(servers):
-    with pytest.warns(ResourceWarning, match="dropped"):
-        manager(servers).acquire("r", TTL, auto_extend=True)
-    nothing_left(servers)
-
-
 def test_on_lost_is_called_at_once_when_a_stopped_process_resumes(servers):
     with Program(
         """

@@ -26,6 +26,10 @@ rng = random.Random(seed)
 class Limit(Exception):
     pass
 
+# An exception between `acquire` and its block drops the lease. It is left to expire, which must be logged.
+dropped = []
+logging.getLogger("redlock").addFilter(lambda record: "dropped" in record.msg and dropped.append(record.args[0]))
+
 dlm = Redlock(urls, 1000, 0.02)
 kept = dlm.acquire("kept", 2500, auto_extend=True)  # held during the whole test, which takes longer than the TTL
 
@@ -75,6 +79,9 @@ with dlm.acquire("after", 1000, auto_extend=True) as lease:
     time.sleep(1.2)
     lease.ensure()
 kept.release()
+assert len(dropped) < struck / 2
+for name in dropped:
+    dlm.force_release(name)
 wait_until(lambda: threading.active_count() == 1, "no thread left")
 say(struck)
 hear()

@@ -4,7 +4,7 @@ Nearly all calls use :class:`EngineBackend`. :mod:`redlock._redis_py` has the ba
 masters' clients, and :mod:`redlock._loop` has the backends of asyncio.
 """
 
-import atexit
+import codecs
 import logging
 import math
 import os
@@ -14,23 +14,23 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Generic, Literal, Protocol, TypeGuard, TypeVar, cast
+from typing import Any, Generic, Literal, Protocol, TypeGuard, TypeVar, cast
 
 from redlock._exceptions import LockContended, failures, in_words, is_locked, refusal, why_not_obtained
-from redlock._options import Request, RetryPolicy, encode, ttl_and_drift
+from redlock._options import Request, RetryPolicy, encode, milliseconds, ttl_and_drift
 from redlock._redlock import (
     UNLOCK_SCRIPT,
     Engine,
+    ExitGuard,
     Held,
     LeaseState,
     Operation,
     Vote,
     close_unused,
-    finish,
     forget_parents,
     now,
     pause,
-    pause_driver,
+    prepare_fork,
     resume_driver,
     why_not_extended,
     why_not_granted,
@@ -42,6 +42,7 @@ from redlock._types import (
     Encodable,
     Lock,
     MasterView,
+    Milliseconds,
     NotDone,
     RawView,
     Reason,
@@ -57,13 +58,15 @@ logger = logging.getLogger("redlock")
 T = TypeVar("T")
 E = TypeVar("E", bound=Engine | None)
 
-# At its end, the interpreter releases the leases that are still renewed. It waits 100 ms at most for the next answer.
-atexit.register(finish, 0.1)
+# At exit, renewed leases are released when no Python code can rely on them any more. `atexit` is too early: other
+# handlers, daemon threads and destructors run later. The interpreter frees the registry of codecs after all of them.
+# The name is unique, so that a second import does not free the guard of the first.
+codecs.register_error(f"redlock-exit-{now()}", cast("Any", ExitGuard().__eq__))
 
 
 def _before_fork() -> None:
-    """Stop the driver, which may hold a mutex that the child needs, and close connections that no manager uses."""
-    pause_driver()
+    """Close unused connections. Stop the driver if it is the only other thread, since Python would warn of it."""
+    prepare_fork(pause=threading.active_count() == 1)
     close_unused()
 
 
@@ -71,9 +74,6 @@ if hasattr(os, "register_at_fork"):  # not on Windows
     os.register_at_fork(before=_before_fork, after_in_parent=resume_driver, after_in_child=forget_parents)
 
 _UNREPORTED = nullcontext()
-
-# Seconds between two checks whether it is this thread's turn. An extension takes a round trip.
-TICK = 0.002
 
 
 class Settings(Protocol):
@@ -131,24 +131,6 @@ class Holding:
         self.key = key
         self.state = state
         self.is_native = is_native
-
-    def in_turn(self, work: Callable[[], T]) -> T:
-        """Do the work when no other thread extends or releases the lease. The engine does so itself for its own leases.
-
-        This uses no lock: a signal handler may call it while its own thread works, and may raise at any moment. A
-        thread enters and leaves the queue in one step of the interpreter, so an exception cannot leave it there.
-        """
-        queue: dict[int, None] = vars(self).setdefault("_queue", {})  # made late, since most leases need none
-        me = threading.get_ident()
-        is_nested = me in queue
-        try:
-            queue.setdefault(me)
-            while next(iter(queue.copy())) != me:  # a copy, since other threads change it
-                time.sleep(TICK)
-            return work()
-        finally:
-            if not is_nested:
-                queue.pop(me, None)
 
 
 class BaseBackend(Generic[E]):
@@ -209,14 +191,14 @@ class BaseBackend(Generic[E]):
         """
         return [encode("resource", each) for each in self.in_redis(resources)]
 
-    def usable_ttl(self, ttl: int) -> int:
-        """Return the same ttl if it leaves some validity.
+    def usable_ttl(self, ttl: Milliseconds) -> int:
+        """Return the ttl in milliseconds if it leaves some validity.
 
         Raises:
             ValueError: it leaves none, or is no int.
             TypeError: not a number.
         """
-        _, drift = ttl_and_drift(ttl, self.drift_factor)
+        ttl, drift = ttl_and_drift(milliseconds(ttl), self.drift_factor)
         if ttl <= drift:
             raise ValueError(f"ttl must leave some validity; of {ttl} ms, {drift} are for the clocks' drift")
         return ttl
@@ -313,9 +295,9 @@ class BaseBackend(Generic[E]):
                 raise refusal(resource, list(zip(self.names, votes, strict=True)), self.quorum, is_timeout=False)
         return any(Vote.RELEASED in votes for votes in released)
 
-    def stats(self) -> Stats:
+    def stats(self, held: int) -> Stats:
         """Return the manager's present counts."""
-        return snapshot(self.activity, self.engine, zip(self.names, self._health(), strict=False))
+        return snapshot(self.activity, held, self.engine, zip(self.names, self._health(), strict=False))
 
     def _health(self) -> list[tuple[str | None, int, int]]:
         """Return for each master its last failure, the number of errors, and the number of missing answers."""
@@ -482,10 +464,8 @@ class Backend(BaseBackend[E], ABC):
     def _extend(self, resources: Sequence[Encodable], key: Encodable, ttl: int) -> Grant | list[Vote]: ...
 
     def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
-        """Extend a lease when no other thread extends or releases it. Return why it was not extended."""
-        return lease.in_turn(lambda: self._extend_lease(lease, ttl_and_drift(ttl, self.drift_factor)))
-
-    def _extend_lease(self, lease: Holding, times: tuple[int, int]) -> Reason | None:
+        """Extend a lease. Return why it was not extended."""
+        times = ttl_and_drift(ttl, self.drift_factor)
         if reason := lease.state.why_not:
             return reason
         outcome: Grant | list[Vote] | None = None
@@ -496,10 +476,7 @@ class Backend(BaseBackend[E], ABC):
         return reason
 
     def release_lease(self, lease: Holding) -> None:
-        """Release a lease on every master, once. This waits for an extension in progress. Failures are logged."""
-        lease.in_turn(lambda: self._release_lease(lease))
-
-    def _release_lease(self, lease: Holding) -> None:
+        """Release a lease on every master. Failures are logged."""
         if lease.state.begin_release():
             with self.activity.round_trip.timed():
                 votes = self.release(lease.resources, lease.key)
@@ -548,11 +525,9 @@ class EngineBackend(Backend[Engine]):
     def _release(self, resources: Sequence[Encodable], key: Encodable) -> list[Vote]:
         names = self.encoded(resources)
         votes = self.engine.run(Operation.release(names, encode("key", key), self._own_script))
-        if self.activity.failing_releases or votes.count(Vote.RELEASED) < len(votes):
-            if sys.is_finalizing():
-                finish(0.1)  # the driver has work left; the modules that log may be gone
-            else:
-                log_failures(self.activity.failing_releases, resources, self.names, votes)
+        is_news = self.activity.failing_releases or votes.count(Vote.RELEASED) < len(votes)
+        if is_news and not sys.is_finalizing():  # then the modules that log may be gone
+            log_failures(self.activity.failing_releases, resources, self.names, votes)
         return votes
 
     def _extend(self, resources: Sequence[Encodable], key: Encodable, ttl: int) -> Grant | list[Vote]:

@@ -137,9 +137,9 @@ def refusal(resource: Any, masters: Sequence[tuple[str, Vote]], quorum: int, *, 
     return kind(f"{what}: {_listed(votes)}", resource=resource, reason=reason, masters=votes, failed=failed)
 
 
-def loss(resource: Any, reason: Reason) -> LockLost:
+def loss(resource: Any, reason: Reason, details: str) -> LockLost:
     """Return the exception for a lease that cannot be relied on."""
-    return LockLost(f"{resource!r:.80} is not held: {_LOSSES[reason]}", resource=resource, reason=reason)
+    return LockLost(f"{resource!r:.80} is not held: {_LOSSES[reason]} ({details})", resource=resource, reason=reason)
 
 
 def failures(masters: Iterable[tuple[str, Vote]]) -> list[tuple[str, str]]:

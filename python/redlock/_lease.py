@@ -6,21 +6,23 @@ machine is suspended.
 
 import _thread
 import contextlib
+import functools
 import itertools
 import logging
 import os
 import sys
 import threading
-import warnings
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any, Generic, TypeVar
 from weakref import ref
 
 from redlock._backend import BaseBackend, Grant
-from redlock._exceptions import loss
-from redlock._options import Request
-from redlock._redlock import Events, LeaseState
-from redlock._types import Encodable, Reason, SupportsUnlock, digest
+from redlock._exceptions import LockLost, loss
+from redlock._options import Request, milliseconds, seconds
+from redlock._redlock import Events, LeaseState, now
+from redlock._stats import Activity
+from redlock._types import Encodable, Reason, Seconds, SupportsUnlock, digest
 
 logger = logging.getLogger("redlock")
 
@@ -29,33 +31,6 @@ T = TypeVar("T")
 
 # Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
 MAX_WAIT = 1.0
-
-
-class Unreleased:
-    """A part of a lease that is renewed. It warns if the lease is collected without having been released."""
-
-    __slots__ = ("_pid", "_resource")
-
-    def __init__(self, resource: Any) -> None:
-        self._resource = resource
-        self._pid = os.getpid()
-
-    def silence(self: object) -> None:
-        """Remove ``__del__``: Python would lose the exception of a signal handler that runs in there."""
-        self.__class__ = _Silent
-
-    def __del__(self) -> None:
-        # Without `_pid`, `__init__` was interrupted.
-        if getattr(self, "_pid", None) == os.getpid() and not sys.is_finalizing():
-            message = f"a lease on {self._resource!r:.80} was dropped without having been released"
-            warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
-
-
-class _Silent:
-    __slots__ = Unreleased.__slots__  # required for a change of class
-
-    def silence(self) -> None:
-        """Do nothing, since this was done before."""
 
 
 class LeaseBase:
@@ -80,14 +55,13 @@ class LeaseBase:
         self._names, self._votes = backend.names, tuple(map(str, grant.votes))
         self._holding = backend.hold(names, grant, request.ttl)
         self._state: LeaseState = self._holding.state
-        self._unreleased: Unreleased | None = None
-        self._number: int | None = None  # the renewer's
         self._activity = backend.activity
-        self._activity.hold(self)
+        self._registry = Registry.current()
+        self._number = self._registry.add(self, self._activity)
 
     def __repr__(self) -> str:
         """Show the resource and the remaining time, but not the key."""
-        state = self._state.why_not or f"{self.remaining} ms left"
+        state = self._state.why_not or f"{self._state.remaining_ms} ms left"
         return f"<{type(self).__name__} on {self.resource!r:.80}, {state}>"
 
     @property
@@ -109,7 +83,10 @@ class LeaseBase:
     @property
     def remaining(self) -> int:
         """Milliseconds for which it can still be relied on; 0 after it has expired, was lost or released."""
-        return self._state.remaining_ms
+        remaining = self._state.remaining_ms
+        if not remaining:
+            self._check()
+        return remaining
 
     @property
     def released_in_time(self) -> bool | None:
@@ -121,7 +98,7 @@ class LeaseBase:
         """A digest of the key, as `inspect` shows it."""
         return digest(self.key if isinstance(self.key, bytes) else str(self.key).encode())
 
-    def ensure(self, min_ms: float = 1) -> None:
+    def ensure(self, min_ms: float | timedelta = 1) -> None:
         """Check that enough time is left. Call this before an important write.
 
         It uses the local clock and asks no master.
@@ -132,63 +109,62 @@ class LeaseBase:
         Raises:
             LockLost: there are fewer, or the lease is lost or released.
         """
+        if reason := self._check():
+            raise self._error(reason)
+        if (remaining := self.remaining) < (needed := milliseconds(min_ms)):
+            raise self._error("expired", f"; {remaining} ms are left, and {needed} ms are needed")
+
+    def _error(self, reason: Reason, details: str = "") -> LockLost:
+        return loss(self.resource, reason, f"ttl {self.ttl} ms{details}" if self.ttl else "this is a forked child")
+
+    def _check(self) -> Reason | None:
+        """Return why the lease has ended, or ``None``. The first thread that sees a loss here reports it."""
         reason = self._state.why_not
-        if reason is None and self.remaining < min_ms:
-            reason = "expired"
-        if reason is not None:
-            raise loss(self.resource, reason)
+        if reason not in {None, "released", "forked"} and self._registry.remove(self._number):
+            self._activity.lost += 1
+            self._tell_holder()
+            logger.warning("%r is lost (ttl %d ms)", self, self.ttl)  # last: a log handler may raise
+        return reason
 
-    @property
-    def _renewer(self) -> "Renewer":
-        """The manager's renewer in this process: a forked child does not have the threads of its parent."""
-        renewers: dict[int, Renewer] = self._activity.renewers
-        return renewers.get(os.getpid()) or renewers.setdefault(os.getpid(), Renewer())
+    def _begin_block(self) -> Reason | None:
+        """Note that the lease's one block begins, or return why it must not."""
+        start, reason = now(), self._check()
+        if reason is None and vars(self).setdefault("_block_start", start) is not start:
+            raise RuntimeError(f"{self!r} is already in a with block, whose end releases it: acquire another one")
+        return reason
 
-    def _why_not(self) -> Reason | None:
-        """Why it cannot be relied on; ``None`` while it can."""
-        return self._state.why_not
+    def _block_error(self, reason: Reason) -> LockLost:
+        ran = now() - vars(self).get("_block_start", now())
+        return self._error(reason, f"; the block ran for {ran * 1000:.0f} ms")
 
-    def _is_inherited(self) -> bool:
-        """Whether this process was forked from the process that holds the lease, which must stay as it is then."""
-        return self._state.why_not == "forked"
+    def _count_release(self) -> None:
+        if self._check() == "released" and self._registry.remove(self._number):
+            self._activity.released += 1
 
-    def _is_first(self, event: str) -> bool:
-        """Whether the event happens for the first time.
+    def _renew(self, max_hold: Seconds | None) -> None:
+        """Have the engine renew the lease.
 
-        This is one step of the interpreter, so no other thread and no signal handler can come in between.
+        Raises:
+            RuntimeError: no thread can be started.
         """
-        mine = object()
-        return vars(self).setdefault(f"_first_{event}", mine) is mine
+        try:
+            self._registry.listen(self._number)
+        except RuntimeError:
+            # The engine renews without Python, and the holder sees a loss when it asks. That is enough, unless code has
+            # to be called. It has to be enough in an exit handler, where Python 3.12 starts no thread.
+            if self._needs_events() and threading.main_thread().is_alive():
+                raise
+        self._state.renew(self._registry.events, self._number, None if max_hold is None else seconds(max_hold))
 
-    def _end(self) -> None:
-        """Clean up after the lease was lost or released."""
-        if self._unreleased:
-            self._unreleased.silence()
-        self._activity.hold_no_more(self)
-        if self._number is not None:
-            self._renewer.forget(self._number)
+    def _needs_events(self) -> bool:
+        return self._on_lost is not None or not self._holding.is_native
 
-    def _note_release(self) -> None:
-        """Count the release, and log it if it came too late."""
-        if not self._is_first("released"):
-            return
-        in_time = self.released_in_time is not False
-        if not self._state.is_notified:
-            self._activity.end(lost=not in_time)
-        if not in_time:
-            logger.warning("%r was released too late: its validity was over, or the masters no longer had it", self)
-
-    def _tell_loss(self) -> None:
-        """If the lease is lost, count that, tell the holder and log it, once."""
-        if not self._state.is_notified or not self._is_first("told"):
-            return
-        self._end()
-        self._activity.end(lost=True)
-        self._tell_holder()
-        logger.warning("%r is lost", self)  # last: a log handler may raise
+    def _on_event(self, event: str, ttl: int) -> None:
+        """Handle an event of the engine. This must not wait: the thread serves all leases."""
+        raise NotImplementedError
 
     def _tell_holder(self) -> None:
-        """Wake the threads or tasks that wait for the loss, and have ``on_lost`` called."""
+        """Wake the threads or tasks that wait for the loss, and have ``on_lost`` called. Runs in any thread."""
         raise NotImplementedError
 
 
@@ -217,6 +193,8 @@ class LossBase(Generic[T]):
         """Whether the lease is lost. A lease that was released in time is not."""
         return self.reason is not None
 
+    __bool__ = is_set
+
 
 def check_no_lease(lock: SupportsUnlock) -> None:
     """Refuse a lease, whose own methods know whether it is still held.
@@ -228,114 +206,99 @@ def check_no_lease(lock: SupportsUnlock) -> None:
         raise TypeError(f"expected a lock, not {lock!r}: call its own release() and extend()")
 
 
-# -- renewal -----------------------------------------------------------------------------------------------------------
+# -- the leases of a process -------------------------------------------------------------------------------------------
 
 
-class _Renewed(ref[Any]):
-    """A weak reference to a lease that is renewed. There may be thousands, so it has no closure."""
+class _Entry(ref[Any]):
+    """A weak reference to a lease, and what is needed when it is garbage."""
 
-    __slots__ = ("handle", "number", "release")
+    __slots__ = ("activity", "number", "resource")
 
+    activity: Activity
     number: int
-    handle: Callable[[Any, str, int], object]
-    release: Callable[[], object] | None
+    resource: Any
 
 
-class Renewer:
-    """Has the engine renew the leases of one manager, and handles the events that need Python.
+class Registry:
+    """The leases of one process that have not ended, and the one thread that delivers their events.
 
-    It has a thread while it has leases, and only weak references to them. A forked child makes its own renewer.
-
-    A signal handler may raise at any moment of a calling thread, and may itself call a method here. So callers never
-    take a lock that the thread takes.
+    A signal handler may raise at any moment of a calling thread, and may itself call a method here. So callers take no
+    lock, and change things in one step of the interpreter.
     """
 
     def __init__(self) -> None:
-        self._events = Events()
-        renewed: dict[int, _Renewed] = {}
-        releases: list[Callable[[], object]] = []  # of leases that nothing refers to any more
-
-        def drop(lease: ref[Any]) -> None:
-            if isinstance(lease, _Renewed) and lease.number in renewed:
-                del renewed[lease.number]
-                if lease.release:
-                    releases.append(lease.release)
-
-        self._renewed, self._releases, self._drop = renewed, releases, drop
+        self.events = Events()
+        self._entries: dict[int, _Entry] = {}
+        self._renewed: set[int] = set()
         self._numbers = itertools.count()
-        self._at_work = threading.Lock()  # only the thread takes it
+        self._running = threading.Lock()  # only the thread takes it
+        # The globals of this module may be gone when a lease is collected.
+        self._on_garbage = functools.partial(self._drop, sys.is_finalizing)
 
-    def renew(
-        self,
-        lease: T,
-        state: LeaseState,
-        handle: Callable[[T, str, int], object],
-        max_hold: float | None,
-        release: Callable[[], object] | None = None,
-    ) -> int:
-        """Renew a lease until it ends or nothing refers to it any more.
+    @staticmethod
+    def current() -> "Registry":
+        """Return the registry of this process. A forked child has neither the leases nor the thread of its parent."""
+        pid = os.getpid()
+        return _REGISTRIES.get(pid) or _REGISTRIES.setdefault(pid, Registry())
 
-        Args:
-            lease: a lease that was just granted.
-            state: the state of the lease.
-            handle: called in the thread with the lease and an event of :meth:`Events.wait`.
-            max_hold: seconds after which the lease ends; ``None``: no limit.
-            release: releases the lease when nothing refers to it any more; ``None``: the engine does so.
+    def add(self, lease: LeaseBase, activity: Activity) -> int:
+        """Add a lease of the manager with this ``activity``, and return its number."""
+        entry = _Entry(lease, self._on_garbage)
+        entry.number, entry.resource, entry.activity = next(self._numbers), lease.resource, activity
+        self._entries[entry.number] = entry
+        return entry.number
 
-        Returns:
-            The number for :meth:`forget`.
+    def remove(self, number: int) -> bool:
+        """Remove a lease that has ended. Only the first call returns ``True``."""
+        self._renewed.discard(number)
+        return self._entries.pop(number, None) is not None
+
+    def held(self, activity: Activity) -> list[Any]:
+        """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""
+        leases = [entry() for entry in self._entries.copy().values() if entry.activity is activity]
+        return [lease for lease in leases if lease and lease.remaining]
+
+    def _drop(self, is_finalizing: Callable[[], bool], entry: Any) -> None:
+        if not is_finalizing() and self is Registry.current() and self.remove(entry.number):
+            entry.activity.lost += 1
+            text = "the lease on %.80r was dropped without a release, and is left to expire: use it in a with block"
+            logger.warning(text, entry.resource)
+
+    def listen(self, number: int) -> None:
+        """Deliver the events of a lease until it is removed.
 
         Raises:
             RuntimeError: no thread can be started.
         """
-        renewed = _Renewed(lease, self._drop)
-        number = renewed.number = next(self._numbers)
-        renewed.handle, renewed.release = handle, release
-        self._renewed[number] = renewed
-        try:
-            if not self._at_work.locked():
-                start_thread(self._run, "redlock-keeper")
-            state.renew(self._events, number, max_hold)
-        except BaseException:
-            self.forget(number)
-            raise
-        return number
-
-    def forget(self, number: int) -> None:
-        """Stop handling a lease. No code runs then when it is freed."""
-        self._renewed.pop(number, None)
+        self._renewed.add(number)
+        if not self._running.locked():
+            start_thread(self._run, "redlock-events")
 
     def _run(self) -> None:
-        while self._at_work.acquire(blocking=False):  # otherwise there is a thread already
+        while self._running.acquire(blocking=False):  # otherwise there is a thread already
             try:
-                while self._renewed or self._releases:
-                    self._serve()
+                for event in self.events.wait(MAX_WAIT):
+                    self._deliver(*event)
             finally:
-                self._at_work.release()
-            # A lease that was added before the lock was released has started no thread, so this thread handles it.
-            if not self._renewed and not self._releases:
+                self._running.release()
+            if not self._renewed:  # after the release: a lease that was added before it has started no thread
                 return
 
-    def _serve(self) -> None:
-        """Handle all events. No error ends the thread, not even one of a log handler, since there are other leases."""
-        while self._releases:
-            try:
-                self._releases.pop()()
-            except BaseException:
-                with contextlib.suppress(BaseException):
-                    logger.exception("Error releasing a lease that nothing refers to any more")
-        events = self._events.wait(MAX_WAIT)
-        # Losses come first: their holders must know in time.
-        for number, event, ttl in sorted(events, key=lambda each: each[1] != "lost"):
-            renewed = self._renewed.get(number)
-            lease = renewed() if renewed else None
-            if renewed is not None and lease is not None:
-                try:
-                    renewed.handle(lease, event, ttl)
-                except BaseException:
-                    with contextlib.suppress(BaseException):
-                        logger.exception("Error renewing %r", lease)
-            del lease  # so that the next wait does not keep it alive
+    def _deliver(self, number: int, event: str, ttl: int) -> None:
+        if (entry := self._entries.get(number)) and (lease := entry()):
+            call_logged("Error renewing %r", lease, lease._on_event, event, ttl)  # noqa: SLF001 - of this module
+
+
+_REGISTRIES: dict[int, Registry] = {}
+
+
+def call_logged(text: str, lease: LeaseBase, function: Callable[..., object], *args: object) -> None:
+    """Call a function for which no caller waits, and log its error. Not even a log handler can make this raise."""
+    try:
+        function(*args)
+    except BaseException:
+        with contextlib.suppress(BaseException):
+            logger.exception(text, lease)
 
 
 def start_thread(target: Callable[[], object], name: str) -> None:
@@ -347,6 +310,9 @@ def start_thread(target: Callable[[], object], name: str) -> None:
     Raises:
         RuntimeError: no thread can be started.
     """
+    # Such a uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a thread wants it.
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        raise RuntimeError("can't start the thread that reports lost leases: start uWSGI with --enable-threads")
     _thread.start_new_thread(_begin, (target, name))
 
 

@@ -411,10 +411,6 @@ class AsyncBackend(BaseBackend[E], ABC):
     async def _release(self, resources: Sequence[Encodable], key: Encodable) -> list[Vote]: ...
 
     @abstractmethod
-    def begin_release(self, resources: Sequence[Encodable], key: Encodable) -> None:
-        """Send the release to the masters that are connected, without waiting for their answers."""
-
-    @abstractmethod
     async def extend_lease(self, lease: Holding, ttl: int) -> Reason | None: ...
 
     @abstractmethod
@@ -486,23 +482,24 @@ class AsyncEngineBackend(AsyncBackend[Engine]):
 
         script = self._own_script
         operation = Operation.acquire(names, times[0], self.quorum, times[1], *retry, script, key, fencing, owner)
-        outcome = await self._hosts.current().run(operation, undo)
-        self.attempts += operation.rounds
-        self.place = self.place or operation.place
-        if isinstance(outcome, Held) and not outcome.validity_ms:
+        rest: Operation[Held | list[Vote]] | None = operation
+        outcome: Held | list[Vote] = []
+        while rest:
+            start = now()
+            outcome = await self._hosts.current().run(rest, undo)
+            if not isinstance(outcome, Held) or outcome.validity_ms:
+                break
             # The loop was busy until the validity was over.
             await self._hosts.current().run(Operation.release(names, outcome.key, self._own_script))
-            return outcome.votes
+            outcome, rest = outcome.votes, rest.rest(now() - start)
+        self.attempts += operation.rounds
+        self.place = self.place or operation.place
         return outcome
 
     async def _release(self, resources: Sequence[Encodable], key: Encodable) -> list[Vote]:
         votes = await self._hosts.current().run(self._release_of(resources, key))
         log_failures(self.activity.failing_releases, resources, self.names, votes)
         return votes
-
-    def begin_release(self, resources: Sequence[Encodable], key: Encodable) -> None:
-        host = self._hosts.current()
-        host.start(self._release_of(resources, key), _Call(host, None))
 
     def _release_of(self, resources: Sequence[Encodable], key: Encodable) -> "Operation[list[Vote]]":
         return Operation.release(self.encoded(resources), encode("key", key), self._own_script)

@@ -1,11 +1,16 @@
 """The arguments of callers, which are checked before anything is sent."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import AsyncContextDecorator, ContextDecorator
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from datetime import timedelta
+from types import CoroutineType
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-from redlock._types import Encodable, Resource
+from redlock._types import Encodable, Resource, Seconds
+
+T = TypeVar("T")
 
 # Redis accepts half a gigabyte, and then closes the connection. A name of this length is a mistake already.
 MAX_BYTES = 64 * 1024 * 1024
@@ -147,14 +152,40 @@ def whole_tries(retry_count: float) -> int:
     return math.ceil(min(count, MAX_TRIES)) if count > 0 else 0
 
 
-def seconds(value: float, name: str = "retry_delay") -> float:
+def milliseconds(value: T | timedelta) -> T | int:
+    """Return a timedelta as whole milliseconds, and any other value as it is."""
+    return value // timedelta(milliseconds=1) if isinstance(value, timedelta) else value
+
+
+def check_finished(function: object, result: T) -> T:
+    """Return the result of ``function``, unless it stands for work that is still to be done.
+
+    Raises:
+        TypeError: it is a coroutine, a generator, a future or the like.
+    """
+    if is_deferred(result):
+        what = f"a {type(result).__name__}, which would run after the release"
+        remedy = "await it under AsyncRedlock.synchronized" if isinstance(result, Awaitable) else "acquire in its body"
+        raise TypeError(f"{function!r} returned {what}: {remedy}")
+    return result
+
+
+def is_deferred(result: object) -> bool:
+    """Whether a result stands for work that is still to be done. A coroutine is closed, or Python would warn of it."""
+    if isinstance(result, CoroutineType):
+        result.close()
+    lazy = (Coroutine, Generator, AsyncGenerator, ContextDecorator, AsyncContextDecorator, map, filter)
+    return isinstance(result, lazy) or hasattr(type(result), "add_done_callback")
+
+
+def seconds(value: Seconds, name: str = "retry_delay") -> float:
     """Return a time to wait.
 
     Raises:
         TypeError: not a number.
         ValueError: negative, NaN, or more than 31 years.
     """
-    number = value if type(value) is float else _number(name, value)
+    number = value.total_seconds() if isinstance(value, timedelta) else _number(name, value)
     if not 0 <= number <= MAX_DELAY:
         raise ValueError(f"{name} must be seconds from 0 to {MAX_DELAY:.0f}, not {value!r}")
     return number
@@ -175,6 +206,7 @@ def guards(restart_guard: object, clock_guard: object, min_replicas: object) -> 
         TypeError: a guard of the wrong type.
         ValueError: a TTL that is not positive, or an impossible number of replicas.
     """
+    restart_guard = milliseconds(restart_guard)
     if not isinstance(restart_guard, int):
         raise TypeError(
             f"restart_guard: expected a bool or a TTL in milliseconds, not {type(restart_guard).__qualname__}"
@@ -208,7 +240,7 @@ class RetryPolicy(NamedTuple):
 
     @classmethod
     def of(
-        cls, timeout: float | None, retry_count: float | None, retry_delay: float | None, default_delay: float
+        cls, timeout: Seconds | None, retry_count: float | None, retry_delay: Seconds | None, default_delay: Seconds
     ) -> "RetryPolicy":
         """Return the policy for the arguments of :meth:`Redlock.acquire`; ``default_delay`` is the manager's.
 
@@ -239,7 +271,7 @@ class RenewalOptions:
     """
 
     auto_extend: bool
-    max_hold: float | None
+    max_hold: Seconds | None
     on_lost: Callable[[Any], object] | None
 
     def __post_init__(self) -> None:

@@ -14,6 +14,7 @@ __all__ = [
     "Endpoint",
     "Engine",
     "Events",
+    "ExitGuard",
     "Held",
     "LeaseState",
     "LoopSession",
@@ -26,7 +27,7 @@ __all__ = [
     "majority",
     "now",
     "pause",
-    "pause_driver",
+    "prepare_fork",
     "random_key",
     "resume_driver",
     "validity",
@@ -178,7 +179,7 @@ class Engine:
     def waiting(self) -> int:
         """How many calls of this process wait for a lock on these masters."""
 
-    def renewals(self) -> tuple[int, int, list[int], float]:
+    def renewals(self) -> tuple[int, list[int], float]:
         """Return what has become of the leases that this engine renews.
 
         Returns:
@@ -345,6 +346,9 @@ class Operation(Generic[_T_co]):
     def place(self) -> int:
         """The place that the call first had in the queue for the lock; 0: it did not wait there."""
 
+    def rest(self, elapsed: float) -> Operation[_T_co] | None:
+        """Return the rest of an ``acquire`` after ``elapsed`` seconds; ``None`` if no try or no time is left."""
+
     @property
     def rounds(self) -> int:
         """How often the masters were asked for the lock, in all runs so far; 0 if this is not an acquire."""
@@ -409,10 +413,6 @@ class LeaseState:
         """Return whether the master with this index has the lock, by its last answer to the engine."""
 
     @property
-    def is_notified(self) -> bool:
-        """Whether it was found to be lost, so that its holder must be told."""
-
-    @property
     def is_renewed(self) -> bool:
         """Whether it is renewed."""
 
@@ -431,9 +431,6 @@ class LeaseState:
         Raises:
             RuntimeError: the thread cannot be started.
         """
-
-    def lose(self, reason: Reason) -> bool:
-        """Note that the lease is lost for this reason. Return whether it was held until now."""
 
     def capped_ttl(self, ttl_ms: int) -> int:
         """Return the TTL for an extension by clients' own methods: ``ttl_ms``, but at most the rest of ``max_hold``."""
@@ -565,8 +562,14 @@ def close_unused(*, used_too: bool = False) -> None:
 def forget_parents() -> None:
     """Drop what belongs to the parent process, in a child that was just forked."""
 
-def pause_driver() -> None:
-    """End the thread that renews leases, since the process is about to fork."""
+def prepare_fork(pause: bool) -> None:
+    """Note that the process is about to fork. With ``pause``, end the driver's thread until :func:`resume_driver`."""
+
+@final
+class ExitGuard:
+    """Calls :func:`finish` when it is freed."""
+
+    def __new__(cls) -> ExitGuard: ...
 
 def resume_driver() -> None:
     """Start the thread that renews leases again after a fork, in the parent process.

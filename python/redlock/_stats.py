@@ -8,8 +8,6 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
-from weakref import ref
 
 from redlock._redlock import Engine, now
 
@@ -45,7 +43,6 @@ class Activity:
 
     Attributes:
         failing_releases: the masters on which the last release failed. Only changes are logged.
-        renewers: the renewer of its leases in each process, by process id.
     """
 
     acquired: int
@@ -67,26 +64,6 @@ class Activity:
         self.wait = Times()
         self.round_trip = Times()
         self.failing_releases = set()
-        self._held: set[ref[Any]] = set()
-        self._drop = self._held.discard  # one for all leases
-        self.renewers: dict[int, Any] = {}
-
-    @property
-    def held(self) -> int:
-        """How many leases are held."""
-        return len(self._held)
-
-    def hold(self, lease: object) -> None:
-        """Count a lease as held until :meth:`hold_no_more`, or until nothing refers to it any more."""
-        self._held.add(ref(lease, self._drop))
-
-    def leases(self) -> list[Any]:
-        """Return the leases that are held."""
-        return [lease for each in tuple(self._held) if (lease := each()) is not None]
-
-    def hold_no_more(self, lease: object) -> None:
-        """Stop counting a lease as held."""
-        self._held.discard(ref(lease))
 
     def refuse(self, *, contended: bool) -> None:
         """Count a call that failed, because others hold the lock or because no quorum answered."""
@@ -94,13 +71,6 @@ class Activity:
             self.contended += 1
         else:
             self.unavailable += 1
-
-    def end(self, *, lost: bool) -> None:
-        """Count the end of a lease, which was either released or lost."""
-        if lost:
-            self.lost += 1
-        else:
-            self.released += 1
 
 
 @dataclass(frozen=True)
@@ -176,16 +146,17 @@ class Stats:
 
 
 def snapshot(
-    activity: Activity, engine: Engine | None, masters: Iterable[tuple[str, tuple[str | None, int, int]]]
+    activity: Activity, held: int, engine: Engine | None, masters: Iterable[tuple[str, tuple[str | None, int, int]]]
 ) -> Stats:
     """Return the present counts.
 
     Args:
         activity: the manager's counters.
+        held: how many of its leases are held.
         engine: the manager's engine, if it has one.
         masters: each one's name, and its failure, errors and timeouts.
     """
-    extended, released, counts, seconds = engine.renewals() if engine else (0, 0, [0] * (len(BOUNDS) + 1), 0.0)
+    extended, counts, seconds = engine.renewals() if engine else (0, [0] * (len(BOUNDS) + 1), 0.0)
     times = activity.round_trip
     return Stats(
         acquired=activity.acquired,
@@ -193,8 +164,8 @@ def snapshot(
         unavailable=activity.unavailable,
         extended=activity.extended + extended,
         lost=activity.lost,
-        released=activity.released + released,
-        held=activity.held,
+        released=activity.released,
+        held=held,
         waiting=engine.waiting if engine else 0,
         fenced=activity.fenced,
         fenced_at_once=activity.fenced_at_once,

@@ -7,17 +7,19 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Collection, Sequence
+from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
 
 from redlock._backend import Backend, EngineBackend, Grant, keys_of
-from redlock._exceptions import CannotObtainLock, LockLost, is_locked, loss
+from redlock._exceptions import CannotObtainLock, LockLost, is_locked
 from redlock._lease import (
     MAX_WAIT,
     LeaseBase,
     LossBase,
-    Unreleased,
+    Registry,
+    call_logged,
     check_no_lease,
     start_thread,
 )
@@ -26,9 +28,11 @@ from redlock._options import (
     RenewalOptions,
     Request,
     RetryPolicy,
+    check_finished,
     check_ttl,
     encode,
     guards,
+    milliseconds,
     names_of,
     owner_label,
     seconds,
@@ -42,8 +46,10 @@ from redlock._types import (
     Item,
     Lock,
     MasterView,
+    Milliseconds,
     Reason,
     Resource,
+    Seconds,
     Self,
     SupportsSetEval,
     SupportsUnlock,
@@ -100,7 +106,7 @@ class Loss(LossBase[Callable[[float], object]]):
     It is set when the lease is found to be lost, and at the latest when it has expired by the local clock.
     """
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lease is lost or released.
 
         Args:
@@ -109,6 +115,8 @@ class Loss(LossBase[Callable[[float], object]]):
         Returns:
             Whether the lease is lost. ``False`` if it was released, or the timeout is over.
         """
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
         end = math.inf if timeout is None else now() + timeout
         while self._why_not() is None and (left := end - now()) > 0:
             # If the lease was extended meanwhile, this waits again.
@@ -119,9 +127,8 @@ class Loss(LossBase[Callable[[float], object]]):
 class Lease(LeaseBase):
     """A lock that is held until its block is left, :meth:`release` is called, or its validity is over.
 
-    :meth:`Redlock.acquire` returns it, already held. Threads can share it. A lease with ``auto_extend`` is also
-    released when nothing refers to it any more, with a :class:`ResourceWarning`. In a forked child it is lost: only the
-    parent holds it.
+    :meth:`Redlock.acquire` returns it, already held. Threads can share it. If nothing refers to it any more, it
+    expires, and a warning is logged. In a forked child it is lost: only the parent holds it.
     """
 
     __module__ = "redlock"  # where it is imported from: in tracebacks and logs
@@ -140,6 +147,15 @@ class Lease(LeaseBase):
         super().__init__(backend, request, names, grant)
 
     def __enter__(self) -> Self:
+        """Start the block.
+
+        Raises:
+            LockLost: the lease is lost or released.
+            RuntimeError: it is already in a block.
+        """
+        if reason := self._begin_block():
+            self.release()
+            raise self._error(reason)
         return self
 
     def __exit__(
@@ -148,26 +164,28 @@ class Lease(LeaseBase):
         """Release the lease. An exception of the body is never replaced.
 
         Raises:
-            LockLost: the lease was lost meanwhile, and the body raised nothing.
+            LockLost: the lease was not held until here, and the body raised nothing.
         """
         reason: Reason | None = None
         try:
-            reason = self._loss_in_body()
+            reason = self._check()
             self.release()
         except BaseException as failure:
             self._release_later()
             if error is None or not isinstance(failure, Exception):
                 raise
             logger.exception("Error releasing %r", self.resource)
-        if error is None and reason is not None:
-            raise loss(self.resource, reason)
+        if self._on_lost and self._state.released_in_time is False:
+            self._latch("_told").wait(MAX_WAIT)  # otherwise the process may end before `on_lost` has run
+        if error is None and (reason or not self._state.released_in_time):
+            raise self._block_error(reason or "expired")
 
     @property
     def lost(self) -> Loss:
         """The loss of the lease as an event: check it, or wait for it."""
-        return Loss(self.resource, self._why_not, self._wait_over)
+        return Loss(self.resource, self._check, self._wait_over)
 
-    def extend(self, ttl: int | None = None) -> None:
+    def extend(self, ttl: Milliseconds | None = None) -> None:
         """Extend the lease on a quorum of masters, to at least ttl from now on. A lease that was lost stays lost.
 
         Args:
@@ -182,21 +200,21 @@ class Lease(LeaseBase):
         """
         backend = self._choose()
         ttl = self.ttl if ttl is None else backend.usable_ttl(ttl)
-        if self._is_inherited():
-            raise loss(self.resource, "forked")
+        if reason := self._check():
+            raise self._error(reason)
         reason = backend.extend_lease(self._holding, ttl)
         if reason is not None:
-            self._tell_loss()
-            raise loss(self.resource, reason)
+            self._check()
+            raise self._error(reason)
 
     def release(self) -> None:
         """Release the lease on every master. A second call does nothing.
 
-        It waits for an extension in progress. Failures of masters are logged, as is a lease that had already expired.
+        Failures of masters are logged. If they no longer had the lease, it was :attr:`lost`.
         If a signal handler raises meanwhile, the lease is released all the same.
         """
         try:
-            if self._is_inherited():
+            if self._state.why_not == "forked":
                 return
             self._choose().release_lease(self._holding)
             self._end_release()
@@ -206,82 +224,52 @@ class Lease(LeaseBase):
 
     def _wait_over(self, timeout: float) -> None:
         """Wait until the lease has ended, or has expired by the local clock, or ``timeout`` seconds are over."""
-        latch: Latch = vars(self).setdefault("_over", Latch())
-        if self._why_not() is None:  # checked again: an end before this line did not open the latch
+        latch = self._latch("_over")
+        if self._check() is None:  # checked again: an end before this line did not open the latch
             latch.wait(min(timeout, self._state.expires_at - now(), MAX_WAIT))
 
-    def _end_release(self) -> None:
-        self._open_latch()
-        self._end()
-        self._note_release()
+    def _latch(self, name: str) -> Latch:
+        latch: Latch = vars(self).setdefault(name, Latch())
+        return latch
 
-    def _open_latch(self) -> None:
+    def _end_release(self) -> None:
         if self._over:
             self._over.open()
+        self._count_release()
 
     def _release_later(self) -> None:
         """Have the driver finish a release that an exception has interrupted."""
-        if self._is_inherited():
-            return
         self._state.release_later()
         self._end_release()
 
-    def _loss_in_body(self) -> Reason | None:
-        """Return why the end of the block must raise :class:`LockLost`, or ``None``.
-
-        A lease without ``auto_extend`` whose validity is over raises nothing: the end of the block only logs it.
-        """
-        if self._state.is_notified or self._state.is_renewed or self._is_inherited():
-            return self.lost.reason
-        return None
-
-    def _renew(self, max_hold: float | None) -> None:
-        """Have the engine renew the lease.
-
-        Raises:
-            RuntimeError: no thread can be started.
-        """
-        self._unreleased = Unreleased(self.resource)
-        release = None if self._holding.is_native else self._releaser()
-        try:
-            self._number = self._renewer.renew(self, self._state, Lease._on_event, max_hold, release)
-        except RuntimeError:
-            if threading.main_thread().is_alive():
-                raise
-            # This is an exit handler, which most likely ends within one TTL.
-            self._unreleased.silence()
-            logger.warning("%r is not extended: no thread can be started while the interpreter ends", self)
-
-    def _releaser(self) -> Callable[[], None]:
-        """Return a function that releases the lease through clients' own methods when nothing refers to it any more."""
-        # So the function must not refer to the lease either.
-        choose, resources, key, activity = self._choose, self._holding.resources, self.key, self._activity
-
-        def release() -> None:
-            choose().release(resources, key)
-            activity.end(lost=False)
-
-        return release
-
     def _on_event(self, event: str, ttl: int) -> None:
-        """Handle an event of the engine, in the thread of the renewer."""
         if event == "renew":
-            self._choose().extend_lease(self._holding, ttl)
+            self._in_thread(
+                "redlock-renew", "Error renewing %r", lambda: self._choose().extend_lease(self._holding, ttl)
+            )
         elif event == "log" and (engine := self._choose().engine):
             engine.write_log()
-        self._tell_loss()
+        self._check()
 
     def _tell_holder(self) -> None:
-        self._open_latch()
+        if self._over:
+            self._over.open()
         if self._on_lost:
-            try:
-                # In a thread of its own, since the renewer has other leases.
-                start_thread(functools.partial(self._on_lost, self), "redlock-on-lost")
-            except RuntimeError:  # no thread can be started, so the other leases have to wait
-                try:
-                    self._on_lost(self)
-                except BaseException:  # as in a thread of its own
-                    logger.exception("Error in what is called when %r is lost", self)
+            self._in_thread("redlock-on-lost", "Error in what is called when %r is lost", self._call_on_lost)
+
+    def _call_on_lost(self) -> None:
+        try:
+            cast("Callable[[Lease], object]", self._on_lost)(self)
+        finally:
+            self._latch("_told").open()
+
+    def _in_thread(self, name: str, error_text: str, work: Callable[[], object]) -> None:
+        """Run the caller's code in a thread of its own, or here if none can be started."""
+        logged = functools.partial(call_logged, error_text, self, work)
+        try:
+            start_thread(logged, name)
+        except RuntimeError:
+            logged()
 
 
 def _acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
@@ -360,7 +348,7 @@ class Redlock:
 
     quorum: int
     retry_count: float
-    retry_delay: float
+    retry_delay: Seconds
     _masters = cast("_redis_py.Masters | None", None)
     _listed = cast("_redis_py.Clients | None", None)  # the clients of the connection list
     _guards = NO_GUARDS
@@ -379,9 +367,9 @@ class Redlock:
         self,
         connection_list: Collection[Item],
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         *,
-        restart_guard: bool | int = False,
+        restart_guard: bool | Milliseconds = False,
         clock_guard: bool = False,
         min_replicas: int = 0,
         prefix: Encodable = "",
@@ -436,7 +424,7 @@ class Redlock:
         servers = self.__dict__.get("servers") or (self._masters.names if self._masters else ())
         return f"<{type(self).__name__} over {len(servers)} masters, quorum {getattr(self, 'quorum', None)}>"
 
-    def lock(self, resource: Encodable, ttl: int) -> Lock | Literal[False]:
+    def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
         """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
 
         This asks all masters at once, and returns as soon as a quorum has decided.
@@ -456,7 +444,7 @@ class Redlock:
         """
         retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
         backend = self._backend()
-        return backend.lock_of(resource, backend.acquire((resource,), ttl, retry))
+        return backend.lock_of(resource, backend.acquire((resource,), milliseconds(ttl), retry))
 
     def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every master. If it has expired or another client holds it, this does nothing.
@@ -482,11 +470,11 @@ class Redlock:
     def try_lock(
         self,
         resource: Encodable,
-        ttl: int,
+        ttl: Milliseconds,
         *,
-        timeout: float | None = 0,
+        timeout: Seconds | None = 0,
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         owner: str | None = None,
     ) -> Attempt:
         """Like :meth:`lock`, but say why it failed. By default, try once.
@@ -538,7 +526,7 @@ class Redlock:
         backend = self._backend()
         return backend.unlock_attempt(backend.release((lock.resource,), lock.key))
 
-    def try_extend(self, lock: SupportsUnlock, ttl: int) -> Attempt:
+    def try_extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Attempt:
         """Like :meth:`extend`, but say why it failed.
 
         Args:
@@ -564,13 +552,13 @@ class Redlock:
     def acquire(
         self,
         resource: Resource,
-        ttl: int,
+        ttl: Milliseconds,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         auto_extend: bool = False,
-        max_hold: float | None = None,
+        max_hold: Seconds | None = None,
         on_lost: Callable[[Lease], object] | None = None,
         fencing: bool = False,
         owner: str | None = None,
@@ -584,7 +572,7 @@ class Redlock:
             retry_count: how often to try; ``None``: as often as the timeout allows. The manager's is not used.
             retry_delay: the longest pause between two tries, in seconds; ``None``: the manager's.
             auto_extend: the engine extends the lease after each third of the ttl, until it is released. If nothing
-                refers to the lease any more, the engine releases it.
+                refers to the lease any more, it expires, and a warning is logged.
             max_hold: seconds after which the lease ends, in case its holder hangs; ``None``: no limit.
             on_lost: called with the lease when it is lost, once and in a thread of its own. That is before the validity
                 ends, unless the interpreter is blocked.
@@ -611,9 +599,11 @@ class Redlock:
         renewal = RenewalOptions(auto_extend, max_hold, on_lost)
         if on_lost is not None and (kind := _suspending(on_lost)):
             raise TypeError(f"on_lost: {on_lost!r:.80} is {kind}, so a call would not run it")
-        return _acquire(self._backend, Request(resource, ttl, retry, renewal, fencing, owner_label(owner)))
+        return _acquire(
+            self._backend, Request(resource, milliseconds(ttl), retry, renewal, fencing, owner_label(owner))
+        )
 
-    def extend(self, lock: SupportsUnlock, ttl: int) -> Lock | Literal[False]:
+    def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
         """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
 
         Args:
@@ -690,13 +680,13 @@ class Redlock:
     def synchronized(
         self,
         name: Resource | Callable[..., Resource],
-        ttl: int,
+        ttl: Milliseconds,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         auto_extend: bool = False,
-        max_hold: float | None = None,
+        max_hold: Seconds | None = None,
         on_lost: Callable[[Lease], object] | None = None,
         owner: str | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
@@ -718,7 +708,8 @@ class Redlock:
 
         Raises:
             TypeError: the function is async (use :meth:`AsyncRedlock.synchronized`) or a generator function, or a call
-                returns a coroutine. All of these would run after the release.
+                returns a coroutine, a generator, a future, or the result of a ``@contextmanager``. All of these would
+                run after the release.
         """
         renewal: dict[str, Any] = {"auto_extend": auto_extend, "max_hold": max_hold, "on_lost": on_lost, "owner": owner}
         retry: dict[str, Any] = {"timeout": timeout, "retry_count": retry_count, "retry_delay": retry_delay}
@@ -734,12 +725,7 @@ class Redlock:
             @functools.wraps(function)
             def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
                 with self.acquire(name(*args, **kwargs) if callable(name) else name, ttl, **retry, **renewal):
-                    result = function(*args, **kwargs)
-                    if inspect.iscoroutine(result):  # a decorator may hide that a function is async
-                        result.close()  # otherwise Python warns that it was never awaited
-                        what = "a coroutine, which would run after the release"
-                        raise TypeError(f"{function!r} returned {what}: use AsyncRedlock.synchronized")
-                    return result
+                    return check_finished(function, function(*args, **kwargs))
 
             return wrapper
 
@@ -751,7 +737,7 @@ class Redlock:
         Returns:
             These counts, and the state of the masters.
         """
-        return self._backend().stats()
+        return self._backend().stats(len(Registry.current().held(self._backend().activity)))
 
     # -- what callers override -----------------------------------------------------------------------------------------
 

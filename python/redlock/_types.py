@@ -4,6 +4,7 @@ import re
 from collections import namedtuple
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
 
@@ -32,6 +33,12 @@ else:
 
 Encodable: TypeAlias = str | bytes | memoryview | int | float
 """The types that redis-py encodes, for resources and keys."""
+
+Milliseconds: TypeAlias = int | timedelta
+"""A TTL. A number is in milliseconds, as in Redis."""
+
+Seconds: TypeAlias = float | timedelta
+"""A time to wait. A number is in seconds, as elsewhere in Python."""
 
 Resource: TypeAlias = Encodable | Sequence[Encodable]
 """The resource of a lease: one name, or several."""

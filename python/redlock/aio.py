@@ -12,15 +12,17 @@ from typing import Any, Literal, ParamSpec, TypeVar, cast
 from weakref import WeakMethod
 
 from redlock._backend import Grant, keys_of
-from redlock._exceptions import CannotObtainLock, LockLost, is_locked, loss
-from redlock._lease import MAX_WAIT, LeaseBase, LossBase, Unreleased, check_no_lease
+from redlock._exceptions import CannotObtainLock, LockLost, is_locked
+from redlock._lease import MAX_WAIT, LeaseBase, LossBase, Registry, check_no_lease
 from redlock._loop import AsyncBackend, AsyncEngineBackend, LoopHosts, call_if_alive, start_task
 from redlock._options import (
     RenewalOptions,
     Request,
     RetryPolicy,
+    check_finished,
     encode,
     guards,
+    milliseconds,
     names_of,
     owner_label,
     seconds,
@@ -29,7 +31,18 @@ from redlock._options import (
 from redlock._redis_py import AsyncClientBackend, Masters
 from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key
 from redlock._stats import Activity, Stats
-from redlock._types import Attempt, Encodable, Item, Lock, MasterView, Reason, Resource, Self, SupportsUnlock
+from redlock._types import (
+    Attempt,
+    Encodable,
+    Item,
+    Lock,
+    MasterView,
+    Milliseconds,
+    Resource,
+    Seconds,
+    Self,
+    SupportsUnlock,
+)
 from redlock.instrumentation import Hook
 
 __all__ = ["AsyncLease", "AsyncRedlock"]
@@ -104,9 +117,10 @@ class AsyncLease(LeaseBase):
 
     _context: Context | None = None  # that of `acquire`, if there is an `on_lost`
     _scope: CancelScope | None = None
+    _on_lost_task: asyncio.Task[None] | None = None
     _over: asyncio.Future[None] | None = None
     _tasks: set[asyncio.Task[Any]] | None = None
-    # The tasks that wait for an extension. `extend` raises there if the lease is lost.
+    # The tasks that learn of a loss from `extend`, and so are not cancelled.
     _extending: frozenset[asyncio.Task[Any] | None] = frozenset()
 
     def __init__(
@@ -124,9 +138,16 @@ class AsyncLease(LeaseBase):
             self._context = copy_context()
 
     async def __aenter__(self) -> Self:
-        """Start the block, which is cancelled when the lease is lost."""
+        """Start the block, which is cancelled when the lease is lost.
+
+        Raises:
+            LockLost: the lease is lost or released.
+            RuntimeError: it is already in a block.
+        """
+        if reason := self._begin_block():
+            await self.release()
+            raise self._error(reason)
         self._scope = CancelScope()
-        self._cancel_if_lost()
         if not self._state.is_renewed:
             self._set_alarm()
         return self
@@ -137,9 +158,9 @@ class AsyncLease(LeaseBase):
         """Release the lease. An exception of the body is never replaced, except for the cancellation by a loss.
 
         Raises:
-            LockLost: the lease was lost before the end of the block, and the body raised nothing else.
+            LockLost: the lease was not held until here, and the body raised nothing else.
         """
-        reason = self.lost.reason
+        reason = self._state.why_not
         scope, self._scope = self._scope, None
         is_ours = scope is not None and scope.is_ended_by_us(error)
         try:
@@ -148,15 +169,20 @@ class AsyncLease(LeaseBase):
             if error is None:
                 raise
             logger.exception("Error releasing %r", self.resource)
+        if self._state.released_in_time is False:
+            reason = reason or "expired"
+            self._on_loss()
+        if self._on_lost_task:
+            await asyncio.wait((self._on_lost_task,), timeout=MAX_WAIT)  # the loop may end after the block
         if reason is not None and (error is None or is_ours):
-            raise loss(self.resource, reason) from error
+            raise self._block_error(reason) from error
 
     @property
     def lost(self) -> AsyncLoss:
         """The loss of the lease as an event: check it, or wait for it."""
-        return AsyncLoss(self.resource, self._why_not, self._wait_over)
+        return AsyncLoss(self.resource, self._check, self._wait_over)
 
-    async def extend(self, ttl: int | None = None) -> None:
+    async def extend(self, ttl: Milliseconds | None = None) -> None:
         """Extend the lease on a quorum of masters, to at least ttl from now on. A lease that was lost stays lost.
 
         Args:
@@ -169,75 +195,51 @@ class AsyncLease(LeaseBase):
             TypeError: a ttl that is not a number.
         """
         ttl = self.ttl if ttl is None else self._choose().usable_ttl(ttl)
-        if self._is_inherited():
-            raise loss(self.resource, "forked")
-        caller = asyncio.current_task()
+        caller, reason = asyncio.current_task(), None
         self._extending |= {caller}
         try:
-            # In a task of its own, so that it goes on if the caller is cancelled. The release waits for it.
-            reason = await asyncio.shield(self._start(self._extend(ttl)))
-        except asyncio.CancelledError:
-            self._cancel_if_lost()  # a loss is not raised here, since the caller is cancelled
-            raise
+            # In a task of its own, so that it goes on if the caller is cancelled.
+            reason = self._check() or await asyncio.shield(self._start(self._choose().extend_lease(self._holding, ttl)))
         finally:
-            self._extending -= {caller}
+            if not (self.lost and reason):
+                self._extending -= {caller}
+            if self.lost and reason is None:
+                self._tell_holder()
         if reason is not None:
-            raise loss(self.resource, reason)
-        self._cancel_if_lost()  # a loss may have come after the extension
-
-    async def _extend(self, ttl: int) -> Reason | None:
-        reason = await self._choose().extend_lease(self._holding, ttl)
-        self._tell_loss()
-        return reason
+            raise self._error(reason)
 
     async def release(self) -> None:
         """Release the lease on every master. A second call does nothing.
 
-        It waits for an extension in progress. Failures of masters are logged, as is a lease that had already expired.
+        Failures of masters are logged. If they no longer had the lease, it was :attr:`lost`.
         If the caller is cancelled, the release goes on in the background.
         """
-        if self._is_inherited():
+        if self._state.why_not == "forked":
             return
-        release = self._choose().release_lease(self._holding)
-        # The release may have to wait for an extension, in a task that goes on without the caller. The backend that
-        # calls clients' own methods starts such a task itself.
-        needs_task = self._holding.is_native and (self._state.is_renewed or self._tasks)
         try:
-            await (asyncio.shield(self._start(release)) if needs_task else release)
-        except asyncio.CancelledError:
-            # The loop may end right after this, so send the release now. If it goes on, so does the task above.
-            self._choose().begin_release(self._holding.resources, self.key)
-            raise
-        except BaseException:  # a hook may raise before the release
+            await self._choose().release_lease(self._holding)
+        except BaseException:  # a hook may raise before the release, or the loop may end
             self._state.release_later()
             raise
         finally:
             self._end_waits()
-            self._end()
-            self._note_release()
-
-    def _renew(self, max_hold: float | None) -> None:
-        """Have the engine renew the lease.
-
-        Raises:
-            RuntimeError: no thread can be started.
-        """
-        self._number = self._renewer.renew(self, self._state, AsyncLease._on_event, max_hold)
-        self._unreleased = Unreleased(self.resource)
+            self._count_release()
 
     # -- events --------------------------------------------------------------------------------------------------------
 
-    def _on_event(self, event: str, ttl: int) -> None:
-        """Pass an event of the engine to the loop, in the thread of the renewer."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self._handle, event, ttl)
+    def _needs_events(self) -> bool:
+        return True  # to cancel the block
 
-    def _handle(self, event: str, ttl: int) -> None:
+    def _on_event(self, event: str, ttl: int) -> None:
         if event == "renew":
-            self._start(self._choose().extend_lease(self._holding, ttl))
+            self._in_loop(lambda: self._start(self._choose().extend_lease(self._holding, ttl)))
         elif event == "log" and (engine := self._choose().engine):
             engine.write_log()
-        self._tell_loss()
+        self._check()
+
+    def _in_loop(self, work: Callable[[], object]) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(work)
 
     def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         self._tasks = self._tasks or set()
@@ -254,34 +256,21 @@ class AsyncLease(LeaseBase):
 
     def _set_alarm(self) -> None:
         """Have the loop check the lease when its validity ends, so that the block is cancelled then."""
-        # At least a millisecond: the loop's timers are less precise than the deadline.
-        pause = min(max(self._state.expires_at - now(), 0.001), MAX_WAIT)
-        self._loop.call_later(pause, call_if_alive, WeakMethod(self._check))
-
-    def _check(self) -> None:
-        reason = self._state.why_not
-        if reason == "expired":
-            self._state.lose(reason)
-            self._tell_loss()
-        elif reason is None and self._scope:
-            self._set_alarm()
+        if self._scope and not self._check():
+            # At least a millisecond: the loop's timers are less precise than the deadline.
+            pause = min(max(self._state.expires_at - now(), 0.001), MAX_WAIT)
+            self._loop.call_later(pause, call_if_alive, WeakMethod(self._set_alarm))
 
     def _tell_holder(self) -> None:
-        self._end_waits()
-        self._cancel_scope()
-        if self._on_lost and self._context:
-            self._context.run(self._start, self._call_on_lost(self._on_lost))
+        self._in_loop(self._on_loss)
 
-    def _cancel_scope(self) -> None:
-        """Cancel the block, unless its task waits for an extension, which will raise there."""
+    def _on_loss(self) -> None:
+        """End the waits, cancel the block, and start ``on_lost``, each once."""
+        self._end_waits()
         if self._scope and self._scope.task not in self._extending:
             self._scope.cancel()
-
-    def _cancel_if_lost(self) -> None:
-        """Cancel the block if the lease was already lost before it could be cancelled."""
-        if self._state.is_notified:
-            # Not at once: if the task did not wait again within the block, this would cancel the release.
-            self._loop.call_soon(self._cancel_scope)
+        if self._on_lost and self._context is not None and not self._on_lost_task:
+            self._on_lost_task = self._context.run(self._start, self._call_on_lost(self._on_lost))
 
     async def _call_on_lost(self, on_lost: Callable[["AsyncLease"], object]) -> None:
         try:
@@ -304,6 +293,10 @@ class Acquisition(Coroutine[Any, Any, AsyncLease]):
 
     def __await__(self) -> Generator[Any, None, AsyncLease]:
         return self._acquiring.__await__()
+
+    def __bool__(self) -> bool:
+        self.close()
+        raise TypeError("acquire() holds no lock yet: await it, or use it in async with")
 
     def send(self, value: Any) -> Any:
         """Continue the coroutine until it waits."""
@@ -381,15 +374,15 @@ class AsyncRedlock:
 
     quorum: int
     retry_count: float
-    retry_delay: float
+    retry_delay: Seconds
 
     def __init__(
         self,
         connection_list: Collection[Item],
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         *,
-        restart_guard: bool | int = False,
+        restart_guard: bool | Milliseconds = False,
         clock_guard: bool = False,
         min_replicas: int = 0,
         prefix: Encodable = "",
@@ -446,7 +439,7 @@ class AsyncRedlock:
         names = getattr(self, "_master_names", ())
         return f"<{type(self).__name__} over {len(names)} masters, quorum {getattr(self, 'quorum', None)}>"
 
-    async def lock(self, resource: Encodable, ttl: int) -> Lock | Literal[False]:
+    async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
         """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
 
         This is :meth:`redlock.Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind.
@@ -460,7 +453,7 @@ class AsyncRedlock:
         """
         retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
         backend = self._backend()
-        return backend.lock_of(resource, await backend.acquire((resource,), ttl, retry))
+        return backend.lock_of(resource, await backend.acquire((resource,), milliseconds(ttl), retry))
 
     async def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every master. If it has expired or another client holds it, this does nothing.
@@ -485,11 +478,11 @@ class AsyncRedlock:
     async def try_lock(
         self,
         resource: Encodable,
-        ttl: int,
+        ttl: Milliseconds,
         *,
-        timeout: float | None = 0,
+        timeout: Seconds | None = 0,
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         owner: str | None = None,
     ) -> Attempt:
         """Like :meth:`lock`, but say why it failed. By default, try once.
@@ -536,7 +529,7 @@ class AsyncRedlock:
         backend = self._backend()
         return backend.unlock_attempt(await backend.release((lock.resource,), lock.key))
 
-    async def try_extend(self, lock: SupportsUnlock, ttl: int) -> Attempt:
+    async def try_extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Attempt:
         """Like :meth:`extend`, but say why it failed.
 
         Args:
@@ -561,13 +554,13 @@ class AsyncRedlock:
     def acquire(
         self,
         resource: Resource,
-        ttl: int,
+        ttl: Milliseconds,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         auto_extend: bool = False,
-        max_hold: float | None = None,
+        max_hold: Seconds | None = None,
         on_lost: Callable[[AsyncLease], object] | None = None,
         fencing: bool = False,
         owner: str | None = None,
@@ -585,7 +578,7 @@ class AsyncRedlock:
             retry_count: how often to try; ``None``: as often as the timeout allows. The manager's is not used.
             retry_delay: the longest pause between two tries, in seconds; ``None``: the manager's.
             auto_extend: the engine extends the lease after each third of the ttl, until it is released. If nothing
-                refers to the lease any more, the engine releases it.
+                refers to the lease any more, it expires, and a warning is logged.
             max_hold: seconds after which the lease ends, in case its holder hangs; ``None``: no limit.
             on_lost: a function, which may be async. It is called once with the lease when that is lost. That is before
                 the validity ends, unless the loop is busy.
@@ -608,10 +601,10 @@ class AsyncRedlock:
         """
         retry = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay)
         renewal = RenewalOptions(auto_extend, max_hold, on_lost)
-        request = Request(resource, ttl, retry, renewal, fencing, owner_label(owner))
+        request = Request(resource, milliseconds(ttl), retry, renewal, fencing, owner_label(owner))
         return Acquisition(_acquire(self._backend, request))
 
-    async def extend(self, lock: SupportsUnlock, ttl: int) -> Lock | Literal[False]:
+    async def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
         """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
 
         Args:
@@ -683,13 +676,13 @@ class AsyncRedlock:
     def synchronized(
         self,
         name: Resource | Callable[..., Resource],
-        ttl: int,
+        ttl: Milliseconds,
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         retry_count: float | None = None,
-        retry_delay: float | None = None,
+        retry_delay: Seconds | None = None,
         auto_extend: bool = False,
-        max_hold: float | None = None,
+        max_hold: Seconds | None = None,
         on_lost: Callable[[AsyncLease], object] | None = None,
         owner: str | None = None,
     ) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], Callable[P, Coroutine[Any, Any, R]]]:
@@ -710,7 +703,8 @@ class AsyncRedlock:
             The decorator.
 
         Raises:
-            TypeError: the function is not async: use :meth:`Redlock.synchronized`.
+            TypeError: the function is not async (use :meth:`Redlock.synchronized`), or its result would run after the
+                release, as a task or a generator does.
         """
         renewal: dict[str, Any] = {"auto_extend": auto_extend, "max_hold": max_hold, "on_lost": on_lost, "owner": owner}
         retry: dict[str, Any] = {"timeout": timeout, "retry_count": retry_count, "retry_delay": retry_delay}
@@ -724,7 +718,7 @@ class AsyncRedlock:
             @functools.wraps(function)
             async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
                 async with self.acquire(name(*args, **kwargs) if callable(name) else name, ttl, **retry, **renewal):
-                    return await function(*args, **kwargs)
+                    return check_finished(function, await function(*args, **kwargs))
 
             return wrapper
 
@@ -744,7 +738,7 @@ class AsyncRedlock:
         Returns:
             These counts, and the state of the masters.
         """
-        return self._backend().stats()
+        return self._backend().stats(len(Registry.current().held(self._backend().activity)))
 
     def _backend(self) -> AsyncBackend[Any]:
         """Return the backend for one call, with the present settings."""

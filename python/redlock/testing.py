@@ -13,7 +13,6 @@ True
 With pytest, the fixture ``redlock_masters`` is a :class:`MemoryMasters` of three.
 """
 
-import contextlib
 import functools
 import itertools
 import math
@@ -26,7 +25,7 @@ from weakref import WeakSet
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from redlock._lease import LeaseBase
+from redlock._lease import Registry
 from redlock._options import MAX_TRIES, RetryPolicy, encode, seconds, ttl_and_drift
 from redlock._redis_py.backend import (
     EXTEND_SCRIPT,
@@ -39,9 +38,7 @@ from redlock._redis_py.backend import (
 from redlock._redis_py.clients import InMemory
 from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, why_not_extended
 from redlock._stats import Activity
-from redlock._sync import Lease
-from redlock._types import Encodable
-from redlock.aio import AsyncLease
+from redlock._types import Encodable, Seconds
 
 __all__ = ["MemoryMaster", "MemoryMasters"]
 
@@ -218,7 +215,7 @@ class MemoryMasters(list[MemoryMaster]):
         self._world = _World(self)
         super().__init__(MemoryMaster(f"memory-{number}", self._world) for number in range(1, count + 1))
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Seconds) -> None:
         """Let time pass for the locks on these masters, without waiting.
 
         Locks expire, and so do leases: :attr:`Lease.remaining`, :meth:`Lease.ensure` and :attr:`Lease.lost` take the
@@ -288,15 +285,16 @@ class _World:
             self._managers.add(manager)
             self.prefixes.add(encode("prefix", prefix))
 
-    def advance(self, duration: float) -> None:
+    def advance(self, duration: Seconds) -> None:
         """:meth:`MemoryMasters.advance`."""
         duration = seconds(duration, "seconds")
         with self.mutex:
-            leases = [lease for manager in self._managers for lease in manager.leases()]
+            leases = [lease for manager in self._managers for lease in Registry.current().held(manager)]
             aging = [lease for lease in leases if not self._is_extended(lease, duration)]
             self._moved += duration
         for lease in aging:
-            _age(lease, duration)
+            lease._state.advance(duration)
+            lease._check()
 
     def _is_extended(self, lease: Any, duration: float) -> bool:
         """Extend a lease until ``duration`` and its ttl are over, if it is renewed and the masters still have it."""
@@ -334,21 +332,6 @@ class _World:
         with self.mutex:
             ends = [end - self.now() for master in self._masters for _, end in master._values.values()]
         return min((end + 0.001 for end in ends if 0 < end < MAX_SKIP), default=MAX_SKIP)
-
-
-def _age(lease: LeaseBase, duration: float) -> None:
-    """Have the validity of a lease end earlier by this number of seconds."""
-    state = lease._state
-    if state.why_not is None:
-        state.advance(duration)
-    if state.why_not is None:
-        return
-    # Wake the threads and tasks that wait for the end of the lease. They rely on the real clock.
-    if isinstance(lease, Lease):
-        lease._open_latch()
-    elif isinstance(lease, AsyncLease):
-        with contextlib.suppress(RuntimeError):  # its loop is closed
-            lease._loop.call_soon_threadsafe(lease._check if lease._scope else lease._end_waits)
 
 
 # -- backends ----------------------------------------------------------------------------------------------------------

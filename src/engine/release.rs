@@ -106,10 +106,10 @@ pub fn why_not(answers: &[Answer], quorum: usize) -> Option<Reason> {
     }
 }
 
-/// Whether a quorum may still have had the lock when it was released.
+/// Whether a quorum may still have had the lock when it was released. A master that got no release never had it.
 #[must_use]
 pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
-    let absent = answers.iter().filter(|answer| **answer == Ok(Release::Absent)).count();
+    let absent = answers.iter().filter(|answer| matches!(answer, Ok(Release::Absent) | Err(Error::NotSent))).count();
     quorum::is_possible(answers.len(), absent, quorum)
 }
 
@@ -179,6 +179,9 @@ pub(super) async fn release_where(
         fanout.take_until(|_| unsent.count() == 0).await;
     }
     handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
+    for index in elsewhere {
+        fanout.answers[index] = Err(Error::NotAwaited);
+    }
     fanout.answers
 }
 

@@ -1,7 +1,7 @@
-//! Leases over N masters. Each is renewed until it ends, and extended and released in turn.
+//! Leases over N masters: their renewal, extension and release.
 //!
-//! One session may renew a lease while others extend or release it in other threads. They take turns, and each begins
-//! with the result of the one before it.
+//! One session may renew a lease while others extend or release it. The order does not matter: an extension neither
+//! shortens a lock nor sets a key.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,7 +13,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
-use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -23,8 +22,7 @@ use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::Claim;
 
-/// Receives the events of a lease while it is renewed. The methods run in the thread that renews, so they must not wait
-/// for anything.
+/// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
 pub trait Listener: Send + Sync {
     /// The masters were asked to extend the lease, and have answered within the time `took`.
     fn asked(&self, was_extended: bool, took: Duration);
@@ -45,13 +43,8 @@ pub struct SharedLease {
     claim: Arc<Claim>,
     quorum: usize,
     state: Mutex<Lease>,
-    /// Held while the masters are asked to extend or to release the lease.
-    turn: AsyncMutex<()>,
     /// Notifies the task that renews the lease of changes to the state.
     changed: Change,
-    is_abandoned: AtomicBool,
-    /// Whether a signal handler released the lease without waiting for the extension that it had interrupted.
-    is_interrupted: AtomicBool,
     listener: Arc<dyn Listener>,
 }
 
@@ -84,16 +77,7 @@ impl SharedLease {
     /// Makes a lease of what was taken with `claim`. `quorum` masters must agree to each extension.
     #[must_use]
     pub fn new(claim: Arc<Claim>, quorum: usize, state: Lease, listener: Arc<dyn Listener>) -> Self {
-        Self {
-            claim,
-            quorum,
-            state: Mutex::new(state),
-            turn: AsyncMutex::default(),
-            changed: Change::default(),
-            is_abandoned: AtomicBool::new(false),
-            is_interrupted: AtomicBool::new(false),
-            listener,
-        }
+        Self { claim, quorum, state: Mutex::new(state), changed: Change::default(), listener }
     }
 
     /// What is needed to extend and release the lock.
@@ -102,27 +86,21 @@ impl SharedLease {
         &self.claim
     }
 
-    /// Reads or changes the state in one step.
+    /// Reads or changes the state in one step. If that makes the lease lost, the listener is told.
     pub fn with<T>(&self, work: impl FnOnce(&mut Lease) -> T) -> T {
-        work(&mut lock(&self.state))
-    }
-
-    /// Whether the lease has ended, or no holder refers to it any more.
-    #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.is_abandoned.load(Ordering::Relaxed) || self.with(|state| state.is_released())
-    }
-
-    /// Notes that no holder refers to the lease any more. From now on it is not renewed, and no further master gets it.
-    /// Returns whether it must still be released.
-    pub fn abandon(&self) -> bool {
-        self.is_abandoned.store(true, Ordering::Relaxed);
-        let is_held = self.with(|state| !state.has_release_ended());
-        if is_held {
+        let mut state = lock(&self.state);
+        let (had_ended, was_lost) = (state.has_ended(), state.loss().is_some());
+        let result = work(&mut state);
+        let (has_ended, loss) = (state.has_ended(), state.loss());
+        drop(state);
+        if has_ended && !had_ended {
             self.claim.begin_release();
             self.changed.notify();
         }
-        is_held
+        if let (Some(reason), false) = (loss, was_lost) {
+            self.listener.lost(reason);
+        }
+        result
     }
 
     /// Has the lease renewed from now on, for `max_hold` at most if that is given.
@@ -130,13 +108,9 @@ impl SharedLease {
         self.with(|state| state.renew(now, max_hold));
     }
 
-    /// Notes that the lease is lost, and tells the holder once.
+    /// Makes the lease lost, unless it has ended.
     pub fn lose(&self, reason: Reason) {
-        if self.with(|state| state.lose(reason)) {
-            self.claim.begin_release();
-            self.listener.lost(reason);
-        }
-        self.changed.notify();
+        self.with(|state| state.lose(reason));
     }
 
     /// Tells the listener that there is something to log about the masters.
@@ -144,22 +118,23 @@ impl SharedLease {
         self.listener.news();
     }
 
-    /// Waits until no other extension or release has the turn, and takes it.
-    async fn turn(&self, handle: &Handle) -> MutexGuard<'_, ()> {
-        if let Ok(turn) = self.turn.try_lock() {
-            return turn;
-        }
-        handle.let_others_wake(None); // the other one ends in another session, perhaps in another thread
-        self.turn.lock().await
-    }
-
     /// What to do next for the lease, and when.
     fn next(&self, now: Instant) -> Step {
-        if self.is_over() { Step::Over } else { self.with(|state| state.next(now)) }
+        self.with(|state| state.next(now))
     }
 
-    /// Asks the masters once to extend the lease. The caller must have the turn.
-    async fn try_to_extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), ExtendError> {
+    /// Releases the lease. Returns what each master answered, or `None` if they have answered an earlier release.
+    pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
+        if !self.with(|state| state.begin_release(masters.handle().now())) {
+            return None;
+        }
+        let answers = release(masters, &self.claim).await;
+        self.with(|state| state.end_release(release::was_held(&answers, self.quorum)));
+        Some(answers)
+    }
+
+    /// Asks the masters once to keep the lease for `ttl` at least, but not beyond `max_hold`.
+    pub async fn extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), ExtendError> {
         let start = masters.handle().now();
         let state = self.with(|state| state.clone());
         if let Some(reason) = state.why_not(start) {
@@ -185,13 +160,16 @@ impl SharedLease {
                 reason => Err(reason),
             },
         };
+        // A renewal must not undo a TTL that the holder has chosen meanwhile.
+        let ttl = if ttl == state.ttl() { self.with(|state| state.ttl()) } else { ttl };
         self.extension_ended(now, ttl, answers).map_err(|reason| match reason {
             Reason::Unavailable if needs_scripts => ExtendError::NeedsScripts(ttl),
             reason => ExtendError::Failed(reason),
         })
     }
 
-    /// The end of the validity that `ttl` asked for, if another extension has reached it after `start`. See [`renew`].
+    /// The end of the validity that `ttl` asked for, if another extension has reached it after `start`. An event
+    /// loop may have been blocked until the answers to its own came too late.
     fn extended_meanwhile(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
         let wanted = ttl.expires_at(start);
         (self.claim.confirmed_at() > start && self.with(|state| state.expires_at()) >= wanted).then_some(wanted)
@@ -199,15 +177,14 @@ impl SharedLease {
 
     /// Notes the result of an extension: the new end of the validity, or why the masters did not extend the lease.
     pub fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
-        let (result, is_lost) = self.with(|state| match (state.why_not(now), answers) {
-            (Some(reason), _) => (Err(reason), false),
-            (None, Ok(expires_at)) => (state.extended(now, ttl, expires_at), false),
-            (None, Err(reason)) => (Err(reason), state.extension_failed(now, reason)),
+        let result = self.with(|state| match (state.check(now), answers) {
+            (Some(reason), _) => Err(reason),
+            (None, Ok(expires_at)) => state.extended(now, ttl, expires_at),
+            (None, Err(reason)) => {
+                state.extension_failed(now, reason);
+                Err(reason)
+            }
         });
-        if let (Err(reason), true) = (result, is_lost) {
-            self.claim.begin_release();
-            self.listener.lost(reason);
-        }
         self.changed.notify();
         result
     }
@@ -216,21 +193,6 @@ impl SharedLease {
     pub fn advance(&self, time: Duration) {
         self.with(|state| state.advance(time));
         self.changed.notify();
-    }
-
-    /// Notes that the lease is about to be released. Returns `false` if a release has begun before.
-    pub fn begin_release(&self, now: Instant) -> bool {
-        self.claim.begin_release();
-        let is_first = self.with(|state| state.begin_release(now));
-        if is_first {
-            self.changed.notify();
-        }
-        is_first
-    }
-
-    /// Notes that the masters have answered the release. `was_held` says whether a quorum may still have had the lock.
-    pub fn end_release(&self, was_held: bool) {
-        self.with(|state| state.end_release(was_held));
     }
 }
 
@@ -263,11 +225,7 @@ async fn wait_for_loss(lease: &SharedLease, handle: &Handle) {
     if has_ended { poll_fn(|cx| lease.changed.poll(cx)).await } else { wait(lease, handle, lost_at).await }
 }
 
-/// Renews the lease.
-///
-/// If an event loop extends the lease by hand and is then blocked, it keeps the turn and reads no answer. So this waits
-/// for the turn only for part of the time that is left. Two extensions at the same time do no harm, since neither
-/// shortens the lock.
+/// Renews the lease once.
 async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
     let handle = masters.handle();
     if masters.is_empty() {
@@ -275,12 +233,12 @@ async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
         return wait(lease, handle, lease.with(|state| state.lost_at())).await;
     }
     let lost_at = lease.with(|state| state.lost_at());
-    let timeout = lost_at.since(handle.now()) * 2 / 3;
-    let ready = async { (masters.may_renew().await, handle.within(timeout, pin!(lease.turn(handle))).await) };
-    let Either::Left((ready, _)) = select(pin!(ready), handle.sleep_until(lost_at)).await else { return };
+    let Either::Left((_permit, _)) = select(pin!(masters.may_renew()), handle.sleep_until(lost_at)).await else {
+        return;
+    };
     // Another caller may just have extended the lease.
     if let Step::Renew(ttl) = lease.next(handle.now()) {
-        let mut extension = pin!(lease.try_to_extend(masters, ttl));
+        let mut extension = pin!(lease.extend(masters, ttl));
         // The extension may take longer than the holder can wait for the news of a loss.
         while let Either::Right(((), _)) = select(extension.as_mut(), pin!(wait_for_loss(lease, handle))).await {
             if let Step::Lose(reason) = lease.next(handle.now()) {
@@ -288,17 +246,6 @@ async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
             }
         }
     }
-    drop(ready);
-}
-
-/// Whether an extension or a release waits for another one that is in progress.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TurnPolicy {
-    /// It waits.
-    Wait,
-    /// It interrupts the one in progress, which cannot continue meanwhile. If a release interrupts an extension, the
-    /// extension releases the lock once more when it ends.
-    Interrupt,
 }
 
 /// Why a lease was not extended.
@@ -310,53 +257,9 @@ pub enum ExtendError {
     NeedsScripts(Ttl),
 }
 
-/// Extends a lease when it is the caller's turn, so that it lasts for `ttl` at least, but not beyond `max_hold`.
-pub async fn extend_lease(
-    masters: &Masters,
-    lease: &SharedLease,
-    ttl: Ttl,
-    turn_policy: TurnPolicy,
-) -> Result<(), ExtendError> {
-    let turn = match turn_policy {
-        TurnPolicy::Wait => Some(lease.turn(masters.handle()).await),
-        TurnPolicy::Interrupt => None,
-    };
-    let result = lease.try_to_extend(masters, ttl).await;
-    if lease.is_interrupted.load(Ordering::Relaxed) {
-        release(masters, &lease.claim).await;
-    }
-    drop(turn);
-    result
-}
-
-/// Releases a lease once. Returns what each master answered, or `None` if another call has released the lease. With
-/// [`TurnPolicy::Wait`], this waits for the end of that call.
-pub async fn release_lease(
-    masters: &Masters,
-    lease: &SharedLease,
-    turn_policy: TurnPolicy,
-) -> Option<Vec<release::Answer>> {
-    let is_first = lease.begin_release(masters.handle().now());
-    let turn = match turn_policy {
-        TurnPolicy::Wait => Some(lease.turn(masters.handle()).await),
-        TurnPolicy::Interrupt if !is_first => return None,
-        TurnPolicy::Interrupt => None,
-    };
-    lease.is_interrupted.store(turn_policy == TurnPolicy::Interrupt, Ordering::Relaxed);
-    if lease.with(|state| state.has_release_ended()) {
-        return None;
-    }
-    let answers = release(masters, &lease.claim).await;
-    drop(turn);
-    lease.end_release(release::was_held(&answers, lease.quorum));
-    Some(answers)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::Session;
-    use crate::runtime::tests::VirtualTime;
     use std::task::Waker;
 
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
@@ -395,22 +298,10 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_without_a_holder_must_be_released_once() {
-        let (lease, _) = lease();
-        assert!(!lease.is_over() && !has_changed(&lease));
-        assert!(lease.abandon());
-        assert!(lease.is_over() && has_changed(&lease) && lease.claim().has_release_begun());
-        assert!(lease.begin_release(START) && !lease.begin_release(START));
-        lease.end_release(true);
-        assert!(!lease.abandon());
-        assert_eq!(lease.with(|state| state.released_in_time()), Some(true));
-    }
-
-    #[test]
     fn a_released_lease_is_over() {
         let (lease, _) = lease();
-        assert!(lease.begin_release(START));
-        assert!(lease.is_over() && has_changed(&lease) && !has_changed(&lease) && lease.claim().has_release_begun());
+        assert!(lease.with(|state| state.begin_release(START)));
+        assert!(has_changed(&lease) && !has_changed(&lease) && lease.claim().has_release_begun());
     }
 
     #[test]
@@ -421,7 +312,7 @@ mod tests {
         assert_eq!(lease.extension_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
         lease.lose(Reason::Expired);
         assert_eq!(*lock(&losses.0), [Reason::TakenOver]);
-        assert!(lease.claim().has_release_begun() && !lease.is_over(), "its holder still has to release it");
+        assert!(lease.claim().has_release_begun());
     }
 
     #[test]
@@ -436,16 +327,5 @@ mod tests {
             [true, true, false]
         );
         assert_eq!(lease.extended_meanwhile(after(110), Ttl { ms: 900, ..TTL }), None);
-    }
-
-    #[test]
-    fn a_signal_handler_releases_a_lease_unless_it_has_interrupted_a_release() {
-        let session = Session::new(&[], Arc::default(), Arc::default(), Arc::<VirtualTime>::default());
-        let release = |lease| release_lease(&session.masters, lease, TurnPolicy::Interrupt).now_or_never().unwrap();
-        let ((extending, _), (releasing, _)) = (lease(), lease());
-        let _turn = extending.turn.try_lock().unwrap();
-        assert!(release(&extending).is_some() && extending.is_interrupted.load(Ordering::Relaxed));
-        assert!(releasing.begin_release(START));
-        assert!(release(&releasing).is_none());
     }
 }

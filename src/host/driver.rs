@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::owed::Owed;
-use crate::engine::renew::{SharedLease, TurnPolicy, keep, release_lease};
+use crate::engine::renew::{SharedLease, keep};
 use crate::engine::settle;
 use crate::engine::{Masters, Session};
 use crate::host::per_process::PerProcess;
@@ -111,7 +111,6 @@ pub fn finish(answer_timeout: Duration) {
 /// Ends the thread, since the process is about to fork. Then the child finds no mutex locked, and the interpreter has
 /// no other thread to warn of. The work of the thread is kept until [`resume`].
 pub fn pause() {
-    os::note_fork();
     current().pause();
 }
 
@@ -126,11 +125,10 @@ pub fn resume() -> io::Result<()> {
 
 /// Closes the connections that the driver of the parent process has left, in a child that was just forked.
 pub fn forget_parents() {
-    let left = |driver: &Arc<Driver>| driver.mailbox.try_lock().ok()?.left.take();
-    for lanes in DRIVERS.before().filter_map(left) {
-        let sessions = lanes.list.iter().map(|lane| &lane.session).chain([&lanes.wake_session]);
-        sessions.flat_map(|session| session.wait().sources).for_each(|source| source.close_inherited());
-        std::mem::forget(lanes);
+    for mut mailbox in DRIVERS.before().filter_map(|driver| driver.mailbox.try_lock().ok()) {
+        for source in mailbox.sources.drain(..).filter_map(|source| source.upgrade()) {
+            source.close_inherited();
+        }
     }
 }
 
@@ -150,9 +148,6 @@ pub(super) struct Driver {
     is_asleep: AtomicBool,
     /// The id of the thread in the system.
     thread_id: AtomicI32,
-    /// How many threads are about to fork. The first one holds the mutex until the driver's thread has ended, and the
-    /// others wait for that.
-    forks: Mutex<usize>,
     /// Whether the system refuses to start the thread.
     #[cfg(test)]
     is_refused: AtomicBool,
@@ -169,6 +164,8 @@ struct Mailbox {
     pauses: bool,
     /// This work. The next thread goes on with it.
     left: Option<Lanes>,
+    /// The descriptors that the thread waits for. A forked child closes its copies.
+    sources: Vec<Weak<Source>>,
     /// When the thread looks for jobs again.
     wakes_at: Instant,
     finish: Finish,
@@ -279,8 +276,6 @@ impl Driver {
     }
 
     pub(super) fn pause(&self) {
-        let mut forks = lock(&self.forks);
-        *forks += 1;
         let mut mailbox = lock(&self.mailbox);
         let Some(thread) = mailbox.thread.take() else { return };
         mailbox.pauses = mailbox.alarm.is_some();
@@ -294,15 +289,12 @@ impl Driver {
         while Path::new(&listed).exists() && BootClock.now() < end {
             thread::yield_now();
         }
-        drop(forks);
     }
 
     pub(super) fn resume(self: &Arc<Self>) -> io::Result<()> {
-        let mut forks = lock(&self.forks);
-        *forks = forks.saturating_sub(1); // a forked child has not paused anything
         let mut mailbox = lock(&self.mailbox);
         // If there was a job meanwhile, there is a thread already, and nothing is left.
-        if *forks == 0 && mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
+        if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
     pub(super) fn finish(&self, answer_timeout: Duration) {
@@ -326,8 +318,9 @@ impl Driver {
     }
 
     /// Whether the thread may wait until `deadline`. It may not if there is something to do now.
-    fn may_sleep(&self, deadline: Instant) -> bool {
+    fn may_sleep(&self, sources: &[Arc<Source>], deadline: Instant) -> bool {
         let mut mailbox = lock(&self.mailbox);
+        mailbox.sources = sources.iter().map(Arc::downgrade).collect();
         mailbox.wakes_at = deadline;
         mailbox.jobs.is_empty() && mailbox.finish != Finish::Asked && !mailbox.pauses
     }
@@ -427,7 +420,7 @@ impl Lanes {
 
     fn begin(&mut self, Job { home, mut task }: Job) {
         let owing = match &mut task {
-            Task::Renew(renewal) if renewal.lease.is_over() => return,
+            Task::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
             Task::Renew(renewal) => {
                 renewal.is_renewed = true;
                 None
@@ -468,7 +461,7 @@ impl Lanes {
         self.driver.is_asleep.store(true, Ordering::SeqCst);
         let now = BootClock.now();
         let (sources, deadline) = self.awaited(now);
-        let may_sleep = self.driver.may_sleep(deadline);
+        let may_sleep = self.driver.may_sleep(&sources, deadline);
         let timeout = if may_sleep { deadline.since(now) } else { Duration::ZERO };
         let woke = || self.driver.is_asleep.store(false, Ordering::SeqCst);
         // If this fails, the next turn looks at the descriptors again.
@@ -520,7 +513,7 @@ impl Lane {
                 });
             }
             Task::Release(lease) => self.session.spawn(|masters| async move {
-                release_lease(&masters, &lease, TurnPolicy::Wait).await;
+                lease.release(&masters).await;
                 drop(at_work);
             }),
             Task::Settle => {
@@ -537,7 +530,7 @@ impl Lane {
     fn finish(&mut self) -> Vec<Job> {
         let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
         let release = |lease| Job { home: Arc::clone(&self.home), task: Task::Release(lease) };
-        leases.filter(|lease| !lease.is_over()).map(release).collect()
+        leases.filter(|lease| !lease.with(|state| state.is_released())).map(release).collect()
     }
 
     fn turn(&mut self) {
@@ -647,11 +640,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_dropped_is_renewed_no_more_and_the_thread_ends() {
+    fn a_lease_that_is_released_is_renewed_no_more_and_the_thread_ends() {
         let driver = Arc::default();
         let (lease, heard) = lease(60_000, || ());
         renew(&driver, &lease);
-        assert!(lease.abandon());
+        assert!(lease.with(|state| state.begin_release(BootClock.now())));
         drop(lease);
         assert!(heard.recv_timeout(LONG).is_err(), "the driver lets go of it");
         wait_for_end(&driver);

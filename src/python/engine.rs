@@ -62,7 +62,7 @@ impl Engine {
     /// the validity is already over, a lock that was taken is released.
     fn run<'py>(&self, py: Python<'py>, operation: &Operation) -> PyResult<Bound<'py, PyAny>> {
         let caller = Caller::here(py, self.pool.here())?;
-        let _at_work = operation.lease().map(LeaseState::work);
+        let start = BootClock.now();
         let (outcome, reason) = self.perform(py, operation, caller)?;
         // This is the last moment at which an exception finds the lock in our hands. If it were raised later, the lock
         // would be lost with the result.
@@ -79,7 +79,11 @@ impl Engine {
             // afterwards.
             again = self.perform(py, &Operation::release_of(claim), caller)?.1;
         }
-        waiting::last(py, reason, again).map_or_else(|| outcome.refused().into_python(py), Err)
+        match (waiting::last(py, reason, again), operation.rest(BootClock.now().since(start).as_secs_f64())) {
+            (Some(error), _) => Err(error),
+            (None, Some(rest)) => self.run(py, &rest),
+            (None, None) => outcome.refused().into_python(py),
+        }
     }
 
     /// For each master: the last failure, unless it has answered since, and the numbers of errors and of timeouts.
@@ -94,9 +98,9 @@ impl Engine {
         self.pool.here().summaries().into_iter().enumerate().map(facts).collect()
     }
 
-    /// How many leases were extended, how many were released since no holder referred to them any more, and how long
+    /// How many leases were extended, and how long
     /// the masters took to answer: the count of each bucket, and the sum in seconds.
-    fn renewals(&self) -> (u64, u64, Vec<u64>, f64) {
+    fn renewals(&self) -> (u64, Vec<u64>, f64) {
         self.renewals.read()
     }
 

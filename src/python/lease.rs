@@ -4,7 +4,6 @@ use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use futures_util::future::select;
@@ -14,7 +13,7 @@ use tokio::sync::Notify;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Masters;
-use crate::engine::renew::{Listener, SharedLease, TurnPolicy};
+use crate::engine::renew::{Listener, SharedLease};
 use crate::engine::request::Cancel;
 use crate::host::blocking::Completion;
 use crate::host::driver;
@@ -33,7 +32,6 @@ const BOUNDS: [f64; 15] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1,
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
     extended: AtomicU64,
-    released: AtomicU64,
     counts: [AtomicU64; BOUNDS.len() + 1],
     nanos: AtomicU64,
 }
@@ -46,12 +44,12 @@ impl Renewals {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// How many leases were extended, how many were released since no holder referred to them any more, and how long
+    /// How many leases were extended, and how long
     /// the masters took to answer: the count of each bucket, and the sum in seconds.
-    pub(super) fn read(&self) -> (u64, u64, Vec<u64>, f64) {
+    pub(super) fn read(&self) -> (u64, Vec<u64>, f64) {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let seconds = Duration::from_nanos(read(&self.nanos)).as_secs_f64();
-        (read(&self.extended), read(&self.released), self.counts.iter().map(read).collect(), seconds)
+        (read(&self.extended), self.counts.iter().map(read).collect(), seconds)
     }
 }
 
@@ -160,8 +158,6 @@ pub(super) struct LeaseState {
     pid: Pid,
     /// Whether it is renewed.
     is_renewed: AtomicBool,
-    /// The threads that are extending or releasing it.
-    busy: Mutex<Vec<ThreadId>>,
 }
 
 #[pymethods]
@@ -188,7 +184,7 @@ impl LeaseState {
         if self.is_inherited() {
             return Some("forked");
         }
-        self.lease.with(|state| state.why_not(BootClock.now())).map(word)
+        self.lease.with(|state| state.check(BootClock.now())).map(word)
     }
 
     #[getter]
@@ -212,11 +208,6 @@ impl LeaseState {
     }
 
     #[getter]
-    fn is_notified(&self) -> bool {
-        self.read(|state| state.is_notified()).unwrap_or_default()
-    }
-
-    #[getter]
     fn is_renewed(&self) -> bool {
         self.is_renewed.load(Ordering::Relaxed)
     }
@@ -236,12 +227,6 @@ impl LeaseState {
             self.is_renewed.store(false, Ordering::Relaxed);
             cannot_renew(&error)
         })
-    }
-
-    /// Notes that it is lost for this reason. Returns whether it was held until now.
-    fn lose(&self, reason: &str) -> bool {
-        let reason = reason_of(reason);
-        self.read(|state| state.lose(reason)).unwrap_or_default()
     }
 
     /// The TTL for an extension by the clients' own methods: `ttl_ms`, or the rest of `max_hold` if that is less.
@@ -272,16 +257,16 @@ impl LeaseState {
     /// Notes that a release by the clients' own methods begins. Returns whether they must do so: `false` if the lease
     /// was released before.
     fn begin_release(&self) -> bool {
-        !self.is_inherited() && self.lease.begin_release(BootClock.now())
+        self.read(|state| state.begin_release(BootClock.now())).unwrap_or_default()
     }
 
     fn end_release(&self, was_held: bool) {
-        self.lease.end_release(was_held);
+        self.read(|state| state.end_release(was_held));
     }
 
     /// Has the driver release it, unless it was released before.
     fn release_later(&self) {
-        if !self.is_inherited() && self.lease.abandon() {
+        if self.begin_release() {
             // If no thread can be started, the lock expires by itself.
             _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
         }
@@ -302,8 +287,7 @@ impl LeaseState {
         let state = Lease::new(BootClock.now(), ttl, expires_at);
         let listener = Arc::<Notifier>::clone(&notifier);
         let lease = Arc::new(SharedLease::new(claim, quorum, state, listener));
-        let (is_renewed, busy) = Default::default();
-        Self { lease, notifier, pool, pid: getpid(), is_renewed, busy }
+        Self { lease, notifier, pool, pid: getpid(), is_renewed: AtomicBool::new(false) }
     }
 
     /// Whether this is a forked child. Another thread of its parent may have held any mutex at the fork.
@@ -318,46 +302,30 @@ impl LeaseState {
     pub(super) const fn lease(&self) -> &Arc<SharedLease> {
         &self.lease
     }
-
-    /// How an operation on it waits that begins in this thread. A signal handler, or another greenlet of this thread,
-    /// must not wait for the operation that it interrupts.
-    pub(super) fn turn_policy(&self) -> TurnPolicy {
-        let here = thread::current().id();
-        if lock(&self.busy).contains(&here) { TurnPolicy::Interrupt } else { TurnPolicy::Wait }
-    }
-
-    /// Notes that this thread extends or releases it, until the result is dropped.
-    pub(super) fn work(&self) -> AtWork<'_> {
-        let here = thread::current().id();
-        lock(&self.busy).push(here);
-        AtWork { busy: &self.busy, here, pid: self.pid }
-    }
 }
 
-pub(super) struct AtWork<'a> {
-    busy: &'a Mutex<Vec<ThreadId>>,
-    here: ThreadId,
-    pid: Pid,
-}
-
-impl Drop for AtWork<'_> {
-    fn drop(&mut self) {
-        if getpid() == self.pid {
-            let mut busy = lock(self.busy);
-            if let Some(index) = busy.iter().rposition(|one| *one == self.here) {
-                busy.swap_remove(index);
-            }
-        }
-    }
-}
-
-/// A lease that is renewed is released when no object refers to it any more. One that is not renewed expires by itself.
+/// A lease that is garbage expires. It is not released: its holder may still rely on it.
 impl Drop for LeaseState {
     fn drop(&mut self) {
-        if self.is_renewed() && !self.is_inherited() && self.lease.abandon() {
-            self.notifier.renewals.released.fetch_add(1, Ordering::Relaxed);
-            _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
-        }
+        self.read(Lease::stop_renewal);
+    }
+}
+
+/// Calls [`finish`] when it is freed, without any Python code.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct ExitGuard;
+
+#[pymethods]
+impl ExitGuard {
+    #[new]
+    const fn new() -> Self {
+        Self
+    }
+}
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        driver::finish(Duration::from_millis(100));
     }
 }
 
@@ -368,10 +336,13 @@ pub(super) fn finish(py: Python<'_>, seconds: f64) {
     py.detach(|| driver::finish(Duration::try_from_secs_f64(seconds).unwrap_or_default()));
 }
 
-/// Ends the thread of the driver until [`resume_driver`], since the process is about to fork.
+/// Notes that the process is about to fork. With `pause`, the thread of the driver ends until [`resume_driver`].
 #[pyfunction]
-pub(super) fn pause_driver(py: Python<'_>) {
-    py.detach(driver::pause);
+pub(super) fn prepare_fork(py: Python<'_>, pause: bool) {
+    crate::os::note_fork();
+    if pause {
+        py.detach(driver::pause);
+    }
 }
 
 /// Starts the thread of the driver again after a fork.

@@ -13,7 +13,7 @@ use crate::engine::acquire::acquire;
 use crate::engine::extend::{self, extend};
 use crate::engine::inspect::inspect;
 use crate::engine::release::release;
-use crate::engine::renew::{SharedLease, TurnPolicy, extend_lease, release_lease};
+use crate::engine::renew::SharedLease;
 use crate::engine::request::{Cancel, Request};
 use crate::lease::Ttl;
 use crate::python::lease::LeaseState;
@@ -23,15 +23,15 @@ use crate::wire::script::UnlockScript;
 
 /// Something to do at the masters. It can be run several times.
 #[pyclass(frozen, module = "redlock._redlock")]
-pub(super) struct Operation(Kind, Option<Py<LeaseState>>);
+pub(super) struct Operation(Kind);
 
 #[derive(Clone)]
 pub(super) enum Kind {
     Acquire(Arc<Request>),
     Release(Arc<Claim>),
     Extend(Arc<extend::Request>),
-    ReleaseLease(Arc<SharedLease>, TurnPolicy),
-    ExtendLease(Arc<SharedLease>, TurnPolicy, Ttl),
+    ReleaseLease(Arc<SharedLease>),
+    ExtendLease(Arc<SharedLease>, Ttl),
     Inspect(Arc<Vec<u8>>),
 }
 
@@ -68,7 +68,7 @@ impl Operation {
             fencing,
             progress: Arc::default(),
         };
-        Ok(Self(Kind::Acquire(Arc::new(request)), None))
+        Ok(Self(Kind::Acquire(Arc::new(request))))
     }
 
     #[staticmethod]
@@ -91,24 +91,34 @@ impl Operation {
         let claim = Arc::new(Claim::of_key(some(resources)?, key, script(None)));
         let valid_until = valid_until.map(|until| seconds("valid_until", until)).transpose()?.map(Instant::from_zero);
         let request = extend::Request { claim, ttl_ms, drift_ms, quorum, valid_until, fixed_ttl_ms: None };
-        Ok(Self(Kind::Extend(Arc::new(request)), None))
+        Ok(Self(Kind::Extend(Arc::new(request))))
     }
 
     #[staticmethod]
     fn release_lease(lease: &Bound<'_, LeaseState>) -> Self {
         let state = lease.get();
-        Self(Kind::ReleaseLease(Arc::clone(state.lease()), state.turn_policy()), Some(lease.clone().unbind()))
+        Self(Kind::ReleaseLease(Arc::clone(state.lease())))
     }
 
     #[staticmethod]
     fn extend_lease(lease: &Bound<'_, LeaseState>, ttl_ms: u64, drift_ms: u64) -> Self {
         let (state, ttl) = (lease.get(), Ttl { ms: ttl_ms, drift_ms });
-        Self(Kind::ExtendLease(Arc::clone(state.lease()), state.turn_policy(), ttl), Some(lease.clone().unbind()))
+        Self(Kind::ExtendLease(Arc::clone(state.lease()), ttl))
     }
 
     #[staticmethod]
     fn inspect(resource: Vec<u8>) -> Self {
-        Self(Kind::Inspect(Arc::new(resource)), None)
+        Self(Kind::Inspect(Arc::new(resource)))
+    }
+
+    /// The rest of a call that has taken `elapsed` seconds, and whose grant has expired before the caller got it. `None`
+    /// if it has no try or no time left.
+    pub(super) fn rest(&self, elapsed: f64) -> Option<Self> {
+        let Kind::Acquire(request) = &self.0 else { return None };
+        let timeout = request.timeout.map(|timeout| timeout.saturating_sub(Duration::from_secs_f64(elapsed)));
+        (request.tries > 1 && timeout != Some(Duration::ZERO)).then(|| {
+            Self(Kind::Acquire(Arc::new(Request { tries: request.tries - 1, timeout, ..Request::clone(request) })))
+        })
     }
 
     #[getter]
@@ -132,7 +142,7 @@ impl Operation {
             Kind::Acquire(request) => ("acquire", &request.resources[..]),
             Kind::Release(claim) => ("release", &claim.resources[..]),
             Kind::Extend(request) => ("extend", &request.claim.resources[..]),
-            Kind::ReleaseLease(lease, _) => ("release_lease", &lease.claim().resources[..]),
+            Kind::ReleaseLease(lease) => ("release_lease", &lease.claim().resources[..]),
             Kind::ExtendLease(lease, ..) => ("extend_lease", &lease.claim().resources[..]),
             Kind::Inspect(resource) => ("inspect", std::slice::from_ref(&**resource)),
         };
@@ -143,7 +153,7 @@ impl Operation {
 
 impl Operation {
     pub(super) fn release_of(claim: Arc<Claim>) -> Self {
-        Self(Kind::Release(claim), None)
+        Self(Kind::Release(claim))
     }
 
     /// The key of the lock, if the operation is about a lock that was taken before.
@@ -151,14 +161,9 @@ impl Operation {
         match &self.0 {
             Kind::Release(claim) => Some(&claim.key),
             Kind::Extend(request) => Some(&request.claim.key),
-            Kind::ReleaseLease(lease, _) | Kind::ExtendLease(lease, ..) => Some(&lease.claim().key),
+            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, ..) => Some(&lease.claim().key),
             Kind::Acquire(_) | Kind::Inspect(_) => None,
         }
-    }
-
-    /// The lease, if the operation extends or releases one.
-    pub(super) fn lease(&self) -> Option<&LeaseState> {
-        self.1.as_ref().map(Py::get)
     }
 
     /// What the operation does.
@@ -174,12 +179,8 @@ impl Kind {
             Self::Acquire(request) => Outcome::Acquired(acquire(&masters, &request, cancel).await),
             Self::Release(claim) => Outcome::Released(release(&masters, &claim).await),
             Self::Extend(request) => Outcome::Extended(extend(&masters, &request).await),
-            Self::ReleaseLease(lease, turn_policy) => {
-                Outcome::LeaseReleased(release_lease(&masters, &lease, turn_policy).await)
-            }
-            Self::ExtendLease(lease, turn_policy, ttl) => {
-                Outcome::LeaseExtended(extend_lease(&masters, &lease, ttl, turn_policy).await)
-            }
+            Self::ReleaseLease(lease) => Outcome::LeaseReleased(lease.release(&masters).await),
+            Self::ExtendLease(lease, ttl) => Outcome::LeaseExtended(lease.extend(&masters, ttl).await),
             Self::Inspect(resource) => Outcome::Inspected(inspect(&masters, &resource).await),
         }
     }

@@ -119,7 +119,18 @@ impl<'a> Caller<'a> {
             Some(any) => (vec![any.as_raw_fd()], vec![]),
             None => (numbers(sources, Source::wants_read), numbers(sources, Source::wants_write)),
         };
-        select.call1((reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
+        // gevent's `select` refuses descriptors from 1024 on, so use its `poll`. eventlet has no such limit, and no `poll`.
+        if let Some(poll) = select.getattr_opt("poll")?.filter(|poll| !poll.is_instance_of::<PyCFunction>()) {
+            let poller = poll.call0()?;
+            for fd in reading.iter().chain(&writing) {
+                let flag =
+                    |fds: &[RawFd], name| if fds.contains(fd) { select.getattr(name)?.extract() } else { Ok(0_i32) };
+                poller.call_method1("register", (fd, flag(&reading, "POLLIN")? | flag(&writing, "POLLOUT")?))?;
+            }
+            poller.call_method1("poll", (timeout.as_secs_f64() * 1000.0,))?;
+        } else {
+            select.call_method1("select", (reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
+        }
         self.must_be_home()?; // another greenlet may have forked
         blocking::poll(sources, Duration::ZERO).map_err(std::io::Error::from)?;
         Ok(())
@@ -149,14 +160,14 @@ pub(super) fn last(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) 
     Some(second)
 }
 
-/// Returns `select.select` if it is not the interpreter's own. Then other greenlets must run while this one waits.
+/// Returns the module `select` if it is patched. Then other greenlets must run while this one waits.
 pub(super) fn patched_select(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
     static SELECT: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
     let module = SELECT.get_or_try_init(py, || py.import("select").map(Bound::unbind))?.bind(py);
     let select = module.getattr("select")?;
     let is_patched = !select.is_instance_of::<PyCFunction>();
     credentials::HAS_GREENLETS.store(is_patched, Ordering::Relaxed);
-    Ok(is_patched.then_some(select))
+    Ok(is_patched.then(|| module.as_any().clone()))
 }
 
 fn numbers(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<RawFd> {

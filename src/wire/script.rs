@@ -248,9 +248,9 @@ pub fn grant(reply: Value) -> Result<Grant, Error> {
 /// Reads a reply to a release.
 pub fn release(reply: Value) -> Result<Release, Error> {
     match reply {
-        Value::Int(1) => Ok(Release::Released),
+        Value::Int(0) => Ok(Release::Absent),
         // Callers of redlock-py may replace the script with one that returns nothing.
-        Value::Int(_) | Value::Nil => Ok(Release::Absent),
+        Value::Int(_) | Value::Nil => Ok(Release::Released),
         other => Err(unexpected("release", &other)),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 use redlock::clock::Instant;
 use redlock::engine::extend::{Answer, Extended, Request, extend};
-use redlock::engine::renew::{ExtendError, SharedLease, TurnPolicy, extend_lease};
+use redlock::engine::renew::{ExtendError, SharedLease};
 use redlock::engine::request::Held;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
@@ -222,9 +222,7 @@ impl World {
                 Request { claim, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until, fixed_ttl_ms: None };
             slot.start(move |masters| async move { Ended::Plain(extend(&masters, &request).await) })
         } else {
-            slot.start(move |masters| async move {
-                Ended::Lease(extend_lease(&masters, &lease, ttl, TurnPolicy::Wait).await)
-            })
+            slot.start(move |masters| async move { Ended::Lease(lease.extend(&masters, ttl).await) })
         };
         self.dirty.insert(session);
         self.extensions.push(extension);

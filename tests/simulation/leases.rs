@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redlock::clock::Instant;
 use redlock::engine::release::Answer;
-use redlock::engine::renew::{Listener, SharedLease, TurnPolicy, keep, release_lease};
+use redlock::engine::renew::{Listener, SharedLease, keep};
 use redlock::engine::request::Held;
 use redlock::engine::settle::settle;
 use redlock::lease::{Lease, Reason, Ttl};
@@ -240,12 +240,12 @@ impl World {
         self.leases.random.random_bool(0.5)
     }
 
-    /// A holder drops its lease without a release. The driver releases it later.
+    /// An exception interrupts a holder's release. The driver completes it later.
     pub fn abandon(&mut self, worker: usize, hold: &Hold) {
         let (op, client) = (hold.op, self.workers[worker].client);
         self.log(|| format!("worker {worker} abandons, op {op}"));
         self.end_belief(&hold.lease.claim().key);
-        let is_held = hold.lease.abandon();
+        let is_held = hold.lease.with(|state| state.begin_release(self.shown(client)));
         self.restart_operation(op, self.lease_bound() + self.lateness());
         if !is_held {
             return self.note_unlocked(op, &hold.lease.claim().key, &[]);
@@ -353,9 +353,7 @@ impl World {
             return Some(session);
         }
         let session = self.lend_to_driver(client, op);
-        let result = self.slots[session]
-            .session
-            .start(move |masters| async move { release_lease(&masters, &lease, TurnPolicy::Wait).await });
+        let result = self.slots[session].session.start(move |masters| async move { lease.release(&masters).await });
         let late_before = self.late_in_all(client);
         self.leases.releases.push(Release { op, session, late_before, result });
         Some(session)

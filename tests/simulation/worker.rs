@@ -8,7 +8,6 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use redlock::engine::acquire::{Call, acquire};
 use redlock::engine::release::{Answer, release};
-use redlock::engine::renew::{TurnPolicy, release_lease};
 use redlock::engine::request::{Held, Request, Vote};
 use redlock::host::pool::{self, Idle};
 use redlock::quorum;
@@ -198,7 +197,7 @@ impl World {
         let result = if hold.is_plain || hands_over {
             slot.start(move |masters| async move { Some(release(&masters, &released).await) })
         } else {
-            slot.start(move |masters| async move { release_lease(&masters, &lease, TurnPolicy::Wait).await })
+            slot.start(move |masters| async move { lease.release(&masters).await })
         };
         let late_before = self.late_in_all(self.workers[worker].client);
         self.workers[worker].activity = Activity::Unlocking { op, session, claim, late_before, result };

@@ -36,6 +36,9 @@ class Blocking:
     def __repr__(self) -> str:
         return repr(self._own)
 
+    def __bool__(self) -> bool:
+        return bool(self._own)
+
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._own, name)
         return functools.partial(self._call, value) if callable(value) else self._blocking(value)

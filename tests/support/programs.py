@@ -45,11 +45,12 @@ class Program:
         source: Python code to run after `PRELUDE`. Its indentation is removed.
         *arguments: ``sys.argv[1:]``.
         timeout: seconds until the program is killed.
+        prelude: the code before ``source``.
     """
 
-    def __init__(self, source: str, *arguments: str, timeout: float = 60.0) -> None:
+    def __init__(self, source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-c", PRELUDE + textwrap.dedent(source), *arguments],
+            [sys.executable, "-c", prelude + textwrap.dedent(source), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -104,13 +105,13 @@ class Program:
         return self._process.returncode, out, err
 
 
-def run(source: str, *arguments: str, timeout: float = 60.0) -> str:
+def run(source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE) -> str:
     """Run a program to its end. It must succeed and write nothing to standard error.
 
     Returns:
         Its standard output.
     """
-    with Program(source, *arguments, timeout=timeout) as program:
+    with Program(source, *arguments, timeout=timeout, prelude=prelude) as program:
         code, out, err = program.finish()
     assert (code, err) == (0, ""), f"exit code {code}\n{out}\n{err}"
     return out

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Literal
 
 import redis
@@ -58,7 +59,7 @@ class OwnClient:
 manager = Redlock([OwnClient()])
 assert_type(manager.quorum, int)
 assert_type(manager.retry_count, float)
-assert_type(manager.retry_delay, float)
+assert_type(manager.retry_delay, float | timedelta)
 assert_type(manager.servers, list[Any])
 manager.servers[0].get("key")
 manager.retry_count = 5

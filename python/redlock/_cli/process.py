@@ -90,7 +90,7 @@ class Signals:
 
     def wait(self, timeout: float | None) -> list[int]:
         """Wait ``timeout`` seconds at most, or without a limit if it is ``None``. Return the signals that arrived."""
-        select.select([self._reader], [], [], timeout)
+        _is_readable(self._reader, timeout)
         try:
             return [number for number in os.read(self._reader, 512) if number]
         except BlockingIOError:
@@ -368,13 +368,20 @@ def _stand_guard(reader: int, grace: float) -> NoReturn:
         os._exit(0)
 
 
+def _is_readable(fd: int, timeout: float | None) -> bool:
+    """Wait ``timeout`` seconds at most for a descriptor. `select` would refuse numbers from 1024 on."""
+    poller = select.poll()
+    poller.register(fd, select.POLLIN)
+    return bool(poller.poll(None if timeout is None else min(timeout, 3600) * 1000))
+
+
 def _wait_for_end(reader: int) -> int:
     """Wait until a group must be ended, and return its number; 0 if none must be."""
     group, until, rest = 0, inf, b""
     while True:
         # With a deadline, wait for a second at most: the wait stands still while the machine is suspended.
         pause = None if until == inf else min(max(until - now(), 0.0), 1.0)
-        if select.select([reader], [], [], pause)[0]:
+        if _is_readable(reader, pause):
             chunk = os.read(reader, 4096)
             if not chunk:
                 return group

@@ -8,7 +8,7 @@ monotonic clock, a quorum despite errors of a minority, and a release on all mas
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -18,8 +18,8 @@ from redis.exceptions import RedisClusterException, RedisError
 from redlock._backend import Backend, Grant, Holding, Settings, attempts, log_failure, log_failures
 from redlock._exceptions import MultipleRedlockException
 from redlock._loop import GRACE, AsyncBackend, has_another_try, start_task
-from redlock._options import RetryPolicy, check_type, encode, ttl_and_drift
-from redlock._redis_py.clients import InMemory, name_of
+from redlock._options import RetryPolicy, check_type, encode, is_deferred, ttl_and_drift
+from redlock._redis_py.clients import InMemory, is_pipeline, name_of
 from redlock._redis_py.masters import AsyncClients, Masters
 from redlock._redlock import Engine, Held, Operation, Vote, now, random_key, validity
 from redlock._stats import Activity
@@ -146,6 +146,18 @@ def _check_inspects(clients: Iterable[object]) -> None:
             raise NotImplementedError(f"cannot inspect: a {type(client).__qualname__} has no get and pttl")
 
 
+def _is_grant(reply: object) -> bool:
+    """Return whether a reply to ``set`` is a grant.
+
+    Raises:
+        TypeError: it only promises an answer, as a coroutine or a pipeline does.
+    """
+    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
+    if is_deferred(reply) or isinstance(reply, (Awaitable, BaseException)) or is_pipeline(reply) or text == "QUEUED":
+        raise TypeError(f"set returned a {type(reply).__name__}, which is no answer of a server: expected True or None")
+    return bool(reply)
+
+
 def _extension(reply: Any) -> Vote:
     """Return the vote for a reply to :data:`EXTEND_SCRIPT`."""
     return _EXTENSIONS.get(reply) or Vote.failure(f"unexpected reply: {reply!r:.80}")
@@ -250,7 +262,7 @@ class ClientBackend(Backend[None]):
         """Ask one master for all names, until one is not granted."""
         for resource in resources:
             try:
-                granted = master.ask(resource, key, ttl)
+                granted = _is_grant(master.ask(resource, key, ttl))
             except FAILURES as error:
                 self._errors.note(id(master.origin), master.name, _text_of(error))
                 return Vote.failure(_text_of(error))
@@ -357,7 +369,7 @@ def _release_at(master: Master, resource: Encodable, key: Encodable, script: str
         _log_failure(failing, resource, master, error)
         return Vote.failure(_text_of(error))
     failing.discard(id(master.origin))
-    return Vote.RELEASED if deleted else Vote.ABSENT
+    return Vote.ABSENT if deleted == 0 else Vote.RELEASED
 
 
 def _log_failure(failing: set[object], resource: Encodable, master: Master, error: Exception) -> None:
@@ -449,7 +461,7 @@ class AsyncClientBackend(AsyncBackend[None]):
         """Ask one master for all names, until one is not granted."""
         try:
             for resource in resources:
-                if not await self._clients[number].set(resource, key, nx=True, px=ttl):
+                if not _is_grant(await self._clients[number].set(resource, key, nx=True, px=ttl)):
                     self._errors.note(number, self.names[number], None)
                     return Vote.REFUSED
         except FAILURES as error:
@@ -471,16 +483,13 @@ class AsyncClientBackend(AsyncBackend[None]):
         vote = Vote.RELEASED
         for resource in resources:
             try:
-                if not await client.eval(self.script, 1, resource, key) and vote == Vote.RELEASED:
+                if await client.eval(self.script, 1, resource, key) == 0 and vote == Vote.RELEASED:
                     vote = Vote.ABSENT
             except Exception as error:  # the others must be released all the same
                 if not isinstance(error, FAILURES):
                     logger.debug("what a client raised", exc_info=True)
                 vote = Vote.failure(_text_of(error))
         return vote
-
-    def begin_release(self, resources: Sequence[Encodable], key: Encodable) -> None:
-        """Do nothing: the release of these clients already goes on in the background."""
 
     async def _extend(self, resources: Sequence[Encodable], key: Encodable, ttl: int) -> ClientGrant | list[Vote]:
         _check(resources, key)
@@ -490,17 +499,16 @@ class AsyncClientBackend(AsyncBackend[None]):
         return _grant_of(votes, self.quorum, times, start, key) or votes
 
     async def extend_lease(self, lease: Holding, ttl: int) -> Reason | None:
-        """Extend a lease when no other task extends or releases it. Return why it was not extended."""
+        """Extend a lease. Return why it was not extended."""
         times = ttl_and_drift(ttl, self.drift_factor)
-        async with _turn(lease):
-            if reason := lease.state.why_not:
-                return reason
-            outcome: Grant | list[Vote] | None = None
-            try:
-                outcome = await self.extend(lease.resources, lease.key, lease.state.capped_ttl(times[0]))
-            finally:
-                reason = self._end_extension(lease, times, outcome)
+        if reason := lease.state.why_not:
             return reason
+        outcome: Grant | list[Vote] | None = None
+        try:
+            outcome = await self.extend(lease.resources, lease.key, lease.state.capped_ttl(times[0]))
+        finally:
+            reason = self._end_extension(lease, times, outcome)
+        return reason
 
     async def release_lease(self, lease: Holding) -> None:
         """Release a lease on every master, once, even if the caller is cancelled."""
@@ -508,9 +516,8 @@ class AsyncClientBackend(AsyncBackend[None]):
             await _to_the_end(lambda: self._release_lease(lease))
 
     async def _release_lease(self, lease: Holding) -> None:
-        async with _turn(lease):
-            with self.activity.round_trip.timed():
-                votes = await self.release(lease.resources, lease.key)
+        with self.activity.round_trip.timed():
+            votes = await self.release(lease.resources, lease.key)
         self._end_release(lease, votes)
 
     async def inspect(self, resource: Encodable) -> list[RawView]:
@@ -520,12 +527,6 @@ class AsyncClientBackend(AsyncBackend[None]):
 
     def _health(self) -> list[tuple[str | None, int, int]]:
         return [self._errors.of(number) for number in range(len(self._clients))]
-
-
-def _turn(lease: Holding) -> asyncio.Lock:
-    """Return the lock that lets clients' own methods extend and release a lease one after another."""
-    turn: asyncio.Lock = vars(lease).setdefault("turn", asyncio.Lock())
-    return turn
 
 
 # The releases in progress through clients' own methods.

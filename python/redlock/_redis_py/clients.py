@@ -51,6 +51,10 @@ _SENTINEL_URL = re.compile(
     r"(?P<scheme>rediss?)[+]sentinel://(?:(?P<login>[^/?#]*)@)?(?P<hosts>[^/?#@]+)/(?P<service>[^/?#]+)"
     r"(?:/(?P<db>[0-9]*))?(?P<query>[?].*)?"
 )
+# A separator before another scheme, between hosts, or after the database. redis-py would ignore the rest.
+_SEVERAL_URLS = re.compile(
+    r"\S[\s,;|]+(redis|valkey|unix)[+\w]*://|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*)?[\s,;|]+[^\s,;|?#@][^@]*$"
+)
 # Not typed by redis-py.
 _parse_url: Any = redis.connection.parse_url
 _sentinel: Any = redis.sentinel.Sentinel
@@ -124,6 +128,8 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if isinstance(item, bytes):
         item = item.decode()
     if isinstance(item, str):
+        if _SEVERAL_URLS.search(item):
+            raise ValueError("a URL names several masters: split it, and pass a list with one item for each master")
         if _is_sentinel_url(item):
             return _sentinel_client(item)
         found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(_redis_py_url(item))
@@ -132,11 +138,18 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
         made: SupportsSetEval = (kind or redis_module().StrictRedis)(**item)
         return made
     own = type(item)
-    if any(base.__module__.startswith("redis.asyncio") for base in own.__mro__):
+    if is_pipeline(item):
+        raise TypeError(f"a manager cannot use a {own.__qualname__}, which sends nothing at once: pass its client")
+    if _is_async(item):
         raise TypeError(f"Redlock cannot use {own.__module__}.{own.__qualname__}: asyncio clients are for AsyncRedlock")
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
         raise TypeError(f"a master is a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
+
+
+def is_pipeline(item: object) -> bool:
+    """Whether this is a pipeline, whose methods only collect commands."""
+    return any(base.__name__.endswith("Pipeline") for base in type(item).__mro__)
 
 
 def _redis_py_url(url: str) -> str:
@@ -218,7 +231,7 @@ def _sentinel_client(url: str) -> SupportsSetEval:
 
 def readable_client(item: Item) -> SupportsSetEval:
     """Return a client for one item of an asyncio manager, from which the engine can read the settings."""
-    if _is_async(item):
+    if _is_async(item) and not is_pipeline(item):
         twin: SupportsSetEval = _twin(item)
         return twin
     return client(item)
@@ -249,7 +262,7 @@ def async_client(item: Item) -> Any:
 
 
 def _is_async(item: object) -> bool:
-    return any(base.__module__.startswith("redis.asyncio") for base in type(item).__mro__) or (
+    return any(base.__module__.startswith(("redis.asyncio", "valkey.asyncio")) for base in type(item).__mro__) or (
         inspect.iscoroutinefunction(getattr(item, "set", None))
         and inspect.iscoroutinefunction(getattr(item, "eval", None))
     )

@@ -1,0 +1,299 @@
+"""A block that ends without an exception has held its lock from its first line to its last."""
+
+import asyncio
+import contextlib
+import functools
+import re
+import signal
+import threading
+import time
+from concurrent.futures import Future
+from datetime import timedelta
+
+import pytest
+import valkey.asyncio
+
+from redlock import AsyncRedlock, LockContended, LockLost, Redlock
+from redlock.testing import MemoryMasters
+from support.locks import TTL, amanager, held, manager, nothing_left, occupy
+from support.programs import Program, run
+from support.servers import wait_until
+
+# -- the beginning and the end -----------------------------------------------------------------------------------------
+
+
+def test_released_lease_starts_no_second_block(face, servers):
+    lease = face(servers).acquire("r", TTL)
+    with lease:
+        pass
+    with pytest.raises(LockLost) as caught, lease:
+        pytest.fail("the block ran")
+    assert caught.value.reason == "released"
+
+
+def test_expired_lease_starts_no_block(face, servers):
+    lease = face(servers).acquire("r", 300)
+    time.sleep(0.3)
+    with pytest.raises(LockLost, match="ttl 300 ms"), lease:
+        pytest.fail("the block ran")
+
+
+def test_lease_has_one_block_at_a_time(face, servers):
+    with face(servers).acquire("r", TTL) as lease:
+        with pytest.raises(RuntimeError, match="already in a with block"), lease:
+            pytest.fail("its end would release the lock of the outer block")
+        assert lease.remaining
+
+
+def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(face, servers):
+    with pytest.raises(LockLost, match="ttl 290 ms") as caught, face(servers).acquire("r", ttl=290):
+        time.sleep(0.5)
+    assert int(re.search(r"the block ran for (\d+) ms", str(caught.value))[1]) >= 500
+
+
+def test_block_whose_lease_is_released_in_it_raises(face, servers):
+    with pytest.raises(LockLost) as caught, face(servers).acquire("r", TTL) as lease:
+        lease.release()
+    assert caught.value.reason == "released"
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, count, caplog):
+    servers, told = masters(count), []
+    dlm, other = face(servers), manager(servers)
+    with pytest.raises(LockLost), dlm.acquire("r", 30_000, auto_extend=True, on_lost=told.append) as lease:
+        wait_until(lambda: all(held(servers)))
+        assert other.force_release("r")
+        assert other.lock("r", TTL)
+    assert (len(told), lease.lost.is_set(), lease.released_in_time) == (1, True, False)
+    assert (dlm.stats().lost, dlm.stats().released) == (1, 0)
+    assert caplog.text.count("is lost") == 1
+
+
+def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
+    dlm = manager(servers)
+    dlm.unlock_script = 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end'
+    with dlm.acquire("r", TTL) as lease:
+        pass
+    assert lease.released_in_time
+
+
+# -- a loss is one event -----------------------------------------------------------------------------------------------
+
+
+def test_lost_is_true_only_after_a_loss(face, servers):
+    dlm = face(servers)
+    healthy, expired = dlm.acquire("r", TTL), dlm.acquire("s", 300)
+    time.sleep(0.3)
+    assert (bool(healthy.lost), bool(expired.lost)) == (False, True)
+    healthy.release()
+    assert not healthy.lost
+
+
+def test_stats_count_a_lease_that_has_expired_unseen(face, servers):
+    dlm = face(servers)
+    lease = dlm.acquire("r", 300)
+    time.sleep(0.3)
+    assert (dlm.stats().held, dlm.stats().lost) == (0, 1)
+    lease.release()
+    assert (dlm.stats().released, dlm.stats().lost) == (0, 1)
+
+
+POLLING = {
+    "threads": """
+        from redlock import LockLost
+        told = []
+        try:
+            with Redlock(sys.argv[1:]).acquire("r", 900, auto_extend=True, on_lost=told.append) as lease:
+                say("held")
+                while not lease.lost.is_set():
+                    pass
+        except LockLost:
+            say(len(told))
+    """,
+    "asyncio": """
+        import asyncio
+        from redlock import AsyncRedlock, LockLost
+        async def main(told):
+            try:
+                async with AsyncRedlock(sys.argv[1:]).acquire("r", 900, auto_extend=True, on_lost=told.append) as lease:
+                    say("held")
+                    while not lease.lost.is_set():
+                        pass
+            except LockLost:
+                say(len(told))
+        asyncio.run(main([]))
+    """,
+}
+
+
+@pytest.mark.parametrize("source", POLLING.values(), ids=POLLING)
+def test_on_lost_is_called_although_the_holder_notices_first(servers, source):
+    with Program(source, *(server.url for server in servers)) as holder:
+        assert holder.hear() == "held"
+        holder.interrupt(signal.SIGSTOP)
+        nothing_left(servers)
+        holder.interrupt(signal.SIGCONT)
+        assert holder.finish() == (0, "1\n", "")
+
+
+def test_on_lost_is_called_for_each_loss_in_memory():
+    masters, told = MemoryMasters(), []
+    for count in range(1, 21):
+        with pytest.raises(LockLost), Redlock(masters).acquire("r", TTL, auto_extend=True, on_lost=told.append):
+            masters.lose("r")
+        assert len(told) == count
+
+
+def test_managers_share_one_thread_for_events(servers):
+    before = threading.active_count()
+    for _ in range(100):
+        with manager(servers).acquire("r", TTL, auto_extend=True):
+            pass
+    assert threading.active_count() <= before + 3
+
+
+@pytest.mark.parametrize("acquire", ["Redlock(urls).acquire('r', 500)", "asyncio.run(Async(urls).acquire('r', 500))"])
+def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(masters, acquire):
+    (server,) = masters(1)
+    source = f"""
+        import asyncio, ctypes, redis
+        from redlock import AsyncRedlock as Async, _loop
+        urls, stall = sys.argv[1:], lambda: ctypes.PyDLL(None).usleep(1_500_000)  # holds the GIL
+        redis.from_url(urls[0]).set("r", "another", px=800)
+        if "asyncio" in {acquire!r}:  # the loop is blocked between the grant and the next step of the task
+            def finish(call, outcome, finish=_loop._Call.finish):
+                _loop._Call.finish = finish
+                stall()
+                finish(call, outcome)
+            _loop._Call.finish = finish
+        else:
+            threading.Timer(0.5, stall).start()
+        say({acquire}.remaining > 0)
+    """
+    assert run(source, server.url) == "True\n"
+
+
+# -- functions whose body runs later -----------------------------------------------------------------------------------
+
+
+def generator():
+    yield
+
+
+async def async_generator():
+    yield
+
+
+async def coroutine():
+    pass
+
+
+DEFERRED = {
+    "contextmanager": contextlib.contextmanager(generator),
+    "asynccontextmanager": contextlib.asynccontextmanager(async_generator),
+    "generator": generator,
+    "async generator": async_generator,
+    "coroutine": coroutine,
+    "map": functools.partial(map, print, "ab"),
+    "future": Future,
+}
+
+
+@pytest.mark.parametrize("function", DEFERRED.values(), ids=DEFERRED)
+def test_synchronized_refuses_a_result_that_runs_after_the_release(servers, function):
+    @manager(servers).synchronized("r", TTL)
+    def hidden():
+        return function()
+
+    @amanager(servers).synchronized("r", TTL)
+    async def awaited():
+        return function()
+
+    for call in (hidden, lambda: asyncio.run(awaited())):
+        with pytest.raises(TypeError, match="after the release"):
+            call()
+    nothing_left(servers)
+
+
+# -- true results that are no grant ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("make", [Redlock, AsyncRedlock])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:secret@a/0 redis://b/0 redis://c/0",
+        "redis://a/0,redis://b/0",
+        b"redis://a/0;rediss://b/0",
+        "redis://a/0?client_name=x\nredis://b/0",
+        "redis://a:6379/0,b:6379/0",
+        "redis://a,b,c",
+        "unix:///a.sock unix:///b.sock",
+    ],
+)
+def test_several_masters_in_one_url_are_refused(make, url):
+    with pytest.raises(Warning, match="one item for each master") as caught:
+        make([url])
+    assert "secret" not in str(caught.value)
+
+
+def test_clients_that_send_later_are_refused(servers):
+    for client in (valkey.asyncio.Valkey(), servers[0].admin.pipeline()):
+        with pytest.raises(Warning, match="cannot use"):
+            Redlock([client])
+    with pytest.raises(Warning, match="cannot use"):
+        AsyncRedlock([valkey.asyncio.Valkey().pipeline()])
+
+
+@pytest.mark.parametrize("reply", [coroutine, generator, Future, ConnectionError, lambda: b"QUEUED"])
+def test_reply_that_is_only_true_is_no_grant(servers, reply):
+    class Client:
+        def set(self, *args, **options):
+            return reply()
+
+        def eval(self, *args):
+            return 0
+
+    overridden = manager(servers)
+    overridden.lock_instance = lambda *_: reply()
+    for dlm in (Redlock([Client()]), overridden):
+        with pytest.raises(TypeError, match="no answer of a server"):
+            dlm.lock("r", TTL)
+
+
+def test_acquisition_that_is_not_awaited_is_not_true(servers):
+    with pytest.raises(TypeError, match="await"):
+        bool(amanager(servers).acquire("r", TTL))
+
+
+# -- units -------------------------------------------------------------------------------------------------------------
+
+
+def test_each_duration_may_be_a_timedelta(face, servers):
+    dlm, second = face(servers), timedelta(seconds=1)
+    lease = dlm.acquire("r", 20 * second, timeout=second, retry_delay=second, auto_extend=True, max_hold=60 * second)
+    assert lease.ttl == 20_000
+    lease.extend(40 * second)
+    lease.ensure(30 * second)
+    with pytest.raises(LockLost, match="50000 ms"):
+        lease.ensure(50 * second)
+    lease.release()
+    lock = dlm.try_lock("r", 10 * second, timeout=second).lock
+    assert 5000 < lock.validity < 10_000
+    assert 15_000 < dlm.extend(lock, 20 * second).validity < 20_000
+    assert 25_000 < dlm.try_extend(lock, 30 * second).lock.validity < 30_000
+    assert 5000 < dlm.lock("s", 10 * second).validity < 10_000
+    occupy(servers, "t")
+    with pytest.raises(LockContended):
+        dlm.acquire("t", second, timeout=second / 2)
+    with pytest.raises(ValueError, match="timeout"):
+        dlm.acquire("t", second, timeout=-second)
+
+
+def test_settings_and_waits_take_a_timedelta():
+    masters, second = MemoryMasters(), timedelta(seconds=1)
+    lease = Redlock(masters, retry_delay=second, restart_guard=second).acquire("r", 60 * second)
+    assert not lease.lost.wait(second / 100)
+    masters.advance(60 * second)
+    assert lease.lost.wait(second)
