@@ -27,6 +27,7 @@ from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Span, Status, StatusCode, TracerProvider
 
 from redlock import AsyncRedlock, Redlock, __version__
+from redlock._lease import Registry
 from redlock._types import as_text
 from redlock.instrumentation import Call, Hook
 
@@ -122,7 +123,7 @@ class _Counts:
             self._managers[manager._backend().activity] = weakref.ref(manager)  # noqa: SLF001 - of this package
 
     def held(self, _: CallbackOptions) -> Iterable[Observation]:
-        return [Observation(self._sum("held"))]
+        return [Observation(sum(len(Registry.current().held(counters)) for counters in self._managers.copy()))]
 
     def lost(self, _: CallbackOptions) -> Iterable[Observation]:
         return [Observation(self._sum("lost"))]
