@@ -24,7 +24,8 @@ import redis
 import redis.asyncio
 
 import redlock
-from redlock import AsyncRedlock, CannotObtainLock, Lock, LockContended, _loop
+from redlock import AsyncRedlock, CannotObtainLock, Lock, LockContended
+from redlock._redlock import close_unused
 from support.locks import PROMPT, TTL, amanager, awarm, held, is_held, manager, nothing_left
 from support.loops import KINDS, Turns, new_loop, run
 from support.programs import Program
@@ -585,20 +586,21 @@ def test_a_closed_loop_leaves_no_connection(masters, loop):
 
 
 @pytest.mark.parametrize("loop_kind", [*KINDS, "deaf"])
-def test_connections_close_some_time_after_their_last_manager_is_collected(masters, loop_kind, monkeypatch):
+def test_connections_close_when_their_pool_leaves_the_cache(masters, loop_kind):
     """Managers that are made for each request share one connection to each master. A lease keeps it open."""
     servers = masters(3)
-    monkeypatch.setattr(_loop, "UNUSED_TIMEOUT", 1.0)
 
     def connections():
         return [[each["id"] for each in server.connections()] for server in servers]
 
     def until_none():
+        close_unused()
         return asyncio.get_running_loop().run_in_executor(None, wait_until, lambda: connections() == [[], [], []])
 
     async def main():
         lease = await amanager(servers).acquire("r", TTL)
-        await asyncio.sleep(2)
+        close_unused()
+        await asyncio.sleep(0.2)
         assert [len(each) for each in connections()] == [1, 1, 1]
         await lease.release()
         del lease

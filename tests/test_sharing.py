@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import gc
 import os
 import signal
-import threading
 import time
 from unittest import mock
 
@@ -114,25 +112,6 @@ def test_close_unused_closes_connections_that_no_manager_uses(three):
     close_unused()
     wait_until(lambda: [[each["name"] for each in server.connections()] for server in servers] == [["kept"]] * 3)
     pair(kept)
-
-
-def test_few_sessions_are_kept_after_many_managers_are_gone(masters):
-    servers = masters(1)
-    all_at_once = threading.Barrier(20)
-
-    def work(number):
-        dlm = manager(servers)
-        lock = dlm.lock(f"r{number}", TTL)
-        all_at_once.wait()
-        dlm.unlock(lock)
-
-    threads = [threading.Thread(target=work, args=(number,)) for number in range(20)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    gc.collect()
-    wait_until(lambda: len(servers[0].connections()) <= 4)
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # fork warns about the tests' threads

@@ -66,8 +66,8 @@ codecs.register_error(f"redlock-exit-{now()}", cast("Any", ExitGuard().__eq__))
 
 def _before_fork() -> None:
     """Close unused connections. Stop the driver if it is the only other thread, since Python would warn of it."""
+    close_unused()  # first, since it may start the driver
     prepare_fork(pause=threading.active_count() == 1)
-    close_unused()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

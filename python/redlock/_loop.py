@@ -11,7 +11,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
-from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod, WeakValueDictionary, finalize, ref
 
@@ -23,6 +22,7 @@ from redlock._redlock import (
     LoopSession,
     Operation,
     Vote,
+    close_unused,
     now,
     pause,
 )
@@ -38,9 +38,6 @@ Undo: TypeAlias = "Callable[[T], Operation[Any] | None]"
 GRACE = 1.0
 # Seconds after which the engine reads its clock again: the loop's clock stops while the machine is suspended.
 MAX_WAIT = 0.5
-# Seconds for which a host keeps its connections after the last manager is gone, and how many such hosts a loop keeps.
-UNUSED_TIMEOUT = 60
-MAX_UNUSED = 8
 A_DAY = 86_400.0
 
 
@@ -48,8 +45,7 @@ class LoopHost:
     """Waits for the engine's sockets and deadlines with a reader and the timers of one loop.
 
     Only the loop's reader, timers and tasks refer to a host, so it ends with its loop, and its connections with it.
-    Managers of the same masters share it. When the last of them is gone, the host is kept for :data:`UNUSED_TIMEOUT`
-    and then ends when its connections have nothing left to do.
+    Managers of the same masters share it. If their pool is closed, it disconnects whenever it has nothing to do.
 
     The reader and the timers run without context variables: those of the first caller would stay alive, and appear in
     the log of all others.
@@ -61,61 +57,20 @@ class LoopHost:
         self._due: float | None = None  # not the timer itself, which would keep the loop alive
         self._watched: int | None = None
         self._thread: ref[WatchingThread] | None = None  # the loop refers to it
-        self._managers: set[ref[LoopHosts]] = set()
-        self.unused_since: float | None = None
-        self._is_timed = False
 
-    def serve(self, manager: "LoopHosts") -> None:
-        """Serve this manager as well, until it is collected."""
-        host, loop, pid = ref(self), ref(asyncio.get_running_loop()), os.getpid()
-        self._managers.add(ref(manager, lambda gone: _leave(host, gone, loop, pid)))
-        self.unused_since = None
-
-    def leave(self, gone: "ref[LoopHosts]") -> None:
-        """Forget a manager that was collected. Called in the loop."""
-        self._managers.discard(gone)
-        if self._managers:
-            return
-        loop = asyncio.get_running_loop()
-        self.unused_since = loop.time()
-        if not self._is_timed:
-            self._age_in(UNUSED_TIMEOUT)
-        for host in _unused(loop)[:-MAX_UNUSED]:
-            host.close()
-
-    def _age_in(self, seconds: float) -> None:
-        self._is_timed = True
-        asyncio.get_running_loop().call_later(seconds, _age, ref(self), os.getpid())
-
-    def age(self) -> None:
-        """Close the host, unless it was used meanwhile. Called in the loop."""
-        self._is_timed = False
-        if self.unused_since is None:
-            return
-        left = self.unused_since + UNUSED_TIMEOUT - asyncio.get_running_loop().time()
-        if left > 0:
-            self._age_in(left)
-        else:
-            self.close()
-
-    def close(self) -> None:
-        """Let no new manager use the host, and close its connections. Called in the loop."""
-        shared, home = _HOSTS[asyncio.get_running_loop()], self._session.home
-        if shared.get(home) is self:
-            del shared[home]
-            self._close_when_done()
-
-    def _close_when_done(self) -> None:
-        """Close the connections as soon as they have nothing left to do."""
-        loop = asyncio.get_running_loop()
+    def close_if_idle(self) -> bool:
+        """Disconnect if the pool is closed and nothing is left to do. Return ``False`` if that has to wait."""
+        if not self._session.is_closed():
+            return True
         if self._calls or self._session.is_busy():
-            loop.call_later(MAX_WAIT, self._close_when_done)
-            return
-        self._due = None  # so that a timer that is still set does nothing
+            return False
         if self._thread and (thread := self._thread()):
             thread.stop()
         elif self._watched is not None:
-            loop.remove_reader(self._watched)
+            asyncio.get_running_loop().remove_reader(self._watched)
+        self._due = self._watched = self._thread = None  # a timer that is still set does nothing
+        self._session.disconnect()
+        return True
 
     async def run(self, operation: "Operation[T]", undo: "Undo[T] | None" = None) -> T:
         """Run an operation to its end and return its outcome.
@@ -165,6 +120,8 @@ class LoopHost:
             self._wake_in(pause)
         for number, outcome in finished:
             self._calls.pop(number).finish(outcome)
+        if not self._calls:
+            self.close_if_idle()
 
     def _watch(self, queue: int) -> None:
         try:
@@ -223,36 +180,18 @@ class _Call(Generic[T]):
             self.over.set_result(None)
 
 
-def _leave(host: ref[LoopHost], gone: "ref[LoopHosts]", loop: ref[asyncio.AbstractEventLoop], pid: int) -> None:
-    """Tell the host that a manager was collected. Python calls this in any thread, and in a forked child as well."""
-    left, running = host(), loop()
-    if left and running and pid == os.getpid():
-        with contextlib.suppress(RuntimeError):  # it is closed
-            running.call_soon_threadsafe(left.leave, gone, context=Context())
-
-
-def _age(host: ref[LoopHost], pid: int) -> None:
-    """Close a host that was unused for long. A loop calls this, and in a forked child a copy of the loop may do so."""
-    kept = host()
-    if kept and pid == os.getpid():
-        kept.age()
-
-
-# The hosts of each loop, by `Engine.home`: engines with the same number share a host.
+# The hosts of each loop, by `Engine.home`: engines with the same number share a host. A forked child has other
+# numbers than its parent.
 _HOSTS: WeakKeyDictionary[asyncio.AbstractEventLoop, WeakValueDictionary[int, LoopHost]] = WeakKeyDictionary()
-
-
-def _unused(loop: asyncio.AbstractEventLoop) -> list[LoopHost]:
-    """Return the hosts of a loop that no manager uses, the longest unused first."""
-    unused = [(since, host) for host in list(_HOSTS[loop].values()) if (since := host.unused_since) is not None]
-    return [host for _, host in sorted(unused, key=itemgetter(0))]
 
 
 def _close_unused() -> None:
     """Close the unused hosts of the running loop: a forked child would keep their connections open."""
     with contextlib.suppress(RuntimeError, KeyError):  # no loop is running, or it has no hosts
-        for host in _unused(asyncio.get_running_loop()):
-            host.close()
+        hosts = list(_HOSTS[asyncio.get_running_loop()].values())
+        close_unused()
+        for host in hosts:
+            host.close_if_idle()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
@@ -264,11 +203,6 @@ class LoopHosts:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._forget()
-
-    def _forget(self) -> None:
-        self._pid = os.getpid()
-        self._hosts: WeakKeyDictionary[asyncio.AbstractEventLoop, ref[LoopHost]] = WeakKeyDictionary()
 
     def current(self) -> LoopHost:
         """Return the host of the running loop. A forked child makes its own: it must not use its parent's connections.
@@ -276,19 +210,16 @@ class LoopHosts:
         Raises:
             RuntimeError: no loop is running.
         """
-        loop = asyncio.get_running_loop()
-        if self._pid != os.getpid():
-            self._forget()
-        known = self._hosts.get(loop)
-        host = known() if known else None
-        if host is None:
-            shared = _HOSTS.setdefault(loop, WeakValueDictionary())
-            host = shared.get(self._engine.home)
-            if host is None:
-                host = shared[self._engine.home] = LoopHost(LoopSession(self._engine))
-            host.serve(self)
-            self._hosts[loop] = ref(host)
-        return host
+        loop, home = asyncio.get_running_loop(), self._engine.home
+        hosts = _HOSTS.get(loop) or _HOSTS.setdefault(loop, WeakValueDictionary())
+        return hosts.get(home) or hosts.setdefault(home, LoopHost(LoopSession(self._engine)))
+
+    async def aclose(self) -> None:
+        """Close the engine. Wait for pending work, for :data:`GRACE` seconds at most: the loop may end after this."""
+        self._engine.close()
+        host, end = self.current(), now() + GRACE
+        while not host.close_if_idle() and now() < end:  # noqa: ASYNC110 - an event would keep the loop alive
+            await asyncio.sleep(0.002)
 
 
 # -- loops that cannot watch a descriptor, such as the default one of Windows ------------------------------------------
@@ -349,7 +280,7 @@ def call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
 
 def _watch(selector: selectors.BaseSelector, handled: socket.socket, call: Callable[[], object]) -> None:
     """Run the thread: when the descriptor is readable, call once, and wait until the loop has handled that."""
-    with handled, selector:
+    with handled, selector, contextlib.suppress(OSError):  # the host has disconnected
         while selector.select():
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 call()

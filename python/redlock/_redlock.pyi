@@ -162,8 +162,8 @@ class Engine:
             RuntimeError: this is a child that was forked during the call, which goes on in the parent process alone.
         """
 
-    def close_with_me(self) -> None:
-        """Close the connections when this engine is dropped, unless another engine uses them."""
+    def close(self) -> None:
+        """Keep no idle connections from now on, unless another engine shares them. Operations still work."""
 
     def health(self) -> list[tuple[str | None, int, int]]:
         """Return how often each master has failed since the engine was made, or since the process was forked.
@@ -219,9 +219,11 @@ class LoopSession:
     """
 
     def __new__(cls, engine: Engine) -> LoopSession: ...
-    @property
-    def home(self) -> int:
-        """The same as :attr:`Engine.home`."""
+    def is_closed(self) -> bool:
+        """Return whether the pool is closed, so that idle connections are not to be kept."""
+
+    def disconnect(self) -> None:
+        """Close the connections and the descriptor that the loop watched. The next operation makes new ones."""
 
     def start(self, operation: Operation[Any]) -> int:
         """Start an operation. Return its number for :meth:`turn` and :meth:`cancel`."""
@@ -552,7 +554,7 @@ def finish(seconds: float) -> None:
     """
 
 def close_unused(*, used_too: bool = False) -> None:
-    """Close the connections to masters that no engine uses any more. Without this, some are kept for a minute.
+    """Close the connections to masters that no engine uses any more. Without this, some are kept for later ones.
 
     Args:
         used_too: engines that are made later also share nothing with the present ones. This keeps tests independent of

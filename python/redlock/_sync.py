@@ -349,6 +349,7 @@ class Redlock:
     quorum: int
     retry_count: float
     retry_delay: Seconds
+    _is_closed = False
     _masters = cast("_redis_py.Masters | None", None)
     _listed = cast("_redis_py.Clients | None", None)  # the clients of the connection list
     _guards = NO_GUARDS
@@ -424,6 +425,32 @@ class Redlock:
         servers = self.__dict__.get("servers") or (self._masters.names if self._masters else ())
         return f"<{type(self).__name__} over {len(servers)} masters, quorum {getattr(self, 'quorum', None)}>"
 
+    def __enter__(self) -> Self:
+        """Return the manager, which is closed at the end of the block. This takes no lock."""
+        self._check_open()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Close the manager."""
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections, unless another manager shares them. A second call does no harm.
+
+        No lock ends by this. Leases stay held and renewed, and they and plain locks can still be extended and released.
+        Calls in progress and pending releases go on. Their connections are closed afterwards.
+        To take a new lock raises ``RuntimeError``. Clients that you passed are not closed.
+        """
+        self._is_closed = True
+        if self._masters:
+            self._masters.close_connections()
+        if self._listed:
+            self._listed.close()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RuntimeError(f"{self!r} is closed: make a new manager to take a lock")
+
     def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
         """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
 
@@ -442,6 +469,7 @@ class Redlock:
             TypeError: a resource or ttl of a type that cannot be sent.
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
+        self._check_open()
         retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
         backend = self._backend()
         return backend.lock_of(resource, backend.acquire((resource,), milliseconds(ttl), retry))
@@ -496,6 +524,7 @@ class Redlock:
             ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, a negative time, or an
                 owner that cannot be shown.
         """
+        self._check_open()
         retry, label = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay), owner_label(owner)
         backend = self._backend()
         backend.taken = []
@@ -595,6 +624,7 @@ class Redlock:
             NotImplementedError: ``auto_extend`` with an overridden ``lock_instance``.
             RuntimeError: ``auto_extend`` if no thread can be started.
         """
+        self._check_open()
         retry = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay)
         renewal = RenewalOptions(auto_extend, max_hold, on_lost)
         if on_lost is not None and (kind := _suspending(on_lost)):

@@ -375,6 +375,7 @@ class AsyncRedlock:
     quorum: int
     retry_count: float
     retry_delay: Seconds
+    _is_closed = False
 
     def __init__(
         self,
@@ -425,9 +426,10 @@ class AsyncRedlock:
         # Makes the backend of each call.
         self._kind: Callable[..., AsyncBackend[Any]]
         if masters.engine:
-            self._kind = functools.partial(AsyncEngineBackend, LoopHosts(masters.engine), masters.engine)
+            hosts = LoopHosts(masters.engine)
+            self._kind, self._aclose = functools.partial(AsyncEngineBackend, hosts, masters.engine), hosts.aclose
         elif self._clients:
-            self._kind = functools.partial(AsyncClientBackend.of, self._clients)
+            self._kind, self._aclose = functools.partial(AsyncClientBackend.of, self._clients), self._clients.aclose
         self._master_names = masters.names
         self._activity = Activity()
         self.quorum = majority(len(masters.names))
@@ -438,6 +440,29 @@ class AsyncRedlock:
         """Show the number of masters, but not the clients, whose repr contains passwords."""
         names = getattr(self, "_master_names", ())
         return f"<{type(self).__name__} over {len(names)} masters, quorum {getattr(self, 'quorum', None)}>"
+
+    async def __aenter__(self) -> Self:
+        """Return the manager, which is closed at the end of the block. This takes no lock."""
+        self._check_open()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        """Close the manager."""
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close the connections, unless another manager shares them. A second call does no harm.
+
+        No lock ends by this. Leases stay held and renewed, and they and plain locks can still be extended and released.
+        Calls in progress and pending releases go on; this waits a second at most. Then their connections close.
+        To take a new lock raises ``RuntimeError``. Clients that you passed are not closed.
+        """
+        self._is_closed = True
+        await self._aclose()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RuntimeError(f"{self!r} is closed: make a new manager to take a lock")
 
     async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
         """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
@@ -451,6 +476,7 @@ class AsyncRedlock:
             TypeError: a resource or ttl of a type that cannot be sent.
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
+        self._check_open()
         retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
         backend = self._backend()
         return backend.lock_of(resource, await backend.acquire((resource,), milliseconds(ttl), retry))
@@ -506,6 +532,7 @@ class AsyncRedlock:
             ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, a negative time, or an
                 owner that cannot be shown.
         """
+        self._check_open()
         retry, label = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay), owner_label(owner)
         backend = self._backend()
         outcome = await backend.acquire((resource,), backend.usable_ttl(ttl), retry, owner=label)
@@ -599,6 +626,7 @@ class AsyncRedlock:
             ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, the same name twice, a
                 negative time, an owner that cannot be shown, or ``max_hold`` or ``on_lost`` without ``auto_extend``.
         """
+        self._check_open()
         retry = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay)
         renewal = RenewalOptions(auto_extend, max_hold, on_lost)
         request = Request(resource, milliseconds(ttl), retry, renewal, fencing, owner_label(owner))

@@ -40,7 +40,7 @@ const EXIT_TIMEOUT_FACTOR: u32 = 10;
 /// If a wait ends this much too late, that is not the masters' fault: the process was stopped, or had no processor.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// How long a session that has nothing to do is kept, so that the next lease finds its connections.
+/// How long the thread stays for an open pool with nothing to do, so that the next lease need not start another.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// How long the system may still list a thread that has ended, at most. It does not list the threads of shuttle.
@@ -61,6 +61,9 @@ pub trait SessionSource: Send + Sync {
 
     /// Takes back a session that is not used for now.
     fn take_back(self: Arc<Self>, session: Session);
+
+    /// Whether sessions that have nothing to do must be closed.
+    fn is_closed(&self) -> bool;
 
     /// What the masters are owed.
     fn owed(&self) -> &Owed;
@@ -91,6 +94,11 @@ pub fn renew(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
 /// The thread cannot be started.
 pub(super) fn settle(home: Arc<dyn SessionSource>) -> io::Result<()> {
     current().post(Job { home, task: Task::Settle }, Instant::default())
+}
+
+/// Closes a session of a closed pool when its masters have answered, or at once if the thread cannot be started.
+pub(super) fn flush(home: Arc<dyn SessionSource>, session: Session) {
+    _ = current().post(Job { home, task: Task::Flush(Some(session)) }, Instant::default());
 }
 
 /// Releases a lease for which no caller waits.
@@ -208,6 +216,7 @@ enum Task {
     Renew(Renewal),
     Release(Arc<SharedLease>),
     Settle,
+    Flush(Option<Session>),
 }
 
 /// A lease that is to be renewed. If this is dropped while it is renewed, the lease is lost: the thread has panicked,
@@ -239,6 +248,11 @@ impl Driver {
     /// The thread cannot be started.
     pub(super) fn run(self: &Arc<Self>, home: Arc<dyn SessionSource>, operation: Operation) -> io::Result<()> {
         self.post(Job { home, task: Task::Run(operation) }, Instant::default())
+    }
+
+    /// Has the thread look at its sessions now, if there is a thread.
+    pub(super) fn wake(&self) {
+        lock(&self.mailbox).wake();
     }
 
     /// Gives the thread a job that is due at `due`. This does not wake the thread if it will look for jobs in time.
@@ -426,6 +440,7 @@ impl Lanes {
                 None
             }
             Task::Release(lease) => home.lend_owing(&lease.claim().key),
+            Task::Flush(session) => session.take(),
             Task::Run(_) | Task::Settle => None,
         };
         let is_lent = owing.is_some();
@@ -516,6 +531,7 @@ impl Lane {
                 lease.release(&masters).await;
                 drop(at_work);
             }),
+            Task::Flush(_) => {}
             Task::Settle => {
                 let settles = Arc::clone(&self.settles);
                 self.session.spawn(|masters| async move {
@@ -543,7 +559,8 @@ impl Lane {
     }
 
     fn at_work(&self) -> usize {
-        Arc::strong_count(&self.at_work) - 1 + self.home.owed().unsent()
+        let is_flushing = self.home.is_closed() && self.session.awaits(None);
+        Arc::strong_count(&self.at_work) - 1 + usize::from(is_flushing) + self.home.owed().unsent()
     }
 
     /// Whether there is something to do in this session, or may be soon.
@@ -557,13 +574,14 @@ impl Lane {
             self.idle_since = None;
             return true;
         }
-        let idle_since = *self.idle_since.get_or_insert(now);
-        !self.is_lent && !is_finishing && now.since(idle_since) < self.lingers
+        self.idle_since.get_or_insert(now);
+        !self.is_lent && !is_finishing && now < self.closes_at()
     }
 
     /// When to look at the session again if nothing happens.
     fn closes_at(&self) -> Instant {
-        self.idle_since.map_or(Instant::from_zero(Duration::MAX), |since| since.after(self.lingers))
+        let lingers = if self.home.is_closed() { Duration::ZERO } else { self.lingers };
+        self.idle_since.map_or(Instant::from_zero(Duration::MAX), |since| since.after(lingers))
     }
 }
 

@@ -16,7 +16,6 @@ use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
-use crate::host::shared;
 use crate::runtime::{Alarm, Source};
 
 type Acquired = Result<Held, Vec<Vote>>;
@@ -67,7 +66,6 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        shared::close_unused();
         if !self.has_room()
             && let Some(ended) = self.delegate(driver::current(), alarm, operation.clone(), &mut wait)
         {

@@ -1,11 +1,12 @@
 //! The sessions of one manager. Each caller at work has one, which is then kept for the next caller.
 
+use std::ops::DerefMut;
 use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use tokio::sync::SetOnce;
 
-use crate::clock::Instant;
+use crate::clock::{Clock, Instant};
 use crate::engine::contention::ContentionTracker;
 use crate::engine::owed::{Background, Owed};
 use crate::engine::request::Cancel;
@@ -25,15 +26,8 @@ use crate::sync::{Condvar, Mutex, lock};
 /// How many unused sessions are kept for the next callers. Further ones are closed when they come back.
 const MAX_IDLE_SESSIONS: usize = 64;
 
-/// How long an unused session is kept. A burst of threads leaves one session per thread.
+/// A session that was unused for this long is closed when another comes back. A burst of threads leaves many.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How many unused sessions may become older than that if there are no calls. They cost less than a thread that would
-/// close them.
-const MIN_IDLE_SESSIONS: usize = 4;
-
-/// How often the driver looks for old sessions if there are more.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The connections of threads at work may use one in this many of the descriptors that the process may have.
 const DESCRIPTORS_SHARE: u64 = 4;
@@ -57,6 +51,8 @@ pub struct ProcessPool {
     owed: Arc<Owed>,
     system: System,
     sessions: Mutex<Sessions>,
+    /// Set when idle connections are no longer kept.
+    closed: Arc<SetOnce<()>>,
     /// Whether the process ends after its current call.
     is_last_call: AtomicBool,
     /// Each thread at work holds a clone.
@@ -72,8 +68,6 @@ struct Sessions {
     /// The locks about which sessions at work still waited for answers when they were lent. Each entry has the key, and
     /// the thread that works on the session.
     owed: Vec<(Vec<u8>, ThreadId)>,
-    /// Exists while the driver looks for old sessions.
-    closer: Weak<()>,
 }
 
 /// A pool without masters, for leases that only the clients' own methods can extend.
@@ -109,13 +103,6 @@ impl Pool {
             link = link.child.get_or_init(|| link.inherit(&self.endpoints, &self.guards));
         }
         link
-    }
-}
-
-impl Drop for Pool {
-    /// Closes the connections that are not in use. The driver may keep the sessions of the process for longer.
-    fn drop(&mut self) {
-        self.here().keep_sessions(0);
     }
 }
 
@@ -243,6 +230,7 @@ impl ProcessPool {
                 owed,
                 system,
                 sessions,
+                closed: Arc::default(),
                 is_last_call,
                 at_work,
                 back,
@@ -294,34 +282,34 @@ impl ProcessPool {
         ended
     }
 
-    /// Has the driver close the sessions that become old, until few are left. If it cannot, the next call tries again.
-    fn have_old_closed(self: &Arc<Self>, closer: Arc<()>) {
-        let home = Arc::clone(self);
-        let close = async move |masters: Arc<Masters>| {
-            while home.close_old(masters.handle().now()) {
-                masters.handle().sleep(IDLE_CHECK_INTERVAL).await;
-            }
-            drop(closer);
-        };
-        _ = driver::current().run(self.clone(), Box::new(|masters| close(masters).boxed()));
+    /// Closes the idle connections of all hosts, and from now on each other one as soon as it is idle.
+    pub(super) fn close(self: &Arc<Self>) {
+        _ = self.closed.set(());
+        // A destructor calls this, so it must not wait: the holder of the mutex may be waiting for the interpreter.
+        if let Ok(sessions) = self.sessions.try_lock() {
+            self.trim(sessions, self.system.now());
+        } else {
+            let home = Arc::clone(self);
+            let trim = async move { home.trim(lock(&home.sessions), home.system.now()) };
+            _ = driver::current().run(self.clone(), Box::new(|_| Box::pin(trim)));
+        }
+        driver::current().wake();
     }
 
-    /// Closes old sessions, except for the last [`MIN_IDLE_SESSIONS`]. Returns whether there are more than these.
-    fn close_old(&self, now: Instant) -> bool {
-        let mut sessions = lock(&self.sessions);
-        let mut old = Vec::new();
-        while sessions.idle.len() > MIN_IDLE_SESSIONS
-            && let Some(session) = sessions.take_old(now)
-        {
-            old.push(session);
-        }
-        let goes_on = sessions.idle.len() > MIN_IDLE_SESSIONS;
-        if !goes_on {
-            sessions.closer = Weak::new();
-        }
+    /// Closes the sessions that are not to be kept. If one still waits for answers, the driver reads them first.
+    fn trim(self: &Arc<Self>, mut sessions: impl DerefMut<Target = Sessions>, now: Instant) {
+        let evicted = if self.is_closed() {
+            std::mem::take(&mut sessions.idle)
+        } else {
+            std::iter::from_fn(|| sessions.take_old(now)).collect()
+        };
         drop(sessions);
-        drop(old); // this closes their connections
-        goes_on
+        for mut session in evicted {
+            drain(&mut session);
+            if session.awaits(None) {
+                driver::flush(self.clone(), session);
+            }
+        }
     }
 
     /// Notes that the process ends after its current call. Then the call returns only after it has finished what a
@@ -368,33 +356,21 @@ impl ProcessPool {
         Session::new(&[], Arc::default(), Arc::default(), Arc::new(self.system.clone()))
     }
 
-    /// Makes a session for an event loop, which settles its own debts.
+    /// Makes a session for an event loop, which settles its own debts. It wakes the loop when this pool is closed.
     #[must_use]
     pub fn loop_session(&self) -> Session {
-        self.session(Arc::default())
+        let (session, closed) = (self.session(Arc::default()), Arc::clone(&self.closed));
+        session.spawn(|masters| async move {
+            masters.handle().let_others_wake(None);
+            closed.wait().await;
+        });
+        session
     }
 
     fn session(&self, owed: Arc<Owed>) -> Session {
         let session = Session::new(&self.masters, Arc::clone(&self.contention), owed, Arc::new(self.system.clone()));
         session.expect_last_call(self.is_last_call.load(Ordering::Relaxed));
         session
-    }
-
-    /// Closes unused sessions until at most `most` are left.
-    ///
-    /// The callers of this must not wait for anything. So sessions that still wait for answers stay, and all sessions
-    /// stay if another thread has locked the list.
-    pub(super) fn keep_sessions(&self, most: usize) {
-        let Ok(mut sessions) = self.sessions.try_lock() else { return };
-        let mut too_many = sessions.idle.len().saturating_sub(most);
-        let is_closed = |session: &mut Session| {
-            let is_closed = too_many > 0 && !session.awaits(None);
-            too_many -= usize::from(is_closed);
-            is_closed
-        };
-        let closed: Vec<_> = sessions.idle.extract_if(.., is_closed).collect();
-        drop(sessions);
-        drop(closed); // this closes their connections
     }
 
     /// Makes the sessions of a forked child. This closes those that came with the fork, without sending a byte to the
@@ -404,7 +380,11 @@ impl ProcessPool {
         if let (Ok(mut sessions), true) = (self.sessions.try_lock(), self.owed.is_free()) {
             sessions.idle.clear();
         }
-        Self::new(endpoints, guards)
+        let child = Self::new(endpoints, guards);
+        if self.is_closed() {
+            _ = child.closed.set(());
+        }
+        child
     }
 }
 
@@ -427,17 +407,11 @@ impl SessionSource for ProcessPool {
         let now = session.parked_at().unwrap_or_default();
         let mut sessions = lock(&self.sessions);
         sessions.idle.push(session);
-        let old: Vec<_> = std::iter::from_fn(|| sessions.take_old(now)).collect();
-        let needs_closer = sessions.idle.len() > MIN_IDLE_SESSIONS && sessions.closer.strong_count() == 0;
-        let closer = needs_closer.then(Arc::default);
-        if let Some(closer) = &closer {
-            sessions.closer = Arc::downgrade(closer);
-        }
-        drop(sessions);
-        drop(old); // this closes its connections
-        if let Some(closer) = closer {
-            self.have_old_closed(closer);
-        }
+        self.trim(sessions, now);
+    }
+
+    fn is_closed(&self) -> bool {
+        self.closed.initialized()
     }
 
     fn owed(&self) -> &Owed {
@@ -452,7 +426,6 @@ impl SessionSource for ProcessPool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::{BootClock, Clock};
 
     const LONG: Duration = Duration::from_secs(3600);
 
@@ -502,22 +475,6 @@ mod tests {
         Arc::clone(&home).take_back(home.new_session());
         assert_eq!(lock(&home.sessions).idle.len(), MAX_IDLE_SESSIONS);
         assert!(lock(&home.sessions).idle.last().unwrap().parked_at().is_some(), "the one that came last");
-    }
-
-    #[test]
-    fn the_driver_closes_old_sessions_until_few_are_left() {
-        let home = ProcessPool::new(&[], &Arc::default());
-        let sessions: Vec<_> = (0..MIN_IDLE_SESSIONS + 2).map(|_| home.new_session()).collect();
-        for session in sessions {
-            Arc::clone(&home).take_back(session);
-        }
-        let closer = lock(&home.sessions).closer.clone();
-        assert_eq!(closer.strong_count(), 1);
-        assert!(!home.close_old(BootClock.now().after(2 * IDLE_TIMEOUT)));
-        assert_eq!(lock(&home.sessions).idle.len(), MIN_IDLE_SESSIONS);
-        while closer.strong_count() > 0 {
-            thread::yield_now(); // until the driver looks again
-        }
     }
 
     #[test]

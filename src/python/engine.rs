@@ -29,7 +29,7 @@ pub(super) struct Engine {
     /// them.
     before: (Pid, Vec<Summary>),
     renewals: Arc<Renewals>,
-    log: Py<PyAny>,
+    pub(super) log: Py<PyAny>,
 }
 
 #[pymethods]
@@ -114,10 +114,9 @@ impl Engine {
         self.pool.here().expect_last_call();
     }
 
-    /// Closes the connections when this engine is dropped, unless another engine uses them. The manager calls this when
-    /// its masters have changed.
-    fn close_with_me(&self) {
-        self.pool.close_with_me();
+    /// Keeps no idle connections from now on, unless another engine shares them. Operations still work.
+    fn close(&self) {
+        self.pool.close();
     }
 
     /// Identifies the masters. Engines of the same process that share sessions have the same number.
@@ -135,18 +134,19 @@ impl Engine {
 
     /// Logs what was noticed about the masters since the last call. An error in a log handler must not cost a caller
     /// its lock, so it is not raised. An exception that is to end the program is raised after everything is logged.
-    pub(super) fn write_log(&self, py: Python<'_>) -> PyResult<()> {
-        self.write(py, self.pool.here().event_log())
+    fn write_log(&self, py: Python<'_>) -> PyResult<()> {
+        Self::write(self.log.bind(py), self.pool.here().event_log())
     }
 }
 
 impl Engine {
-    fn write(&self, py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
+    pub(super) fn write(log: &Bound<'_, PyAny>, event_log: &EventLog) -> PyResult<()> {
+        let py = log.py();
         let mut result = Ok(());
         for (level, message) in event_log.take() {
-            match self.log.call1(py, (level as i32, message)) {
+            match log.call1((level as i32, message)) {
                 Err(error) if error.is_instance_of::<PyException>(py) => {
-                    error.write_unraisable(py, Some(self.log.bind(py)));
+                    error.write_unraisable(py, Some(log));
                 }
                 Err(error) => result = result.and(Err(error)),
                 Ok(_) => {}
@@ -188,7 +188,7 @@ impl Engine {
             Completion::Interrupted(outcome, reason) => (outcome, Some(reason)),
             Completion::Forked(reason) => return Err(reason),
         };
-        let logged = self.write(py, caller.home.event_log());
+        let logged = Self::write(self.log.bind(py), caller.home.event_log());
         Ok((outcome, waiting::last(py, reason, logged.err())))
     }
 }

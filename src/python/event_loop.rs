@@ -30,7 +30,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 /// One session of one event loop, and the operations in progress on it.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct LoopSession {
-    engine: Py<Engine>,
+    log: Py<PyAny>,
     home: Arc<ProcessPool>,
     state: Mutex<State>,
 }
@@ -59,23 +59,21 @@ type Report<T> = (Vec<(u64, T)>, Option<RawFd>, Option<f64>, bool);
 #[pymethods]
 impl LoopSession {
     #[new]
-    fn new(engine: Py<Engine>) -> Self {
-        let home = Arc::clone(engine.get().pool.here());
-        let state = State {
-            session: home.loop_session(),
-            finished: Arc::default(),
-            cancels: HashMap::new(),
-            last_operation: 0,
-            last_turn: BootClock.now(),
-            due: None,
-            queue: None,
-        };
-        Self { engine, home, state: Mutex::new(state) }
+    fn new(py: Python<'_>, engine: &Engine) -> Self {
+        let home = Arc::clone(engine.pool.here());
+        Self { log: engine.log.clone_ref(py), state: Mutex::new(State::new(&home)), home }
     }
 
-    #[getter]
-    fn home(&self) -> usize {
-        Arc::as_ptr(&self.home).addr()
+    fn is_closed(&self) -> bool {
+        self.home.is_closed() && !self.is_inherited()
+    }
+
+    fn disconnect(&self) {
+        let mut state = lock(&self.state);
+        let new = State { last_operation: state.last_operation, ..State::new(&self.home) };
+        let old = std::mem::replace(&mut *state, new);
+        drop(state);
+        drop(old); // without the mutex: this may call Python
     }
 
     fn start(&self, operation: &Operation) -> u64 {
@@ -110,7 +108,7 @@ impl LoopSession {
     }
 
     fn write_log(&self, py: Python<'_>) -> PyResult<()> {
-        self.engine.get().write_log(py)
+        Engine::write(self.log.bind(py), self.home.event_log())
     }
 }
 
@@ -133,6 +131,18 @@ impl Drop for LoopSession {
 }
 
 impl State {
+    fn new(home: &ProcessPool) -> Self {
+        Self {
+            session: home.loop_session(),
+            finished: Arc::default(),
+            cancels: HashMap::new(),
+            last_operation: 0,
+            last_turn: BootClock.now(),
+            due: None,
+            queue: None,
+        }
+    }
+
     fn start(&mut self, operation: &Operation) -> u64 {
         self.last_operation += 1;
         let number = self.last_operation;
@@ -157,6 +167,7 @@ impl State {
     /// Answers that have arrived are read first. When the loop was busy for long, deadlines have passed, too, but an
     /// answer that is there comes before its deadline.
     fn turn(&mut self) -> Turn<Option<Outcome>> {
+        self.session.handle().end_wait();
         let anything = self.queue.as_mut().is_some_and(Queue::read_events);
         let now = BootClock.now();
         if anything && self.due.is_some_and(|due| now.since(due) > STALL_THRESHOLD) {

@@ -129,6 +129,11 @@ impl Handle {
         }
     }
 
+    /// Notes that the host has stopped waiting, so that the tasks that it wakes itself do not sound its alarm.
+    pub fn end_wait(&self) {
+        self.0.woken.is_host_waiting.store(false, Ordering::SeqCst);
+    }
+
     /// Has the host watch `source`, until [`Handle::unwatch`].
     pub fn watch(&self, source: Arc<Source>) {
         lock(&self.0.sources).push(source);
@@ -261,7 +266,7 @@ impl Executor {
     /// Polls all tasks that were woken, until all stall: first those that the sockets have woken, and then those whose
     /// timers are due.
     pub fn run_until_stalled(&mut self) {
-        self.handle.0.woken.is_host_waiting.store(false, Ordering::SeqCst);
+        self.handle.end_wait();
         // Timers that become due meanwhile have to wait until the sockets were read again: an answer that is there
         // comes before its deadline, even if the process was stopped.
         let now = self.handle.now();

@@ -49,8 +49,13 @@ _READERS = operator.attrgetter(
 class Clients:
     """The clients of a connection list, which are made when they are first used."""
 
-    def __init__(self, make: Callable[[], list[SupportsSetEval]]) -> None:
-        self._make = make
+    def __init__(self, make: Callable[[], list[SupportsSetEval]], items: Iterable[Item]) -> None:
+        self._make, self._items = make, items
+
+    def close(self) -> None:
+        """Close the clients that were made here."""
+        for each in _owned(self._items, vars(self).get("_made", ())):
+            each.close()
 
     def made(self) -> list[Any]:
         """Return the clients, always the same list, even if two threads call this at once."""
@@ -111,6 +116,16 @@ class AsyncClients:
                     self._made.pop(each, None)
             self._made[loop] = connect(self._items, async_client)
         return self._made[loop]
+
+    async def aclose(self) -> None:
+        """Close the clients that were made here for the running loop."""
+        for each in _owned(self._items, self._made.get(_running_loop(), ())):
+            await (getattr(each, "aclose", None) or each.close)()  # redis-py 4 has no aclose
+
+
+def _owned(items: Iterable[Item], clients: Iterable[Any]) -> list[Any]:
+    """Return the clients that were made from URLs and dicts. The others belong to the caller."""
+    return [each for item, each in zip(items, clients, strict=False) if isinstance(item, (str, bytes, Mapping))]
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
@@ -204,10 +219,11 @@ class Masters:
         read = [_READ.get(key) for key in keys]
         if items and all(read):
             endpoints, kinds = zip(*filter(None, read), strict=True)
-            return cls(endpoints, None, guards, Clients(_for_later(items)), kinds)
+            return cls(endpoints, None, guards, Clients(_for_later(items), items), kinds)
         servers = connect(items, make)
         masters = cls.of_servers(servers, guards)
-        masters.clients = Clients(lambda: servers)
+        masters.clients = Clients(lambda: servers, items)
+        masters.clients.made()
         if masters.engine:
             for key, endpoint, server in zip(keys, masters.endpoints, servers, strict=True):
                 kind = cast("Any", server).connection_pool.connection_class
@@ -243,9 +259,9 @@ class Masters:
         return list(self.servers or ())
 
     def close_connections(self) -> None:
-        """Close the connections when this object ends, unless another manager uses them."""
-        if self.engine:
-            self.engine.close_with_me()
+        """Close the engines' idle connections, unless another manager shares them."""
+        for engine in filter(None, self._each[0] if self._each else [self.engine]):
+            engine.close()
 
     def each(self) -> list[tuple[Any, Engine | None]]:
         """Return each server with an engine of its own, or with ``None`` if no engine can replace it.

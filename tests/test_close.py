@@ -1,0 +1,142 @@
+"""Closing a manager ends its connections, but no lock, and disturbs no other manager."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+
+import pytest
+import redis
+
+from redlock import Redlock
+from support.drivers import Own
+from support.locks import TTL, amanager, awarm, held, manager, nothing_left, refusal, warm
+from support.proxy import Mode
+from support.servers import wait_until
+
+
+def close(dlm):
+    dlm.close() if isinstance(dlm, Redlock) else dlm.aclose()
+
+
+def ids(servers):
+    return {(server.port, each["id"]) for server in servers for each in server.connections()}
+
+
+def disconnected(servers):
+    wait_until(lambda: not ids(servers), 4)  # after five seconds the driver would end anyway
+
+
+def test_close_ends_the_connections_of_callers_waiters_and_renewals(face, servers):
+    dlm = face(servers)
+    with dlm.acquire("r", 1500, auto_extend=True):
+        refusal(dlm, timeout=0.1)
+        wait_until(lambda: dlm.stats().extended)
+    close(dlm)
+    disconnected(servers)
+    close(dlm)
+
+
+def test_connections_stay_until_the_last_manager_is_closed(face, masters):
+    servers = masters(1)
+    one, other, last = face(servers), face(servers), manager(servers)
+    warm(one, servers)
+    before = ids(servers)
+    close(one)
+    close(one)
+    warm(other, servers)
+    close(other)
+    assert ids(servers) == before
+    time.sleep(1)  # no timer of the loop is left, so it has to be woken
+    last.close()
+    disconnected(servers)
+
+
+def test_locks_outlive_close_and_can_be_released(face, servers):
+    dlm = face(servers)
+    lock, lease = dlm.lock("plain", TTL), dlm.acquire("r", 1500, auto_extend=True)
+    with lease:
+        close(dlm)
+        time.sleep(2)
+        assert held(servers) == [lease.key] * 3
+    assert dlm.extend(lock, TTL)
+    dlm.unlock(lock)
+    nothing_left(servers)
+    disconnected(servers)
+
+
+@pytest.mark.parametrize("method", ["lock", "try_lock", "acquire"])
+def test_a_closed_manager_takes_no_lock(face, servers, method):
+    dlm = face(servers)
+    close(dlm)
+    with pytest.raises(RuntimeError, match="is closed: make a new manager"):
+        getattr(dlm, method)("r", TTL)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_slow_master_gets_what_is_pending(face, servers, through, is_released):
+    slow = through(servers[0])
+    dlm = face([slow, *servers[1:]])
+    warm(dlm, servers)
+    slow.delay = 0.2
+    lock = dlm.lock("r", TTL)
+    if is_released:
+        dlm.unlock(lock)
+    close(dlm)
+    disconnected(servers)
+    assert held(servers) == [None if is_released else lock.key] * 3
+
+
+def test_a_frozen_master_gets_its_release_after_close(face, servers):
+    dlm = face(servers)
+    warm(dlm, servers)
+    servers[0].freeze()
+    dlm.unlock(dlm.lock("r", TTL))
+    close(dlm)
+    servers[0].thaw()
+    disconnected(servers)
+    nothing_left(servers)
+
+
+def test_a_master_that_never_answers_loses_its_connection(face, servers, through):
+    silent = through(servers[0])
+    dlm = face([silent, *servers[1:]])
+    warm(dlm, servers)
+    silent.mode = Mode.SWALLOW_REPLIES
+    assert dlm.lock("r", 1000)
+    close(dlm)
+    disconnected(servers)
+
+
+def test_async_with_closes(servers):
+    async def main():
+        async with amanager(servers) as adlm:
+            await awarm(adlm, servers)
+        disconnected(servers)  # while the loop is blocked
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("client_class", [redis.Redis, Own])
+def test_only_the_managers_own_clients_are_closed(servers, client_class):
+    with client_class.from_url(servers[0].url) as mine:
+        before = mine.client_id()
+        with Redlock([mine, servers[1].url, servers[2].url]) as dlm:
+            warm(dlm, servers)
+            assert dlm.servers[1].ping()
+        disconnected(servers[1:])
+        assert mine.client_id() == before
+
+
+@pytest.mark.linux("/proc")
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_manager_for_each_block_needs_few_descriptors(face, servers, closes):
+    counts = []
+    for _ in range(60):
+        dlm = face(servers)
+        with dlm.acquire("r", TTL, auto_extend=True):
+            counts.append(len(os.listdir("/proc/self/fd")))  # noqa: PTH208
+        if closes:
+            close(dlm)
+    assert max(counts) - counts[0] < 40
