@@ -7,6 +7,7 @@ import errno
 import os
 import select
 import signal
+import subprocess
 import threading
 import time
 from math import inf
@@ -17,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import FrameType
-    from typing import Any, NoReturn, TypeVar
+    from typing import NoReturn, TypeVar
 
     from typing_extensions import Self
 
@@ -267,10 +268,13 @@ class Command:
 def _spawn(words: list[str], environment: dict[str, str], terminal: Terminal) -> int:
     """Start a program in its own process group, and return its number."""
     # Not with `fork`: after that, Python cannot safely continue if other threads were running.
-    options: dict[str, Any] = {"setpgroup": 0} if terminal.is_ours else {"setsid": True}
-    if terminal.is_in_use:
-        options["file_actions"] = [(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)]
-    return os.posix_spawnp(words[0], words, environment, setsigdef=_RESTORED, **options)
+    if terminal.is_ours:
+        return os.posix_spawnp(words[0], words, environment, setsigdef=_RESTORED, setpgroup=0)
+    # `posix_spawn` cannot start a session in a Python that was built for an old glibc, such as conda's.
+    stdin = subprocess.DEVNULL if terminal.is_in_use else None
+    child = subprocess.Popen(words, env=environment, stdin=stdin, close_fds=False, start_new_session=True)  # noqa: S603
+    child.returncode = 0  # `Command.reap` waits for it, so `Popen` must not
+    return child.pid
 
 
 def send(group: int, number: int) -> bool:
