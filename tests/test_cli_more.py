@@ -524,6 +524,7 @@ def test_every_subcommand_has_a_help_text(run):
         assert "\nexit codes:\n" in run(name, "--help")[1]
 
 
+@pytest.mark.check
 def test_every_subcommand_has_a_man_page(run, tmp_path):
     root = Path(__file__).parents[1]
     subprocess.run([sys.executable, root / "docs" / "man.py", tmp_path], check=True)

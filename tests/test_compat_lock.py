@@ -507,8 +507,10 @@ def test_lock_keys_use_all_characters_equally_often():
     assert max(abs(count - mean) for count in counts) < 6 * math.sqrt(mean)
 
 
-def test_release_uses_evalsha_and_eval_if_the_script_is_unknown(masters):
+def test_release_uses_evalsha_and_eval_if_the_script_is_unknown(masters, kind):
     (server,) = masters(1)
+    if kind.label == "valkey91":
+        server.admin.acl_setuser("default", enabled=True, commands=["-delifeq"])
     dlm = Redlock([server.url])
     commands = ("eval", "evalsha")
 

@@ -174,7 +174,7 @@ jobs:
           fresh/bin/pip install --upgrade pip # for --group
           fresh/bin/pip install --group test
           fresh/bin/pip install --no-index --no-deps --find-links target/wheels redlock-rs
-          fresh/bin/python -m pytest
+          fresh/bin/python -m pytest -k "not man_page" # that one needs the group `check`
 
   portable:
     name: The tests for Windows ${{ matrix.target }}, Python ${{ matrix.python }}

@@ -47,8 +47,9 @@ const LINGER: Duration = Duration::from_secs(5);
 const THREAD_EXIT_TIMEOUT: Duration =
     if cfg!(all(test, feature = "schedules")) { Duration::ZERO } else { Duration::from_millis(10) };
 
-/// The data of the engine is on the heap. A TLS handshake takes most of the stack.
-const STACK_SIZE: usize = 512 * 1024;
+/// The data of the engine is on the heap. Most of the stack is for redis-rs, which parses a reply recursively, down to
+/// 100 levels. Without optimization, 512 KiB are too little for that.
+const STACK_SIZE: usize = 2 * 1024 * 1024;
 
 /// Where the driver gets its sessions to the masters of one manager.
 pub trait SessionSource: Send + Sync {
