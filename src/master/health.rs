@@ -40,7 +40,7 @@ pub enum Level {
 pub struct EventLog {
     any: AtomicBool,
     events: Mutex<Vec<(Level, String)>>,
-    servers: Mutex<HashMap<String, String>>,
+    servers: Mutex<HashMap<String, Vec<String>>>,
 }
 
 impl EventLog {
@@ -51,8 +51,13 @@ impl EventLog {
 
     /// Notes which server a master is. Two masters that are one server do not make a lock safer, so that is logged.
     fn register(&self, run_id: String, name: &str) {
-        let first = lock(&self.servers).entry(run_id).or_insert_with(|| name.to_owned()).clone();
-        if first != name {
+        let mut servers = lock(&self.servers);
+        let names = servers.entry(run_id).or_default();
+        if names.iter().any(|known| known == name) {
+            return; // two connections have asked
+        }
+        names.push(name.to_owned());
+        if let [first, _, ..] = names.as_slice() {
             let message = format!(
                 "masters {first} and {name} are one server: list it once, since its failure would cost two votes"
             );
