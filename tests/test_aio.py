@@ -778,6 +778,7 @@ def test_thread_watches_descriptors_for_a_loop_that_cannot(masters):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio itself hangs if a child exits its parent's task")
 def test_child_forked_inside_a_loop_makes_its_own_connections(masters, through):
     """The child runs its own loop. It sends nothing on its parent's connections, not even when it exits."""
     servers = masters(3)

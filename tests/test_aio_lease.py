@@ -660,6 +660,7 @@ def test_synchronized_accepts_decorated_functions_and_callable_objects(servers, 
     nothing_left(servers)
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio itself hangs if a child exits its parent's task")
 def test_forked_child_does_not_hold_its_parents_lease(masters):
     servers = masters(3)
     source = """
