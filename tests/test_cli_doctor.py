@@ -243,8 +243,9 @@ def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, leve
     assert (code, found) == (2 if level == "wrong" else 1, [("rights", level, name(server))])
 
 
+@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
 def test_doctor_finds_commands_that_the_provider_disabled(spawn, doctor):
-    server = spawn("--rename-command", "EVAL", "", "--rename-command", "EVALSHA", "")
+    server = spawn("--rename-command", "EVAL", "", "--rename-command", "EVALSHA", "", "--rename-command", "DELIFEQ", "")
     code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "count", "rights"))
     assert (code, found) == (2, [("commands", "wrong", name(server))])
 
