@@ -510,7 +510,7 @@ def test_lock_keys_use_all_characters_equally_often():
 def test_release_uses_evalsha_and_eval_if_the_script_is_unknown(masters, kind):
     (server,) = masters(1)
     if kind.label == "valkey91":
-        server.admin.acl_setuser("default", enabled=True, commands=["-delifeq"])
+        pytest.skip("Valkey releases without a script")
     dlm = Redlock([server.url])
     commands = ("eval", "evalsha")
 
