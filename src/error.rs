@@ -12,6 +12,23 @@ const MAX_TEXT_CHARS: usize = 300;
 pub(crate) const PASSING: [&str; 8] =
     ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "READONLY", "NOREPLICAS", "MISCONF"];
 
+/// The errors of a proxy that has lost the connection to its server. twemproxy sends the text of `errno`, or "unknown"
+/// if the server has closed the connection. The last two are from "Redis proxy" in Envoy's documentation.
+const PROXY_ERRORS: [&str; 12] = [
+    "ERR Connection refused",
+    "ERR Connection reset by peer",
+    "ERR Connection timed out",
+    "ERR Operation timed out",
+    "ERR Broken pipe",
+    "ERR Host is down",
+    "ERR No route to host",
+    "ERR Network is unreachable",
+    "ERR Software caused connection abort",
+    "ERR unknown",
+    "no upstream host",
+    "upstream failure",
+];
+
 /// Why a master gave no vote. All callers that wait for one connection get a clone of its error.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Error {
@@ -19,7 +36,7 @@ pub enum Error {
     #[error("no answer")]
     Timeout,
     /// The connection was idle and gave no answer, but a new one could be made at once: a NAT on the way had forgotten
-    /// it.
+    /// it. Or the sentinels no longer name its server.
     #[error("the connection was forgotten")]
     Forgotten,
     /// The round was decided before there was a connection to the master.
@@ -89,7 +106,8 @@ impl Error {
     /// Whether the master answered with an error that will pass by itself.
     #[must_use]
     pub fn is_passing(&self) -> bool {
-        matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| PASSING.contains(&code)))
+        let Self::Reply(text) = self else { return false };
+        PROXY_ERRORS.contains(&&**text) || text.split(' ').next().is_some_and(|code| PASSING.contains(&code))
     }
 
     /// An error of [`Error::Connect`] with the text of `error`.

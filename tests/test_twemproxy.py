@@ -1,0 +1,69 @@
+"""A master behind a real twemproxy, which answers with an error while it cannot reach its server."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import threading
+
+import pytest
+
+from redlock import QuorumUnavailable, Redlock
+from support.locks import PROMPT, TTL, nothing_left
+from support.loop import free_port
+
+pytestmark = [pytest.mark.once, pytest.mark.check]
+
+
+@pytest.fixture
+def twemproxy(tmp_path):
+    """Puts twemproxy in front of a server, and returns its URL."""
+    program = shutil.which("nutcracker") or shutil.which("/usr/sbin/nutcracker")
+    if not program:
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("needs twemproxy: the package nutcracker")
+    processes = []
+
+    def start(server):
+        address, config = f"127.0.0.1:{free_port()}", tmp_path / "proxy.yml"
+        servers = f"servers:\n   - {server.host}:{server.port}:1"
+        config.write_text(f"pool:\n  listen: {address}\n  redis: true\n  timeout: 300\n  {servers}\n")
+        processes.append(subprocess.Popen([program, "-c", config, "-a", "127.0.0.1", "-s", str(free_port())]))
+        Redlock([f"redis://{address}"]).acquire("ready", TTL, timeout=PROMPT).release()
+        return f"redis://{address}"
+
+    yield start
+    for process in processes:
+        process.kill()
+        process.wait()
+
+
+def test_a_release_reaches_a_server_that_restarts_with_its_data(spawn, twemproxy):
+    server = spawn(aof=True)
+    dlm = Redlock([twemproxy(server)])
+    lock = dlm.lock("r", TTL)
+    server.kill()
+    dlm.unlock(lock)
+    server.start()
+    nothing_left([server], PROMPT)
+
+
+@pytest.mark.parametrize("fault", ["timeout", "close", "reset"])
+def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, twemproxy, fault):
+    server = spawn()
+    network = through(server)
+    dlm = Redlock([twemproxy(network)])
+    lock = dlm.lock("r", TTL)
+    network.forget()
+    cut = threading.Timer(0.1, getattr(network, fault, lambda: None))
+    cut.start()
+    dlm.unlock(lock)
+    cut.join()
+    nothing_left([server], PROMPT)
+
+
+def test_min_replicas_says_what_the_proxy_lacks(spawn, twemproxy):
+    server = spawn()
+    with pytest.raises(QuorumUnavailable, match="WAIT"):
+        Redlock([twemproxy(server)], min_replicas=1).acquire("r", TTL, timeout=0)
+    assert not server.keys()
