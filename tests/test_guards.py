@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import functools
 import time
 
 import pytest
 
 from redlock import Redlock
-from redlock._redlock import Held, Operation
+from redlock._redlock import Held, Operation, close_unused
 from support.locks import PROMPT, TTL, held
 from support.servers import wait_until
+from support.topology import replicate
 
 pytestmark = pytest.mark.once
 
-LONG_AGO = 2  # seconds of uptime: longer than the short guard times in these tests
+LONG_AGO = 3  # seconds of uptime: longer than the short guard times in these tests
 
 
 def guarded(servers, guard, **options):
@@ -117,6 +119,43 @@ def test_master_that_was_a_replica_has_no_vote_for_the_guard_time(spawn):
     assert dlm.lock("c", 1000) is False
     wait_until(lambda: dlm.lock("d", 1000), what="a vote")
     assert time.monotonic() - begin < PROMPT
+
+
+def lock_in_new_process(url, name):
+    close_unused(used_too=True)
+    return Redlock([url], 1, 0.01, restart_guard=1500).lock(name, 1000)
+
+
+@pytest.mark.every_kind
+def test_new_processes_know_of_each_failover_and_how_long_ago_it_was(spawn):
+    old, new = spawn(aof=True), spawn(aof=True)
+    assert lock_in_new_process(old.url, "r")
+    assert old.keys() <= {b"r"}
+    for name in "ab":
+        replicate(old, new)
+        begin = time.monotonic()
+        new.admin.replicaof("NO", "ONE")
+        wait_until(functools.partial(lock_in_new_process, new.url, name), what="a vote")
+        assert time.monotonic() - begin > 1.5
+        old, new = new, old
+
+
+def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):
+    server = spawn(aof=True)
+    replicate(spawn(), server)
+    server.admin.replicaof("NO", "ONE")
+    server.admin.acl_setuser("app", enabled=True, nopass=True, keys=["lock:*"], commands=["+@all"])
+    url = server.url.replace("//", "//app:any@")
+    assert Redlock([url], restart_guard=1500).try_lock("lock:a", 1000, timeout=PROMPT)
+    assert not lock_in_new_process(url, "lock:b")
+
+
+def test_the_guard_time_is_not_cut_short_by_an_uptime_in_whole_seconds(spawn):
+    time.sleep((0.7 - time.time()) % 1)
+    begin, server = time.monotonic(), spawn()
+    wait_until(lambda: server.info("uptime_in_seconds") >= 1)
+    assert guarded([server], 900).try_lock("r", 900, timeout=PROMPT)
+    assert time.monotonic() - begin > 0.9
 
 
 def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):

@@ -375,7 +375,8 @@ mod tests {
     #[test]
     fn one_server_under_two_names_is_logged_once() {
         let (health, event_log, _) = health();
-        let server = ServerIdentity { run_id: "run".into(), uptime: Duration::from_secs(9), is_durable: false };
+        let server =
+            ServerIdentity { run_id: "run".into(), uptime: Duration::from_secs(9), is_durable: false, promotion: None };
         health.identify(Some(&server), at(0));
         health.identify(Some(&server), at(1));
         assert_eq!(event_log.take(), []);
@@ -390,7 +391,8 @@ mod tests {
     fn a_master_that_was_replaced_has_no_vote_even_if_its_clock_moves() {
         let guards = Arc::new(Guards::new(true, false, 10_000));
         let health = Health::new("a:1/0".into(), Arc::default(), guards);
-        let server = |run_id: &str| ServerIdentity { run_id: run_id.into(), uptime: LONG, is_durable: false };
+        let server =
+            |run_id: &str| ServerIdentity { run_id: run_id.into(), uptime: LONG, is_durable: false, promotion: None };
         let reading = |shown, millis| Reading { shown, sent: at(millis), received: at(millis) };
         health.identify(Some(&server("first")), at(100_000));
         health.read_clock(Some(reading(LONG, 100_000)));

@@ -4,14 +4,19 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::future::{join, join3};
+use futures_util::future::{join, join4};
 use redis::{Value, cmd};
 
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::health::Health;
-use crate::master::quarantine::{Reading, ServerIdentity};
+use crate::master::quarantine::{Promotion, Reading, ServerIdentity};
 use crate::runtime::Handle;
+
+/// The key that tells new processes how long ago a failover was. Its value is the replication ID of the promoted
+/// server, and its age is what is missing from its TTL.
+const MARKER: &str = "redlock::failover";
+const MARKER_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// Asks which server this is. Two masters with the same `run_id` are one server.
 ///
@@ -35,23 +40,54 @@ async fn ask_identity(connection: &Connection, health: &Health, handle: &Handle)
 
 async fn ask_server(connection: &Connection) -> Option<ServerIdentity> {
     let info = fields(connection.call(cmd("INFO").arg("server"), None).await.ok()?)?;
+    // The server subtracts two times in whole seconds, so it reports up to a second too much.
     let uptime = info
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
-        .map_or(Duration::MAX, Duration::from_secs);
-    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, is_durable: false })
+        .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
+    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, is_durable: false, promotion: None })
 }
 
 async fn ask_in_full(connection: &Connection) -> Option<ServerIdentity> {
     let (mut info, mut config) = (cmd("INFO"), cmd("CONFIG"));
     let persistence = connection.call(info.arg("persistence"), None);
-    let (server, persistence, fsync) =
-        join3(ask_server(connection), persistence, connection.call(config.arg("GET").arg("appendfsync"), None)).await;
+    let (server, persistence, fsync, replication) = join4(
+        ask_server(connection),
+        persistence,
+        connection.call(config.arg("GET").arg("appendfsync"), None),
+        connection.call(cmd("INFO").arg("replication"), None),
+    )
+    .await;
     let has_aof = fields(persistence.ok()?)?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
     // If the user may not ask, the server is assumed not to write everything to disk.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
     let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
-    Some(ServerIdentity { is_durable: has_aof && always, ..server? })
+    let promotion = ask_promotion(connection, &fields(replication.ok()?)?).await;
+    Some(ServerIdentity { is_durable: has_aof && always, promotion, ..server? })
+}
+
+/// A master that was a replica has a second replication ID, but does not say since when. So the first client that sees
+/// it writes the marker. If clients race, or may not use the key, the promotion only seems more recent than it is.
+///
+/// Source: "Replication ID explained" in the Redis documentation.
+async fn ask_promotion(connection: &Connection, replication: &HashMap<String, String>) -> Option<Promotion> {
+    if replication.get("role")? != "master" || replication.get("master_replid2")?.bytes().all(|digit| digit == b'0') {
+        return None;
+    }
+    let id = replication.get("master_replid")?.clone();
+    let marker =
+        join(connection.call(cmd("GET").arg(MARKER), None), connection.call(cmd("PTTL").arg(MARKER), None)).await;
+    let age_ms = match marker {
+        (Ok(Value::BulkString(value)), Ok(Value::Int(left @ 0..))) if value == id.as_bytes() => {
+            MARKER_TTL_MS.saturating_sub(left.unsigned_abs())
+        }
+        (Ok(Value::BulkString(_) | Value::Nil), Ok(Value::Int(_))) => {
+            _ = connection.call(cmd("SET").arg(MARKER).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
+            0
+        }
+        _ => 0,
+    };
+    Some(Promotion { id, age: Duration::from_millis(age_ms) })
 }
 
 /// The `name:value` lines in a reply to `INFO`.

@@ -83,10 +83,21 @@ fn allowance(time: Duration) -> Duration {
 pub struct ServerIdentity {
     /// The server has a new one after each start.
     pub run_id: String,
-    /// The time since the server was started, in whole seconds.
+    /// The server was started at least this long ago.
     pub uptime: Duration,
     /// Whether each lock is on disk before it is granted: AOF with `appendfsync always`.
     pub is_durable: bool,
+    /// How it became a master, if it was a replica before.
+    pub promotion: Option<Promotion>,
+}
+
+/// The change of a replica into a master.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Promotion {
+    /// The replication ID. The server has a new one after each promotion.
+    pub id: String,
+    /// It was at least this long ago.
+    pub age: Duration,
 }
 
 /// A reason not to count the vote of a master, and its time. All locks that were granted after that time are known to
@@ -111,6 +122,7 @@ impl Quarantine {
 #[derive(Debug, Default)]
 pub struct MasterHistory {
     seen: Option<(String, Instant)>,
+    promotion_id: Option<String>,
     clock: Option<Reading>,
     /// The latest quarantine of each guard, since neither may end that of the other.
     data_doubt: Option<Quarantine>,
@@ -125,16 +137,28 @@ impl MasterHistory {
         quarantines.into_iter().flatten().find(|quarantine| quarantine.is_active(guards, now))
     }
 
-    /// Starts a quarantine, and returns it.
+    /// Starts a quarantine, unless there is one that ends later. Returns the one that holds.
     pub fn start_quarantine(&mut self, reason: QuarantineReason, since: Instant) -> Quarantine {
         let quarantine = Quarantine { reason, since };
         let is_clock = matches!(reason, QuarantineReason::Clock(_));
-        *(if is_clock { &mut self.clock_doubt } else { &mut self.data_doubt }) = Some(quarantine);
-        quarantine
+        let latest = if is_clock { &mut self.clock_doubt } else { &mut self.data_doubt };
+        *latest.insert(latest.filter(|latest| latest.since > since).unwrap_or(quarantine))
     }
 
     /// Compares a server with the one that was there before. Returns a quarantine if the master may have lost its data.
     pub fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
+        let restarted = self.check_run_id(server, now);
+        match &server.promotion {
+            Some(Promotion { id, age }) if self.promotion_id.as_ref() != Some(id) => {
+                self.promotion_id = Some(id.clone());
+                let since = Instant::from_zero(now.since_zero().saturating_sub(*age));
+                Some(self.start_quarantine(QuarantineReason::Replaced, since))
+            }
+            _ => restarted,
+        }
+    }
+
+    fn check_run_id(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
         let started = Instant::from_zero(now.since_zero().saturating_sub(server.uptime));
         let before = self.seen.replace((server.run_id.clone(), now));
         let is_new = before.as_ref().is_none_or(|(run_id, _)| *run_id != server.run_id);
@@ -200,7 +224,7 @@ mod tests {
     }
 
     fn server(run_id: &str, uptime: u64, is_durable: bool) -> ServerIdentity {
-        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), is_durable }
+        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), is_durable, promotion: None }
     }
 
     fn guards(ttl_ms: u64) -> Guards {

@@ -227,6 +227,7 @@ impl Master {
             [b"HELLO", ..] if self.kind == Kind::Redis5 => unknown("HELLO"),
             [b"HELLO", ref rest @ ..] => (self.hello(rest, protocol), Did::Other),
             [b"INFO", b"server"] => (protocol.text(&self.info_server()), Did::Other),
+            [b"INFO", b"replication"] => (protocol.text("# Replication\r\nrole:master\r\n"), Did::Other),
             [b"INFO", b"persistence"] => (protocol.text("# Persistence\r\naof_enabled:0\r\n"), Did::Other),
             [b"CONFIG", b"GET", b"appendfsync"] => (protocol.map(&[("appendfsync", "everysec")]), Did::Other),
             [b"SELECT" | b"CLIENT", ..] => (b"+OK\r\n".to_vec(), Did::Other),
