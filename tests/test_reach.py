@@ -11,8 +11,9 @@ import redis
 from redis.sentinel import Sentinel as RedisPySentinel
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from redlock._redlock import close_unused
+from support.faces import asyncio_face
 from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.proxy import Mode
 from support.scripted import NIL, OK, Act, Late
 from support.servers import Server, wait_until
 from support.tls import TlsFront
@@ -118,17 +119,42 @@ def test_servers_contains_a_redis_py_client_for_a_sentinel_service(watched):
     assert dlm.servers[0].get("r") == lock.key
 
 
-def test_sentinels_are_asked_once_per_connection_and_not_once_per_lock(naming, masters):
-    (server,) = masters(1)
-    sentinel = naming(server)
+@pytest.mark.every_kind
+def test_a_sentinel_is_not_asked_for_each_lock(watched, through):
+    sentinel = through(watched.sentinels[0])
     dlm = Redlock([sentinel_url(sentinel)])
-    question = (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", SERVICE.encode())
-    for number in range(3):
-        assert dlm.lock(f"r{number}", TTL)
-    assert [command.words for command in sentinel.named("SENTINEL")] == [question]
-    server.restart()
-    assert dlm.lock("r", TTL)
-    assert [command.words for command in sentinel.named("SENTINEL")] == [question] * 2
+    assert all(dlm.lock(number, TTL) for number in range(100))
+    assert sum(link.sent.count(b"SENTINEL") for link in sentinel.links) < 50
+
+
+@pytest.mark.parametrize("sentinel_can", ["announce", "not subscribe", "not speak RESP3"])
+def test_the_grant_of_a_master_that_was_replaced_meanwhile_does_not_count(scripted, masters, sentinel_can):
+    def script(command):
+        if command.name == "HELLO" and sentinel_can == "not speak RESP3":
+            return b"-ERR unknown command 'HELLO'\r\n"
+        if command.name == "SUBSCRIBE" and sentinel_can == "announce":
+            return b">3\r\n+subscribe\r\n+%b\r\n:1\r\n" % command.words[1]
+        if command.name != "SENTINEL":
+            return None
+        message = b">3\r\n+message\r\n++switch-master\r\n+main\r\n" if sentinel_can == "announce" else b""
+        return address_of(new) if old.get("r") else address_of(old) + message
+
+    old, new = masters(2)
+    lock = Redlock([sentinel_url(scripted(script))], 1).lock("r", TTL)
+    assert new.get("r") == lock.key
+
+
+def test_a_master_has_a_vote_only_while_a_sentinel_answers(watched, through):
+    first, second = map(through, watched.sentinels[:2])
+    dlm = Redlock([sentinel_url(first, second)])
+    assert dlm.lock("a", TTL)
+    first.mode = Mode.SWALLOW
+    time.sleep(0.3)
+    assert dlm.lock("b", TTL)
+    second.stop()
+    time.sleep(0.3)
+    assert dlm.lock("c", TTL) is False
+    assert watched.master.get("c") is None
 
 
 def test_a_sentinel_that_names_a_replica_is_ignored(naming, watched):
@@ -147,7 +173,7 @@ def test_a_service_has_no_vote_if_all_its_sentinels_name_a_replica(naming, watch
 @pytest.mark.parametrize("fault", [Act.SILENCE, Act.CLOSE, NIL, b"-ERR no\r\n", b"*1\r\n$1\r\nx\r\n", b"*0\r\n"])
 def test_the_next_sentinel_is_asked_when_one_gives_no_usable_answer(scripted, naming, masters, fault):
     (server,) = masters(1)
-    bad = scripted(lambda _: fault)
+    bad = scripted(lambda command: fault if command.name == "SENTINEL" else None)
     dlm = Redlock([sentinel_url(bad, naming(server))], 3, 0.02)
     assert dlm.lock("r", TTL)
     assert bad.named("SENTINEL")
@@ -216,7 +242,6 @@ def test_master_and_sentinels_can_have_different_passwords(guarded):
     dlm = Redlock([f"redis+sentinel://:canary-master@{place}?sentinel_password=canary-sentinel"], 1)
     lock = dlm.lock("r", TTL)
     assert master.get("r") == lock.key
-    wait_until(lambda: not sentinel.connections())  # no connection to the sentinel stays open
     assert dlm.servers[0].get("r") == lock.key  # redis-py's client has both passwords, too
 
 
@@ -322,23 +347,22 @@ def test_listing_the_same_sentinel_service_twice_raises_a_warning():
 
 
 @pytest.mark.every_kind
-def test_locks_follow_a_failover_to_the_new_master(watched):
-    """A new connection asks the sentinels again. An open connection is used until the old master is demoted."""
-    old, dlm = watched.master, manager([watched])
-    theirs = Redlock([RedisPySentinel(watched.places).master_for(SERVICE)])
-    before = dlm.lock("before", TTL)
-    assert old.get("before") == before.key
-    watched.failover()
-    close_unused(used_too=True)
-    fresh = manager([watched], retry_count=1).lock("fresh", TTL)
-    assert watched.master is not old
-    assert watched.master.get("fresh") == fresh.key
-    watched.demote()
-    for name, each in [("ours", dlm), ("theirs", theirs)]:
-        lock = each.lock(name, TTL)
-        assert watched.master.get(name) == lock.key
-        each.unlock(lock)
-        assert watched.master.get(name) is None
+def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, through):
+    old, deaf = watched.master, through(watched.sentinels[1])
+    with asyncio_face("asyncio") as amanager:
+        releasing = Redlock([sentinel_url(watched.sentinels[2])])
+        managers = [manager([watched], retry_count=1), amanager([watched]), Redlock([sentinel_url(deaf)])]
+        assert all(dlm.lock(number, TTL) for number, dlm in enumerate(managers))
+        before = releasing.lock("before", TTL)
+        wait_until(lambda: watched.replica.get("before"))
+        deaf.forget()
+        watched.failover()
+        time.sleep(0.25)  # the window of a client that misses the announcement
+        for number, dlm in enumerate(managers):
+            lock = dlm.lock(f"r{number}", TTL)
+            assert held([watched.master, old], f"r{number}") == [lock.key, None]
+        releasing.unlock(before)
+        assert watched.master.get("before") is None
 
 
 def test_locks_follow_a_failover_after_the_master_was_killed(kind):
@@ -370,7 +394,6 @@ def test_a_failover_can_lose_a_lock_unless_other_masters_hold_it_too(watched, ma
     wait_until(lambda: all(server.get("amid") for server in (*servers, watched.replica)))
     watched.failover()
     watched.master.admin.delete("alone", "amid")
-    close_unused(used_too=True)  # the open connections lead to the old master
     assert manager([watched], retry_count=1).lock("alone", TTL)  # a second holder
     assert manager([watched, *servers], retry_count=1).lock("amid", TTL) is False
 
@@ -450,10 +473,10 @@ def test_the_nodes_of_one_cluster_count_as_one_master(cluster):
 
 def test_idle_connections_that_nodes_have_closed_are_replaced(cluster):
     dlm, key = manager([cluster], retry_count=1), cluster.key_at(cluster.nodes[1])
-    assert dlm.lock(key, 50)
+    assert dlm.lock(key, TTL)
     for node in cluster.nodes:
         node.admin.client_kill_filter(_type="normal", skipme=True)
-    wait_until(lambda: cluster.get(key) is None)
+    cluster.owner(key).admin.delete(key)
     assert dlm.lock(key, TTL)
 
 

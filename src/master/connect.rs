@@ -141,7 +141,15 @@ async fn log_in_over(
     let outstanding = Outstanding::default();
     let stream = Bounded::new(stream, outstanding.clone());
     let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, config).await?;
-    Ok(Connection::new(connection, driver, handle, endpoint.answer_timeout(), invalidations, outstanding))
+    Ok(Connection::new(
+        connection,
+        driver,
+        endpoint.address.clone(),
+        handle,
+        endpoint.answer_timeout(),
+        invalidations,
+        outstanding,
+    ))
 }
 
 async fn encrypted(endpoint: &Endpoint, stream: Stream) -> std::io::Result<Stream> {

@@ -12,6 +12,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
+use crate::address::Address;
 use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::invalidations::{Invalidations, KeyInvalidated};
@@ -42,6 +43,7 @@ pub struct Connection(Arc<Shared>);
 
 struct Shared {
     connection: MultiplexedConnection,
+    address: Address,
     handle: Handle,
     timeout: Duration,
     capabilities: Mutex<Capabilities>,
@@ -147,6 +149,7 @@ impl Connection {
     pub fn new(
         connection: MultiplexedConnection,
         driver: impl Future<Output = ()> + Send + 'static,
+        address: Address,
         handle: &Handle,
         timeout: Duration,
         invalidations: Option<Arc<Invalidations>>,
@@ -156,6 +159,7 @@ impl Connection {
         handle.spawn(drive(driver, Arc::clone(&life)));
         Self(Arc::new(Shared {
             connection,
+            address,
             handle: handle.clone(),
             timeout,
             capabilities: Mutex::default(),
@@ -214,7 +218,7 @@ impl Connection {
         lock(&self.0.last_reply).at
     }
 
-    /// Gives the connection up because a NAT has forgotten it. A new one has taken its place.
+    /// Gives the connection up because a NAT has forgotten it, or because its server was replaced.
     pub fn forget(&self) {
         self.0.life.enter(State::Forgotten);
         self.abort();
@@ -309,6 +313,16 @@ impl Connection {
                 Err(Error::Timeout)
             }
         }
+    }
+
+    /// Where the server listens.
+    pub(super) fn address(&self) -> &Address {
+        &self.0.address
+    }
+
+    /// How many messages have come on subscribed channels.
+    pub(super) fn messages(&self) -> usize {
+        self.0.invalidations.as_ref().map_or(0, |pushes| pushes.messages.load(Ordering::Relaxed))
     }
 
     /// How many commands were sent so far.
@@ -515,7 +529,15 @@ mod tests {
             let login = RedisConnectionInfo::default().set_skip_set_lib_name();
             let (inner, driver) =
                 MultiplexedConnection::new_with_config(&login, stream, config).now_or_never().unwrap().unwrap();
-            let connection = Connection::new(inner, driver, executor.handle(), ms(100), None, Outstanding::default());
+            let connection = Connection::new(
+                inner,
+                driver,
+                Address::Unix("s".into()),
+                executor.handle(),
+                ms(100),
+                None,
+                Outstanding::default(),
+            );
             let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
             let (asking, sent_claim) = (connection.clone(), Some(SentClaim { claim: Arc::clone(&claim), master: 0 }));
             let set =

@@ -124,7 +124,7 @@ impl Endpoint {
         Self { address: Address::Tcp { host, port }, ..self.clone() }
     }
 
-    /// The endpoint of one of its sentinels. RESP2 is enough for one question.
+    /// The endpoint of one of its sentinels.
     #[must_use]
     pub fn sentinel(&self, host: String, port: u16) -> Self {
         Self {
@@ -132,7 +132,6 @@ impl Endpoint {
             username: self.sentinel_username.clone(),
             password: self.sentinel_password.clone(),
             credentials: None,
-            resp2: true,
             ..self.at(host, port)
         }
     }

@@ -5,6 +5,7 @@
 //! it once when a key that was read there is deleted, expires or changes.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use redis::{PushInfo, PushKind, Value};
@@ -16,7 +17,11 @@ use crate::runtime::lock;
 /// The keys whose changes are waited for on one connection. They are sorted, so that a simulated run can be repeated:
 /// when the connection ends, the tasks are woken in this order.
 #[derive(Debug, Default)]
-pub struct Invalidations(Mutex<BTreeMap<Vec<u8>, Vec<oneshot::Sender<()>>>>);
+pub struct Invalidations {
+    keys: Mutex<BTreeMap<Vec<u8>, Vec<oneshot::Sender<()>>>>,
+    /// How many messages have come on subscribed channels. Each invalidates the last answer of a sentinel.
+    pub(super) messages: AtomicUsize,
+}
 
 /// A notification that a key has changed since it was last read.
 #[derive(Debug)]
@@ -32,24 +37,25 @@ impl Invalidations {
     #[must_use]
     pub(super) fn watch_key(self: &Arc<Self>, key: &[u8], expected: Expected) -> KeyInvalidated {
         let (sender, notified) = oneshot::channel();
-        lock(&self.0).entry(key.to_vec()).or_default().push(sender);
+        lock(&self.keys).entry(key.to_vec()).or_default().push(sender);
         KeyInvalidated { notified, key: key.to_vec(), invalidations: Arc::clone(self), _expected: expected }
     }
 
     /// Handles what the server has pushed. Other kinds of pushes are ignored.
     pub fn take(&self, push: &PushInfo) {
         match (&push.kind, push.data.first()) {
-            (PushKind::Disconnection, _) => lock(&self.0).clear(),
+            (PushKind::Disconnection, _) => lock(&self.keys).clear(),
             (PushKind::Invalidate, Some(Value::Array(keys))) => keys.iter().for_each(|key| self.changed(key)),
             // All keys were deleted.
-            (PushKind::Invalidate, _) => std::mem::take(&mut *lock(&self.0)).into_values().flatten().for_each(wake),
+            (PushKind::Invalidate, _) => std::mem::take(&mut *lock(&self.keys)).into_values().flatten().for_each(wake),
+            (PushKind::Message, _) => _ = self.messages.fetch_add(1, Ordering::Relaxed),
             _ => {}
         }
     }
 
     fn changed(&self, key: &Value) {
         let Value::BulkString(key) = key else { return };
-        let waiting = lock(&self.0).remove(key);
+        let waiting = lock(&self.keys).remove(key);
         waiting.into_iter().flatten().for_each(wake);
     }
 }
@@ -69,7 +75,7 @@ impl KeyInvalidated {
 impl Drop for KeyInvalidated {
     fn drop(&mut self) {
         self.notified.close();
-        let mut waiting = lock(&self.invalidations.0);
+        let mut waiting = lock(&self.invalidations.keys);
         if let Some(others) = waiting.get_mut(&self.key) {
             others.retain(|other| !other.is_closed());
             if others.is_empty() {
@@ -129,6 +135,6 @@ mod tests {
     fn a_dropped_change_leaves_nothing_behind() {
         let invalidations = Arc::new(Invalidations::default());
         drop(watch_key(&invalidations, b"a"));
-        assert!(lock(&invalidations.0).is_empty());
+        assert!(lock(&invalidations.keys).is_empty());
     }
 }

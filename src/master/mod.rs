@@ -282,6 +282,9 @@ impl Master {
         let asks_first = matches!(request.purpose, Purpose::Ask | Purpose::Take);
         let result = async {
             let connection = node.connection(is_awaited.then(|| node.endpoint().connection_wait())).await?;
+            if asks_first {
+                node.check_current(&connection).await?;
+            }
             if !(request.still_needed)() {
                 return Err(Error::NotSent);
             }
@@ -303,6 +306,8 @@ impl Master {
                 connection.abort();
                 self.health.start_quarantine(QuarantineReason::Demoted, self.handle.now());
             }
+            // The reply of a server that was replaced meanwhile does not count.
+            node.check_current(&connection).await?;
             Ok(reply)
         }
         .await;

@@ -14,7 +14,7 @@ use crate::master::connect::connect_to;
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
-use crate::master::sentinel;
+use crate::master::sentinel::Sentinels;
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::Claim;
 
@@ -24,6 +24,7 @@ pub(super) struct Node {
     endpoint: Arc<Endpoint>,
     health: Arc<Health>,
     handle: Handle,
+    sentinels: Option<Sentinels>,
     state: Mutex<State>,
     /// A new connection is being made beside the present one.
     is_replacing: AtomicBool,
@@ -44,7 +45,8 @@ enum State {
 impl Node {
     /// A server without a connection.
     pub(super) fn new(endpoint: Arc<Endpoint>, health: Arc<Health>, handle: Handle) -> Self {
-        Self { endpoint, health, handle, state: Mutex::default(), is_replacing: AtomicBool::new(false) }
+        let sentinels = Sentinels::of(&endpoint, &handle);
+        Self { endpoint, health, handle, sentinels, state: Mutex::default(), is_replacing: AtomicBool::new(false) }
     }
 
     /// The endpoint of the server.
@@ -127,6 +129,16 @@ impl Node {
         made.unwrap_or(Err(Error::Closed))
     }
 
+    /// Gives `connection` up if there are sentinels and they do not name its server now.
+    pub(super) async fn check_current(&self, connection: &Connection) -> Result<(), Error> {
+        let Some(sentinels) = &self.sentinels else { return Ok(()) };
+        if sentinels.master(self.endpoint.connection_wait()).boxed().await.as_ref() == Some(connection.address()) {
+            return Ok(());
+        }
+        connection.forget();
+        Err(Error::Forgotten)
+    }
+
     fn start_connecting(self: &Arc<Self>) -> Shared<oneshot::Receiver<Result<Connection, Error>>> {
         let (done, connecting) = oneshot::channel();
         let node = Arc::clone(self);
@@ -198,11 +210,9 @@ impl Node {
     async fn connect_in_time(&self) -> Result<Connection, Error> {
         let Self { endpoint, handle, health, .. } = self;
         let connect = std::pin::pin!(async {
-            match &endpoint.address {
-                Address::Sentinel { service, sentinels } => {
-                    sentinel::connect(endpoint, service, sentinels, handle, health).await
-                }
-                Address::Tcp { .. } | Address::Unix(_) => connect_to(endpoint, handle, health).await,
+            match &self.sentinels {
+                Some(sentinels) => sentinels.connect(endpoint, health).await,
+                None => connect_to(endpoint, handle, health).await,
             }
         });
         handle.within(endpoint.connection_timeout(), connect).await.unwrap_or(Err(Error::Timeout))

@@ -1,54 +1,134 @@
-//! A master that sentinels name. They are asked again for each connection, so that it follows a failover.
+//! A master that sentinels name. After a failover, the old master takes writes for ten more seconds or longer, and only
+//! the sentinels know that it was replaced.
+//!
+//! Source: "Sentinel client spec" in the Redis documentation.
 
+use std::pin::pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::{join, join_all};
 use redis::{ProtocolVersion, Value, cmd};
+use tokio::sync::Mutex as AsyncMutex;
 
+use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::connect::{connect_to, log_in, setup_error};
 use crate::master::connection::Connection;
-use crate::master::endpoint::Endpoint;
+use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
-use crate::runtime::{Handle, race};
+use crate::runtime::{Handle, lock, race};
 
 /// How long one sentinel is asked alone before the next is asked as well. One that hangs must not use up the deadline.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// Connects to the first server that a sentinel names and that is a master. A sentinel that has missed a failover names
-/// a replica.
-///
-/// Source: "Guidelines for Redis clients with support for Redis Sentinel" in the Redis documentation.
-pub(super) async fn connect(
-    endpoint: &Endpoint,
-    service: &str,
-    sentinels: &[(String, u16)],
-    handle: &Handle,
-    health: &Health,
-) -> Result<Connection, Error> {
-    let through = |(host, port): &(String, u16)| {
-        connect_through(endpoint, endpoint.sentinel(host.clone(), *port), service, handle, health)
-    };
-    race(sentinels.iter().map(through), HEAD_START, handle).await.unwrap_or(Err(Error::Timeout))
+/// How long the answer of a sentinel is used if it announces nothing. Its connection may be dead without a sign.
+const MAX_AGE: Duration = Duration::from_millis(250);
+
+/// The announcements of a failover. The sentinel that leads it sends `+switch-master` only when all replicas follow.
+const CHANNELS: [&str; 2] = ["+switch-master", "+promoted-slave"];
+
+/// The sentinels of one master, and the last answer of one of them.
+#[derive(Debug)]
+pub(super) struct Sentinels {
+    service: String,
+    endpoints: Vec<Endpoint>,
+    handle: Handle,
+    last: Mutex<Option<Answer>>,
+    /// Held while they are asked again, so that many commands share one question.
+    refreshing: AsyncMutex<()>,
 }
 
-async fn connect_through(
-    endpoint: &Endpoint,
-    sentinel: Endpoint,
-    service: &str,
-    handle: &Handle,
-    health: &Health,
-) -> Result<Connection, Error> {
-    let (host, port) = ask(&sentinel, service, handle).await.map_err(|error| said_by(&sentinel, error))?;
-    connect_to(&endpoint.at(host, port), handle, health).await
+/// Where a sentinel has said that the master is.
+#[derive(Debug, Clone)]
+struct Answer {
+    master: Address,
+    sentinel: Connection,
+    asked_at: Instant,
+    /// How many announcements had come before.
+    messages: usize,
+    is_subscribed: bool,
 }
 
-/// Asks a sentinel where the master is. The connection is closed again, since sentinels have many clients.
-async fn ask(sentinel: &Endpoint, service: &str, handle: &Handle) -> Result<(String, u16), Error> {
-    let connection = log_in(sentinel, handle, ProtocolVersion::RESP2).await.map_err(|error| setup_error(&error))?;
-    match connection.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
-        Value::ServerError(error) => Err(Error::Setup(format!("does not name a master: {error}").into())),
-        Value::Nil => Err(Error::Setup(format!("knows no master called {service:?}").into())),
-        address => redis::from_redis_value(address).map_err(|_| Error::Setup("names no address".into())),
+impl Answer {
+    fn is_valid_at(&self, time: Instant) -> bool {
+        let is_listening = self.is_subscribed && self.sentinel.is_open();
+        let max_age = if is_listening { MAX_AGE } else { Duration::ZERO };
+        self.sentinel.messages() == self.messages && time <= self.asked_at.after(max_age)
+    }
+}
+
+impl Sentinels {
+    /// The sentinels of `endpoint`, if it has any.
+    pub(super) fn of(endpoint: &Endpoint, handle: &Handle) -> Option<Self> {
+        let Address::Sentinel { service, sentinels } = &endpoint.address else { return None };
+        Some(Self {
+            service: service.clone(),
+            endpoints: sentinels.iter().map(|(host, port)| endpoint.sentinel(host.clone(), *port)).collect(),
+            handle: handle.clone(),
+            last: Mutex::default(),
+            refreshing: AsyncMutex::default(),
+        })
+    }
+
+    /// Connects to the first server that a sentinel names and that is a master. A sentinel that has missed a failover
+    /// names a replica.
+    pub(super) async fn connect(&self, endpoint: &Endpoint, health: &Health) -> Result<Connection, Error> {
+        let through = |sentinel| async move {
+            let answer = self.subscribe(sentinel).await.map_err(|error| said_by(sentinel, error))?;
+            let master = Endpoint { address: answer.master.clone(), ..endpoint.clone() };
+            let connection = connect_to(&master, &self.handle, health).await?;
+            *lock(&self.last) = Some(answer);
+            Ok(connection)
+        };
+        let attempts: Vec<_> = self.endpoints.iter().map(through).collect();
+        race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout))
+    }
+
+    /// Where the master is now. `None` if no sentinel says so within `timeout`.
+    pub(super) async fn master(&self, timeout: Duration) -> Option<Address> {
+        let now = self.handle.now();
+        let refresh = pin!(async {
+            let _refreshing = self.refreshing.lock().await;
+            let last = lock(&self.last).clone()?;
+            if last.is_valid_at(now) {
+                return Some(last.master);
+            }
+            let mut attempts = vec![self.ask(last.sentinel, last.is_subscribed).boxed()];
+            attempts.extend(self.endpoints.iter().map(|sentinel| self.subscribe(sentinel).boxed()));
+            let answer = race(attempts, HEAD_START, &self.handle).await?.ok()?;
+            Some(lock(&self.last).insert(answer).master.clone())
+        });
+        self.handle.within(timeout, refresh).await?
+    }
+
+    /// Connects to a sentinel, subscribes to failovers if it allows that, and then asks it. Only in RESP3 can one
+    /// connection do both.
+    async fn subscribe(&self, sentinel: &Endpoint) -> Result<Answer, Error> {
+        let connection = match log_in(sentinel, &self.handle, ProtocolVersion::RESP3).await {
+            Ok(connection) => connection,
+            Err(error) if error.is_io_error() => return Err(setup_error(&error)),
+            Err(_) => {
+                let connection = log_in(sentinel, &self.handle, ProtocolVersion::RESP2).await;
+                return self.ask(connection.map_err(|error| setup_error(&error))?, false).await;
+            }
+        };
+        let commands = CHANNELS.map(|channel| cmd("SUBSCRIBE").arg(channel).take());
+        let subscribed = join_all(commands.iter().map(|command| connection.call(command, None)));
+        let (replies, answer) = join(subscribed, self.ask(connection.clone(), false)).await;
+        Ok(Answer { is_subscribed: replies.iter().all(|reply| matches!(reply, Ok(Value::Push { .. }))), ..answer? })
+    }
+
+    async fn ask(&self, sentinel: Connection, is_subscribed: bool) -> Result<Answer, Error> {
+        let (service, asked_at, messages) = (&self.service, self.handle.now(), sentinel.messages());
+        let (host, port) =
+            match sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
+                Value::ServerError(error) => Err(Error::Setup(format!("does not name a master: {error}").into())),
+                Value::Nil => Err(Error::Setup(format!("knows no master called {service:?}").into())),
+                address => redis::from_redis_value(address).map_err(|_| Error::Setup("names no address".into())),
+            }?;
+        Ok(Answer { master: Address::Tcp { host, port }, sentinel, asked_at, messages, is_subscribed })
     }
 }
 
