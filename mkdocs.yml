@@ -59,6 +59,7 @@ nav:
   - Command line: cli.md
   - Operations:
       - Running the servers: operating.md
+      - One server with failover: failover.md
       - Sentinel and clusters: reach.md
       - Security: security.md
   - Safety:

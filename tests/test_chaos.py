@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos import Chaos
+from chaos_failover import measure
 
 
 @pytest.mark.once
@@ -16,3 +17,8 @@ def test_no_update_under_the_lock_is_lost(record_property):
     assert report.updates > 20
     assert sum(report.faults.values()) > 10
     assert report.lost == 0
+
+
+def test_overlaps_and_the_time_without_a_holder_are_counted_within_a_period():
+    holds = [(8, 13), (9, 10), (11, 12), (12.5, 14), (14, 15), (18, 25), (21, 22)]
+    assert measure(holds, 10, 20) == (2, 3)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 import pytest
 
-from redlock import AsyncRedlock, LockContended, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, CannotObtainLock, LockContended, QuorumUnavailable, Redlock
 from support.command import redlock_
 from support.drivers import Driver
 from support.locks import PROMPT, TTL, occupy
@@ -111,6 +112,18 @@ def test_a_grant_whose_connection_died_does_not_count(scripted):
     keys = []
     with pytest.raises(QuorumUnavailable, match="connection closed"):
         manager(scripted(script)).acquire("r", TTL, timeout=0)
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_token_of_the_second_round_needs_the_replica_too(scripted, replicas):
+    def script(command):
+        if b"r::rlfence" in command.words:
+            return b"*3\r\n:1\r\n:%d\r\n$1\r\n7\r\n" % next(accepted)
+        return b":%d\r\n" % next(confirmed) if command.name == "WAIT" else None
+
+    accepted, confirmed = iter([0, 1]), iter([1, replicas])
+    with contextlib.nullcontext() if replicas else pytest.raises(CannotObtainLock):
+        assert manager(scripted(script)).acquire("r", TTL, timeout=0, fencing=True).token
 
 
 def test_wait_is_sent_before_the_grant_arrives(pair, through):
