@@ -67,7 +67,6 @@ nav:
       - How it works: how.md
       - Design: design.md
       - Simulation: simulation.md
-      - Constants: constants.md
   - FAQ and troubleshooting: faq.md
   - Reference:
       - API: api.md

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from redlock import Lease, Lock, LockContended, LockLost, QuorumUnavailable, Sighting
+from redlock import Lease, Lock, LockContended, LockLost, MasterView, QuorumUnavailable
 from redlock._redlock import now
 from support.faces import Blocking
 from support.locks import PROMPT, TTL, flush, held, manager, nothing_left, occupy, refusal, warm
@@ -518,7 +518,7 @@ def test_inspect_shows_the_holder_and_the_remaining_time(servers, dlm):
         wait_until(lambda: held(servers) == [lease.key] * 3)
         assert dlm.locked("r") is True
         seen = dlm.inspect("r")
-        assert all(isinstance(each, Sighting) for each in seen)
+        assert all(isinstance(each, MasterView) for each in seen)
         assert [each.master for each in seen] == [name for name, _ in lease.masters]
         assert {each.holder for each in seen} == {lease.holder}
         assert all(0 < each.ttl_ms <= TTL for each in seen)

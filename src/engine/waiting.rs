@@ -29,6 +29,8 @@ use crate::wire::script::Grant;
 use WatchCoverage::{Behind, Broken, Watching};
 
 /// How long a waiter relies on notifications, at most. A server may lose one.
+///
+/// In 3,000 simulated worlds, a quarter of this cost 11 % more commands, for waits that were 2 % shorter.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often one wait joins a queue. After that, it does without a queue.

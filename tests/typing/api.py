@@ -28,7 +28,6 @@ from redlock import (
     MultipleRedlockException,
     QuorumUnavailable,
     Redlock,
-    Sighting,
     Stats,
     __version__,
 )
@@ -158,7 +157,6 @@ if attempt.lock:
 manager.try_unlock(attempt.lock)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 assert_type(manager.locked("resource"), bool)
-views: list[Sighting] = manager.inspect("resource")  # the old name
 for view in manager.inspect("resource"):
     assert_type(view, MasterView)
     assert_type(view.holder, str | None)
