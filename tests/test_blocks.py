@@ -70,6 +70,14 @@ def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, c
     assert caplog.text.count("is lost") == 1
 
 
+def test_release_waits_for_the_master_that_decides_whether_the_lock_was_lost(face, servers, through):
+    slow = through(servers[2])
+    with pytest.raises(LockLost), face([*servers[:2], slow]).acquire("r", TTL):
+        wait_until(lambda: all(held(servers)))
+        occupy(servers[1:])
+        slow.delay = 0.1
+
+
 def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
     dlm = manager(servers)
     dlm.unlock_script = 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end'

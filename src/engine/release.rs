@@ -61,6 +61,19 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 /// This never fails: the answers show what each master said, or that it did not answer. Source: "Releasing the lock" in
 /// the Redis documentation.
 pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
+    release_until(masters, claim, |_| true).await
+}
+
+/// Does [`release`], and also waits until the answers decide [`was_held`]: the first quorum of them may disagree.
+pub async fn release_and_verify(masters: &Masters, claim: &Arc<Claim>, quorum: usize) -> Vec<Answer> {
+    let is_decided = move |answers: &[Answer]| {
+        answers.iter().filter(|answer| **answer == Ok(Release::Released)).count() >= quorum
+            || !was_held(answers, quorum)
+    };
+    release_until(masters, claim, is_decided).await
+}
+
+async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl Fn(&[Answer]) -> bool) -> Vec<Answer> {
     let claim = &masters.known(claim);
     claim.begin_release();
     let quorum = quorum::majority(masters.len());
@@ -69,7 +82,7 @@ pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
     let elsewhere: Vec<_> =
         (0..masters.len()).filter(|&index| claim.unanswered_at(index) > masters[index].unanswered(claim)).collect();
     owe_releases(masters, claim, elsewhere.iter().copied(), false);
-    let answers = release_where(masters, claim, |index, master| {
+    let answers = release_where(masters, claim, is_decided, |index, master| {
         if elsewhere.contains(&index) && master.unanswered(claim) == 0 {
             ReleaseMode::OtherSession
         } else if claim.cannot_be_at(index) {
@@ -131,10 +144,12 @@ pub(super) fn unconfirmed(answers: &[Answer]) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Releases `claim`, and treats each master as `release_mode` says. Returns at the same moment as [`release`].
+/// Releases `claim`, and treats each master as `release_mode` says. Returns at the same moment as [`release`], or
+/// later if the answers disagree and `is_decided` wants more of them.
 pub(super) async fn release_where(
     masters: &Masters,
     claim: &Arc<Claim>,
+    is_decided: impl Fn(&[Answer]) -> bool,
     release_mode: impl Fn(usize, &Master) -> ReleaseMode,
 ) -> Vec<Answer> {
     let (quorum, handle) = (quorum::majority(masters.len()), masters.handle());
@@ -166,6 +181,9 @@ pub(super) async fn release_where(
     // A confirmation to another session wakes no task of this one, so look for it regularly.
     while !is_confirmed(&fanout) && !fanout.rest.is_empty() {
         select(pin!(fanout.take_until(is_confirmed)), handle.sleep(CONFIRMED_CHECK_INTERVAL)).await;
+    }
+    if fanout.answers.contains(&Ok(Release::Absent)) {
+        fanout.take_until(|fanout| elsewhere.is_empty() && is_decided(&fanout.answers)).await;
     }
     if !fanout.rest.is_empty() {
         // Masters that are as near as the quorum answer in half the time again. The caller does not wait for one that

@@ -17,7 +17,7 @@ use futures_util::task::AtomicWaker;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::extend;
-use crate::engine::release::{self, release};
+use crate::engine::release::{self, release_and_verify};
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::Claim;
@@ -128,7 +128,7 @@ impl SharedLease {
         if !self.with(|state| state.begin_release(masters.handle().now())) {
             return None;
         }
-        let answers = release(masters, &self.claim).await;
+        let answers = release_and_verify(masters, &self.claim, self.quorum).await;
         self.with(|state| state.end_release(release::was_held(&answers, self.quorum)));
         Some(answers)
     }

@@ -288,12 +288,19 @@ impl Attempt {
     /// be wrong or late, but a release does no harm.
     async fn undo(&self, masters: &Masters, votes: &[Vote]) {
         self.claim.begin_release();
-        let answers = release_where(masters, &self.claim, |index, _| match &votes[index] {
-            _ if self.claim.cannot_be_at(index) => ReleaseMode::Skip,
-            // A master that has answered for some of many resources is working, not hung.
-            Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => ReleaseMode::FireAndForget,
-            _ => ReleaseMode::Wait,
-        })
+        let answers = release_where(
+            masters,
+            &self.claim,
+            |_| true,
+            |index, _| match &votes[index] {
+                _ if self.claim.cannot_be_at(index) => ReleaseMode::Skip,
+                // A master that has answered for some of many resources is working, not hung.
+                Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => {
+                    ReleaseMode::FireAndForget
+                }
+                _ => ReleaseMode::Wait,
+            },
+        )
         .await;
         // A `SET` that is on its way still arrives.
         owe_releases(masters, &self.claim, unconfirmed(&answers), true);
