@@ -61,6 +61,7 @@ impl Client {
             quorum: self.quorum,
             tries: if timeout.is_some() { u64::MAX } else { 1 },
             retry_delay: Duration::from_millis(200),
+            full_pauses: false,
             timeout,
             script: Arc::default(),
             key: None,

@@ -7,9 +7,8 @@ use rand::{Rng, RngExt};
 /// The pauses between the tries of one call: one less than there are tries. Each is random, between half the delay and
 /// the delay.
 ///
-/// redlock-py pauses for the whole delay each time, and also after the last try. With equal pauses, contenders try at
-/// the same time again and again, and split the votes. "Retry on failure" in the Redis documentation asks for a random
-/// delay.
+/// With equal pauses, contenders try at the same time again and again. "Retry on failure" in the Redis documentation
+/// asks for a random delay.
 #[derive(Debug)]
 pub struct Pauses<R> {
     left: u64,

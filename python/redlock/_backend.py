@@ -491,13 +491,15 @@ class EngineBackend(Backend[Engine]):
     ) -> Grant | list[Vote]:
         ttl, drift = ttl_and_drift(ttl, self.drift_factor)
         names = self.encoded(resources)
-        tries, delay, timeout = retry
+        tries, delay, timeout, full_pauses = retry
         if tries < 1 or ttl <= drift:
             return []
         script = self._own_script
         if self.new_key is None:
             return self._run(
-                Operation.acquire(names, ttl, self.quorum, drift, tries, delay, timeout, script, None, fencing, owner)
+                Operation.acquire(
+                    names, ttl, self.quorum, drift, tries, delay, timeout, script, None, fencing, owner, full_pauses
+                )
             )
         votes: list[Vote] = []
         end = None if timeout is None else now() + timeout

@@ -412,7 +412,9 @@ class AsyncEngineBackend(AsyncBackend[Engine]):
             return Operation.release(names, outcome.key, self._own_script) if isinstance(outcome, Held) else None
 
         script = self._own_script
-        operation = Operation.acquire(names, times[0], self.quorum, times[1], *retry, script, key, fencing, owner)
+        operation = Operation.acquire(
+            names, times[0], self.quorum, times[1], *retry[:3], script, key, fencing, owner, retry.full_pauses
+        )
         rest: Operation[Held | list[Vote]] | None = operation
         outcome: Held | list[Vote] = []
         while rest:

@@ -232,11 +232,13 @@ class RetryPolicy(NamedTuple):
         tries: how often the masters are asked at most.
         delay: the longest pause between two tries, in seconds.
         timeout: seconds for all tries and pauses together; ``None``: no limit.
+        full_pauses: as in redlock-py, each pause takes all of ``delay``, and one follows the last try.
     """
 
     tries: int
     delay: float
     timeout: float | None = None
+    full_pauses: bool = False
 
     @classmethod
     def of(

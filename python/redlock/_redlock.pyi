@@ -274,6 +274,7 @@ class Operation(Generic[_T_co]):
         key: bytes | None = None,
         fencing: bool = False,
         owner: bytes | None = None,
+        full_pauses: bool = False,
     ) -> Operation[Held | list[Vote]]:
         """Acquire all resources with one key, or none of them.
 
@@ -283,12 +284,13 @@ class Operation(Generic[_T_co]):
             quorum: how many masters must grant the lock.
             drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
             tries: how often to try; at least once.
-            retry_delay: the longest pause between two tries, in seconds. Each pause is random.
+            retry_delay: the longest pause between two tries, in seconds.
             timeout: seconds for all tries and pauses together; ``None``: no limit.
             unlock_script: the script that releases the lock; ``None``: :data:`UNLOCK_SCRIPT`.
             key: the caller's own key; ``None``: each try has a new random key.
             fencing: get a fencing token as well. The masters must run scripts for this.
             owner: what stands before the random part of a new key.
+            full_pauses: as in redlock-py, each pause takes all of ``retry_delay``, and one follows the last try.
 
         Returns:
             The lock; otherwise each master's vote in the last round: granted, refused, not asked, not awaited (the

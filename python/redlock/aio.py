@@ -477,7 +477,7 @@ class AsyncRedlock:
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
         self._check_open()
-        retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay))
+        retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay), full_pauses=True)
         backend = self._backend()
         return backend.lock_of(resource, await backend.acquire((resource,), milliseconds(ttl), retry))
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::FusedFuture;
+use futures_util::future::{FusedFuture, select};
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::quorum;
 use crate::wire::script::Grant;
 
-/// Tries up to `request.tries` rounds with jittered pauses between them, until `request.timeout` has passed. `Err` has
+/// Tries up to `request.tries` rounds with pauses between them, until `request.timeout` has passed. `Err` has
 /// the answers of each master in the last round that was not cut short.
 ///
 /// If the caller cancels, this returns after everything taken so far is released.
@@ -30,6 +30,8 @@ pub async fn acquire(masters: &Masters, request: &Request, mut cancel: Cancel) -
 #[derive(Debug, Clone)]
 pub struct Call {
     start: Instant,
+    /// When the last round began.
+    asked_at: Option<Instant>,
     /// What each master answered in the last round, if there was one.
     votes: Option<Vec<Vote>>,
     /// The greatest fencing token that any master has reported.
@@ -43,7 +45,7 @@ impl Call {
     #[must_use]
     pub fn new(masters: &Masters, request: &Request) -> Self {
         masters.iter().for_each(|master| master.note_ttl(request.ttl_ms));
-        Self { start: masters.handle().now(), votes: None, highest_seen: 0, is_reconnected: false }
+        Self { start: masters.handle().now(), asked_at: None, votes: None, highest_seen: 0, is_reconnected: false }
     }
 
     /// Asks once, without waiting. Returns `None` if the caller has to wait.
@@ -77,6 +79,15 @@ impl Call {
         // Leave the queue before the caller continues.
         drop(waiting);
         masters.handle().sleep(Duration::ZERO).await;
+        if request.full_pauses && !cancel.is_terminated() {
+            // The last try is made even if others are ahead in the queue: they may be dead.
+            if self.asked_at < Some(request.after_pauses(self.start, request.tries.saturating_sub(1)))
+                && let Some(result) = self.ask(masters, request, None, &mut cancel).await
+            {
+                return result;
+            }
+            select(masters.handle().sleep_until(request.after_pauses(self.start, request.tries)), cancel).await;
+        }
         Err(self.votes.unwrap_or_else(|| masters.presumed()))
     }
 
@@ -91,6 +102,7 @@ impl Call {
     ) -> Option<Result<Held, Vec<Vote>>> {
         let timeout_at = request.timeout_at(self.start);
         loop {
+            self.asked_at = Some(masters.handle().now());
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let votes = match round(masters, request, first_master, timeout_at, &mut self.highest_seen, cancel).await {
                 Ok(held) => return Some(Ok(held)),
@@ -105,7 +117,8 @@ impl Call {
                 self.is_reconnected = true;
                 continue;
             }
-            if cancel.is_terminated() || request.tries <= 1 || lacks_fencing_quorum(&votes, request.quorum) {
+            let has_pause = request.tries > 1 || request.full_pauses;
+            if cancel.is_terminated() || !has_pause || lacks_fencing_quorum(&votes, request.quorum) {
                 return Some(Err(votes));
             }
             self.votes = Some(votes);

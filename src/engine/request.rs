@@ -27,6 +27,9 @@ pub struct Request {
     pub tries: u64,
     /// The longest pause between two rounds. If there are many tries, a pause takes a few round trips at least.
     pub retry_delay: Duration,
+    /// Whether the call has the timing of redlock-py's `lock`: each pause takes all of `retry_delay`, and one follows
+    /// the last round. Callers choose their tries to outlast a holder, and call it in loops without a pause.
+    pub full_pauses: bool,
     /// How long all rounds and pauses may take together. `None` means no limit.
     pub timeout: Option<Duration>,
     /// The script that releases the lock.
@@ -46,6 +49,12 @@ impl Request {
     #[must_use]
     pub fn timeout_at(&self, start: Instant) -> Instant {
         start.after(self.timeout.unwrap_or(Duration::MAX))
+    }
+
+    /// When a call that began at `start` has had the time for this many full pauses, or its timeout.
+    pub(super) fn after_pauses(&self, start: Instant, pauses: u64) -> Instant {
+        let pauses = u32::try_from(pauses).unwrap_or(u32::MAX);
+        start.after(self.retry_delay.saturating_mul(pauses)).min(self.timeout_at(start))
     }
 
     /// Whether the caller may wait for a lock that another client holds.

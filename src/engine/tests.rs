@@ -27,6 +27,7 @@ pub(super) fn request() -> Request {
         quorum: 2,
         tries: 3,
         retry_delay: Duration::from_millis(200),
+        full_pauses: false,
         timeout: None,
         script: Arc::default(),
         key: None,

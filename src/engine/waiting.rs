@@ -176,6 +176,9 @@ impl<'a> Waiting<'a> {
     /// How long a pause must be so that this client can join the queue and watch the lock. Without this, a client that
     /// is far away would never do so. If the call has few tries, they are more important.
     fn min_pause(&self) -> Duration {
+        if self.request.full_pauses {
+            return self.request.retry_delay;
+        }
         let round_trip = self.masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
         (round_trip * PAUSE_ROUND_TRIPS).min(self.pauses.rest() / 1000)
     }

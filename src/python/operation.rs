@@ -39,7 +39,7 @@ pub(super) enum Kind {
 impl Operation {
     #[staticmethod]
     #[pyo3(signature = (resources, ttl_ms, quorum, drift_ms, tries, retry_delay, timeout = None, unlock_script = None,
-        key = None, fencing = false, owner = None))]
+        key = None, fencing = false, owner = None, full_pauses = false))]
     #[expect(clippy::too_many_arguments, reason = "one call, one crossing of the border")]
     fn acquire(
         resources: Vec<Vec<u8>>,
@@ -53,6 +53,7 @@ impl Operation {
         key: Option<Vec<u8>>,
         fencing: bool,
         owner: Option<Vec<u8>>,
+        full_pauses: bool,
     ) -> PyResult<Self> {
         let request = Request {
             resources: some(resources)?,
@@ -61,6 +62,7 @@ impl Operation {
             quorum,
             tries,
             retry_delay: seconds("retry_delay", retry_delay)?,
+            full_pauses,
             timeout: timeout.map(|timeout| seconds("timeout", timeout)).transpose()?,
             script: script(unlock_script),
             key,

@@ -140,6 +140,7 @@ impl<'a> Harness<'a> {
             quorum: majority(self.masters),
             tries: TRIES,
             retry_delay: Duration::from_millis(50),
+            full_pauses: false,
             timeout: None,
             script: Arc::new(UnlockScript::default()),
             key: None,

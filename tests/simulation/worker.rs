@@ -126,6 +126,7 @@ impl World {
             quorum: quorum::majority(self.nodes.len()),
             tries: self.plan.tries,
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
+            full_pauses: false,
             timeout: self.plan.timeout.map(Duration::from_nanos),
             script: Arc::default(),
             key: None,
