@@ -40,6 +40,10 @@ pub fn round_timeout(ttl_ms: u64, allowed: Duration) -> Duration {
 /// How long one answer of one master is waited for, if the caller does not set a timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long one call waits for silent masters without which it cannot decide, if the caller does not set a timeout.
+/// Source: the default `socket_timeout` of redis-py 8.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// What the votes so far decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {

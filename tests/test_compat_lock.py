@@ -473,16 +473,13 @@ def test_pauses_with_clients_are_jittered_and_none_follows_the_last_try(monkeypa
     assert len(set(pauses)) > 15
 
 
-def test_pauses_of_the_engine_are_jittered_and_none_follows_the_last_try(scripted):
+def test_a_full_pause_follows_each_try_of_lock(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
-    assert Redlock([server.url], 4, 0.2).lock("r", TTL) is False
-    at = [command.at for command in server.named("SET")]
-    gaps = [after - before for before, after in itertools.pairwise(at)]
-    assert len(gaps) == 3
-    assert all(gap > 0.09 for gap in gaps)
     start = time.monotonic()
-    assert Redlock([server.url], 1, 30).lock("r", TTL) is False
-    assert time.monotonic() - start < PROMPT
+    assert Redlock([server.url], 4, 0.2).lock("r", TTL) is False
+    assert time.monotonic() - start >= 0.8
+    at = [command.at for command in server.named("SET")]
+    assert [after - before >= 0.2 for before, after in itertools.pairwise(at)] == [True] * 3
 
 
 def test_lock_keys_do_not_depend_on_the_random_seed(masters, manage):

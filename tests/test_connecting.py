@@ -54,7 +54,7 @@ def lock_in_some_call(dlm):
 
 def test_connecting_to_distant_masters_continues_over_several_calls(masters, far):
     servers = masters(3)
-    dlm = manager(far(servers), retry_count=1)
+    dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)], 1)
     lock = lock_in_some_call(dlm)
     assert lock
     assert is_held(servers, lock)
@@ -64,7 +64,7 @@ def test_connecting_to_distant_masters_continues_over_several_calls(masters, far
 
 def test_connecting_to_distant_masters_continues_over_the_tries_of_one_call(masters, far):
     servers = masters(3)
-    lease = Redlock([proxy.url for proxy in far(servers)]).acquire("r", TTL, timeout=10)
+    lease = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)]).acquire("r", TTL, timeout=10)
     lease.release()
     nothing_left(servers)
 

@@ -16,6 +16,7 @@ import pytest
 
 from redlock import Lock
 from support.locks import TTL, held, manager, nothing_left
+from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
@@ -107,3 +108,84 @@ def test_redlock_py_does_not_unlock_our_lock_with_a_wrong_key(masters, theirs):
     mine = ours.lock("r", TTL)
     theirs("wrong", servers)
     assert held(servers).count(mine.key) >= 2
+
+
+# -- timing, and the end of a process: each program runs on redlock-py, on `Redlock` and on `AsyncRedlock` ------------
+
+PRELUDE = """
+import asyncio, os, sys, time, redis
+from redlock import {manager} as Redlock
+HOUR, urls = 3_600_000, sys.argv[1:]
+admin = redis.Redis.from_url(urls[0])
+async def main():
+{body}
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(params=["redlock-py", "Redlock", "AsyncRedlock"])
+def run(request):
+    """Runs a program, which asserts its own outcomes, to its end. Only `AsyncRedlock` keeps its ``await``."""
+    python = request.getfixturevalue("redlock_py") if request.param == "redlock-py" else sys.executable
+    is_async = request.param == "AsyncRedlock"
+
+    def run(places, *lines):
+        body = "\n".join(f"    {line if is_async else line.replace('await ', '')}" for line in lines)
+        program = PRELUDE.format(manager="AsyncRedlock" if is_async else "Redlock", body=body)
+        subprocess.run([python, "-c", program, *(place.url for place in places)], timeout=120, check=True)
+
+    return run
+
+
+def test_tries_outlast_a_holder(run, masters):
+    run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
+
+
+@pytest.mark.parametrize("tries", [1, 3])
+def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters, tries):
+    run(
+        masters(1),
+        "admin.set('r', 'another', px=1200)",
+        "refusals = 0",
+        f"while not await Redlock(urls, {tries}).lock('r', HOUR): refusals += 1",
+        f"assert refusals <= 6 / {tries} + 1, refusals",
+    )
+
+
+@pytest.mark.parametrize(
+    "count, dlm, stall",
+    [
+        (1, "Redlock([urls[0] + '?socket_timeout=5'], 1)", 1000),
+        (1, "Redlock(urls, 3)", 2500),
+        (3, "Redlock(urls, 1)", 1000),
+    ],
+)
+def test_lock_waits_for_stalled_servers_with_and_without_a_connection(run, masters, count, dlm, stall):
+    run(
+        masters(count),
+        f"dlm = {dlm}",
+        "for name in 'cold', 'warm':",
+        f"    for url in urls: redis.Redis.from_url(url).client_pause({stall})",
+        "    assert await dlm.lock(name, HOUR), name",
+    )
+
+
+def test_unlock_waits_for_the_only_server(run, masters):
+    servers = masters(1)
+    run(
+        servers,
+        "dlm = Redlock(urls)",
+        "lock = await dlm.lock('r', HOUR)",
+        "admin.client_pause(2000, all=False)",
+        "await dlm.unlock(lock)",
+        "os._exit(0)",
+    )
+    assert held(servers) == [None]
+
+
+@pytest.mark.parametrize("delay, end", [(0.01, "os._exit(0)"), (0.1, "return")])
+def test_a_short_script_leaves_its_lock_on_a_distant_master(run, servers, through, delay, end):
+    distant = through(servers[2])
+    distant.delay = delay
+    run([*servers[:2], distant], "assert await Redlock(urls).lock('r', HOUR)", end)
+    wait_until(lambda: all(held(servers)), what="the lock on all masters")

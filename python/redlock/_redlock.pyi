@@ -187,12 +187,6 @@ class Engine:
             many extensions took how long, for each bucket of ``_stats.BOUNDS``; and how many seconds they took in all.
         """
 
-    def expect_last_call(self) -> None:
-        """Note that the process ends after its next call. That call then also finishes what a quorum has decided.
-
-        The slower masters get as much time again as the quorum took, but at least 10 ms and at most 100 ms.
-        """
-
     @property
     def home(self) -> int:
         """Identifies the masters. Engines of the same process that share sessions have the same number."""

@@ -38,6 +38,8 @@ pub struct Call {
     highest_seen: u64,
     /// Whether connections that a NAT or firewall had dropped were replaced.
     is_reconnected: bool,
+    /// How long its rounds have taken since a master last refused the lock.
+    stalled: Duration,
 }
 
 impl Call {
@@ -45,7 +47,14 @@ impl Call {
     #[must_use]
     pub fn new(masters: &Masters, request: &Request) -> Self {
         masters.iter().for_each(|master| master.note_ttl(request.ttl_ms));
-        Self { start: masters.handle().now(), asked_at: None, votes: None, highest_seen: 0, is_reconnected: false }
+        Self {
+            start: masters.handle().now(),
+            asked_at: None,
+            votes: None,
+            highest_seen: 0,
+            is_reconnected: false,
+            stalled: Duration::ZERO,
+        }
     }
 
     /// Asks once, without waiting. Returns `None` if the caller has to wait.
@@ -102,9 +111,11 @@ impl Call {
     ) -> Option<Result<Held, Vec<Vote>>> {
         let timeout_at = request.timeout_at(self.start);
         loop {
-            self.asked_at = Some(masters.handle().now());
+            let asked_at = *self.asked_at.insert(masters.handle().now());
+            let budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
-            let votes = match round(masters, request, first_master, timeout_at, &mut self.highest_seen, cancel).await {
+            let round = round(masters, request, first_master, timeout_at, budget, &mut self.highest_seen, cancel);
+            let votes = match round.await {
                 Ok(held) => return Some(Ok(held)),
                 // The timeout may have cut this round short. Then the round before it tells more.
                 Err(votes) if masters.handle().now() >= timeout_at => {
@@ -112,6 +123,8 @@ impl Call {
                 }
                 Err(votes) => votes,
             };
+            let took = masters.handle().now().since(asked_at);
+            self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
             // A dropped connection is no answer of the master. There are new connections now, so ask again.
             if !self.is_reconnected && !cancel.is_terminated() && was_forgotten(&votes, request) {
                 self.is_reconnected = true;

@@ -71,12 +71,18 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let claim = masters.known(&request.claim);
     let _unfinished = masters.owed.unfinished(&claim, start);
 
-    let attempt = Arc::new(Attempt::new(masters, &claim, request, deadline));
     let is_extended = |answer: &Extension| *answer == Extension::Extended;
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
+    // A connection may be dead. So half of the validity is left for another try over a new one.
+    let left = request.valid_until.map_or(Duration::MAX, |until| until.since(start));
+    let stalled_at = start.after(masters.stall_timeout(&fanout, left.min(Duration::from_millis(request.ttl_ms))));
+    let attempt = Arc::new(Attempt::new(masters, &claim, request, deadline.max(stalled_at)));
     for (index, master) in masters.iter().enumerate() {
         fanout.ask(index, Arc::clone(&attempt).ask(Arc::clone(master), index));
     }
+    let deferral = masters.handle().deferrals().begin();
+    select(pin!(fanout.take_until(|fanout| !fanout.is_stalled())), masters.handle().sleep_until(stalled_at)).await;
+    drop(deferral);
     select(pin!(fanout.take_until(is_over)), masters.handle().sleep_until(deadline)).await;
     // The process may have been stopped meanwhile, and find the answers only now. The holder may already know that the
     // lock is lost.
@@ -85,7 +91,7 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     if verdict == Verdict::Granted {
         claim.extend_until(expires_at);
         fanout.take_all().now_or_never(); // a master that has answered is owed nothing
-        masters.finish(start, fanout.take_all()).await;
+        masters.await_connecting(&mut fanout, request.ttl_ms).await;
     } else {
         attempt.has_failed.store(true, Ordering::Relaxed);
     }

@@ -77,6 +77,11 @@ impl<T> Fanout<T> {
         self.open.iter().filter(|&&is_open| is_open).count()
     }
 
+    /// Whether only silence keeps the question open: no master has disagreed.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.verdict() == Verdict::Open && self.answers.iter().flatten().all(self.agrees)
+    }
+
     /// What the answers so far decide.
     pub(super) fn verdict(&self) -> Verdict {
         let agreed = self.answers.iter().flatten().filter(|answer| (self.agrees)(answer)).count();

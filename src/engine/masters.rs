@@ -4,15 +4,14 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::select;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
 
-use crate::clock::Instant;
 use crate::engine::contention::{ContentionTracker, WaiterGuard};
+use crate::engine::fanout::Fanout;
 use crate::engine::owed::Owed;
 use crate::error::Error;
 use crate::key::{self, Key};
@@ -28,9 +27,8 @@ use crate::wire::script::Grant;
 /// Without a limit, the simulation found callers that split the votes again and again.
 const MAX_SPLITS: usize = 2;
 
-/// How much time the masters that were slower than the quorum get in the last call of a process.
-const MIN_FINISH: Duration = Duration::from_millis(10);
-const MAX_FINISH: Duration = Duration::from_millis(100);
+/// How long the first lock of a process waits for masters that are still connecting, at most.
+const MAX_CONNECTING_WAIT: Duration = Duration::from_millis(100);
 
 /// How many leases are renewed at the same time, at most. After a pause of the process, all leases are due at once. The
 /// last answer must arrive before the first renewal that waits for it gives up. At 300 µs each, that takes 80 ms.
@@ -53,8 +51,6 @@ pub struct Masters {
     pub(super) owed: Arc<Owed>,
     pub(super) me: Weak<Self>,
     renewals: Semaphore,
-    /// Whether the process ends after this call. Then the call also finishes what a quorum has decided.
-    is_last_call: AtomicBool,
 }
 
 impl Deref for Masters {
@@ -80,7 +76,6 @@ impl Masters {
             owed,
             me: Weak::clone(me),
             renewals: Semaphore::new(MAX_RENEWALS),
-            is_last_call: AtomicBool::new(false),
         })
     }
 
@@ -88,12 +83,6 @@ impl Masters {
     #[must_use]
     pub const fn handle(&self) -> &Handle {
         &self.handle
-    }
-
-    /// Notes whether the process ends after this call. If it does, the call returns only after the other masters have
-    /// the decision of the quorum, too, unless they are much slower.
-    pub fn expect_last_call(&self, is_last_call: bool) {
-        self.is_last_call.store(is_last_call, Ordering::Relaxed);
     }
 
     /// Returns a key that no other client has.
@@ -114,6 +103,13 @@ impl Masters {
         quorum::round_timeout(ttl_ms, allowed.unwrap_or_default())
     }
 
+    /// How long a question that is about to be asked may stay open by silence alone. This is zero if all masters have
+    /// their own timeout, or if a suspect one is left out: the next try asks that one, and it may decide.
+    pub(super) fn stall_timeout<T>(&self, fanout: &Fanout<T>, ttl: Duration) -> Duration {
+        let waits = fanout.open() == self.len() && self.iter().any(|master| master.has_default_timeout());
+        if waits { quorum::STALL_TIMEOUT.min(ttl / 2) } else { Duration::ZERO }
+    }
+
     /// The longest TTL of any lock, as far as known.
     pub(super) fn longest_ttl(&self) -> Duration {
         self.first().map(|master| master.longest_ttl()).unwrap_or_default()
@@ -124,14 +120,18 @@ impl Masters {
         self.iter().filter(|master| master.is_healthy()).count() < quorum
     }
 
-    /// Waits for the slower masters if the process ends after this call, since nothing else would tell them the
-    /// decision. They have as much time again as the quorum took since `start`, but at least [`MIN_FINISH`] and at
-    /// most [`MAX_FINISH`].
-    pub(super) async fn finish(&self, start: Instant, rest: impl Future<Output = ()>) {
-        if self.is_last_call.load(Ordering::Relaxed) {
-            let took = self.handle.now().since(start);
-            select(pin!(rest), self.handle.sleep(took.clamp(MIN_FINISH, MAX_FINISH))).await;
+    /// After the first grant in a process, waits for the masters that are still connecting: for 1 % of the TTL and
+    /// [`MAX_CONNECTING_WAIT`] at most. Job runners end with `_exit`, and a lock that only a bare majority has would
+    /// not survive the restart of one master.
+    pub(super) async fn await_connecting<T>(&self, fanout: &mut Fanout<T>, ttl_ms: u64) {
+        let is_late = |&index: &usize| self[index].health().is_new() && self[index].is_connecting();
+        let late: Vec<_> = (0..self.len()).filter(is_late).collect();
+        if !late.is_empty() {
+            let answered = fanout.take_until(|fanout| !late.iter().any(|&index| fanout.awaits(index)));
+            let timeout = MAX_CONNECTING_WAIT.min(Duration::from_millis(ttl_ms) / 100);
+            select(pin!(answered), self.handle.sleep(timeout)).await;
         }
+        self.iter().for_each(|master| master.health().mark_used());
     }
 
     /// Which masters a round that needs `quorum` of them asks and waits for, including connections that must be made
@@ -235,10 +235,7 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
-
     use futures_util::FutureExt;
-    use futures_util::future::BoxFuture;
     use rand::{SeedableRng, rngs::StdRng};
 
     use super::*;
@@ -328,17 +325,6 @@ mod tests {
         assert_eq!(explained, [Err(Error::Timeout), Err(Error::Closed), Ok(Grant::Granted)]);
         let explained = masters.explained(Verdict::Denied, votes());
         assert_eq!(explained, [Err(Error::NotAwaited), Err(Error::Closed), Ok(Grant::Granted)]);
-    }
-
-    #[test]
-    fn the_last_call_of_a_process_waits_for_slower_masters() {
-        let (session, _) = session();
-        let masters = &session.masters;
-        let returns_before =
-            |rest: BoxFuture<'_, ()>| masters.finish(masters.handle().now(), rest).now_or_never().is_some();
-        assert!(returns_before(pending().boxed()));
-        session.expect_last_call(true);
-        assert!(!returns_before(pending().boxed()) && returns_before(ready(()).boxed()));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! A session makes progress only while a caller drives it. So what a call leaves undone is written down here, and one
 //! task settles it, in a session of the driver or in that of the event loop.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::wire::claim::Claim;
 pub(super) const READ_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Something that one master is owed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Debt {
     /// The lock.
     pub claim: Arc<Claim>,
@@ -66,9 +66,9 @@ impl Debt {
         !self.is_settled(now) && master.quarantine().is_none()
     }
 
-    /// Whether this is a release that no session has sent to the master yet.
-    fn is_unsent(&self) -> bool {
-        self.kind == DebtKind::Release && !self.is_sent
+    /// Whether this must be done before the process ends: it is a lock that is held, or a release that was not sent.
+    fn is_pending(&self) -> bool {
+        if self.kind == DebtKind::Release { !self.is_sent } else { !self.claim.is_over() }
     }
 
     pub(super) fn is_settled(&self, now: Instant) -> bool {
@@ -110,7 +110,8 @@ struct Ledger {
     /// extension by key learns from this that it must not rely on that master.
     claims: HashMap<Vec<u8>, Vec<(Arc<Claim>, usize)>>,
     is_worked_on: bool,
-    unsent: usize,
+    /// The debts that are not finished, by their numbers.
+    open: BTreeMap<u64, Debt>,
     drained_at: Instant,
 }
 
@@ -121,8 +122,8 @@ pub(super) struct Unfinished {
     owed: Weak<Owed>,
     /// When this was written down. The task that settles debts may find it later.
     pub(super) since: Instant,
-    /// Whether this is a release that no session has sent yet.
-    is_unsent: bool,
+    /// The number of its debt in the ledger, if it is one.
+    number: Option<u64>,
     /// The master that is owed the lock or its extension, if this is such a debt.
     gets: Option<usize>,
 }
@@ -152,7 +153,7 @@ impl Drop for Unfinished {
         self.stop_owing();
         let Some(owed) = self.owed.upgrade() else { return };
         let mut ledger = lock(&owed.ledger);
-        ledger.unsent -= usize::from(self.is_unsent);
+        self.number.and_then(|number| ledger.open.remove(&number));
         let Some(claims) = ledger.claims.get_mut(&self.claim.key) else { return };
         if let Some(place) = claims.iter().position(|(claim, _)| Arc::ptr_eq(claim, &self.claim)) {
             claims[place].1 -= 1;
@@ -187,10 +188,10 @@ impl Owed {
         known.find(|known| known.is(claim)).map(Arc::clone)
     }
 
-    /// How many releases no session has sent yet. The process does not end before they are sent.
+    /// The locks and releases that masters must get before the process ends.
     #[must_use]
-    pub fn unsent(&self) -> usize {
-        lock(&self.ledger).unsent
+    pub fn pending(&self) -> Vec<Debt> {
+        lock(&self.ledger).open.values().filter(|debt| debt.is_pending()).cloned().collect()
     }
 
     /// Whether no thread holds the mutex of the ledger at this moment.
@@ -211,27 +212,26 @@ impl Owed {
 
     /// Keeps the lock in the ledger while the result exists, so that a release finds it by its key.
     pub(super) fn unfinished(self: &Arc<Self>, claim: &Arc<Claim>, now: Instant) -> Unfinished {
-        self.unfinished_with(claim, now, false, None)
+        self.unfinished_with(claim, now, None)
     }
 
-    fn unfinished_with(
-        self: &Arc<Self>,
-        claim: &Arc<Claim>,
-        now: Instant,
-        is_unsent: bool,
-        gets: Option<usize>,
-    ) -> Unfinished {
+    fn unfinished_with(self: &Arc<Self>, claim: &Arc<Claim>, now: Instant, debt: Option<&Debt>) -> Unfinished {
         let mut ledger = lock(&self.ledger);
         if ledger.claims.len() == ledger.claims.capacity() {
             ledger.tidy(now);
         }
-        ledger.unsent += usize::from(is_unsent);
+        let gets = debt.filter(|debt| debt.kind != DebtKind::Release).map(|debt| debt.master);
+        let number = debt.map(|debt| {
+            let number = ledger.open.last_key_value().map_or(0, |(last, _)| last + 1);
+            ledger.open.insert(number, debt.clone());
+            number
+        });
         let claims = ledger.claims.entry(claim.key.clone()).or_default();
         match claims.iter_mut().find(|(known, _)| Arc::ptr_eq(known, claim)) {
             Some((_, count)) => *count += 1,
             None => claims.push((Arc::clone(claim), 1)),
         }
-        Unfinished { claim: Arc::clone(claim), owed: Arc::downgrade(self), since: now, is_unsent, gets }
+        Unfinished { claim: Arc::clone(claim), owed: Arc::downgrade(self), since: now, number, gets }
     }
 
     /// Writes down debts. Returns whether the caller must start a task in this session that settles them.
@@ -242,10 +242,7 @@ impl Owed {
         if debts.is_empty() {
             return false;
         }
-        let unfinished = |debt: &Debt| {
-            let gets = (debt.kind != DebtKind::Release).then_some(debt.master);
-            self.unfinished_with(&debt.claim, now, debt.is_unsent(), gets)
-        };
+        let unfinished = |debt: &Debt| self.unfinished_with(&debt.claim, now, Some(debt));
         let unfinished: Vec<_> = debts.iter().map(unfinished).collect();
         let is_urgent = debts.iter().any(|debt| !debt.is_sent);
         let mut ledger = lock(&self.ledger);
@@ -414,19 +411,21 @@ mod tests {
     }
 
     #[test]
-    fn releases_that_no_session_has_sent_are_counted() {
+    fn held_locks_and_unsent_releases_are_pending() {
         let (owed, claim) = (Arc::new(Owed::default()), claim("key"));
-        for (kind, is_sent, unsent) in [
+        for (kind, is_sent, pending) in [
             (DebtKind::Release, false, 1),
             (DebtKind::Release, true, 1),
-            (DebtKind::Lock(None), false, 1),
-            (DebtKind::Release, false, 2),
+            (DebtKind::Lock(None), false, 2),
+            (DebtKind::Release, false, 3),
         ] {
             owed.add(debt(&claim, kind, is_sent), START);
-            assert_eq!(owed.unsent(), unsent);
+            assert_eq!(owed.pending().len(), pending);
         }
+        claim.begin_release();
+        assert_eq!(owed.pending().len(), 2);
         drop(owed.take());
-        assert_eq!(owed.unsent(), 0);
+        assert!(owed.pending().is_empty());
     }
 
     #[test]

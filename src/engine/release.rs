@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
-use crate::quorum;
+use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::Claim;
 use crate::wire::script::{self, CompareAndDelete, Release};
@@ -82,7 +82,8 @@ async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl F
     let elsewhere: Vec<_> =
         (0..masters.len()).filter(|&index| claim.unanswered_at(index) > masters[index].unanswered(claim)).collect();
     owe_releases(masters, claim, elsewhere.iter().copied(), false);
-    let answers = release_where(masters, claim, is_decided, |index, master| {
+    let left = claim.until().map_or(Duration::MAX, |until| until.since(masters.handle().now()));
+    let answers = release_where(masters, claim, quorum::STALL_TIMEOUT.min(left / 2), is_decided, |index, master| {
         if elsewhere.contains(&index) && master.unanswered(claim) == 0 {
             ReleaseMode::OtherSession
         } else if claim.cannot_be_at(index) {
@@ -146,9 +147,12 @@ pub(super) fn unconfirmed(answers: &[Answer]) -> impl Iterator<Item = usize> {
 
 /// Releases `claim`, and treats each master as `release_mode` says. Returns at the same moment as [`release`], or
 /// later if the answers disagree and `is_decided` wants more of them.
+///
+/// Silent masters have `stall_timeout` for their answers, if no quorum is free of the lock without them.
 pub(super) async fn release_where(
     masters: &Masters,
     claim: &Arc<Claim>,
+    stall_timeout: Duration,
     is_decided: impl Fn(&[Answer]) -> bool,
     release_mode: impl Fn(usize, &Master) -> ReleaseMode,
 ) -> Vec<Answer> {
@@ -171,6 +175,15 @@ pub(super) async fn release_where(
         }
     }
     let start = handle.now();
+    if !stall_timeout.is_zero() {
+        let needed =
+            quorum.saturating_sub(fanout.answers.iter().filter(|answer| **answer == Err(Error::NotSent)).count());
+        let is_over = |fanout: &Fanout<Release>| {
+            quorum::verdict(fanout.answers.iter().flatten().count(), fanout.rest.len(), needed) != Verdict::Open
+        };
+        let _deferral = handle.deferrals().begin();
+        select(pin!(fanout.take_until(is_over)), handle.sleep(stall_timeout)).await;
+    }
     let is_confirmed = |fanout: &Fanout<Release>| {
         let elsewhere = elsewhere.iter().filter(|&&index| claim.is_released_at(index)).count();
         fanout.answers.iter().flatten().count() + elsewhere >= quorum

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{FusedFuture, select};
+use futures_util::future::select;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -26,19 +26,21 @@ use crate::wire::script::Grant;
 /// Runs one round. It asks every master at once, and the lock is held as soon as a quorum has granted it in time.
 /// Otherwise it releases the key everywhere, and `Err` has the answer of each master.
 ///
-/// `highest_seen` is the greatest fencing token that is known, before and after the round.
+/// `highest_seen` is the greatest fencing token that is known, before and after the round. `stall_budget` is how long
+/// the call may still wait for silent masters that it needs.
 pub(super) async fn round(
     masters: &Masters,
     request: &Request,
     first_master: Option<usize>,
     timeout_at: Instant,
+    stall_budget: Duration,
     highest_seen: &mut u64,
     cancel: &mut Cancel,
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
     let attempt = Arc::new(Attempt::new(masters, request, *highest_seen));
     let mut round = Round::new(masters, &attempt, request.quorum);
-    round.collect_votes(first_master, start, timeout_at, cancel).await;
+    select(pin!(round.collect_votes(first_master, start, timeout_at, stall_budget)), cancel).await;
     *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
     let (verdict, votes, token) = round.close();
 
@@ -70,30 +72,46 @@ impl<'a> Round<'a> {
         Self { masters, attempt, fanout: Fanout::new(quorum, masters.awaited(quorum), is_granted), token: None }
     }
 
-    /// Asks the masters, and takes their answers until they decide, the time is over, or the caller cancels.
+    /// Asks the masters, and takes their answers until they decide or the time is over.
     ///
     /// Under contention, this asks one master `first`. If that master refuses, it does not ask the others.
-    async fn collect_votes(&mut self, first: Option<usize>, start: Instant, timeout_at: Instant, cancel: &mut Cancel) {
+    async fn collect_votes(
+        &mut self,
+        first: Option<usize>,
+        start: Instant,
+        timeout_at: Instant,
+        stall_budget: Duration,
+    ) {
         let (masters, handle, ttl_ms) = (self.masters, self.masters.handle(), self.attempt.ttl_ms);
+        let stall_timeout = masters.stall_timeout(&self.fanout, Duration::from_millis(ttl_ms)).min(stall_budget);
+        let stalled_at = start.after(stall_timeout).min(timeout_at);
+        let mut deferral = Some(handle.deferrals().begin());
         // The masters that are asked second get the full time for an answer, too. Over a long distance, one round trip
         // may fit into that time where two do not.
         let deadline = |limit_ms| {
             let limit = start.after(Duration::from_millis(limit_ms)).min(timeout_at);
-            handle.sleep_until(handle.now().after(masters.round_timeout(ttl_ms)).min(limit))
+            handle.now().after(masters.round_timeout(ttl_ms)).min(limit)
         };
         if let Some(first) = first {
             self.ask(first);
             // If the first master does not answer, there must be time left to ask the others.
-            select(pin!(self.fanout.take_all()), select(deadline(ttl_ms / 4), &mut *cancel)).await;
+            select(pin!(self.fanout.take_all()), handle.sleep_until(deadline(ttl_ms / 4))).await;
         }
         let is_refused = self.fanout.answers.iter().flatten().any(|(grant, _)| *grant == Grant::Refused);
-        if is_refused || cancel.is_terminated() {
+        if is_refused {
             return;
         }
         (0..masters.len()).filter(|&index| Some(index) != first).for_each(|index| self.ask(index));
-        select(pin!(self.decide()), select(deadline(ttl_ms / 2), cancel)).await;
+        let (asked_at, mut deadline) = (handle.now(), deadline(ttl_ms / 2));
+        select(pin!(self.fanout.take_until(|fanout| !fanout.is_stalled())), handle.sleep_until(stalled_at)).await;
         if self.fanout.verdict() == Verdict::Granted {
-            masters.finish(start, self.fanout.take_all()).await;
+            deadline = deadline.max(stalled_at); // a fencing token may need the same masters again
+        } else {
+            deferral.take();
+        }
+        select(pin!(self.decide(asked_at)), handle.sleep_until(deadline)).await;
+        if self.fanout.verdict() == Verdict::Granted {
+            select(pin!(masters.await_connecting(&mut self.fanout, ttl_ms)), handle.sleep_until(deadline)).await;
         }
     }
 
@@ -108,8 +126,7 @@ impl<'a> Round<'a> {
 
     /// Takes answers until the round is decided. If the lock is granted, it then gets a fencing token, if one was asked
     /// for.
-    async fn decide(&mut self) {
-        let start = self.masters.handle().now();
+    async fn decide(&mut self, start: Instant) {
         self.fanout.decide().await;
         // Take the answers that are already here: a master that has answered is owed nothing.
         self.fanout.take_all().now_or_never();
@@ -291,6 +308,7 @@ impl Attempt {
         let answers = release_where(
             masters,
             &self.claim,
+            Duration::ZERO,
             |_| true,
             |index, _| match &votes[index] {
                 _ if self.claim.cannot_be_at(index) => ReleaseMode::Skip,

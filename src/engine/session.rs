@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::ContentionTracker;
-use crate::engine::owed::Owed;
+use crate::engine::owed::{DebtKind, Owed};
 use crate::master::Master;
 use crate::master::endpoint::Endpoint;
 use crate::master::health::Health;
@@ -48,9 +48,21 @@ impl Session {
         self.masters.handle()
     }
 
-    /// See [`Masters::expect_last_call`].
-    pub fn expect_last_call(&self, is_last_call: bool) {
-        self.masters.expect_last_call(is_last_call);
+    /// How many locks and releases must still be sent before the process ends. A master that is down, or that gives no
+    /// votes, is not waited for.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        let is_up = |master: &Master| master.quarantine().or_else(|| master.failure()).is_none_or(|why| why.is_slow());
+        self.masters.owed.pending().iter().filter(|debt| is_up(&self.masters[debt.master])).count()
+    }
+
+    /// Closes the session, and leaves the locks that masters still have to get to `heir`.
+    pub fn hand_over(self, heir: &Self) {
+        let mut debts = self.masters.owed.pending();
+        // The caller may use its own key again, and the heir would not know that a release has become wrong.
+        debts.retain(|debt| debt.kind != DebtKind::Release);
+        drop(self);
+        heir.masters.owe(debts);
     }
 
     /// Starts `operation`. It makes progress in each [`Session::turn`], whether a caller waits for it or not.

@@ -80,6 +80,7 @@ where
                 return Completion::Forked(why);
             }
             interrupted = Some(why);
+            session.handle().deferrals().clear();
             cancel.take().map(|cancel| cancel.send(()));
         }
     }

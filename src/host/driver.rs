@@ -15,7 +15,6 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::owed::Owed;
 use crate::engine::renew::{SharedLease, keep};
 use crate::engine::settle;
 use crate::engine::{Masters, Session};
@@ -35,7 +34,7 @@ const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Du
 
 /// At the end of a process, the release of all leases may take this many times the timeout of one answer. Leases that
 /// are not released by then are left behind.
-const EXIT_TIMEOUT_FACTOR: u32 = 10;
+const EXIT_TIMEOUT_FACTOR: u32 = 5;
 
 /// If a wait ends this much too late, that is not the masters' fault: the process was stopped, or had no processor.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
@@ -65,9 +64,6 @@ pub trait SessionSource: Send + Sync {
 
     /// Whether sessions that have nothing to do must be closed.
     fn is_closed(&self) -> bool;
-
-    /// What the masters are owed.
-    fn owed(&self) -> &Owed;
 
     /// The events that are to be logged.
     fn event_log(&self) -> &EventLog;
@@ -111,8 +107,8 @@ pub fn release_later(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> i
     current().post(Job { home, task: Task::Release(lease) }, Instant::default())
 }
 
-/// Releases all leases that are renewed, since the process is about to end. This waits for each next answer for
-/// `answer_timeout` at most, and for ten times that in all.
+/// Releases all leases that are renewed, and sends pending locks and releases, since the process is about to end. This
+/// waits for each next answer for `answer_timeout` at most, and for five times that in all.
 pub fn finish(answer_timeout: Duration) {
     current().finish(answer_timeout);
 }
@@ -324,7 +320,8 @@ impl Driver {
         while goes_on {
             let before = mailbox.at_work;
             let waits = |mailbox: &mut Mailbox| mailbox.is_in_use() && mailbox.at_work == before;
-            let waited = self.progress.wait_timeout_while(mailbox, answer_timeout, waits);
+            let waited =
+                self.progress.wait_timeout_while(mailbox, answer_timeout.min(end.since(BootClock.now())), waits);
             let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             goes_on = after.is_in_use() && !timeout.timed_out() && BootClock.now() < end;
             mailbox = after;
@@ -467,7 +464,8 @@ impl Lanes {
             }
         }
         if is_finishing {
-            lock(&self.driver.mailbox).at_work = self.list.iter().map(Lane::at_work).sum();
+            lock(&self.driver.mailbox).at_work =
+                self.list.iter().map(|lane| lane.at_work() + lane.session.pending()).sum();
             self.driver.progress.notify_all();
         }
     }
@@ -561,7 +559,7 @@ impl Lane {
 
     fn at_work(&self) -> usize {
         let is_flushing = self.home.is_closed() && self.session.awaits(None);
-        Arc::strong_count(&self.at_work) - 1 + usize::from(is_flushing) + self.home.owed().unsent()
+        Arc::strong_count(&self.at_work) - 1 + usize::from(is_flushing)
     }
 
     /// Whether there is something to do in this session, or may be soon.
@@ -571,7 +569,8 @@ impl Lane {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
         let is_waited_for = Arc::strong_count(&self.settles) + Arc::strong_count(&self.waits) > 2;
-        if at_work > 0 || (is_waited_for && !is_finishing) {
+        let is_needed = if is_finishing { self.session.pending() > 0 } else { is_waited_for };
+        if at_work > 0 || is_needed {
             self.idle_since = None;
             return true;
         }

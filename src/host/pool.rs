@@ -19,7 +19,6 @@ use crate::master::health::{EventLog, Health, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{self, Pid, getpid};
 use crate::runtime::Source;
-use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread::{self, ThreadId};
 use crate::sync::{Condvar, Mutex, lock};
 
@@ -53,8 +52,6 @@ pub struct ProcessPool {
     sessions: Mutex<Sessions>,
     /// Set when idle connections are no longer kept.
     closed: Arc<SetOnce<()>>,
-    /// Whether the process ends after its current call.
-    is_last_call: AtomicBool,
     /// Each thread at work holds a clone.
     at_work: Arc<()>,
     /// Signals that a session is back that was lent while it waited for answers.
@@ -218,7 +215,7 @@ impl ProcessPool {
         };
         let masters = endpoints.iter().map(|endpoint| (Arc::clone(endpoint), health(endpoint))).collect();
         let (contention, system, sessions) = (Arc::default(), System::default(), Mutex::default());
-        let (is_last_call, at_work) = (AtomicBool::new(false), Arc::default());
+        let at_work = Arc::default();
         let (back, child) = (Condvar::new(), OnceLock::new());
         Arc::new_cyclic(|me: &Weak<Self>| {
             let owed = Arc::new(Owed::new(Box::new(Home(Weak::clone(me)))));
@@ -231,7 +228,6 @@ impl ProcessPool {
                 system,
                 sessions,
                 closed: Arc::default(),
-                is_last_call,
                 at_work,
                 back,
                 child,
@@ -312,12 +308,6 @@ impl ProcessPool {
         }
     }
 
-    /// Notes that the process ends after its current call. Then the call returns only after it has finished what a
-    /// quorum has decided.
-    pub fn expect_last_call(&self) {
-        self.is_last_call.store(true, Ordering::Relaxed);
-    }
-
     /// How many calls wait for a lock.
     #[must_use]
     pub fn waiting(&self) -> usize {
@@ -368,9 +358,7 @@ impl ProcessPool {
     }
 
     fn session(&self, owed: Arc<Owed>) -> Session {
-        let session = Session::new(&self.masters, Arc::clone(&self.contention), owed, Arc::new(self.system.clone()));
-        session.expect_last_call(self.is_last_call.load(Ordering::Relaxed));
-        session
+        Session::new(&self.masters, Arc::clone(&self.contention), owed, Arc::new(self.system.clone()))
     }
 
     /// Makes the sessions of a forked child. This closes those that came with the fork, without sending a byte to the
@@ -412,10 +400,6 @@ impl SessionSource for ProcessPool {
 
     fn is_closed(&self) -> bool {
         self.closed.initialized()
-    }
-
-    fn owed(&self) -> &Owed {
-        &self.owed
     }
 
     fn event_log(&self) -> &EventLog {

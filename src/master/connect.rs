@@ -146,7 +146,7 @@ async fn log_in_over(
         driver,
         endpoint.address.clone(),
         handle,
-        endpoint.answer_timeout(),
+        endpoint.socket_timeout,
         invalidations,
         outstanding,
     ))

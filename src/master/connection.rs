@@ -17,6 +17,7 @@ use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::invalidations::{Invalidations, KeyInvalidated};
 use crate::net::bounded::Outstanding;
+use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::{Claim, Decision};
 use crate::wire::fence::Form;
@@ -46,6 +47,8 @@ struct Shared {
     address: Address,
     handle: Handle,
     timeout: Duration,
+    /// Whether the timeout is the default, which operations can defer.
+    is_deferrable: bool,
     capabilities: Mutex<Capabilities>,
     invalidations: Option<Arc<Invalidations>>,
     outstanding: Outstanding,
@@ -144,14 +147,14 @@ struct Life {
 
 impl Connection {
     /// Starts the `driver` of `connection`, which runs until the server closes the connection or it is given up.
-    /// `timeout` is how long the answer to one command is waited for. `invalidations` gets what the server pushes;
+    /// `timeout` is the caller's own limit for one answer, if any. `invalidations` gets what the server pushes;
     /// `None` if the server cannot push. `outstanding` counts the replies that are expected.
     pub fn new(
         connection: MultiplexedConnection,
         driver: impl Future<Output = ()> + Send + 'static,
         address: Address,
         handle: &Handle,
-        timeout: Duration,
+        timeout: Option<Duration>,
         invalidations: Option<Arc<Invalidations>>,
         outstanding: Outstanding,
     ) -> Self {
@@ -161,7 +164,8 @@ impl Connection {
             connection,
             address,
             handle: handle.clone(),
-            timeout,
+            timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
+            is_deferrable: timeout.is_none(),
             capabilities: Mutex::default(),
             invalidations,
             outstanding,
@@ -300,7 +304,13 @@ impl Connection {
         let (sent, absent) = (self.0.handle.now(), self.0.handle.unattended());
         let mut connection = self.0.connection.clone();
         let reply = std::pin::pin!(connection.send_packed_command(command));
-        match select(reply, self.0.handle.sleep_until(sent.after(self.0.timeout))).await {
+        let timeout = std::pin::pin!(async {
+            self.0.handle.sleep_until(sent.after(self.0.timeout)).await;
+            if self.0.is_deferrable {
+                self.0.handle.deferrals().ended().await;
+            }
+        });
+        match select(reply, timeout).await {
             Either::Left((Ok(value), _)) => {
                 let absent = self.0.handle.unattended().saturating_sub(absent);
                 let elapsed = self.0.handle.now().since(sent);
@@ -534,7 +544,7 @@ mod tests {
                 driver,
                 Address::Unix("s".into()),
                 executor.handle(),
-                ms(100),
+                Some(ms(100)),
                 None,
                 Outstanding::default(),
             );

@@ -88,6 +88,7 @@ pub struct Health {
     event_log: Arc<EventLog>,
     guards: Arc<Guards>,
     record: Mutex<Record>,
+    is_new: AtomicBool,
     history: Mutex<MasterHistory>,
 }
 
@@ -121,7 +122,25 @@ impl Health {
     /// A master that was not asked yet. It is assumed to be healthy.
     #[must_use]
     pub fn new(name: String, event_log: Arc<EventLog>, guards: Arc<Guards>) -> Self {
-        Self { name, event_log, guards, record: Mutex::default(), history: Mutex::default() }
+        Self {
+            name,
+            event_log,
+            guards,
+            is_new: AtomicBool::new(true),
+            record: Mutex::default(),
+            history: Mutex::default(),
+        }
+    }
+
+    /// Whether this process has not yet taken or extended a lock, with or without this master.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.is_new.load(Ordering::Relaxed)
+    }
+
+    /// Notes that it has.
+    pub fn mark_used(&self) {
+        self.is_new.store(false, Ordering::Relaxed);
     }
 
     /// The guards of the manager.

@@ -178,6 +178,18 @@ impl Master {
         self.seed.endpoint().answer_timeout()
     }
 
+    /// Whether the caller has not set that time.
+    #[must_use]
+    pub fn has_default_timeout(&self) -> bool {
+        self.seed.endpoint().socket_timeout.is_none()
+    }
+
+    /// What all sessions know about it.
+    #[must_use]
+    pub fn health(&self) -> &Health {
+        &self.health
+    }
+
     /// How long it usually takes to answer over its present connections.
     #[must_use]
     pub fn round_trip_time(&self) -> Duration {

@@ -1,11 +1,12 @@
 //! One server and the connection to it, which is made when it is needed.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::Shared;
+use futures_util::future::{Shared, select};
 use tokio::sync::oneshot;
 
 use crate::clock::Instant;
@@ -116,10 +117,14 @@ impl Node {
                 }
             }
         };
-        let made = match timeout {
-            Some(timeout) => self.handle.within(timeout, connecting).await,
-            None => Some(connecting.await),
+        let mut made = match timeout {
+            Some(timeout) => self.handle.within(timeout, connecting.clone()).await,
+            None => Some(connecting.clone().await),
         };
+        if made.is_none() && self.endpoint.socket_timeout.is_none() {
+            select(connecting.clone(), pin!(self.handle.deferrals().ended())).await;
+            made = connecting.peek().cloned();
+        }
         let Some(made) = made else {
             if let State::Connecting { is_late, .. } = &mut *lock(&self.state) {
                 *is_late = true;
@@ -209,7 +214,7 @@ impl Node {
     /// Makes a connection with one deadline for resolving, connecting, TLS and the handshake.
     async fn connect_in_time(&self) -> Result<Connection, Error> {
         let Self { endpoint, handle, health, .. } = self;
-        let connect = std::pin::pin!(async {
+        let connect = pin!(async {
             match &self.sentinels {
                 Some(sentinels) => sentinels.connect(endpoint, health).await,
                 None => connect_to(endpoint, handle, health).await,

@@ -109,11 +109,6 @@ impl Engine {
         self.pool.here().waiting()
     }
 
-    /// Notes that the process ends after its next call. That call then also finishes what a quorum has decided.
-    fn expect_last_call(&self) {
-        self.pool.here().expect_last_call();
-    }
-
     /// Keeps no idle connections from now on, unless another engine shares them. Operations still work.
     fn close(&self) {
         self.pool.close();

@@ -121,11 +121,13 @@ impl LoopSession {
 }
 
 /// The event loop was closed. The operations in progress are cancelled, and the releases are sent, but their answers
-/// are not waited for.
+/// are not waited for. The driver sends the locks that masters still have to get.
 impl Drop for LoopSession {
     fn drop(&mut self) {
         if !self.is_inherited() {
-            lock(&self.state).abandon();
+            let mut state = lock(&self.state);
+            state.abandon();
+            std::mem::replace(&mut state.session, self.home.new_session()).hand_over(&state.session);
         }
     }
 }

@@ -325,7 +325,8 @@ impl ExitGuard {
 
 impl Drop for ExitGuard {
     fn drop(&mut self) {
-        driver::finish(Duration::from_millis(100));
+        // Enough for a new connection and a command to another continent, or on a busy machine.
+        driver::finish(Duration::from_secs(1));
     }
 }
 

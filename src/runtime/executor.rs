@@ -13,6 +13,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::clock::Instant;
+use crate::runtime::deferrals::Deferrals;
 use crate::runtime::source::Source;
 use crate::runtime::{Alarm, Effects};
 use crate::sync::atomic::{AtomicBool, Ordering};
@@ -39,6 +40,7 @@ struct Shared {
     effects: Arc<dyn Effects>,
     random: Mutex<StdRng>,
     timers: Mutex<Timers>,
+    deferrals: Deferrals,
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
     sources: Mutex<Vec<Arc<Source>>>,
     attention: Mutex<Attention>,
@@ -68,6 +70,12 @@ impl Handle {
     /// Lends the session's random generator, which is for pauses and never for keys.
     pub fn with_random<T>(&self, use_it: impl FnOnce(&mut StdRng) -> T) -> T {
         use_it(&mut lock(&self.0.random))
+    }
+
+    /// What puts off the default timeouts of this session.
+    #[must_use]
+    pub fn deferrals(&self) -> &Deferrals {
+        &self.0.deferrals
     }
 
     /// The time now.
@@ -245,6 +253,7 @@ impl Executor {
             effects,
             random,
             timers: Mutex::default(),
+            deferrals: Deferrals::default(),
             spawned: Mutex::default(),
             sources: Mutex::default(),
             attention: Mutex::default(),

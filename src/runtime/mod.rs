@@ -4,6 +4,7 @@
 //! each [`Source`] what it is ready for, and runs the executor again.
 
 mod bell;
+mod deferrals;
 mod descriptor;
 mod effects;
 mod executor;
@@ -13,6 +14,7 @@ mod source;
 pub(crate) mod tests;
 
 pub use bell::{Bell, Rung, bell};
+pub use deferrals::{Deferral, Deferrals};
 pub use descriptor::Descriptor;
 pub use effects::{Alarm, Effects, Stream};
 pub(crate) use executor::lock;

@@ -329,10 +329,31 @@ fn a_release_does_not_overtake_the_set_of_another_session() {
 }
 
 #[test]
+fn a_call_waits_for_a_silent_master_as_long_as_nothing_else_can_decide() {
+    let millis = |mut dialog: Dialog| {
+        (1..20_000).find(|_| {
+            dialog.harness.world.pass(Duration::from_millis(1));
+            dialog.harness.turn();
+            dialog.result.try_recv().is_ok()
+        })
+    };
+    assert_eq!(millis(Dialog::with(1, |request| (request.tries, request.ttl_ms) = (1, 60_000))), Some(5000));
+    assert_eq!(millis(Dialog::with(1, |request| (request.tries, request.ttl_ms) = (1, 3000))), Some(1500));
+    assert_eq!(millis(Dialog::with(1, |request| request.timeout = Some(Duration::from_secs(2)))), Some(2000));
+    let twice = Dialog::with(1, |request| (request.retry_delay, request.full_pauses) = (Duration::from_secs(1), true));
+    let took = millis(twice);
+    assert!(matches!(took, Some(6000..=6500)), "the second try has 500 ms at most: {took:?}");
+
+    let mut refused = Dialog::with(3, |request| request.tries = 1);
+    refused.expect(0, &[("SET r", "nil")]);
+    assert_eq!(millis(refused), Some(1000), "500 ms for the round, and 500 ms for its release");
+}
+
+#[test]
 fn a_failed_round_waits_for_its_release_only_where_the_master_has_answered() {
     let mut dialog = Dialog::with(1, |request| request.tries = 1);
     assert!(dialog.harness.session.awaits(None));
-    dialog.harness.world.pass(Duration::from_millis(500));
+    dialog.harness.world.pass(Duration::from_secs(5));
     dialog.harness.turn();
     assert!(dialog.result.try_recv().unwrap().is_err());
 

@@ -66,7 +66,9 @@ fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
 #[test]
 fn a_connection_that_comes_before_the_last_answer_carries_the_release() {
     let mut harness = silent(2);
-    let mut result = harness.session.start(|masters| async move { release(&masters, &claim()).await });
+    let (claim, now) = (claim(), harness.session.handle().now());
+    claim.confirm(now, now.after(1000 * MS));
+    let mut result = harness.session.start(|masters| async move { release(&masters, &claim).await });
     harness.turn();
     harness.pass(400 * MS);
     harness.greet_all(1);
@@ -158,35 +160,30 @@ fn nothing_is_owed_for_a_lock_that_others_hold() {
     assert!(!noted.0.load(Ordering::Relaxed), "the third master has answered like the other two");
 }
 
-/// Takes a lock while the third master is still connecting. Its connection is ready soon after the grant. Returns how
-/// many grants the caller is told of.
-fn grants_where_one_connects_late(is_last_call: bool) -> usize {
-    let mut harness = silent(3);
-    let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
-    let mut result = harness.session.start(|masters| async move {
-        masters.expect_last_call(is_last_call);
-        acquire(&masters, &request, cancel.fuse()).await
-    });
-    harness.turn();
-    for master in [0, 1] {
-        harness.greet_all(master);
-        harness.world.open(master, |connection| answer_all(connection, Says::Yes));
-    }
-    harness.turn();
-    assert_eq!(result.try_recv().is_err(), is_last_call);
-    harness.pass(5 * MS);
-    harness.greet_all(2);
-    harness.world.open(2, |connection| answer_all(connection, Says::Yes));
-    harness.turn();
-    let sent = harness.world.open(2, |connection| connection.names()).unwrap();
-    assert!(sent.contains(&"SET".to_owned()));
-    result.try_recv().map_or(0, |held| held.unwrap().votes.iter().filter(|vote| vote.is_ok()).count())
-}
-
 #[test]
-fn the_last_call_of_a_process_reaches_masters_that_connect_late() {
-    assert_eq!(grants_where_one_connects_late(true), 3);
-    assert_eq!(grants_where_one_connects_late(false), 0, "the call had ended before");
+fn only_the_first_lock_waits_for_a_master_that_is_connecting() {
+    for (ttl_ms, wait_ms) in [(2000, 20), (3_600_000, 100)] {
+        let mut harness = silent(3);
+        for is_first in [true, false] {
+            let (request, (_keep, cancel)) = (Request { ttl_ms, ..harness.request() }, oneshot::channel());
+            let mut result =
+                harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
+            harness.turn();
+            for master in [0, 1] {
+                if is_first {
+                    harness.greet_all(master);
+                }
+                harness.world.open(master, |connection| answer_all(connection, Says::Yes));
+            }
+            harness.turn();
+            if is_first {
+                harness.pass((wait_ms - 1) * MS);
+                assert!(result.try_recv().is_err());
+                harness.pass(MS);
+            }
+            assert!(result.try_recv().unwrap().is_ok());
+        }
+    }
 }
 
 /// An extension on one master.

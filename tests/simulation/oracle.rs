@@ -293,7 +293,7 @@ impl World {
     /// more.
     pub fn release_bound(&self) -> Nanos {
         let timeout = self.plan.socket_timeout;
-        2 * (timeout + 3 * timeout)
+        2 * (timeout + 3 * timeout) + self.plan.stall_timeout()
     }
 
     /// The longest time that a lock may take. Each try may wait for one master and then for all others. The releases of
@@ -303,7 +303,8 @@ impl World {
         if let Some(timeout) = self.plan.timeout {
             return timeout + if self.is_quick(ttl_ms) { 16 * self.plan.longest_delay() } else { self.release_bound() };
         }
-        self.plan.tries * (round + self.release_bound()) + (self.plan.tries - 1) * self.plan.retry_delay
+        let pauses = self.plan.tries - u64::from(!self.plan.has_full_pauses());
+        self.plan.tries * (round + self.release_bound()) + pauses * self.plan.retry_delay
     }
 
     /// Whether nothing ever goes wrong, and there is enough time for everything.

@@ -135,6 +135,16 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// How much longer a call may wait for silent masters. A `socket_timeout` of 500 ms stands for the default.
+    pub fn stall_timeout(&self) -> Nanos {
+        if self.socket_timeout == 500 * MS { 5 * SECOND } else { 0 }
+    }
+
+    /// Whether calls have the pauses of `lock()`.
+    pub fn has_full_pauses(&self) -> bool {
+        self.timeout.is_none() && self.tries % 2 == 1
+    }
+
     /// The longest TTL that an extension asks for, in milliseconds.
     pub fn longest_ttl_ms(&self) -> u64 {
         if self.mixes_ttls > 0.0 { 4 * self.ttl_ms } else { self.ttl_ms }
@@ -172,7 +182,10 @@ impl Plan {
             tries: log_uniform(&mut random, 1, 20),
             retry_delay: log_uniform(&mut random, 2, 200) * MS,
             timeout: None,
-            socket_timeout: log_uniform(&mut random, 20, 1000) * MS,
+            socket_timeout: match log_uniform(&mut random, 20, 1000) {
+                250..700 => 500 * MS,
+                other => other * MS,
+            },
             rest: 1000,
             end,
             operations: random.random_range(15..=45),

@@ -126,7 +126,7 @@ impl World {
             quorum: quorum::majority(self.nodes.len()),
             tries: self.plan.tries,
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
-            full_pauses: false,
+            full_pauses: self.plan.has_full_pauses(),
             timeout: self.plan.timeout.map(Duration::from_nanos),
             script: Arc::default(),
             key: None,
@@ -157,7 +157,7 @@ impl World {
 
     /// The thread has given its session back, and the driver waits for the lock, as in `host::lanes`.
     fn go_on_waiting(&mut self, worker: usize, op: usize, request: Arc<Request>, call: Call) {
-        assert!(request.tries > 1, "there is nothing to wait for without another try");
+        assert!(request.tries > 1 || request.full_pauses, "there is nothing to wait for without another try");
         let session = self.driver_session(self.workers[worker].client);
         let (cancel, cancelled) = oneshot::channel();
         let asked = Arc::clone(&request);

@@ -286,7 +286,8 @@ impl World {
         let port = u16::try_from(master).unwrap();
         let mut endpoint = Endpoint::new(Address::Tcp { host: "master".into(), port });
         if !self.plan.is_distant {
-            endpoint.socket_timeout = Some(Duration::from_nanos(self.plan.socket_timeout));
+            endpoint.socket_timeout =
+                (self.plan.stall_timeout() == 0).then(|| Duration::from_nanos(self.plan.socket_timeout));
             endpoint.connect_timeout = Some(Duration::from_nanos(self.plan.socket_timeout));
         }
         endpoint

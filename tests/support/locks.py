@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .servers import Server
 
 TTL = 20_000  # in ms; longer than any test, so a missing key was released and has not expired
-PROMPT = 5.0  # in seconds; the limit for a call with dead or hanging masters on a slow machine, not a measurement
+PROMPT = 10.0  # in seconds; the limit for a call with dead or hanging masters on a slow machine, not a measurement
 
 
 class Place(Protocol):

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 def lock(options: argparse.Namespace) -> int:
     """Run ``redlock lock``."""
     out = Output(options)
-    manager = masters.for_one_call(masters.manager(options, retry_delay=options.retry_delay / 1000))
+    manager = masters.manager(options, retry_delay=options.retry_delay / 1000)
     with ended_late():
         attempt = None
         try:
@@ -107,7 +107,7 @@ def extend(options: argparse.Namespace) -> int:
     """Run ``redlock extend``."""
     out = Output(options)
     held = Lock(0, masters.resource(options), options.key)
-    attempt = masters.for_one_call(masters.manager(options)).try_extend(held, options.ttl)
+    attempt = masters.manager(options).try_extend(held, options.ttl)
     if attempt.lock:
         out.say("ok")
         out.result({"name": options.name, "validity_ms": attempt.lock.validity})

@@ -165,18 +165,6 @@ def resource(options: argparse.Namespace) -> bytes:
     return os.fsencode(options.name)
 
 
-def for_one_call(manager: Redlock) -> Redlock:
-    """Return the same manager, for a process that ends after its next call.
-
-    The call then waits a little for the masters beyond the quorum. Otherwise the failure of one master could end a lock
-    that only a bare majority has.
-    """
-    masters = manager._masters  # noqa: SLF001 - only a command knows that no other call follows
-    if masters and masters.engine:
-        masters.engine.expect_last_call()
-    return manager
-
-
 def names(manager: Redlock) -> list[str]:
     """Return the masters' names: address and database, without secrets."""
     return [each.name for each in manager.stats().masters]

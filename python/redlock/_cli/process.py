@@ -135,7 +135,7 @@ def end_by(number: int) -> None:
         return
     import resource  # noqa: PLC0415 - Windows has no such module
 
-    finish(0.1)  # completes the releases that are left to the driver, as at the interpreter's end
+    finish(1.0)  # completes the releases that are left to the driver, as at the interpreter's end
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump of this process would be of no use
     with contextlib.suppress(OSError):  # the default of SIGKILL cannot be set
         signal.signal(number, signal.SIG_DFL)

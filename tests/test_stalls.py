@@ -1,0 +1,16 @@
+"""Calls wait for a silent server without which they cannot decide. test_differential.py has `lock` and `unlock`."""
+
+import pytest
+
+from support.locks import TTL, held
+
+
+@pytest.mark.parametrize("fencing", [False, True])
+def test_a_lease_works_on_a_server_that_is_always_slow(face, masters, through, fencing):
+    servers = masters(1)
+    proxy = through(servers[0])
+    proxy.delay = 0.6
+    with face([proxy]).acquire("r", TTL, timeout=0, fencing=fencing) as lease:
+        lease.extend(3 * TTL)
+        assert servers[0].admin.pttl("r") > TTL
+    assert held(servers) == [None]
