@@ -346,3 +346,18 @@ def test_manager_can_be_deleted_during_a_slow_login(masters, through):
                 dlm.unlock(lock)
         del dlm, lock
         proxies[0].delay = 0.0
+
+
+def test_locks_that_are_left_to_expire_share_a_few_connections_to_a_distant_master(servers, through, face):
+    far = through(servers[0])
+    far.delay = 0.1
+    dlm, locks = face([far, *servers[1:]]), []
+    before = len(servers[1].connections())
+    end = time.monotonic() + 4
+    while time.monotonic() < end:
+        locks.append(dlm.lock(f"r{len(locks)}", 10 * TTL))
+        time.sleep(0.002)
+    assert len(servers[1].connections()) - before <= 5  # four sessions, and that of the driver
+    for lock in reversed(locks):
+        dlm.unlock(lock)
+    wait_until(lambda: not any(server.keys() for server in servers))

@@ -25,6 +25,9 @@ use crate::sync::{Condvar, Mutex, lock};
 /// How many unused sessions are kept for the next callers. Further ones are closed when they come back.
 const MAX_IDLE_SESSIONS: usize = 64;
 
+/// How many sessions are kept for the releases of their locks, before other calls use them, too. See [`choose`].
+const MAX_RESERVED_SESSIONS: usize = 4;
+
 /// A session that was unused for this long is closed when another comes back. A burst of threads leaves many.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -133,13 +136,19 @@ impl Idle for Vec<Session> {
 
 /// Chooses a session for an operation on the lock with `key`. The first choice is the session that still waits for an
 /// answer about that lock. Otherwise it is the last used session that waits for no answer about any lock.
+///
+/// If a master is far away and locks are left to expire, every session may wait for an answer. From
+/// four sessions on, the one that has waited longest is used all the same. If one of its locks is released
+/// meanwhile, that master gets the release after its answer.
 pub fn choose(idle: &mut impl Idle, key: Option<&[u8]>) -> Option<usize> {
     let owing = key.and_then(|key| (0..idle.count()).find(|&index| idle.awaits(index, Some(key))));
-    owing.or_else(|| (0..idle.count()).rev().find(|&index| is_free(idle, index)))
+    owing
+        .or_else(|| (0..idle.count()).rev().find(|&index| is_free(idle, index)))
+        .or_else(|| (idle.count() >= MAX_RESERVED_SESSIONS).then_some(0))
 }
 
-/// Whether a session waits for no answer about any lock. If it does wait for one, it must stay here: a caller may want
-/// to release that lock before the answer arrives.
+/// Whether a session waits for no answer about any lock. If it does wait for one, it should stay here: a caller may
+/// want to release that lock before the answer arrives.
 fn is_free(idle: &mut impl Idle, index: usize) -> bool {
     !idle.awaits(index, None) || {
         idle.drain_session(index);
