@@ -7,7 +7,9 @@ import os
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -79,6 +81,52 @@ def test_waiters_are_served_in_the_order_in_which_they_came(servers):
     [waiter.join(PROMPT) for waiter in waiters]
     assert order == list(range(4))
     nothing_left(servers)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through, face, count):
+    servers, order = masters(count), []
+    dlm, proxies = face(servers), [through(server) for server in servers]
+    for proxy in proxies:
+        proxy.delay = 0.1  # so that it does not win by chance
+    warm(dlm, servers)
+    with dlm.acquire("r", TTL):
+        waiter = Waiter(proxies, "waiter", order)
+        wait_until(lambda: waiting(servers) == 1)
+    for _ in range(8):
+        with dlm.acquire("r", TTL):
+            order.append("loop")
+            time.sleep(0.25)
+    waiter.join(PROMPT)
+    assert order.index("waiter") <= 4
+
+
+def test_no_call_waits_to_learn_whether_there_is_a_queue(scripted, face):
+    master = scripted(lambda command: Act.SILENCE if command.name == "PEXPIRE" else None)
+    dlm = face([SimpleNamespace(url=f"{master.url}?socket_timeout=600")])
+    dlm.unlock(dlm.lock("r", TTL))
+    time.sleep(0.15)
+    assert not master.named("PEXPIRE")
+    assert dlm.lock("r", TTL)
+    wait_until(lambda: master.named("PEXPIRE"))
+
+
+@pytest.mark.every_kind
+def test_hand_overs_leave_no_tracked_keys_on_the_server(spawn, face):
+    server = spawn()
+
+    def take_turns(name):
+        dlm = face([SimpleNamespace(url=f"{server.url}?client_name={name}")])
+        for _ in range(30):
+            with dlm.acquire("r", TTL):
+                time.sleep(0.005)
+
+    with ThreadPoolExecutor(4) as threads:
+        with face([server]).acquire("r", TTL):
+            turns = threads.map(take_turns, range(4))
+            wait_until(lambda: waiting([server]) == 4)
+        list(turns)
+    wait_until(lambda: server.info("tracking_total_keys") <= 2)  # the lock and its queue
 
 
 def test_threads_tasks_and_processes_share_one_queue(servers):

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::future::{FusedFuture, select};
 
 use crate::clock::Instant;
-use crate::engine::Masters;
 use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::engine::round::round;
 use crate::engine::waiting::Waiting;
+use crate::engine::{Masters, queue};
 use crate::error::Error;
 use crate::quorum;
 use crate::wire::script::Grant;
@@ -72,7 +72,11 @@ impl Call {
         if is_behind && !masters.needs_suspects(request.quorum) {
             return None;
         }
-        self.ask(masters, request, None, cancel).await
+        let result = self.ask(masters, request, None, cancel).await;
+        if request.may_wait() && matches!(result, Some(Ok(_))) {
+            queue::probe(masters, request);
+        }
+        result
     }
 
     /// Waits and asks until the call holds the lock, or its time or its tries are used up.

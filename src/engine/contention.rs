@@ -10,9 +10,29 @@ use crate::runtime::lock;
 /// How long contention is remembered. The other clients may be in other processes.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
 
+/// How often a process that takes a lock again and again asks whether others wait for it.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// For how many resources probes are remembered. Then all are forgotten, which delays the next probe of each by a call.
+const MAX_PROBES: usize = 4096;
+
 /// The calls that wait, by resource. The sessions of one manager share it.
 #[derive(Debug, Default)]
-pub struct ContentionTracker(Mutex<HashMap<Vec<u8>, Arc<Contention>>>);
+pub struct ContentionTracker {
+    waiters: Mutex<HashMap<Vec<u8>, Arc<Contention>>>,
+    probes: Mutex<HashMap<Vec<u8>, Probe>>,
+}
+
+/// What is known about the queue of a resource that this process has got without waiting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probe {
+    /// Nothing. The master is asked from this instant on.
+    DueAt(Instant),
+    /// Others wait. This holds until a call joins them, however long the lock is held.
+    Waiters,
+    /// The master does not say, and is not asked again.
+    Refused,
+}
 
 /// Until when contention for a resource is remembered. The map and each waiting call hold a reference.
 #[derive(Debug, Default)]
@@ -22,7 +42,10 @@ impl ContentionTracker {
     /// Counts the caller among those who wait for `resource`, until the returned guard is dropped.
     #[must_use]
     pub fn join(&self, resource: &[u8], now: Instant) -> WaiterGuard {
-        let mut tracker = lock(&self.0);
+        if let Some(probe @ Probe::Waiters) = lock(&self.probes).get_mut(resource) {
+            *probe = Probe::DueAt(now);
+        }
+        let mut tracker = lock(&self.waiters);
         if tracker.len() == tracker.capacity() {
             tracker.retain(|_, contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now));
         }
@@ -32,16 +55,40 @@ impl ContentionTracker {
     /// How many calls wait for a lock, over all resources.
     #[must_use]
     pub fn count(&self) -> usize {
-        lock(&self.0).values().map(|contention| Arc::strong_count(contention) - 1).sum()
+        lock(&self.waiters).values().map(|contention| Arc::strong_count(contention) - 1).sum()
     }
 
     /// Whether others wait for `resource`, or did so recently.
     #[must_use]
     pub fn is_contended(&self, resource: &[u8], now: Instant) -> bool {
-        let tracker = lock(&self.0);
-        tracker
-            .get(resource)
-            .is_some_and(|contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now))
+        let has_queue = lock(&self.probes).get(resource) == Some(&Probe::Waiters);
+        has_queue
+            || lock(&self.waiters)
+                .get(resource)
+                .is_some_and(|contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now))
+    }
+
+    /// Whether to ask for the queue of a resource that was just granted. A name that is used once costs no probe.
+    pub(super) fn is_probe_due(&self, resource: &[u8], now: Instant) -> bool {
+        let (mut probes, next) = (lock(&self.probes), Probe::DueAt(now.after(PROBE_INTERVAL)));
+        let Some(probe) = probes.get_mut(resource) else {
+            drop(probes);
+            self.record_probe(resource.to_vec(), next);
+            return false;
+        };
+        let is_due = matches!(*probe, Probe::DueAt(at) if at <= now);
+        if is_due {
+            *probe = next;
+        }
+        is_due
+    }
+
+    pub(super) fn record_probe(&self, resource: Vec<u8>, probe: Probe) {
+        let mut probes = lock(&self.probes);
+        if probes.len() >= MAX_PROBES {
+            probes.clear();
+        }
+        probes.insert(resource, probe);
     }
 }
 
@@ -101,6 +148,21 @@ mod tests {
     }
 
     #[test]
+    fn probes_are_rare_and_their_waiters_are_remembered_until_a_call_joins() {
+        let (tracker, much_later) = (ContentionTracker::default(), START.after(CONTENTION_MEMORY * 9));
+        let is_due = |ms| tracker.is_probe_due(b"r", START.after(Duration::from_millis(ms)));
+        assert_eq!([0, 99, 100, 199, 200].map(is_due), [false, false, true, false, true]);
+        tracker.record_probe(b"r".to_vec(), Probe::Waiters);
+        assert!(tracker.is_contended(b"r", much_later));
+        drop(tracker.join(b"r", much_later));
+        assert!(!tracker.is_contended(b"r", much_later));
+        tracker.record_probe(b"r".to_vec(), Probe::Refused);
+        assert!(!is_due(1_000_000));
+        assert!(!(0..10_000_u32).any(|name| tracker.is_probe_due(&name.to_le_bytes(), START)));
+        assert!(lock(&tracker.probes).len() <= MAX_PROBES);
+    }
+
+    #[test]
     fn resources_without_waiters_are_removed() {
         let tracker = ContentionTracker::default();
         let _waiter = tracker.join(b"waited for", START);
@@ -108,7 +170,7 @@ mod tests {
         for number in 0..10_000_u32 {
             drop(tracker.join(&number.to_le_bytes(), START));
         }
-        assert!(lock(&tracker.0).capacity() < 100);
+        assert!(lock(&tracker.waiters).capacity() < 100);
         assert!(tracker.is_contended(b"waited for", START) && tracker.is_contended(b"contended", START));
     }
 

@@ -117,7 +117,7 @@ pub fn why_not(answers: &[Answer], quorum: usize) -> Reason {
     }
 }
 
-/// Whether so many masters forbid scripts that no quorum can extend a lock by this TTL.
+/// Whether no quorum can extend a lock by this TTL, because masters forbid scripts.
 #[must_use]
 pub fn needs_scripts(answers: &[Answer], quorum: usize) -> bool {
     let refused = answers.iter().filter(|answer| **answer == Err(Error::NeedsScripts)).count();

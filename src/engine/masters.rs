@@ -47,7 +47,7 @@ pub struct Masters {
     list: Vec<Arc<Master>>,
     handle: Handle,
     local_queues: Mutex<HashMap<Vec<u8>, Weak<LocalQueue>>>,
-    contention: Arc<ContentionTracker>,
+    pub(super) contention: Arc<ContentionTracker>,
     pub(super) owed: Arc<Owed>,
     pub(super) me: Weak<Self>,
     renewals: Semaphore,

@@ -13,11 +13,14 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join, join4, pending, select};
 use redis::{Cmd, FromRedisValue, Value, cmd};
+use tokio::sync::oneshot;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
+use crate::engine::contention::Probe;
 use crate::engine::exchange::tolerate_error;
 use crate::engine::masters::queue_name;
+use crate::engine::request::Request;
 use crate::engine::watch::KeyWatch;
 use crate::error::Error;
 use crate::key;
@@ -73,6 +76,9 @@ pub(super) struct Place {
 /// The rank of a ticket, and the ticket directly ahead of it.
 type Found = (usize, Vec<u8>);
 
+/// A watch of one ticket, and the first two tickets of the queue.
+type Seen = Result<(KeyWatch, Vec<Vec<u8>>), Error>;
+
 impl Queue {
     /// The queue with this name; see [`queue_name`].
     fn new(master: &Arc<Master>, name: &[u8]) -> Self {
@@ -103,6 +109,22 @@ impl Queue {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Watches the key of a ticket, and reads the front of the queue.
+    ///
+    /// A server tracks each key that was read until it is written, even if it does not exist and the reader is gone.
+    /// Nobody would write a ticket that has left, so this does. It runs as a task, since the waiter may leave first.
+    async fn watch(self, key: Vec<u8>, handle: Handle, done: oneshot::Sender<Seen>) {
+        let subscribe = async {
+            let watch = KeyWatch::subscribe(&self.master, &key, &handle).await;
+            (watch.as_ref().is_ok_and(|watch| watch.is_gone(handle.now())), watch)
+        };
+        let ((is_gone, watch), front) = join(subscribe, self.range(0, 1)).await;
+        _ = done.send(watch.and_then(|watch| Ok((watch, front?))));
+        if is_gone {
+            _ = self.ask::<Value>(&key, cmd("PSETEX").arg(&key).arg(1).arg("")).await;
         }
     }
 
@@ -138,6 +160,26 @@ impl Queue {
 pub(super) async fn length(master: &Arc<Master>, resource: &[u8]) -> u64 {
     let queue = Queue::new(master, resource);
     queue.ask(&queue.list, cmd("LLEN").arg(&queue.list)).await.unwrap_or_default()
+}
+
+/// Asks now and then whether others wait for a lock that was granted at once. No caller waits for the answer: it is for
+/// the next call, which then joins the queue. Otherwise a loop would always win, since it needs no notification.
+pub(super) fn probe(masters: &Masters, request: &Request) {
+    let name = queue_name(&request.resources);
+    if !masters.contention.is_probe_due(&name, masters.handle().now()) {
+        return;
+    }
+    let first = masters.first_master(&request.resources, request.quorum, 0).map(|index| &masters[index]);
+    let Some(master) = first.filter(|master| master.can_queue()) else { return };
+    let (queue, name, contention) = (Queue::new(master, &name), name.into_owned(), Arc::clone(&masters.contention));
+    masters.handle().spawn(async move {
+        // Not a command that reads, or the server could track a list that is never written.
+        match queue.ask(&queue.list, cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS)).await {
+            Ok(true) => contention.record_probe(name, Probe::Waiters),
+            Err(error @ Error::Reply(_)) if !error.is_passing() => contention.record_probe(name, Probe::Refused),
+            _ => {}
+        }
+    });
 }
 
 impl Place {
@@ -260,9 +302,9 @@ impl Place {
 
     /// Looks at the ticket directly ahead of this one, and at the front of the queue.
     async fn look(&mut self) -> Result<(), Error> {
-        let (queue, key) = (&self.queue, self.queue.key_of(&self.ahead));
-        let (watch, front) = join(KeyWatch::subscribe(&queue.master, &key, &self.handle), queue.range(0, 1)).await;
-        let (watch, mut front) = (watch?, front?);
+        let (queue, (done, seen)) = (&self.queue, oneshot::channel());
+        self.handle.spawn(queue.clone().watch(queue.key_of(&self.ahead), self.handle.clone(), done));
+        let (watch, mut front) = seen.await.unwrap_or(Err(Error::Closed))?;
         let rank = front.iter().position(|ticket| *ticket == self.ticket);
         match rank {
             Some(0) => self.stand((0, Vec::new())),

@@ -154,6 +154,7 @@ fn the_second_waiter_gives_the_first_four_round_trips() {
 fn the_second_waiter_wakes_the_next_one_when_it_becomes_the_first() {
     let mut dialog = Dialog::queued("2", "[a TICKET]");
     dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a", "-2"), ("LRANGE", "[TICKET b]")]);
+    dialog.expect(0, &[("PSETEX r::rlqueue:a 1 ", "OK")]); // so that the server stops tracking it
     dialog.expect(0, &[("PTTL r ", "9000"), ("PEXPIRE r::rlqueue:", "1"), ("PEXPIRE r::rlqueue ", "1")]);
     dialog.expect_silence(900);
 }
@@ -173,7 +174,8 @@ fn the_third_waiter_watches_only_the_ticket_ahead_until_it_moves_up() {
 #[test]
 fn a_waiter_removes_the_ticket_of_a_dead_one() {
     let mut dialog = Dialog::queued("4", "[c TICKET]");
-    dialog.expect(0, &[("PTTL r::rlqueue:c", "-2"), ("LRANGE", "[a b]"), ("LREM r::rlqueue 1 c", "1"), ("DEL", "0")]);
+    dialog.expect(0, &[("PTTL r::rlqueue:c", "-2"), ("LRANGE", "[a b]"), ("PSETEX r::rlqueue:c 1 ", "OK")]);
+    dialog.expect(0, &[("LREM r::rlqueue 1 c", "1"), ("DEL", "0")]);
     dialog.expect(0, &[("LPOS", "2"), ("LRANGE r::rlqueue 0 2", "[a b TICKET]"), ("PTTL r::rlqueue:b", "3000")]);
 }
 
