@@ -68,6 +68,9 @@ fmt: .venv/.check ## format all sources
 bench: release $(PEERS) $(BEFORE:%=.venvs/before-%/.installed) $(RAW_PROBE) ## compare with other libraries and raw sockets; QUICK=1 for a short run
 	@PYTHONPATH=tests $(BIN)/python -m benches --probe $(RAW_PROBE) $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
+bench-resources: release ## threads, descriptors and the servers' memory over SECONDS=n (600 otherwise)
+	@PYTHONPATH=tests $(BIN)/python -m benches.resources $(SECONDS)
+
 bench-stores: release .venv/.check $(patsubst %,.venvs/%/.installed,stores redis-py python-redis-lock) ## compare with PostgreSQL, etcd and ZooKeeper
 	@type etcd && ls /usr/share/java/zookeeper.jar # if this fails, install the Debian packages etcd-server and zookeeper
 	@PYTHONPATH=tests $(BIN)/python -m benches.stores $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)")
