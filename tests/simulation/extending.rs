@@ -1,8 +1,10 @@
 //! The holders. They extend their locks by hand, or have their leases renewed. The results are checked.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::poll_immediate;
 use rand::RngExt;
 use redlock::clock::Instant;
 use redlock::engine::extend::{Answer, Extended, Request, extend};
@@ -44,6 +46,8 @@ pub struct Extension {
     claim: Arc<Claim>,
     is_renewed: bool,
     pub valid_until: Option<Instant>,
+    /// For how long its caller reads no answer, while the driver goes on.
+    blocked: Nanos,
     began_local: Nanos,
     began_shown: Instant,
     paused_before: Nanos,
@@ -70,8 +74,11 @@ impl World {
         let until = self.clients[self.workers[worker].client].clock.steady() + held.validity_ms * MS;
         let mut at = self.end_of_work(worker, until);
         if keeps {
-            at = self.now() + log_uniform(&mut self.random, 1, 3 * self.plan.ttl_ms) * MS;
-            if let Some(after) = self.renew(op) {
+            let least = if self.plan.blocks > 0.0 { 2 * self.plan.ttl_ms } else { 1 };
+            at = self.now() + log_uniform(&mut self.random, least, 3 * self.plan.ttl_ms) * MS;
+            if let Some(after) =
+                self.renew(op).or_else(|| (self.plan.blocks > 0.0).then_some(self.plan.ttl_ms * MS / 4))
+            {
                 self.extend_after(worker, op, after);
             }
         } else if self.random.random_bool(self.plan.extends) {
@@ -155,7 +162,7 @@ impl World {
         let mut under_way = self.extensions.iter().filter(|extension| extension.op == hold.op).peekable();
         let is_extending = under_way.peek().is_some();
         let waits = |extension: &Extension| hold.is_plain && extension.valid_until.is_some();
-        if under_way.any(|extension| own || waits(extension) || owes(extension.session)) {
+        if under_way.any(|extension| own || extension.blocked > 0 || waits(extension) || owes(extension.session)) {
             hold.leaving = true;
             self.workers[worker].activity = Activity::Holding(hold);
             return;
@@ -197,7 +204,10 @@ impl World {
         let now = self.shown(client);
         let knows = !hold.is_plain || self.knows_deadline();
         let valid_until = knows.then(|| lease.with(|state| state.expires_at()));
+        let is_blocked = self.plan.blocks > 0.0 && self.random.random_bool(self.plan.blocks);
+        let blocked = if is_blocked { self.random.random_range(1..self.plan.ttl_ms * MS) } else { 0 };
         let mut extension = Extension {
+            blocked,
             worker,
             op: hold.op,
             ttl,
@@ -222,10 +232,20 @@ impl World {
                 Request { claim, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until, fixed_ttl_ms: None };
             slot.start(move |masters| async move { Ended::Plain(extend(&masters, &request).await) })
         } else {
-            slot.start(move |masters| async move { Ended::Lease(lease.extend(&masters, ttl).await) })
+            slot.start(move |masters| async move {
+                let mut extension = pin!(lease.extend(&masters, ttl));
+                if is_blocked {
+                    if let Some(result) = poll_immediate(&mut extension).await {
+                        return Ended::Lease(result);
+                    }
+                    masters.handle().sleep(Duration::from_nanos(blocked)).await;
+                }
+                Ended::Lease(extension.await)
+            })
         };
         self.dirty.insert(session);
         self.extensions.push(extension);
+        self.look_by(worker, hold, ttl.expires_at(now));
     }
 
     /// Draws the TTL of an extension. It is mostly the same as before, and otherwise shorter or longer.
@@ -257,7 +277,7 @@ impl World {
         let mut bound = (extension.ttl.ms * MS / 2).min(500 * MS) + self.release_bound();
         if matches!(ended, Ended::Lease(_)) {
             // It may have to wait for a renewal.
-            bound += self.lease_bound() + self.late_in_all(client) - extension.late_before;
+            bound += extension.blocked + self.lease_bound() + self.late_in_all(client) - extension.late_before;
         }
         self.check_duration(extension.worker, extension.began_local, extension.paused_before, bound, "an extension");
         let quorum = quorum::majority(self.nodes.len());

@@ -475,7 +475,7 @@ impl World {
         let asked = lease.with(|state| state.capped(began, self.leases.books[&op].shortest_ttl));
         let had_time = asked.ms * MS / 2 > enough && began.after(Duration::from_nanos(enough)) < lost_at;
         let was_paused = self.clients[client].paused_in_all > 0 || self.clients[client].paused_at > 0;
-        let is_late = self.lateness() > 0 || self.plan.late_per_mille > 0;
+        let is_late = self.lateness() > 0 || self.plan.late_per_mille > 0 || self.plan.blocks > 0.0;
         let since = self.now().saturating_sub(ttl.ms * MS);
         let has_it = |master: &usize| {
             let has = |resource: &Vec<u8>| self.nodes[*master].master.holder(resource) == Some(&claim.key);

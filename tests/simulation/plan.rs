@@ -112,6 +112,8 @@ pub struct Plan {
     pub keeps: f64,
     /// The share of extensions that ask for another TTL.
     pub mixes_ttls: f64,
+    /// The share of extensions of renewed leases whose caller reads no answer for a while, as in a blocked event loop.
+    pub blocks: f64,
     pub cancels: f64,
     pub ttl_ms: u64,
     pub tries: u64,
@@ -177,6 +179,7 @@ impl Plan {
             extends: *[0.0, 0.6].choose(&mut random).unwrap(),
             keeps: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
             mixes_ttls: 0.0,
+            blocks: 0.0,
             cancels: *[0.05, 0.05, 0.3].choose(&mut random).unwrap(),
             ttl_ms,
             tries: log_uniform(&mut random, 1, 20),
@@ -218,6 +221,7 @@ impl Plan {
             6 if plan.hands_over => plan.draw_restarts(&mut random),
             9 if broken.is_none() && (!is_fresh || random.random_bool(0.3)) => plan.draw_silence(&mut random),
             1 if broken.is_none() && is_fresh => plan.draw_load(&mut random),
+            13 if broken.is_none() && is_fresh => (plan.keeps, plan.mixes_ttls, plan.blocks) = (1.0, 0.8, 0.8),
             17 if broken.is_none() => plan.draw_deletions(&mut random),
             _ => {}
         }
