@@ -23,6 +23,8 @@ pub enum Address {
         /// Host and port of each sentinel.
         sentinels: Vec<(String, u16)>,
     },
+    /// Only a client of the caller reaches it. This is its name in logs.
+    Client(String),
 }
 
 /// TCP keep-alive, off by default as in redis-py.
@@ -44,6 +46,7 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp { host, port } => f.write_str(&host_and_port(host, *port)),
+            Self::Client(name) => f.write_str(name),
             Self::Unix(path) => write!(f, "{}", path.display()),
             Self::Sentinel { service, sentinels } => {
                 let sentinels: Vec<_> = sentinels.iter().map(|(host, port)| host_and_port(host, *port)).collect();

@@ -1,8 +1,7 @@
 //! One lease, from its grant to its end: when it is renewed, how long its holder can rely on it, and why it ended.
 //!
 //! A state machine without input and output. It reads no clock and waits for nothing: callers pass it the time and the
-//! answers of the masters. [`engine::renew`](crate::engine::renew) does what it says. So does the binding, for clients
-//! that are called by their own methods.
+//! answers of the masters. [`engine::renew`](crate::engine::renew) does what it says.
 
 use std::time::Duration;
 
@@ -261,6 +260,7 @@ impl Lease {
 
     /// Lets time pass for the validity alone. The masters of `redlock.testing` have a clock that tests can advance.
     pub fn advance(&mut self, time: Duration) {
+        let time = time.min(self.lost_at().since_zero());
         self.expires_at = self.expires_at.before(time);
         if let Some(renewal) = &mut self.renewal {
             (renewal.renew_at, renewal.lost_at) = (renewal.renew_at.before(time), renewal.lost_at.before(time));

@@ -25,10 +25,10 @@ from redlock import (
     LockLost,
     QuorumUnavailable,
 )
-from redlock._redis_py.backend import releases
-from support.locks import TTL, amanager, held, nothing_left
+from support.locks import TTL, amanager, held, is_native, nothing_left
 from support.loops import run
 from support.programs import run as run_program
+from support.servers import wait_until
 
 DOWN = redis.ConnectionError("refused")
 
@@ -73,15 +73,15 @@ def test_lock_extend_inspect_and_unlock_work_with_client_subclasses(masters):
     async def main():
         adlm = AsyncRedlock(clients, 1)
         lock = await adlm.lock("r", TTL)
-        assert held(servers) == [lock.key] * 3
+        await asyncio.to_thread(wait_until, lambda: held(servers) == [lock.key] * 3)
         assert await adlm.lock("r", TTL) is False
         assert await adlm.locked("r")
         assert 0 < (await adlm.inspect("r"))[0].ttl_ms <= TTL
         longer = await adlm.extend(lock, 2 * TTL)
         assert longer.validity > TTL
-        assert servers[0].admin.pttl("r") > TTL
+        assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2
         await adlm.unlock(lock)
-        nothing_left(servers)
+        await asyncio.to_thread(nothing_left, servers)
         assert await adlm.extend(lock, TTL) is False
         stats = adlm.stats()
         assert (stats.acquired, stats.contended, stats.released, len(stats.masters)) == (1, 1, 1, 3)
@@ -115,7 +115,7 @@ def test_leases_on_client_subclasses_are_held_extended_and_lost(masters):
             assert held(servers, "b") == [lease.key] * 3
             with pytest.raises(LockContended):
                 await adlm.acquire("a", TTL, timeout=0)
-        nothing_left(servers)
+        await asyncio.to_thread(nothing_left, servers)
         with pytest.raises(LockLost):
             async with adlm.acquire("a", TTL) as lease:
                 for server in servers:
@@ -166,8 +166,8 @@ def test_cancelled_lock_call_leaves_no_key(masters, through):
             with contextlib.suppress(asyncio.CancelledError):
                 await adlm.unlock(await task)  # a slow machine may have acquired the lock already
         slow.delay = 0.0
-        while releases:
-            await asyncio.wait(releases)
+        await asyncio.sleep(3)  # the slow master's handshakes
+        await adlm.aclose()
         await close_all(clients)
 
     run(main())
@@ -234,8 +234,8 @@ def test_clients_with_only_set_and_eval_cannot_be_inspected():
     run(main())
 
 
-def test_one_client_subclass_makes_the_manager_call_all_clients(masters):
-    """The manager makes clients for URLs and mappings. It cannot call synchronous clients."""
+def test_client_that_must_be_called_works_beside_native_masters(masters):
+    """The manager cannot call synchronous clients."""
     servers = masters(3)
     client = redis.asyncio.Redis(host=servers[1].host, port=servers[1].port)
     items = [servers[0].url, client, Own(host=servers[2].host, port=servers[2].port)]
@@ -243,20 +243,18 @@ def test_one_client_subclass_makes_the_manager_call_all_clients(masters):
     async def main():
         adlm = AsyncRedlock(items)
         lock = await adlm.lock("r", TTL)
-        assert held(servers) == [lock.key] * 3
+        await asyncio.to_thread(wait_until, lambda: held(servers) == [lock.key] * 3)
         await adlm.unlock(lock)
-        await close_all([*items[1:], adlm._clients.clients[0]])
+        await close_all(items[1:])
 
     run(main())
-    with pytest.raises(Warning, match=r"this Redis: .* must be asyncio clients"):
-        AsyncRedlock([redis.Redis(), Own()])
-    with pytest.raises(Warning, match=r"this redis\+sentinel URL: "):
-        AsyncRedlock(["redis+sentinel://a:26379/service", Own()])
+    with pytest.raises(Warning, match=r"this Redis: .* must be asynchronous"):
+        AsyncRedlock([redis.Redis(encoding="latin-1")])
 
 
 @pytest.mark.parametrize("scheme", ["unix", "redis+unix"])
-def test_both_unix_socket_schemes_work_beside_a_client_subclass(scheme):
-    client = AsyncRedlock([f"{scheme}:///nowhere", Own()])._clients.clients[0]
+def test_both_unix_socket_schemes_work_for_clients_that_are_called(scheme):
+    client = AsyncRedlock([f"{scheme}:///nowhere?encoding=latin-1"])._new_clients()[0]
     assert client.connection_pool.connection_kwargs["path"] == "/nowhere"
 
 
@@ -271,7 +269,7 @@ def test_both_unix_socket_schemes_work_beside_a_client_subclass(scheme):
     ids=lambda client: type(client).__name__,
 )
 def test_asyncio_clients_that_the_engine_cannot_replace_are_used_as_they_are(client):
-    assert AsyncRedlock([client])._clients.clients == [client]
+    assert AsyncRedlock([client])._new_clients() == {0: client}
 
 
 @pytest.mark.parametrize("method", ["execute_command", "set"])
@@ -280,7 +278,7 @@ def test_patched_client_methods_are_called(method):
     with mock.patch.object(redis.asyncio.Redis, method, mock.AsyncMock(return_value=True)) as patched:
         assert run(AsyncRedlock([client]).lock("r", TTL))
     assert patched.await_count == 1
-    assert AsyncRedlock([client])._clients is None
+    assert is_native(AsyncRedlock([client]))
 
 
 def test_client_errors_that_are_not_from_redis_py_reach_the_caller(masters):
@@ -321,7 +319,7 @@ def test_managers_with_and_without_the_engine_exclude_each_other(masters):
             lock = await first.lock("r", TTL)
             assert await second.lock("r", TTL) is False
             await second.unlock(lock)
-            nothing_left(servers)
+            await asyncio.to_thread(nothing_left, servers)
         await close_all(clients)
 
     run(main())

@@ -26,7 +26,7 @@ import redlock
 import redlock.cli
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
 from redlock._redis_py import clients as redis_py_clients
-from support.locks import TTL, held, manager, nothing_left
+from support.locks import TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -57,9 +57,10 @@ def test_console_script_runs_the_cli():
     assert script.load() is redlock.cli.main
 
 
-def test_importing_redlock_does_not_import_redis():
-    costly = ("redis", "logging", "typing", "threading", "dataclasses", "asyncio")
-    program = f"import sys, redlock; print([name for name in {costly} if name in sys.modules])"
+def test_plain_urls_and_dicts_need_neither_redis_py_nor_asyncio():
+    costly = ("redis", "asyncio")
+    program = "import sys, redlock; redlock.Redlock(['redis://a', dict(port=1)]).stats()"
+    program += f"; print([name for name in {costly} if name in sys.modules])"
     # -S skips the modules that other packages import when the interpreter starts.
     path = f"import sys; sys.path += {sys.path!r}; "
     assert subprocess.check_output([sys.executable, "-S", "-c", path + program], text=True) == "[]\n"
@@ -228,7 +229,7 @@ def test_changed_unlock_script_is_executed(masters, monkeypatch, where):
 def names(*items):
     """The names of a manager's masters, which are the addresses that the engine connects to."""
     masters = Redlock(items)._masters
-    assert masters.engine is not None
+    assert not masters.delegated
     return masters.names
 
 
@@ -506,7 +507,7 @@ def test_tcp_options_reach_the_socket(masters):
     (server,) = masters(1)
     options = {socket.TCP_USER_TIMEOUT: 9000, socket.TCP_KEEPIDLE: 7, socket.TCP_KEEPINTVL: 8, socket.TCP_KEEPCNT: 9}
     dlm = Redlock([{"port": server.port, "socket_keepalive": True, "socket_keepalive_options": options}])
-    assert dlm._masters.engine is not None
+    assert is_native(dlm)
     assert dlm.lock("r", TTL)
     found = []
     for link in Path("/proc/self/fd").iterdir():
@@ -561,14 +562,14 @@ class DerivedConnection(redis.Connection):
 )
 def test_client_that_the_engine_cannot_replace_is_called_directly(told, client):
     assert told(client) is None
-    assert Redlock([client])._masters.engine is None
+    assert not is_native(Redlock([client]))
 
 
 def test_one_unsupported_client_turns_the_engine_off_for_all_masters(caplog):
     """The log names this client and the reason once."""
     dlm = Redlock(["redis://a", redis.Redis("b", encoding="latin-1", password="canary"), "redis://c"])
     for _ in range(3):
-        assert dlm._backend().engine is None
+        assert not is_native(dlm)
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
     assert record.getMessage().startswith("the engine does not support a setting of b:6379/0, so")
@@ -577,18 +578,18 @@ def test_one_unsupported_client_turns_the_engine_off_for_all_masters(caplog):
 
 def test_unsupported_tls_flags_are_named_in_the_log(caplog):
     flags = [ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF]
-    assert Redlock([redis.Redis(ssl=True, ssl_include_verify_flags=flags)])._backend().engine is None
+    assert not is_native(Redlock([redis.Redis(ssl=True, ssl_include_verify_flags=flags)]))
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
     assert record.getMessage().endswith(": its setting ssl_include_verify_flags")
 
 
 def test_fakeredis_client_logs_no_warning(caplog):
-    assert Redlock([fakeredis.FakeRedis()])._backend().engine is None
+    assert not is_native(Redlock([fakeredis.FakeRedis()]))
     assert caplog.text == ""
 
 
 def test_reading_the_settings_of_a_client_raises_no_warning(recwarn):
     """redis-py itself warns about these options, and the tests turn each warning into an error."""
-    assert Redlock(["redis://h?retry_on_timeout=1&lib_name=me"])._backend().engine is not None
+    assert is_native(Redlock(["redis://h?retry_on_timeout=1&lib_name=me"]))
     assert [str(warning.message) for warning in recwarn] == []

@@ -17,8 +17,8 @@ import redis.sentinel
 
 import redlock
 from redlock import Lock, MultipleRedlockException, Redlock
-from redlock._redis_py import backend
-from support.locks import TTL, held, manager, nothing_left
+from redlock._redlock import now
+from support.locks import TTL, held, is_native, manager, nothing_left
 from support.servers import wait_until
 
 
@@ -151,7 +151,7 @@ def test_overridden_get_unique_id_is_called_for_each_try(masters, monkeypatch, h
 
     dlm = put(how, "get_unique_id", get_unique_id, monkeypatch, [server.url for server in servers])
     dlm.retry_count, dlm.retry_delay = 3, 0.001
-    assert dlm._backend().engine is not None
+    assert is_native(dlm)
     lock = dlm.lock("r", TTL)
     assert lock.key is keys[0]
     assert dlm.lock("r", TTL) is False
@@ -218,7 +218,7 @@ def test_subclass_can_set_its_own_servers(masters):
     dlm = Own([server.client() for server in servers])
     lock = dlm.lock("r", TTL)
     assert held(servers).count(lock.key) >= 2
-    assert dlm._masters.engine is not None
+    assert is_native(dlm)
     assert repr(dlm) == "<Own over 3 masters, quorum 2>"
 
 
@@ -305,7 +305,7 @@ def test_mocked_redis_py_method_is_called(masters, owner, method, spec):
         lock = dlm.lock("r", TTL)
         dlm.unlock(lock or Lock(0, "r", b"key"))
         assert patched.called
-    assert dlm._backend().engine is not None
+    assert is_native(dlm)
     dlm.servers[0].close()
 
 
@@ -350,9 +350,9 @@ def test_wrapper_of_a_tracing_library_does_not_turn_the_engine_off(monkeypatch, 
     """Such wrappers are permanent in production, and they do not change what the masters see."""
     monkeypatch.setattr(redis.Redis, "execute_command", how(how(redis.Redis.execute_command)))
     dlm = Redlock(["redis://h"])
-    assert dlm._backend().engine is not None
+    assert is_native(dlm)
     monkeypatch.setattr(redis.Redis, "execute_command", lambda *_, **__: True)
-    assert dlm._backend().engine is None
+    assert not is_native(dlm)
     assert dlm.lock("r", TTL)
 
 
@@ -367,7 +367,7 @@ def test_patched_client_method_is_called_until_the_patch_ends(masters, method, w
         dlm.unlock(lock)
         assert patched.call_count == 1
     server.admin.flushall()
-    assert dlm._backend().engine is not None
+    assert is_native(dlm)
     lock = dlm.lock("r", TTL)
     assert held([server]) == [lock.key]
     dlm.servers[0].close()
@@ -424,7 +424,7 @@ def test_engine_reads_the_settings_of_a_plain_client_and_never_calls_it(masters)
     for client in clients:
         client.connection_pool.make_connection = mock.Mock(side_effect=AssertionError)
     dlm.unlock(dlm.lock("r", TTL))
-    assert dlm._masters.engine is not None
+    assert is_native(dlm)
     assert all(client.connection_pool.make_connection.call_count == 0 for client in clients)
 
 
@@ -512,8 +512,8 @@ def test_failing_release_does_not_prevent_the_other_releases(caplog):
     assert Redlock(fakes, 1).lock("r", 1000) is False
     assert [fake.names() for fake in fakes] == [["set", "eval"]] * 3
     assert [record.getMessage() for record in caplog.records] == [
-        "Error unlocking resource r in server Fake: odd",
-        "Error unlocking resource r in server Fake: refused",
+        "master Fake gives no vote: odd",
+        "master Fake gives no vote: refused",
     ]
 
 
@@ -527,29 +527,26 @@ class Strict(logging.Handler):
 def test_log_handler_that_raises_does_not_prevent_the_other_releases():
     fakes = [Fake(answer=None, deleted=DOWN), Fake(answer=None), Fake(answer=None)]
     handler = Strict(logging.ERROR)
-    backend.logger.addHandler(handler)
+    logging.getLogger("redlock").addHandler(handler)
     try:
         with pytest.raises(AssertionError, match="Error unlocking"):
             Redlock(fakes).unlock(Lock(0, "r", b"key"))
-        with pytest.raises(AssertionError, match="Error unlocking"):
-            Redlock(fakes).lock("r", 1000)
     finally:
-        backend.logger.removeHandler(handler)
-    assert [fake.names() for fake in fakes] == [["eval", "set", "eval"]] * 3
+        logging.getLogger("redlock").removeHandler(handler)
+    assert [fake.names() for fake in fakes] == [["eval"]] * 3
 
 
-def test_lock_returns_false_if_the_grant_took_too_long(monkeypatch):
-    instants = iter([0.0, 0.5, 0.5, 1.0, 1.985])  # a try, a pause and another try
-    monkeypatch.setattr(backend, "now", lambda: next(instants))
-    dlm = Redlock([Fake()], 2, 0.001)
-    assert dlm.lock("r", 500) is False
-    monkeypatch.setattr(backend, "now", lambda: 0.0)
-    assert dlm.lock("r", 500).validity == 500 - 5 - 2
+def test_time_of_a_slow_client_is_subtracted_from_the_validity():
+    slow = Fake()
+    slow.set = lambda *_, **__: time.sleep(0.6) or True
+    assert Redlock([slow], 1).lock("r", 500) is False
+    assert slow.names() == ["eval"]
+    assert Redlock([slow], 1).lock("r", TTL).validity < TTL - 800
 
 
 def test_clock_keeps_running_while_the_machine_is_suspended():
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-    assert time.clock_gettime(clock) <= backend.now() <= time.clock_gettime(clock)
+    assert time.clock_gettime(clock) <= now() <= time.clock_gettime(clock)
 
 
 def test_error_without_text_is_logged_by_its_class_name(caplog):
@@ -563,7 +560,9 @@ def test_log_names_a_server_by_its_address(caplog):
         eval=Fake(deleted=DOWN).eval,
         connection_pool=SimpleNamespace(connection_kwargs={"host": "h", "port": 7000, "db": 3, "password": "canary"}),
     )
-    assert Redlock([client], 1).lock("r", 1000) is False
+    dlm = Redlock([client], 1)
+    assert dlm.lock("r", 1000) is False
+    dlm.unlock(Lock(0, "r", "key"))
     assert [record.getMessage() for record in caplog.records] == [
         "master h:7000/3 gives no vote: refused",
         "Error unlocking resource r in server h:7000/3: refused",

@@ -18,15 +18,14 @@ from collections import namedtuple
 from decimal import Decimal
 from fractions import Fraction
 from types import SimpleNamespace
+from unittest import mock
 
 import pydantic
 import pytest
 import redis
 
 from redlock import Lock, MultipleRedlockException, Redlock
-from redlock._backend import log_failures
-from redlock._redlock import Vote
-from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -44,13 +43,13 @@ def manage(request):
     def make(servers, retry_count=3, retry_delay=0.02):
         if request.param == "engine":
             dlm = manager(servers, retry_count, retry_delay)
-            assert dlm._masters.engine is not None
+            assert is_native(dlm)
             return dlm
         clients = [server.client() for server in servers]
         for client in clients:
             client.__class__ = Latin
         dlm = Redlock(clients, retry_count, retry_delay)
-        assert dlm._masters.engine is None
+        assert not is_native(dlm)
         return dlm
 
     return make
@@ -378,17 +377,15 @@ def test_release_logs_no_error_for_a_master_that_never_had_the_lock(masters, cap
 
 def _released_everywhere(dlm):
     dlm.unlock(dlm.lock("r", TTL))
-    return not dlm.stats().masters[0].failure and not dlm._backend().activity.failing_releases
+    return not dlm.stats().masters[0].failure and not dlm._failing
 
 
-@pytest.mark.parametrize(
-    "said, logged", [(Vote.RELEASED, 2), (Vote.ABSENT, 2), (Vote.NOT_ASKED, 1), (Vote.NOT_AWAITED, 1)], ids=str
-)
-def test_release_failure_is_logged_again_only_after_an_answer(said, logged, caplog):
-    failing = set()
-    for vote in (Vote.failure("no answer"), said, Vote.failure("no answer")):
-        log_failures(failing, ["r"], ["a:6379/0"], [vote])
-    assert len(caplog.records) == logged
+@pytest.mark.parametrize("between, logged", [(1, 2), (0, 2), (redis.TimeoutError(), 1)])
+def test_release_failure_is_logged_again_only_after_an_answer(between, logged, caplog):
+    dlm = Redlock([mock.Mock(**{"eval.side_effect": [redis.TimeoutError(), between, redis.TimeoutError()]})])
+    for _ in range(3):
+        dlm.unlock(Lock(0, "r", "key"))
+    assert caplog.text.count("Error unlocking") == logged
 
 
 def test_unlock_logs_an_error_if_the_redis_value_has_another_type(masters, manage, caplog):

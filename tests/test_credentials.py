@@ -14,7 +14,7 @@ import redis
 import redis.asyncio
 
 from redlock import AsyncRedlock, Lock, Redlock
-from support.locks import TTL, held, nothing_left, warm
+from support.locks import TTL, held, is_native, nothing_left, warm
 from support.loops import run as run_in_loop
 from support.servers import wait_until
 
@@ -83,7 +83,7 @@ def items(servers, provider):
 def test_credential_provider_is_called_for_each_new_connection(three, caplog):
     servers, tokens = three
     dlm = Redlock(items(servers, tokens), 3, 0.02)
-    assert dlm._backend().engine is not None
+    assert is_native(dlm)
     warm(dlm, servers)
     asked = tokens.asked
     assert asked >= 3

@@ -11,32 +11,21 @@ import pytest
 
 import redlock
 from redlock import AsyncRedlock, FencingUnavailable, LockLost, QuorumUnavailable
-from redlock._redlock import Held, Operation, Vote
 from redlock.fencing import FencedResource, StaleToken
 from support.locks import PROMPT, TTL, manager, warm
 from support.servers import ServerKind, wait_until
 
-DRIFT = TTL // 100 + 2
 FENCE = b"r::rlfence"
 
 
-@pytest.fixture
-def engine(servers):
-    return connected(servers)
-
-
 def connected(servers):
-    engine = manager(servers)._backend().engine
-    engine.run(Operation.inspect(b"r"))
-    return engine
+    dlm = manager(servers)
+    dlm.inspect("r")
+    return dlm
 
 
-def acquire(*resources, tries=1, fencing=True):
-    return Operation.acquire(resources or (b"r",), TTL, 2, DRIFT, tries, 0.02, fencing=fencing)
-
-
-def release(engine, held, *resources):
-    engine.run(Operation.release(resources or (b"r",), held.key))
+def acquire(dlm, *resources, tries=1, fencing=True):
+    return dlm.acquire(resources or "r", TTL, retry_count=tries, fencing=fencing)
 
 
 def fences(servers, name=FENCE):
@@ -44,20 +33,19 @@ def fences(servers, name=FENCE):
 
 
 @pytest.mark.every_kind
-def test_a_quorum_stores_the_token_as_its_fence(servers, engine):
+def test_a_quorum_stores_the_token_as_its_fence(servers, dlm):
     before = time.time_ns() // 1000
-    held = engine.run(acquire())
-    assert isinstance(held, Held)
+    held = acquire(dlm)
     assert before <= held.token <= time.time_ns() // 1000
-    assert held.token_at_once
+    assert dlm.stats().fenced_at_once
     assert fences(servers).count(held.token) >= 2
     assert [server.get("r") for server in servers].count(held.key) >= 2
 
 
 @pytest.mark.every_kind
-def test_a_release_does_not_delete_the_fence(servers, engine):
-    held = engine.run(acquire())
-    release(engine, held)
+def test_a_release_does_not_delete_the_fence(servers, dlm):
+    held = acquire(dlm)
+    held.release()
     wait_until(lambda: not any(server.get("r") for server in servers))
     assert fences(servers).count(held.token) >= 2
 
@@ -65,82 +53,84 @@ def test_a_release_does_not_delete_the_fence(servers, engine):
 @pytest.mark.every_kind
 def test_tokens_grow_from_holder_to_holder(servers):
     tokens = []
-    for engine in (connected(servers), connected(servers)) * 20:
-        held = engine.run(acquire(tries=50))
+    for dlm in (connected(servers), connected(servers)) * 20:
+        held = acquire(dlm, tries=50)
         tokens.append(held.token)
-        release(engine, held)
+        held.release()
     assert tokens == sorted(set(tokens))
 
 
 @pytest.mark.every_kind
-def test_a_clock_behind_the_fence_only_costs_a_second_round(servers, engine):
+def test_a_clock_behind_the_fence_only_costs_a_second_round(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
         server.admin.set(FENCE, ahead)
-    held = engine.run(acquire())
-    assert (held.token, held.token_at_once) == (ahead + 1, False)
+    held = acquire(dlm)
+    assert (held.token, dlm.stats().fenced_at_once) == (ahead + 1, False)
     assert fences(servers).count(ahead + 1) >= 2
 
 
 @pytest.mark.every_kind
-def test_the_token_is_greater_than_the_different_fences_of_a_quorum(servers, engine):
+def test_the_token_is_greater_than_the_different_fences_of_a_quorum(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for extra, server in enumerate(servers):
         server.admin.set(FENCE, ahead + extra)
-    held = engine.run(acquire())
+    held = acquire(dlm)
     assert held.token in (ahead + 2, ahead + 3)
     assert sorted(fences(servers))[1] == held.token
 
 
 @pytest.mark.every_kind
-def test_fencing_scripts_are_sent_again_after_a_script_flush(servers, engine):
-    first = engine.run(acquire())
-    release(engine, first)
+def test_fencing_scripts_are_sent_again_after_a_script_flush(servers, dlm):
+    first = acquire(dlm)
+    first.release()
     for server in servers:
         server.admin.script_flush()
         server.admin.set(FENCE, first.token + 10**8)  # so that the second round's script is needed, too
-    second = engine.run(acquire())
+    second = acquire(dlm)
     assert second.token == first.token + 10**8 + 1
 
 
 @pytest.mark.every_kind
-def test_fenced_and_unfenced_callers_exclude_one_another(servers, engine):
+def test_fenced_and_unfenced_callers_exclude_one_another(servers, dlm):
     other = manager(servers, retry_count=1)
-    held = engine.run(acquire())
+    held = acquire(dlm)
     assert not other.lock("r", TTL)
-    release(engine, held)
+    held.release()
     lock = other.lock("r", TTL)
-    assert engine.run(acquire()).count(Vote.REFUSED) >= 2
+    with pytest.raises(redlock.LockContended):
+        acquire(dlm)
     other.unlock(lock)
-    again = engine.run(acquire())
+    again = acquire(dlm)
     assert again.token > held.token
 
 
 @pytest.mark.every_kind
-def test_several_resources_get_one_token_greater_than_all_their_fences(servers, engine):
+def test_several_resources_get_one_token_greater_than_all_their_fences(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
         server.admin.set("b::rlfence", ahead)
-    held = engine.run(acquire(b"a", b"b", b"c"))
+    held = acquire(dlm, b"a", b"b", b"c")
     assert held.token == ahead + 1
     for name in ("a", "b", "c"):
         assert fences(servers, f"{name}::rlfence").count(held.token) >= 2
-    release(engine, held, b"a", b"b", b"c")
-    assert engine.run(acquire(b"c")).token > held.token
+    held.release()
+    assert acquire(dlm, b"c").token > held.token
 
 
 @pytest.mark.every_kind
-def test_none_of_several_resources_is_held_if_one_is_taken(servers, engine):
-    first = engine.run(acquire(b"b"))
-    assert engine.run(acquire(b"a", b"b", b"c")).count(Vote.REFUSED) >= 2
-    release(engine, first, b"b")
+def test_none_of_several_resources_is_held_if_one_is_taken(servers, dlm):
+    first = acquire(dlm, b"b")
+    with pytest.raises(redlock.LockContended):
+        acquire(dlm, b"a", b"b", b"c")
+    first.release()
     wait_until(lambda: not any(server.get(name) for server in servers for name in "abc"))
 
 
 @pytest.mark.every_kind
-def test_a_token_is_granted_although_one_master_runs_no_scripts(servers, engine):
+def test_a_token_is_granted_although_one_master_runs_no_scripts(servers, dlm):
     without_rights(servers[:1], "-eval -evalsha")
-    assert connected(servers).run(acquire()).token
+    assert acquire(connected(servers)).token
     assert not servers[0].get("r")
 
 
@@ -148,10 +138,12 @@ def test_a_token_is_granted_although_one_master_runs_no_scripts(servers, engine)
 @pytest.mark.parametrize("denied", ["-time", "-pexpire -set", "resetkeys ~r"])
 def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, denied):
     without_rights(servers, denied)
-    engine = connected(servers)
+    dlm = connected(servers)
     start = time.monotonic()
-    votes = engine.run(acquire(tries=1000))
-    assert sum(vote.is_unfenced for vote in votes) >= 2
+    with pytest.raises(redlock.FencingUnavailable) as caught:
+        acquire(dlm, tries=1000)
+    votes = [vote for _, vote in caught.value.masters]
+    assert sum(vote.startswith("no fencing") for vote in votes) >= 2
     assert time.monotonic() - start < PROMPT
     assert not any(server.get("r") for server in servers)
 
@@ -160,18 +152,19 @@ def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, den
 def test_locks_without_a_token_work_on_valkey_without_scripts(servers):
     """On other servers, a lock could not be released without scripts."""
     without_rights(servers, "-eval -evalsha")
-    engine = connected(servers)
-    assert sum(vote.is_unfenced for vote in engine.run(acquire())) >= 2
-    assert engine.run(acquire(fencing=False)).token is None
+    dlm = connected(servers)
+    with pytest.raises(redlock.FencingUnavailable):
+        acquire(dlm)
+    assert acquire(dlm, fencing=False).token is None
 
 
 @pytest.mark.every_kind
 def test_the_whole_fencing_script_is_sent_if_evalsha_is_denied(servers):
     without_rights(servers, "-evalsha")
-    engine = connected(servers)
+    dlm = connected(servers)
     for _ in range(3):
-        release(engine, engine.run(acquire()))
-    assert engine.run(acquire()).token
+        acquire(dlm).release()
+    assert acquire(dlm).token
 
 
 def without_rights(servers, denied):
@@ -183,13 +176,13 @@ def without_rights(servers, denied):
 
 
 @pytest.mark.every_kind
-def test_masters_that_lost_their_fence_use_their_clock_instead(servers, engine):
-    held = engine.run(acquire())
-    release(engine, held)
+def test_masters_that_lost_their_fence_use_their_clock_instead(servers, dlm):
+    held = acquire(dlm)
+    held.release()
     wait_until(lambda: not any(server.get("r") for server in servers))
     for server in servers:
         server.admin.flushall()
-    assert engine.run(acquire()).token > held.token
+    assert acquire(dlm).token > held.token
 
 
 def test_competing_clients_get_tokens_in_the_order_of_their_locks(servers):
@@ -197,14 +190,15 @@ def test_competing_clients_get_tokens_in_the_order_of_their_locks(servers):
     tokens, errors = [], []
 
     def work():
-        engine = connected(servers)
+        dlm = connected(servers)
         for _ in range(15):
-            held = engine.run(acquire(tries=1000))
-            if not isinstance(held, Held):
-                errors.append(held)
+            try:
+                held = acquire(dlm, tries=1000)
+            except redlock.CannotObtainLock as error:
+                errors.append(error)
                 return
             tokens.append(held.token)
-            release(engine, held)
+            held.release()
 
     threads = [threading.Thread(target=work) for _ in range(4)]
     for thread in threads:

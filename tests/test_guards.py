@@ -8,7 +8,7 @@ import time
 import pytest
 
 from redlock import Redlock
-from redlock._redlock import Held, Operation, close_unused
+from redlock._redlock import close_unused
 from support.locks import PROMPT, TTL, held
 from support.servers import wait_until
 from support.topology import replicate
@@ -60,9 +60,10 @@ def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(sp
     servers[0].restart()
     said = []
     for _ in range(20):
-        outcome = dlm._backend().engine.run(Operation.acquire([b"b"], 500, 3, 7, 1, 0.0))
-        assert not isinstance(outcome, Held)
-        said += outcome
+        dlm.quorum = 3
+        attempt = dlm.try_lock("b", 500)
+        assert not attempt
+        said += [vote for _, vote in attempt.masters]
     assert "not relied on: it restarted, and may have forgotten locks" in map(str, said)
     assert guarded(servers, 1000).lock("c", 500)
     records = [record for record in caplog.records if "it restarted" in record.getMessage()]

@@ -13,9 +13,9 @@ import threading
 
 import pytest
 
-from redlock._loop import LoopHost
-from redlock._redlock import LoopSession, Operation, close_unused
-from support.locks import TTL, held, manager, nothing_left
+from redlock import Lock
+from redlock._redlock import close_unused
+from support.locks import TTL, amanager, held, manager, nothing_left
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -333,15 +333,13 @@ def test_16_threads_share_one_lease(servers):
 
 def test_caller_gets_an_exception_if_its_operation_panics(masters):
     """No manager has a quorum of 2 ** 64 - 1, with which the engine cannot calculate."""
-    engine = manager(masters(3))._backend().engine
-    held = engine.run(Operation.acquire([b"r"], TTL, 2, 202, 1, 0.0))
-    engine.run(Operation.release([b"r"], held.key))
-    lease = engine.lease(held, 2**64 - 1, TTL, 202)
-
-    async def release():
-        await asyncio.wait_for(LoopHost(LoopSession(engine)).run(Operation.release_lease(lease)), LIVELY)
-
+    servers = masters(3)
+    dlm, adlm = manager(servers), amanager(servers)
+    dlm.quorum = adlm.quorum = 2**64 - 1
+    for server in servers:
+        server.kill()
+    lock = Lock(0, "r", "key")
     with pytest.raises(BaseException, match="overflow"):
-        engine.run(Operation.release_lease(lease))
-    with pytest.raises(BaseException, match="panicked"):
-        asyncio.run(release())
+        dlm.unlock(lock)
+    with pytest.raises(RuntimeError, match="panicked"):
+        asyncio.run(asyncio.wait_for(adlm.unlock(lock), LIVELY))

@@ -16,7 +16,7 @@ import redis
 
 import redlock
 from redlock import CannotObtainLock, LockContended, LockLost, MultipleRedlockException, QuorumUnavailable, Redlock
-from redlock._redlock import Vote, now, why_not_granted
+from redlock._redlock import now
 from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy, refusal, warm
 from support.programs import Program, run
 from support.servers import wait_until
@@ -102,31 +102,6 @@ def test_timeout_with_custom_keys_is_not_reported_as_an_outage(servers, through)
     for proxy in proxies:
         proxy.delay = 0.05
     assert refusal(dlm, timeout=1, retry_delay=0.001).reason == "timeout"
-
-
-VOTES = {
-    "granted": Vote.GRANTED,
-    "refused": Vote.REFUSED,
-    "not_asked": Vote.NOT_ASKED,
-    "not_awaited": Vote.NOT_AWAITED,
-}
-
-
-@pytest.mark.parametrize(
-    "said, outage",
-    [
-        ("refused refused not_awaited", False),
-        ("refused not_asked not_asked", False),
-        ("refused error granted", False),
-        ("refused error error", True),
-        ("refused no_answer error", True),
-        ("granted granted granted", True),  # too late
-        ("not_asked not_asked not_asked", True),
-    ],
-)
-def test_contention_needs_a_refusal_and_a_quorum_that_has_not_failed(said, outage):
-    votes = [VOTES.get(vote) or Vote.failure(vote) for vote in said.split()]
-    assert (why_not_granted(votes, 2) != "contended") is outage
 
 
 @pytest.mark.parametrize("error", [LockContended, QuorumUnavailable])

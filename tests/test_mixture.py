@@ -11,7 +11,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock import FencingUnavailable, Lock, LockContended, LockLost, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
 from support.proxy import Mode
 
 
@@ -30,7 +30,7 @@ def mixed(masters):
 
 def test_all_masters_take_part_with_mixed_clients(mixed):
     servers, dlm = mixed
-    assert dlm._backend().engine is None
+    assert not is_native(dlm)
     lock = dlm.lock("r", TTL)
     assert held(servers) == [lock.key] * 3
     assert dlm.lock("r", TTL) is False

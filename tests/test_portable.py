@@ -21,6 +21,7 @@ import pytest
 from fakeredis import TcpFakeServer
 
 from redlock import AsyncRedlock, LockContended, LockLost, Redlock
+from support.locks import is_native
 
 TTL = 20_000
 SHORT_TTL = 1000
@@ -64,7 +65,7 @@ def test_the_engine_takes_the_keepalive_options_of_this_system(urls):
     options = {getattr(socket, name): 9 for name in names}
     port = int(urls[0].rpartition(":")[2])
     dlm = Redlock([{"port": port, "socket_keepalive": True, "socket_keepalive_options": options}])
-    assert dlm._masters.engine is not None
+    assert is_native(dlm)
     assert dlm.lock("keepalive", TTL)
 
 

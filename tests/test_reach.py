@@ -12,7 +12,7 @@ from redis.sentinel import Sentinel as RedisPySentinel
 
 from redlock import Lock, QuorumUnavailable, Redlock
 from support.faces import asyncio_face
-from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
 from support.proxy import Mode
 from support.scripted import NIL, OK, Act, Late
 from support.servers import Server, wait_until
@@ -663,7 +663,7 @@ def test_sentinel_and_cluster_clients_of_redis_py_are_used_directly(watched, clu
     try:
         dlm = Redlock(clients)
         assert all(mine is theirs for mine, theirs in zip(dlm.servers, clients, strict=True))
-        assert not any(Redlock([client])._backend().engine for client in clients[:2])
+        assert not any(is_native(Redlock([client])) for client in clients[:2])
         for node in cluster.nodes:
             key = cluster.key_at(node)
             lock = dlm.lock(key, TTL)

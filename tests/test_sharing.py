@@ -14,7 +14,6 @@ import pytest
 import redis
 
 from redlock import AsyncRedlock, Redlock
-from redlock._redis_py import masters as redis_py_masters
 from redlock._redlock import close_unused
 from support.locks import TTL, held, manager, warm
 from support.servers import wait_until
@@ -167,7 +166,7 @@ def test_clients_are_created_on_first_access(three):
     dlm = manager(servers)
     pair(dlm)
     assert "servers" not in vars(dlm)
-    with mock.patch.object(redis_py_masters, "Engine", side_effect=AssertionError("the masters are the same")):
+    with mock.patch("redlock._masters.Engine", side_effect=AssertionError("the masters are the same")):
         assert [type(client) for client in dlm.servers] == [redis.Redis] * 3
         assert dlm.servers is dlm.servers
         pair(dlm)

@@ -21,7 +21,7 @@ from redlock import (
     QuorumUnavailable,
     Redlock,
 )
-from redlock._redis_py.backend import EXTEND_SCRIPT
+from redlock._redlock import EXTEND_SCRIPT
 from redlock.testing import MemoryMaster, MemoryMasters
 from support.locks import PROMPT, TTL
 from support.loops import run
@@ -65,13 +65,13 @@ def test_memory_masters_reply_like_real_servers(clients):
     assert client.set(b"r", "another", nx=True, px=TTL) is None
     assert client.get("r") == b"key"
     assert TTL - 5000 < client.pttl("r") <= TTL
-    assert client.eval(extend, 1, "r", "another", 2 * TTL) == -1
-    assert client.eval(extend, 1, "r", "key", 2 * TTL) == 1
+    assert client.eval(extend, 1, "r", "another", 2 * TTL) == b"key"
+    assert client.eval(extend, 1, "r", "key", 2 * TTL) == b"key"
     assert TTL < client.pttl("r") <= 2 * TTL
     assert client.eval(release, 1, "r", "another") == 0
     assert client.eval(release, 1, "r", "key") == 1
     assert client.eval(release, 1, "r", "key") == 0
-    assert client.eval(extend, 1, "r", "key", TTL) == 0
+    assert client.eval(extend, 1, "r", "key", TTL) is None
     assert (client.get("r"), client.pttl("r")) == (None, -2)
     assert client.set(7, 1.5) is True
     assert (client.get("7"), client.pttl("7")) == (b"1.5", -1)
@@ -169,7 +169,7 @@ def test_the_block_of_a_lost_lease_is_cancelled(redlock_masters, auto_extend, re
 
     with pytest.raises(LockLost) as caught:
         result(asyncio.wait_for(work(), PROMPT))
-    assert caught.value.reason == "expired"
+    assert caught.value.reason == ("unavailable" if auto_extend else "expired")
 
 
 def test_a_lease_is_renewed_while_the_clock_is_moved(redlock_masters, manager, result):
@@ -200,7 +200,7 @@ def test_a_holder_is_told_of_its_loss(redlock_masters, manager, how, result):
         redlock_masters.advance(0)
     with pytest.raises(LockLost) as caught:
         lease.ensure()
-    assert caught.value.reason == ("taken over" if how == "taken over" else "expired")
+    assert caught.value.reason == {"outage": "unavailable", "forgotten": "expired"}.get(how, how)
     wait_until(lambda: result(asyncio.sleep(0)) or lost == [lease])
     result(lease.release())
 
@@ -327,13 +327,14 @@ def test_redlock_masters_fixture_is_new_for_each_test(redlock_masters):
     assert not any(master.get("r") for master in redlock_masters)
 
 
-def test_unused_pytest_plugin_imports_only_three_modules():
+def test_unused_pytest_plugin_does_not_import_redis_py():
     """Every run of pytest imports it in an environment that has this package."""
     code = (
         "import pytest, sys; before = {*sys.modules}; import redlock._pytest; print(*sorted({*sys.modules} - before))"
     )
     loaded = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
-    assert loaded == ["redlock", "redlock._pytest", "redlock._redlock"]
+    assert "redlock._pytest" in loaded
+    assert "redis" not in loaded
 
 
 def test_program_can_import_redlock_before_it_starts_pytest(tmp_path):

@@ -17,7 +17,7 @@ from redis.retry import Retry
 from redlock import Redlock
 from redlock._redlock import close_unused
 from support.certificates import CLIENT, SERVE, SERVER, SIGN, Made, intermediate, leaf, make, root
-from support.locks import TTL
+from support.locks import TTL, is_native
 from support.servers import wait_until
 from support.tls import Authority
 
@@ -153,7 +153,7 @@ def redis_py_accepts(place):
 
 def engine_accepts(place):
     dlm = Redlock([place], 1)
-    assert dlm._masters.engine is not None
+    assert is_native(dlm)
     lock = dlm.lock("r", TTL)
     if lock:
         dlm.unlock(lock)

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
-from redlock._redlock import Held, Operation, Vote, now
+from redlock._redlock import now
 from support.locks import PROMPT, TTL, manager, warm
 from support.servers import wait_until
 
@@ -19,26 +19,22 @@ pytestmark = pytest.mark.once
 NEVER = 600.0  # seconds: a pause that is longer than any test
 
 
-def acquire(*resources, timeout=None):
-    return Operation.acquire(resources, TTL, 2, TTL // 100 + 2, 2**62, NEVER, timeout)
-
-
 class Waiter(threading.Thread):
     """Waits for `r` with ``dlm``, or else with its own manager."""
 
     def __init__(self, servers, query="", timeout=30.0, dlm=None) -> None:
         super().__init__(daemon=True)
-        self.engine = (dlm or Redlock([server.url + query for server in servers]))._backend().engine
+        self.dlm = dlm or Redlock([server.url + query for server in servers])
         self.timeout = timeout
         self.outcome = None
         self.start()
 
     def run(self):
-        self.outcome = self.engine.run(acquire(b"r", timeout=self.timeout))
+        self.outcome = self.dlm.try_lock("r", TTL, timeout=self.timeout, retry_delay=NEVER)
 
     def took_it(self):
         self.join(PROMPT)
-        return isinstance(self.outcome, Held)
+        return bool(self.outcome)
 
 
 def hold(servers, ttl=TTL):
@@ -114,7 +110,7 @@ def test_a_release_on_one_of_three_masters_does_not_wake_the_waiter(servers):
     before = servers[1].info("total_commands_processed")
     servers[0].admin.delete("r")
     waiter.join(PROMPT)
-    assert waiter.outcome.count(Vote.REFUSED) >= 1
+    assert waiter.outcome.reason == "contended"
     # This is the test's own command. The waiter has not started a round.
     assert servers[1].info("total_commands_processed") - before <= 1
 
@@ -134,7 +130,7 @@ def test_waiters_of_one_manager_do_not_split_the_votes(servers):
     sets = sum(calls(servers, "set"))
     for server in servers:
         server.admin.delete("r")
-    wait_until(lambda: any(isinstance(waiter.outcome, Held) for waiter in waiters))
+    wait_until(lambda: any(bool(waiter.outcome) for waiter in waiters))
     # There are three, and a few more from a waiter that asks again after a second, because a push may be lost.
     # If each waiter asked each master, there would be fifteen.
     assert sum(calls(servers, "set")) - sets < 5 * 3

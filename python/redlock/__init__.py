@@ -10,8 +10,20 @@ PYTEST_DONT_REWRITE: otherwise pytest warns if a program has imported this packa
 """
 
 from importlib import import_module
+from typing import TYPE_CHECKING
 
+from redlock._exceptions import (
+    CannotObtainLock,
+    FencingUnavailable,
+    LockContended,
+    LockLost,
+    MultipleRedlockException,
+    QuorumUnavailable,
+)
 from redlock._redlock import __version__
+from redlock._stats import Histogram, MasterStats, Stats
+from redlock._sync import Lease, Redlock
+from redlock._types import Attempt, Lock, MasterView
 
 __all__ = [
     "AsyncLease",
@@ -29,52 +41,20 @@ __all__ = [
     "MultipleRedlockException",
     "QuorumUnavailable",
     "Redlock",
-    "Sighting",
     "Stats",
     "__version__",
 ]
 
-TYPE_CHECKING = False  # like `typing.TYPE_CHECKING`: to import `typing` takes longer than everything here
 if TYPE_CHECKING:
-    from redlock._exceptions import (
-        CannotObtainLock,
-        FencingUnavailable,
-        LockContended,
-        LockLost,
-        MultipleRedlockException,
-        QuorumUnavailable,
-    )
-    from redlock._stats import Histogram, MasterStats, Stats
-    from redlock._sync import Lease, Redlock
-    from redlock._types import Attempt, Lock, MasterView
     from redlock.aio import AsyncLease, AsyncRedlock
-
-    Sighting = MasterView  # its old name, for one release
 else:
-    # Public names are imported when they are first used, so that `import redlock` takes about a millisecond.
-    _HOMES = {
-        "_exceptions": (
-            "CannotObtainLock",
-            "FencingUnavailable",
-            "LockContended",
-            "LockLost",
-            "MultipleRedlockException",
-            "QuorumUnavailable",
-        ),
-        "_stats": ("Histogram", "MasterStats", "Stats"),
-        "_sync": ("Lease", "Redlock"),
-        "_types": ("Attempt", "Lock", "MasterView"),
-        "aio": ("AsyncLease", "AsyncRedlock"),
-    }
 
     def __getattr__(name: str) -> object:
-        """Import a public name, or `redlock.redis`, which callers of redlock-py patch in their tests."""
+        """Import what takes long: asyncio, and `redlock.redis`, which callers of redlock-py patch in their tests."""
         if name == "redis":
             return import_module("redis")
-        name = {"Sighting": "MasterView"}.get(name, name)
-        for home, names in _HOMES.items():
-            if name in names:
-                return globals().setdefault(name, getattr(import_module(f"redlock.{home}"), name))
+        if name in __all__:
+            return getattr(import_module("redlock.aio"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from redlock._redlock import Vote, why_not_granted
-from redlock._types import Encodable, MasterView, NotObtained, Reason, held_on
+from redlock._redlock import Outcome
+from redlock._types import NotObtained, Reason
 
 
 class CannotObtainLock(Exception):
@@ -108,62 +108,37 @@ _LOSSES: dict[Reason, str] = {
 }
 
 
-def why_not_obtained(votes: Sequence[Vote], quorum: int, *, is_timeout: bool) -> NotObtained:
-    """Return why a call got no lock; see :func:`refusal`."""
-    if why_not_granted(votes, quorum) != "contended":
-        return "unavailable"
-    return "timeout" if is_timeout else "contended"
-
-
-def refusal(resource: Any, masters: Sequence[tuple[str, Vote]], quorum: int, *, is_timeout: bool) -> CannotObtainLock:
-    """Return the exception for an acquire that failed.
-
-    Args:
-        resource: the resource, as the caller passed it.
-        masters: each one's name and its vote in the last round.
-        quorum: how many had to grant.
-        is_timeout: whether the call waited until its timeout.
-    """
-    votes, failed = in_words(masters), failures(masters)
-    kind: type[CannotObtainLock]
-    replies = [vote for _, vote in masters]
-    why, reason = why_not_granted(replies, quorum), why_not_obtained(replies, quorum, is_timeout=is_timeout)
-    if why == "unfenced":
-        kind, what = FencingUnavailable, f"no fencing token for {resource!r:.80}"
-    elif why == "contended":
-        kind, what = LockContended, f"{resource!r:.80} is held by others"
-    else:
-        kind, what = QuorumUnavailable, f"no quorum for {resource!r:.80}"
-    return kind(f"{what}: {_listed(votes)}", resource=resource, reason=reason, masters=votes, failed=failed)
-
-
 def loss(resource: Any, reason: Reason, details: str) -> LockLost:
     """Return the exception for a lease that cannot be relied on."""
     return LockLost(f"{resource!r:.80} is not held: {_LOSSES[reason]} ({details})", resource=resource, reason=reason)
 
 
-def failures(masters: Iterable[tuple[str, Vote]]) -> list[tuple[str, str]]:
+def refusal_reason(outcome: Outcome) -> NotObtained:
+    """Return why a call got no lock."""
+    if outcome.reason != "contended":
+        return "unavailable"
+    return "timeout" if outcome.is_timeout else "contended"
+
+
+def refusal(resource: Any, outcome: Outcome) -> CannotObtainLock:
+    """Return the exception for a call that has failed."""
+    kind: type[CannotObtainLock]
+    if outcome.reason == "unfenced":
+        kind, what = FencingUnavailable, f"no fencing token for {resource!r:.80}"
+    elif outcome.reason == "contended":
+        kind, what = LockContended, f"{resource!r:.80} is held by others"
+    else:
+        kind, what = QuorumUnavailable, f"no quorum for {resource!r:.80}"
+    votes = failures(outcome) if outcome.views else in_words(outcome)
+    message = f"{what}: " + ", ".join(map(" ".join, votes))
+    return kind(message, resource=resource, reason=refusal_reason(outcome), masters=votes, failed=failures(outcome))
+
+
+def failures(outcome: Outcome) -> list[tuple[str, str]]:
     """Return the names of the masters that gave no vote, and why."""
-    return [(name, str(vote)) for name, vote in masters if vote.is_failure]
+    return [(outcome.names[master], error) for master, error in outcome.errors.items()]
 
 
-def in_words(masters: Iterable[tuple[str, Vote]]) -> list[tuple[str, str]]:
+def in_words(outcome: Outcome) -> list[tuple[str, str]]:
     """Return each master's name and its vote as text."""
-    return [(name, str(vote)) for name, vote in masters]
-
-
-def _listed(masters: Iterable[tuple[str, str]]) -> str:
-    return ", ".join(f"{name} {vote}" for name, vote in masters)
-
-
-def is_locked(resource: Encodable, masters: Sequence[MasterView], quorum: int) -> bool:
-    """Whether a quorum has the lock for one holder.
-
-    Raises:
-        QuorumUnavailable: too few masters answered to tell.
-    """
-    failed = [(each.master, each.error) for each in masters if each.error is not None]
-    if len(masters) - len(failed) < quorum:
-        message = f"no quorum for {resource!r:.80}: {_listed(failed)}"
-        raise QuorumUnavailable(message, resource=resource, reason="unavailable", masters=failed, failed=failed)
-    return bool(held_on(masters, quorum))
+    return list(zip(outcome.names, outcome.votes, strict=False))

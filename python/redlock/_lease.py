@@ -17,12 +17,9 @@ from datetime import timedelta
 from typing import Any, Generic, TypeVar
 from weakref import ref
 
-from redlock._backend import BaseBackend, Grant
-from redlock._exceptions import LockLost, loss
-from redlock._options import Request, milliseconds, seconds
-from redlock._redlock import Events, LeaseState, now
-from redlock._stats import Activity
-from redlock._types import Encodable, Reason, Seconds, SupportsUnlock, digest
+from redlock._exceptions import LockLost, loss, refusal
+from redlock._redlock import Counters, Events, LeaseState, Operation, Outcome, milliseconds, now, seconds
+from redlock._types import Milliseconds, Reason, Seconds, SupportsUnlock, digest
 
 logger = logging.getLogger("redlock")
 
@@ -43,31 +40,32 @@ class LeaseBase:
     """
 
     resource: Any
-    key: Encodable
+    key: bytes
     token: int | None
 
     # There may be thousands of leases, so rare attributes are made late.
 
-    def __init__(self, backend: BaseBackend[Any], request: Request, names: Sequence[Encodable], grant: Grant) -> None:
-        self.resource, self.key = request.resource, grant.key
-        self.token = getattr(grant, "token", None)
-        self._on_lost = request.renewal.on_lost
-        self._names, self._votes = backend.names, tuple(map(str, grant.votes))
-        self._holding = backend.hold(names, grant, request.ttl)
-        self._state: LeaseState = self._holding.state
-        self._activity = backend.activity
+    def __init__(self, manager: Any, resource: Any, operation: Operation, outcome: Outcome, on_lost: Any) -> None:
+        if outcome.reason:
+            raise refusal(resource, outcome)
+        self._manager, self._masters, self._on_lost = manager, manager._route()[0], on_lost
+        self._state: LeaseState = self._masters.engine.lease(operation, outcome)
+        # Clients get the caller's own objects.
+        self._resources, self._own_key, self._votes = operation.resources, operation.key, outcome.votes
+        self.resource, self.token = resource, outcome.token
+        self.key = self._own_key if type(self._own_key) is bytes else manager._encode("key", self._own_key)
         self._registry = Registry.current()
-        self._number = self._registry.add(self, self._activity)
+        self._number = self._registry.add(self, manager._counters)
 
     def __repr__(self) -> str:
         """Show the resource and the remaining time, but not the key."""
-        state = self._state.why_not or f"{self._state.remaining_ms} ms left"
+        state = self._state.end_reason or f"{self._state.remaining_ms} ms left"
         return f"<{type(self).__name__} on {self.resource!r:.80}, {state}>"
 
     @property
     def masters(self) -> Sequence[tuple[str, str]]:
         """Each master and its vote when the quorum was reached; ``"granted"`` as soon as it has the lock."""
-        votes = zip(self._names, self._votes, strict=False)
+        votes = zip(self._masters.names, self._votes, strict=False)
         return [(name, "granted" if self._state.is_at(index) else vote) for index, (name, vote) in enumerate(votes)]
 
     @property
@@ -96,7 +94,7 @@ class LeaseBase:
     @property
     def holder(self) -> str:
         """A digest of the key, as `inspect` shows it."""
-        return digest(self.key if isinstance(self.key, bytes) else str(self.key).encode())
+        return digest(self.key)
 
     def ensure(self, min_ms: float | timedelta = 1) -> None:
         """Check that enough time is left. Call this before an important write.
@@ -111,17 +109,19 @@ class LeaseBase:
         """
         if reason := self._check():
             raise self._error(reason)
-        if (remaining := self.remaining) < (needed := milliseconds(min_ms)):
+        if (remaining := self.remaining) < (
+            needed := milliseconds(min_ms) if isinstance(min_ms, timedelta) else min_ms
+        ):
             raise self._error("expired", f"; {remaining} ms are left, and {needed} ms are needed")
 
-    def _error(self, reason: Reason, details: str = "") -> LockLost:
+    def _error(self, reason: Any, details: str = "") -> LockLost:
         return loss(self.resource, reason, f"ttl {self.ttl} ms{details}" if self.ttl else "this is a forked child")
 
     def _check(self) -> Reason | None:
         """Return why the lease has ended, or ``None``. The first thread that sees a loss here reports it."""
-        reason = self._state.why_not
+        reason = self._state.end_reason
         if reason not in {None, "released", "forked"} and self._registry.remove(self._number):
-            self._activity.lost += 1
+            self._manager._counters.end_lease(lost=True)
             self._tell_holder()
             logger.warning("%r is lost (ttl %d ms)", self, self.ttl)  # last: a log handler may raise
         return reason
@@ -139,7 +139,7 @@ class LeaseBase:
 
     def _count_release(self) -> None:
         if self._check() == "released" and self._registry.remove(self._number):
-            self._activity.released += 1
+            self._manager._counters.end_lease(lost=False)
 
     def _renew(self, max_hold: Seconds | None) -> None:
         """Have the engine renew the lease.
@@ -154,13 +154,34 @@ class LeaseBase:
             # to be called. It has to be enough in an exit handler, where Python 3.12 starts no thread.
             if self._needs_events() and threading.main_thread().is_alive():
                 raise
-        self._state.renew(self._registry.events, self._number, None if max_hold is None else seconds(max_hold))
+        self._state.renew(
+            self._registry.events, self._number, None if max_hold is None else seconds("max_hold", max_hold)
+        )
 
     def _needs_events(self) -> bool:
-        return self._on_lost is not None or not self._holding.is_native
+        return self._on_lost is not None or bool(self._masters.delegated)
 
-    def _on_event(self, event: str, ttl: int) -> None:
+    def _extension(self, ttl: Milliseconds | None = None) -> Operation:
+        """Return the operation that extends the lease.
+
+        Raises:
+            LockLost: it has ended.
+        """
+        if reason := self._check():
+            raise self._error(reason)
+        return Operation.extend_lease(
+            self._manager, self._state, self._resources, self._own_key, self.ttl if ttl is None else ttl
+        )
+
+    def _on_event(self, event: str) -> None:
         """Handle an event of the engine. This must not wait: the thread serves all leases."""
+        if event == "log":
+            self._masters.engine.write_log()
+        if not self._check() and event == "renew":
+            self._renew_by_delegate()
+
+    def _renew_by_delegate(self) -> None:
+        """Start an extension through the caller's own clients, which the driver cannot call."""
         raise NotImplementedError
 
     def _tell_holder(self) -> None:
@@ -173,12 +194,12 @@ class LossBase(Generic[T]):
 
     Args:
         resource: the lease's.
-        why_not: returns why the lease cannot be relied on, or ``None`` while it can.
+        end_reason: returns why the lease cannot be relied on, or ``None`` while it can.
         wait_over: waits until the lease may have ended.
     """
 
-    def __init__(self, resource: Any, why_not: Callable[[], Reason | None], wait_over: T) -> None:
-        self._resource, self._why_not, self._wait_over = resource, why_not, wait_over
+    def __init__(self, resource: Any, end_reason: Callable[[], Reason | None], wait_over: T) -> None:
+        self._resource, self._end_reason, self._wait_over = resource, end_reason, wait_over
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._resource!r:.80}: {self.reason or 'not lost'}>"
@@ -186,7 +207,7 @@ class LossBase(Generic[T]):
     @property
     def reason(self) -> Reason | None:
         """Why the lease is lost, as :attr:`LockLost.reason`; ``None`` if it is not."""
-        reason = self._why_not()
+        reason = self._end_reason()
         return None if reason == "released" else reason
 
     def is_set(self) -> bool:
@@ -212,9 +233,9 @@ def check_no_lease(lock: SupportsUnlock) -> None:
 class _Entry(ref[Any]):
     """A weak reference to a lease, and what is needed when it is garbage."""
 
-    __slots__ = ("activity", "number", "resource")
+    __slots__ = ("counters", "number", "resource")
 
-    activity: Activity
+    counters: Counters
     number: int
     resource: Any
 
@@ -241,10 +262,10 @@ class Registry:
         pid = os.getpid()
         return _REGISTRIES.get(pid) or _REGISTRIES.setdefault(pid, Registry())
 
-    def add(self, lease: LeaseBase, activity: Activity) -> int:
-        """Add a lease of the manager with this ``activity``, and return its number."""
+    def add(self, lease: LeaseBase, counters: Counters) -> int:
+        """Add a lease of the manager with these ``counters``, and return its number."""
         entry = _Entry(lease, self._on_garbage)
-        entry.number, entry.resource, entry.activity = next(self._numbers), lease.resource, activity
+        entry.number, entry.resource, entry.counters = next(self._numbers), lease.resource, counters
         self._entries[entry.number] = entry
         return entry.number
 
@@ -253,14 +274,14 @@ class Registry:
         self._renewed.discard(number)
         return self._entries.pop(number, None) is not None
 
-    def held(self, activity: Activity) -> list[Any]:
+    def held(self, counters: Counters) -> list[Any]:
         """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""
-        leases = [entry() for entry in self._entries.copy().values() if entry.activity is activity]
+        leases = [entry() for entry in self._entries.copy().values() if entry.counters is counters]
         return [lease for lease in leases if lease and lease.remaining]
 
     def _drop(self, is_finalizing: Callable[[], bool], entry: Any) -> None:
         if not is_finalizing() and self is Registry.current() and self.remove(entry.number):
-            entry.activity.lost += 1
+            entry.counters.end_lease(lost=True)
             text = "the lease on %.80r was dropped without a release, and is left to expire: use it in a with block"
             logger.warning(text, entry.resource)
 
@@ -284,9 +305,9 @@ class Registry:
             if not self._renewed:  # after the release: a lease that was added before it has started no thread
                 return
 
-    def _deliver(self, number: int, event: str, ttl: int) -> None:
+    def _deliver(self, number: int, event: str) -> None:
         if (entry := self._entries.get(number)) and (lease := entry()):
-            call_logged("Error renewing %r", lease, lease._on_event, event, ttl)  # noqa: SLF001 - of this module
+            call_logged("Error renewing %r", lease, lease._on_event, event)
 
 
 _REGISTRIES: dict[int, Registry] = {}

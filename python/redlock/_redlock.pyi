@@ -5,42 +5,42 @@ in seconds. Deadlines are on the clock of :func:`now`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, Generic, TypeVar, final
+from typing import Any, Literal, final
 
-from redlock._types import NotExtended, NotGranted, NotReleased, RawView, Reason
+from redlock._types import Milliseconds, Reason, Seconds
 
 __all__ = [
+    "EXTEND_SCRIPT",
+    "FENCING_SCRIPTS",
     "UNLOCK_SCRIPT",
+    "ClientCall",
+    "Counters",
     "Endpoint",
     "Engine",
     "Events",
     "ExitGuard",
-    "Held",
     "LeaseState",
     "LoopSession",
     "Operation",
-    "Vote",
+    "Outcome",
     "__version__",
     "close_unused",
+    "encode",
     "finish",
     "forget_parents",
     "majority",
+    "milliseconds",
     "now",
-    "pause",
     "prepare_fork",
     "random_key",
     "resume_driver",
-    "validity",
-    "why_not_extended",
-    "why_not_granted",
-    "why_not_released",
+    "seconds",
 ]
-
-_T = TypeVar("_T")
-_T_co = TypeVar("_T_co", covariant=True)
 
 __version__: str
 
+EXTEND_SCRIPT: str
+FENCING_SCRIPTS: tuple[str, str]
 UNLOCK_SCRIPT: str
 """The Lua script that releases a lock, the same as redlock-py's."""
 
@@ -114,53 +114,41 @@ class Endpoint:
         sentinel_username: str | None = None,
         sentinel_password: str | None = None,
     ) -> Endpoint: ...
+    @staticmethod
+    def delegated(name: str) -> Endpoint:
+        """A master that only the delegate of an operation reaches."""
+
     @property
     def address(self) -> str:
         """``host:port/db``, ``path/db`` or ``sentinel(service)@host:port,.../db``, as in logs."""
 
 @final
 class Engine:
-    """Sessions to N masters, and the operations on them, for callers that block.
-
-    Threads can share an engine, and forked processes as well. Engines of one process with the same endpoints and guards
-    share their sessions. When the last of them is dropped, some sessions are kept for the next engine. Any call of any
-    engine closes those that were not used for a minute.
+    """The connections to N masters. Engines with the same settings share them, unless a master is delegated.
 
     Args:
-        endpoints: one for each master, at least one.
-        log: called with ``(level, message)`` when the state of a master changes, in the thread of the call that noticed
-            it. The levels are those of :mod:`logging`.
-        restart_guard_ms: for how many milliseconds to ignore the votes of a master that may have lost its data. If a
-            longer TTL is in use here, they are ignored for that time. ``None``: no guard.
-        clock_guard: ignore the votes of a master whose clock has jumped.
-        min_replicas: how many replicas must confirm a grant or an extension.
-        shares: whether to share sessions with other engines.
-
-    Raises:
-        ValueError: no endpoints.
+        endpoints: the masters.
+        log: gets the level and the text of what is noticed about them.
+        counters: count the outcomes.
+        guards: see ``_options.Guards``.
     """
 
     def __new__(
         cls,
         endpoints: Sequence[Endpoint],
-        log: Callable[[int, str], None],
-        restart_guard_ms: int | None = None,
-        clock_guard: bool = False,
-        min_replicas: int = 0,
-        *,
-        shares: bool = True,
+        log: Callable[[int, str], object],
+        counters: Counters,
+        guards: tuple[int | None, bool, int],
     ) -> Engine: ...
-    def run(self, operation: Operation[_T]) -> _T:
-        """Run an operation in this thread and return its result. Other Python threads can run meanwhile.
-
-        A lock that is returned is valid for at least a millisecond more. If less is left, the operation has failed, and
-        a lock that was acquired is released.
+    def run(self, operation: Operation, delegate: Callable[[int, list[bytes]], object] | None = None) -> Outcome:
+        """Run an operation in this thread, without the GIL while it waits.
 
         Raises:
-            BaseException: what a signal handler raised, what another thread has set to be raised in this one, or what
-                ``log`` raised if that is not an ``Exception``. A lock that was acquired is released first.
-            RuntimeError: this is a child that was forked during the call, which goes on in the parent process alone.
+            BaseException: what a signal handler or the delegate has raised. A lock that was taken is released before.
         """
+
+    def outcome(self, operation: Operation) -> Outcome:
+        """Return the outcome of an operation that has ended, and count it once."""
 
     def close(self) -> None:
         """Keep no idle connections from now on, unless another engine shares them. Operations still work."""
@@ -179,20 +167,12 @@ class Engine:
     def waiting(self) -> int:
         """How many calls of this process wait for a lock on these masters."""
 
-    def renewals(self) -> tuple[int, list[int], float]:
-        """Return what has become of the leases that this engine renews.
-
-        Returns:
-            How many extensions succeeded; how many leases were released since nothing referred to them any more; how
-            many extensions took how long, for each bucket of ``_stats.BOUNDS``; and how many seconds they took in all.
-        """
-
     @property
     def home(self) -> int:
         """Identifies the masters. Engines of the same process that share sessions have the same number."""
 
-    def lease(self, held: Held, quorum: int, ttl_ms: int, drift_ms: int) -> LeaseState:
-        """Return a lease of a lock that this engine has acquired. See :class:`LeaseState` for the arguments."""
+    def lease(self, operation: Operation, outcome: Outcome) -> LeaseState:
+        """Make a lease of a grant."""
 
     def write_log(self) -> None:
         """Log what was noticed about the masters since the last call.
@@ -219,16 +199,15 @@ class LoopSession:
     def disconnect(self) -> None:
         """Close the connections and the descriptor that the loop watched. The next operation makes new ones."""
 
-    def start(self, operation: Operation[Any]) -> int:
+    def start(self, operation: Operation, delegate: object) -> int:
         """Start an operation. Return its number for :meth:`turn` and :meth:`cancel`."""
 
-    def turn(self) -> tuple[list[tuple[int, Any]], int | None, float | None, bool]:
-        """Let all operations continue until each of them waits for something.
+    def turn(self) -> tuple[list[tuple[int, bool]], list[ClientCall], int | None, float | None, bool]:
+        """Handle what has arrived and what is due.
 
         Returns:
-            The numbers and results of the operations that have finished; the descriptor to watch for reading, which
-            stays the same (``None`` if there is nothing to watch); the seconds until the next turn is due (``None`` if
-            none is); and whether there is something to log. If an operation has panicked, its result is an exception.
+            The operations that have ended and whether they have panicked, the calls for delegates, the descriptor to
+            watch, the seconds until the next turn, and whether there is something to log.
         """
 
     def is_busy(self) -> bool:
@@ -245,132 +224,160 @@ class LoopSession:
         """
 
 @final
-class Operation(Generic[_T_co]):
-    """Something to do at the masters. It can be run several times.
+class Operation:
+    """One call of a manager or a lease. The constructors check the caller's arguments and the manager's attributes."""
 
-    All methods take and return masters in the order of the endpoints.
-
-    Raises:
-        ValueError: no resources, or a negative time.
-        OverflowError: a number that is negative or too large.
-    """
-
+    @staticmethod
+    def lock(manager: object, resource: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
     def acquire(
-        resources: Sequence[bytes],
-        ttl_ms: int,
-        quorum: int,
-        drift_ms: int,
-        tries: int,
-        retry_delay: float,
-        timeout: float | None = None,
-        unlock_script: str | None = None,
-        key: bytes | None = None,
+        manager: object,
+        resources: Sequence[Any],
+        ttl: Milliseconds,
+        timeout: Seconds | None,
+        retry_count: float | None,
+        retry_delay: Seconds | None,
+        owner: bytes,
         fencing: bool = False,
-        owner: bytes | None = None,
-        full_pauses: bool = False,
-    ) -> Operation[Held | list[Vote]]:
-        """Acquire all resources with one key, or none of them.
-
-        Args:
-            resources: their names, at least one.
-            ttl_ms: how long the masters keep the lock, in milliseconds.
-            quorum: how many masters must grant the lock.
-            drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
-            tries: how often to try; at least once.
-            retry_delay: the longest pause between two tries, in seconds.
-            timeout: seconds for all tries and pauses together; ``None``: no limit.
-            unlock_script: the script that releases the lock; ``None``: :data:`UNLOCK_SCRIPT`.
-            key: the caller's own key; ``None``: each try has a new random key.
-            fencing: get a fencing token as well. The masters must run scripts for this.
-            owner: what stands before the random part of a new key.
-            full_pauses: as in redlock-py, each pause takes all of ``retry_delay``, and one follows the last try.
-
-        Returns:
-            The lock; otherwise each master's vote in the last round: granted, refused, not asked, not awaited (the
-            round was decided without it) or its failure.
-        """
-
+        max_hold: Seconds | None = None,
+    ) -> Operation: ...
     @staticmethod
-    def release(resources: Sequence[bytes], key: bytes, unlock_script: str | None = None) -> Operation[list[Vote]]:
-        """Release on every master. This waits only for the masters that are well.
-
-        Args:
-            resources: their names.
-            key: the proof of ownership.
-            unlock_script: the script that releases the lock; ``None``: :data:`UNLOCK_SCRIPT`.
-
-        Returns:
-            Each master's answer: released, absent (not held with this key) or its failure. That is "no answer" also for
-            a master that is known to be down and was not waited for.
-        """
-
+    def release(manager: object, resource: Any, key: Any) -> Operation: ...
     @staticmethod
-    def extend(
-        resources: Sequence[bytes],
-        key: bytes,
-        ttl_ms: int,
-        quorum: int,
-        drift_ms: int,
-        valid_until: float | None = None,
-    ) -> Operation[Held | list[Vote]]:
-        """Set a new TTL on the masters that still have the key. A key that is gone is not set again.
-
-        Args:
-            resources: their names.
-            key: the proof of ownership.
-            ttl_ms: how long the masters keep the lock from now on, in milliseconds.
-            quorum: how many masters must still have the lock.
-            drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
-            valid_until: until when the lock is known to be held, on :func:`now`. An extension that is not granted by
-                then fails, and masters that have lost the lock get it again. ``None``: they do not.
-
-        Returns:
-            The lock; otherwise each master's answer: extended, taken (another client holds it), absent, not awaited or
-            its failure. Then the lock ends at its old deadline.
-        """
-
+    def extend(manager: object, resource: Any, key: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
-    def inspect(resource: bytes) -> Operation[list[RawView]]:
-        """Ask every master which client holds ``resource``.
-
-        Returns:
-            For each master ``(key, ttl_ms, error, waiting)``: the holder's key, the milliseconds until it expires, the
-            master's error, and how many calls wait in the queue that it keeps. ``key`` and ``error`` are ``None`` if
-            the lock is free there. ``ttl_ms`` is also ``None`` if the key never expires.
-        """
+    def release_lease(lease: LeaseState, resources: Sequence[Any], key: Any) -> Operation: ...
+    @staticmethod
+    def extend_lease(
+        manager: object, lease: LeaseState, resources: Sequence[Any], key: Any, ttl: Milliseconds
+    ) -> Operation: ...
+    @staticmethod
+    def inspect(manager: object, resource: Any) -> Operation: ...
+    @property
+    def name(self) -> Literal["acquire", "extend", "release", "inspect"]:
+        """What it does."""
 
     @property
-    def place(self) -> int:
-        """The place that the call first had in the queue for the lock; 0: it did not wait there."""
-
-    def rest(self, elapsed: float) -> Operation[_T_co] | None:
-        """Return the rest of an ``acquire`` after ``elapsed`` seconds; ``None`` if no try or no time is left."""
+    def resources(self) -> list[Any]:
+        """The resources, as the caller passed them."""
 
     @property
-    def rounds(self) -> int:
-        """How often the masters were asked for the lock, in all runs so far; 0 if this is not an acquire."""
+    def names(self) -> list[bytes]:
+        """Their names in Redis."""
 
-    @staticmethod
-    def release_lease(lease: LeaseState) -> Operation[list[Vote] | None]:
-        """Release a lease on every master, once. This waits for an extension in progress.
+    @property
+    def ttl(self) -> int | None:
+        """The TTL in milliseconds."""
 
-        Returns:
-            As :meth:`release`; ``None`` if the lease was released before.
-        """
+    @property
+    def owner(self) -> bytes:
+        """The beginning of each new key."""
 
-    @staticmethod
-    def extend_lease(lease: LeaseState, ttl_ms: int, drift_ms: int) -> Operation[Reason | None]:
-        """Extend a lease when no other call extends or releases it.
+    @property
+    def key(self) -> Any:
+        """The caller's own key as it was passed or made, or that of the grant; otherwise ``None``."""
 
-        Args:
-            lease: the lease.
-            ttl_ms: how long the masters keep it from now on, in milliseconds.
-            drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
+    @property
+    def progress(self) -> tuple[int, int]:
+        """How often the masters were asked, and the first place in the queue; 0: none."""
 
-        Returns:
-            Why it was not extended; ``None`` if it was.
-        """
+    def use_key(self, key: object) -> None:
+        """Note the object that the caller has made as the key of this round."""
+
+    def is_late(self) -> bool:
+        """Whether the validity of its grant or extension is over."""
+
+    def undo(self) -> Operation | None:
+        """Take back the grant, if there is one, and return its release."""
+
+    def retry(self) -> bool:
+        """Note that the grant has expired before the caller got it. Return whether it may run again."""
+
+@final
+class Outcome:
+    """How an operation has ended."""
+
+    @property
+    def reason(self) -> Reason | Literal["contended", "unfenced"] | None:
+        """Why it has failed; ``None`` if it has not."""
+
+    @property
+    def is_timeout(self) -> bool:
+        """Whether an ``acquire`` that failed has waited until its timeout."""
+
+    @property
+    def validity(self) -> int:
+        """Milliseconds for which a grant or an extension can be relied on from now on."""
+
+    @property
+    def token(self) -> int | None:
+        """The fencing token, if one was asked for."""
+
+    @property
+    def names(self) -> list[str]:
+        """The masters' names."""
+
+    @property
+    def votes(self) -> tuple[str, ...]:
+        """Their last answers as text; empty if there was no round, and for the extension of a lease."""
+
+    @property
+    def errors(self) -> dict[int, str]:
+        """The masters that gave no vote, by index, and why."""
+
+    @property
+    def answered(self) -> list[int]:
+        """The indexes of the masters that gave one."""
+
+    @property
+    def views(self) -> list[tuple[bytes | None, int | None, int]]:
+        """After ``inspect``, for each master: the key, its milliseconds, and how many calls wait."""
+
+    @property
+    def is_locked(self) -> bool:
+        """After ``inspect``: whether a quorum has the same key."""
+
+@final
+class ClientCall:
+    """A request of the engine to a delegate."""
+
+    @property
+    def delegate(self) -> Any:
+        """What was passed to :meth:`LoopSession.start`."""
+
+    @property
+    def master(self) -> int:
+        """The index of the master."""
+
+    @property
+    def words(self) -> list[bytes]:
+        """The command. ``KEY`` asks for a key, and ``SKIP least most`` offers to skip a pause."""
+
+    def reply(self, reply: object) -> None:
+        """Pass on the reply, or the exception with which the master has failed. Only the first call counts."""
+
+@final
+class Counters:
+    """What one manager has done. A forked child goes on from the counts of its parent."""
+
+    def __new__(cls) -> Counters: ...
+    def end_lease(self, lost: bool) -> None:
+        """Count a lease as lost or as released."""
+
+    def totals(self) -> dict[str, int]:
+        """Return the counts, with the names of :class:`redlock.Stats`."""
+
+    def histograms(self) -> list[tuple[list[float], list[int], float]]:
+        """Return the bounds, counts and sum of ``wait`` and ``round_trip``."""
+
+def encode(name: str, value: object) -> bytes:
+    """Return what redis-py sends for the argument ``name``, or raise ``TypeError`` or ``ValueError``."""
+
+def milliseconds(ttl: Milliseconds) -> int:
+    """Return a TTL, at least 0, or raise ``TypeError`` or ``ValueError``."""
+
+def seconds(name: str, value: Seconds) -> float:
+    """Return the time to wait of the argument ``name``, or raise ``TypeError`` or ``ValueError``."""
 
 @final
 class LeaseState:
@@ -386,13 +393,12 @@ class LeaseState:
         expires_at: when its validity ends, on :func:`now`.
     """
 
-    def __new__(cls, quorum: int, ttl_ms: int, drift_ms: int, expires_at: float) -> LeaseState: ...
     @property
     def remaining_ms(self) -> int:
         """Milliseconds for which it can still be relied on; 0 after its end, and in a forked child."""
 
     @property
-    def why_not(self) -> Reason | None:
+    def end_reason(self) -> Reason | None:
         """Why it cannot be relied on; ``None`` while it can."""
 
     @property
@@ -430,36 +436,8 @@ class LeaseState:
             RuntimeError: the thread cannot be started.
         """
 
-    def capped_ttl(self, ttl_ms: int) -> int:
-        """Return the TTL for an extension by clients' own methods: ``ttl_ms``, but at most the rest of ``max_hold``."""
-
     def advance(self, seconds: float) -> None:
         """Have the validity end earlier, since the clock of masters in memory was advanced."""
-
-    def end_extension(
-        self, ttl_ms: int, drift_ms: int, expires_at: float | None, reason: Reason | None
-    ) -> Reason | None:
-        """Note the result of clients' own methods that have extended the lease.
-
-        Args:
-            ttl_ms: the new TTL in milliseconds.
-            drift_ms: how much of it to leave for the drift between the masters' clocks, in milliseconds.
-            expires_at: when the new validity ends, on :func:`now`; ``None`` if they failed.
-            reason: why they failed.
-
-        Returns:
-            Why the lease was not extended; ``None`` if it was.
-        """
-
-    def begin_release(self) -> bool:
-        """Note that clients' own methods are about to release the lease.
-
-        Returns:
-            Whether they must do so: ``False`` if it was released before.
-        """
-
-    def end_release(self, was_held: bool) -> None:
-        """Note that clients' own methods have released the lease, and whether a quorum still had it."""
 
     def release_later(self) -> None:
         """Have the thread that renews leases release this one, unless it was released before."""
@@ -469,78 +447,8 @@ class Events:
     """The events of leases that are renewed, for one Python thread."""
 
     def __new__(cls) -> Events: ...
-    def wait(self, seconds: float) -> list[tuple[int, str, int]]:
-        """Wait for events. Other Python threads can run meanwhile.
-
-        Args:
-            seconds: how long to wait at most.
-
-        Returns:
-            For each event the number of the lease; ``"lost"``, ``"renew"`` (clients' own methods must extend it) or
-            ``"log"`` (there is something to log); and for ``"renew"`` the TTL in milliseconds.
-        """
-
-@final
-class Vote:
-    """The answer of one master to a lock, a release or an extension, or its failure. ``str`` returns it as text.
-
-    A failure is never equal to an answer, whatever its text.
-    """
-
-    GRANTED: ClassVar[Vote]
-    REFUSED: ClassVar[Vote]
-    NOT_ASKED: ClassVar[Vote]
-    NOT_AWAITED: ClassVar[Vote]
-    RELEASED: ClassVar[Vote]
-    ABSENT: ClassVar[Vote]
-    EXTENDED: ClassVar[Vote]
-    TAKEN: ClassVar[Vote]
-
-    @staticmethod
-    def failure(text: str) -> Vote:
-        """Return a failure with this text."""
-
-    @staticmethod
-    def unfenced(text: str) -> Vote:
-        """Return the failure of a master that runs no fencing scripts, with this text."""
-
-    @property
-    def is_failure(self) -> bool:
-        """Whether the master failed: it was asked, and gave no vote."""
-
-    @property
-    def is_unfenced(self) -> bool:
-        """Whether the master runs no fencing scripts."""
-
-    def __hash__(self) -> int: ...
-
-@final
-class Held:
-    """A lock that was acquired or extended."""
-
-    @property
-    def validity_ms(self) -> int:
-        """Milliseconds for which it can be relied on from now on; 0 when its validity is over."""
-
-    @property
-    def expires_at(self) -> float:
-        """When its validity ends, on :func:`now`: ttl - drift after the time before the first byte was sent."""
-
-    @property
-    def key(self) -> bytes:
-        """The proof of ownership."""
-
-    @property
-    def token(self) -> int | None:
-        """The fencing token, greater than all before it for these resources; ``None`` if none was asked for."""
-
-    @property
-    def token_at_once(self) -> bool:
-        """Whether the masters accepted the first token that was proposed, so that it took no second round."""
-
-    @property
-    def votes(self) -> list[Vote]:
-        """Each master's vote when the quorum was reached."""
+    def wait(self, seconds: float) -> list[tuple[int, Literal["lost", "renew", "log"]]]:
+        """Wait this long at most for events, without the GIL. Return each with the number of its lease."""
 
 def finish(seconds: float) -> None:
     """Release the leases that are still renewed, since the process ends, and wait for that.
@@ -588,61 +496,4 @@ def random_key() -> bytes:
     """Return a new proof of ownership: 22 letters and digits (131 random bits) from the operating system's generator.
 
     redlock-py uses :mod:`random`: there, two workers that both call ``random.seed(42)`` have the same keys.
-    """
-
-def pause(delay: float, left: float) -> tuple[float, bool]:
-    """Return how long to pause before the next try. The time is random, so that contenders do not stay in step.
-
-    Args:
-        delay: the longest pause in seconds; the shortest is half of it.
-        left: the seconds that are left for all tries; may be infinite.
-
-    Returns:
-        The pause in seconds, ``left`` at most, and whether there is time for another try after it.
-
-    Raises:
-        ValueError: a delay that is negative or too long.
-    """
-
-def validity(
-    replies: Sequence[Vote], quorum: int, ttl_ms: int, drift_ms: int, start: float, now: float
-) -> tuple[int, float] | None:
-    """Return the validity of a lock that was granted or extended.
-
-    Args:
-        replies: the masters' votes.
-        quorum: how many masters must agree.
-        ttl_ms: how long the masters keep the lock, in milliseconds.
-        drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
-        start: when the first master was asked, on :func:`now`.
-        now: when the last master had answered, on the same clock.
-
-    Returns:
-        The milliseconds for which it can be relied on, and when its validity ends, on the same clock; ``None`` without
-        a quorum, or if the validity is over.
-    """
-
-def why_not_granted(replies: Sequence[Vote], quorum: int) -> NotGranted:
-    """Return why a lock was not granted, given the votes of the last round.
-
-    Returns:
-        ``"contended"`` (others hold it), ``"expired"`` (a quorum granted it when its validity was over),
-        ``"unavailable"`` (no quorum of masters gave a vote) or ``"unfenced"`` (no quorum of masters runs fencing
-        scripts).
-    """
-
-def why_not_released(replies: Sequence[Vote], quorum: int) -> NotReleased | None:
-    """Return why a lock was not released, given the masters' answers.
-
-    Returns:
-        ``"expired"`` (no master had it with this key), ``"unavailable"`` (no quorum of masters answered), or ``None``
-        if a master still had it and a quorum no longer has it.
-    """
-
-def why_not_extended(replies: Sequence[Vote], quorum: int) -> NotExtended:
-    """Return why a lock was not extended, given the masters' answers.
-
-    Returns:
-        ``"taken over"`` or ``"expired"``, which are final: fewer masters than a quorum still have the lock; or
-        ``"unavailable"``, after which a quorum may still have it.
     """

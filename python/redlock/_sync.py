@@ -6,44 +6,21 @@ import inspect
 import logging
 import math
 import threading
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
-from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Literal, ParamSpec, TypeVar, cast
 
-from redlock._backend import Backend, EngineBackend, Grant, keys_of
-from redlock._exceptions import CannotObtainLock, LockLost, is_locked
-from redlock._lease import (
-    MAX_WAIT,
-    LeaseBase,
-    LossBase,
-    Registry,
-    call_logged,
-    check_no_lease,
-    start_thread,
-)
-from redlock._options import (
-    NO_GUARDS,
-    RenewalOptions,
-    Request,
-    RetryPolicy,
-    check_finished,
-    check_ttl,
-    encode,
-    guards,
-    milliseconds,
-    names_of,
-    owner_label,
-    seconds,
-    whole_tries,
-)
-from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key
-from redlock._stats import Activity, Stats
+from redlock._delegate import Delegate, is_failure
+from redlock._exceptions import LockLost, MultipleRedlockException
+from redlock._lease import MAX_WAIT, LeaseBase, LossBase, call_logged, check_no_lease, start_thread
+from redlock._manager import GET_UNIQUE_ID, BaseManager, attempt, check_available, holders, views
+from redlock._masters import Masters, redis_py
+from redlock._options import check_finished, owner_label
+from redlock._redlock import Operation, Outcome, milliseconds, now
 from redlock._types import (
     Attempt,
     Encodable,
-    Item,
     Lock,
     MasterView,
     Milliseconds,
@@ -54,19 +31,6 @@ from redlock._types import (
     SupportsSetEval,
     SupportsUnlock,
 )
-from redlock.instrumentation import Hook
-
-if TYPE_CHECKING:
-    from redlock import _redis_py
-else:
-
-    class _RedisPy:
-        """The package `redlock._redis_py`, which is imported when it is first used: by the first manager."""
-
-        def __getattr__(self, name: str) -> object:
-            return getattr(import_module("redlock._redis_py"), name)
-
-    _redis_py = _RedisPy()
 
 logger = logging.getLogger("redlock")
 
@@ -118,7 +82,7 @@ class Loss(LossBase[Callable[[float], object]]):
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
         end = math.inf if timeout is None else now() + timeout
-        while self._why_not() is None and (left := end - now()) > 0:
+        while self._end_reason() is None and (left := end - now()) > 0:
             # If the lease was extended meanwhile, this waits again.
             self._wait_over(left)
         return self.is_set()
@@ -134,17 +98,6 @@ class Lease(LeaseBase):
     __module__ = "redlock"  # where it is imported from: in tracebacks and logs
 
     _over: Latch | None = None
-
-    def __init__(
-        self,
-        choose: Callable[[], Backend[Any]],
-        backend: Backend[Any],
-        request: Request,
-        names: Sequence[Encodable],
-        grant: Grant,
-    ) -> None:
-        self._choose = choose  # called each time: callers may have changed the manager's servers
-        super().__init__(backend, request, names, grant)
 
     def __enter__(self) -> Self:
         """Start the block.
@@ -198,12 +151,7 @@ class Lease(LeaseBase):
             TypeError: a ttl that is not a number.
             NotImplementedError: ``lock_instance`` is overridden.
         """
-        backend = self._choose()
-        ttl = self.ttl if ttl is None else backend.usable_ttl(ttl)
-        if reason := self._check():
-            raise self._error(reason)
-        reason = backend.extend_lease(self._holding, ttl)
-        if reason is not None:
+        if reason := self._manager._run(self._extension(ttl)).reason:
             self._check()
             raise self._error(reason)
 
@@ -214,9 +162,9 @@ class Lease(LeaseBase):
         If a signal handler raises meanwhile, the lease is released all the same.
         """
         try:
-            if self._state.why_not == "forked":
+            if self._state.end_reason == "forked":
                 return
-            self._choose().release_lease(self._holding)
+            self._manager._release(Operation.release_lease(self._state, self._resources, self._own_key))
             self._end_release()
         except BaseException:
             self._release_later()
@@ -242,14 +190,10 @@ class Lease(LeaseBase):
         self._state.release_later()
         self._end_release()
 
-    def _on_event(self, event: str, ttl: int) -> None:
-        if event == "renew":
-            self._in_thread(
-                "redlock-renew", "Error renewing %r", lambda: self._choose().extend_lease(self._holding, ttl)
-            )
-        elif event == "log" and (engine := self._choose().engine):
-            engine.write_log()
-        self._check()
+    def _renew_by_delegate(self) -> None:
+        with contextlib.suppress(LockLost):
+            renew = functools.partial(self._manager._run, self._extension(), is_reported=True)
+            self._in_thread("redlock-renew", "Error renewing %r", renew)
 
     def _tell_holder(self) -> None:
         if self._over:
@@ -272,56 +216,10 @@ class Lease(LeaseBase):
             logged()
 
 
-def _acquire(choose: Callable[[], Backend[Any]], request: Request) -> Lease:
-    """:meth:`Redlock.acquire`.
-
-    Args:
-        choose: returns the manager's backend; the lease calls it again for each later call.
-        request: the caller's arguments.
-    """
-    names = names_of(request.resource)
-    backend = choose()
-    backend.taken = []
-    renewal = request.renewal
-    if renewal.auto_extend:
-        backend.check_extends()
-    backend.usable_ttl(request.ttl)
-    request = request.capped(backend.drift_factor)
-    start = now()
-    leases: list[Lease] = []
-    try:
-        outcome = backend.acquire(names, request.ttl, request.retry, fencing=request.fencing, owner=request.owner)
-        grant = backend.granted(request, outcome, now() - start)
-        leases.append(Lease(choose, backend, request, names, grant))
-        if renewal.auto_extend:
-            leases[0]._renew(renewal.max_hold)  # noqa: SLF001 - of this module
-        return leases[0]
-    except BaseException:
-        # Whatever was raised, and whenever, no lock may be left behind.
-        for lease in leases:
-            lease.release()
-        if not leases:
-            backend.undo(names)
-        raise
-
-
 # -- the manager -------------------------------------------------------------------------------------------------------
 
 
-class _Late(Generic[T]):
-    """An attribute that is made when it is first used. Callers may set another value."""
-
-    def __init__(self, make: Callable[[Any], T]) -> None:
-        self._make = make
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, instance: object, owner: type) -> Any:
-        return self if instance is None else vars(instance).setdefault(self._name, self._make(instance))
-
-
-class Redlock:
+class Redlock(BaseManager):
     """Distributed locks over N independent Redis masters, each held where a majority of them grants it.
 
     Threads can share a manager, and forked processes as well. Subclasses may change the class attributes, and override
@@ -339,91 +237,17 @@ class Redlock:
 
     __module__ = "redlock"  # where redlock-py has it: in tracebacks, logs and pickles
 
-    default_retry_count: float = 3
-    default_retry_delay: float = 0.2
-    clock_drift_factor: float = 0.01
-    unlock_script: str = UNLOCK_SCRIPT
-    prefix: Encodable = ""
-    hooks: Sequence[Hook] = ()
+    _listed: Sequence[Any] = ()  # the clients of the connection list, once they are made
 
-    quorum: int
-    retry_count: float
-    retry_delay: Seconds
-    _is_closed = False
-    _masters = cast("_redis_py.Masters | None", None)
-    _listed = cast("_redis_py.Clients | None", None)  # the clients of the connection list
-    _guards = NO_GUARDS
-    _activity: Activity | None = None
-
-    def _made_servers(self) -> list[Any]:
-        """Return the clients of the connection list, even if a test had replaced ``servers`` meanwhile."""
-        if self._listed is None:
+    @functools.cached_property
+    def servers(self) -> list[Any]:
+        """The masters' clients. For plain URLs and dicts they are made when they are first used."""
+        if not self._items:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute 'servers'")
-        masters = self._masters
-        return masters.made() if masters and masters.clients is self._listed else list(self._listed.made())
-
-    servers: list[Any] = _Late(_made_servers)  # type: ignore[assignment] # instances see the list
-
-    def __init__(
-        self,
-        connection_list: Collection[Item],
-        retry_count: float | None = None,
-        retry_delay: Seconds | None = None,
-        *,
-        restart_guard: bool | Milliseconds = False,
-        clock_guard: bool = False,
-        min_replicas: int = 0,
-        prefix: Encodable = "",
-    ) -> None:
-        """Read the connection list. Nothing connects yet.
-
-        Args:
-            connection_list: for each master a URL (``redis://``, ``rediss://``, ``unix://`` or ``redis+sentinel://``,
-                with redis-py's options), a mapping of ``redis.StrictRedis`` arguments, or a client. If a client is not
-                a plain redis-py one, its own ``set`` and ``eval`` are called, one master after another.
-            retry_count: how often :meth:`lock` tries; 0 and ``None`` stand for ``default_retry_count``. If it is
-                negative, :meth:`lock` always returns ``False``.
-            retry_delay: the longest pause between two tries, in seconds; 0 and ``None`` stand for
-                ``default_retry_delay``.
-            restart_guard: ignore the votes of a master that has restarted without all its data, or was replaced, until
-                the longest ttl in use is over. If other programs use longer ttls than this one, pass the longest in
-                milliseconds. See "Performance, crash recovery and fsync" in the Redis documentation.
-            clock_guard: ignore the votes of a master whose clock drifts more than ``clock_drift_factor`` allows.
-            min_replicas: count a master's grant or extension only when this many of its replicas have confirmed it,
-                for which they have 125 ms. See ``WAIT`` in the Redis documentation.
-            prefix: put this before each name in Redis, for example ``"app:"``. Locks, errors and logs have the names
-                that were passed.
-
-        Raises:
-            Warning: a master that cannot be used or guarded, or one that is listed twice.
-            CannotObtainLock: ``connection_list`` is empty.
-            TypeError: ``connection_list`` is not iterable, or ``prefix`` cannot be sent.
-            ValueError: a ``restart_guard`` that is not positive, or a negative ``min_replicas``.
-        """
-        if prefix:
-            encode("prefix", prefix)
-            self.prefix = prefix
-        try:
-            self._guards = guards(restart_guard, clock_guard, min_replicas)
-            masters = _redis_py.Masters.of_items(connection_list, self._guards)
-            self._masters, self._listed = masters, masters.clients
-            if masters.servers is not None or "servers" in self.__dict__ or type(self).servers is not _SERVERS:
-                self.servers = masters.made()
-            masters.check_distinct()
-        except Warning as warning:
-            # Error trackers show the variables of every frame, and these contain passwords.
-            connection_list = ()
-            raise warning.with_traceback(None) from None
-        self.quorum = majority(len(masters.names))
-        if not masters.names:
-            raise CannotObtainLock("Failed to connect to the majority of redis servers")
-        self.retry_count = retry_count or self.default_retry_count
-        self.retry_delay = retry_delay or self.default_retry_delay
-
-    def __repr__(self) -> str:
-        """Show the number of masters, but not the clients, whose repr contains passwords."""
-        servers = self.__dict__.get("servers") or (self._masters.names if self._masters else ())
-        return f"<{type(self).__name__} over {len(servers)} masters, quorum {getattr(self, 'quorum', None)}>"
+        self._listed = self._listed or redis_py().connect(self._items, redis_py().pristine_client)
+        if self._masters.servers is None:
+            self._masters.adopt(self._listed)
+        return list(self._listed)
 
     def __enter__(self) -> Self:
         """Return the manager, which is closed at the end of the block. This takes no lock."""
@@ -442,14 +266,11 @@ class Redlock:
         To take a new lock raises ``RuntimeError``. Clients that you passed are not closed.
         """
         self._is_closed = True
-        if self._masters:
-            self._masters.close_connections()
-        if self._listed:
-            self._listed.close()
-
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise RuntimeError(f"{self!r} is closed: make a new manager to take a lock")
+        if "_masters" in vars(self):
+            self._masters.engine.close()
+        for master, client in enumerate(self._listed):
+            if self._is_owned(master) and hasattr(client, "close"):
+                client.close()
 
     def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
         """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
@@ -469,10 +290,9 @@ class Redlock:
             TypeError: a resource or ttl of a type that cannot be sent.
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
-        self._check_open()
-        retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay), full_pauses=True)
-        backend = self._backend()
-        return backend.lock_of(resource, backend.acquire((resource,), milliseconds(ttl), retry))
+        operation = Operation.lock(self, resource, ttl)
+        outcome = self._run(operation)
+        return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
 
     def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every master. If it has expired or another client holds it, this does nothing.
@@ -488,10 +308,8 @@ class Redlock:
         """
         if isinstance(lock, Lease):
             lock.release()
-            return
-        backend = self._backend()
-        votes = backend.release((lock.resource,), lock.key)
-        backend.activity.released += Vote.RELEASED in votes
+        else:
+            self._release(Operation.release(self, lock.resource, lock.key))
 
     # -- the same, with reasons ----------------------------------------------------------------------------------------
 
@@ -524,15 +342,11 @@ class Redlock:
             ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, a negative time, or an
                 owner that cannot be shown.
         """
-        self._check_open()
-        retry, label = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay), owner_label(owner)
-        backend = self._backend()
-        backend.taken = []
+        operation = Operation.acquire(self, (resource,), ttl, timeout, retry_count, retry_delay, owner_label(owner))
         try:
-            outcome = backend.acquire((resource,), backend.usable_ttl(ttl), retry, owner=label)
-            return backend.lock_attempt(resource, outcome)
+            return attempt(operation, self._run(operation))
         except BaseException:  # a signal handler may raise after the grant
-            backend.undo((resource,))
+            self._undo(operation)
             raise
 
     def try_unlock(self, lock: SupportsUnlock) -> Attempt:
@@ -552,8 +366,8 @@ class Redlock:
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
         """
         check_no_lease(lock)
-        backend = self._backend()
-        return backend.unlock_attempt(backend.release((lock.resource,), lock.key))
+        operation = Operation.release(self, lock.resource, lock.key)
+        return attempt(operation, self._release(operation))
 
     def try_extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Attempt:
         """Like :meth:`extend`, but say why it failed.
@@ -573,8 +387,8 @@ class Redlock:
             NotImplementedError: ``lock_instance`` is overridden.
         """
         check_no_lease(lock)
-        backend = self._backend()
-        return backend.extend_attempt(lock, backend.extend((lock.resource,), lock.key, backend.usable_ttl(ttl)))
+        operation = Operation.extend(self, lock.resource, lock.key, ttl)
+        return attempt(operation, self._run(operation))
 
     # -- leases --------------------------------------------------------------------------------------------------------
 
@@ -624,14 +438,31 @@ class Redlock:
             NotImplementedError: ``auto_extend`` with an overridden ``lock_instance``.
             RuntimeError: ``auto_extend`` if no thread can be started.
         """
-        self._check_open()
-        retry = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay)
-        renewal = RenewalOptions(auto_extend, max_hold, on_lost)
+        retry = timeout, retry_count, retry_delay
+        operation = self._acquisition(
+            resource,
+            ttl,
+            retry,
+            auto_extend=auto_extend,
+            max_hold=max_hold,
+            on_lost=on_lost,
+            fencing=fencing,
+            owner=owner,
+        )
         if on_lost is not None and (kind := _suspending(on_lost)):
             raise TypeError(f"on_lost: {on_lost!r:.80} is {kind}, so a call would not run it")
-        return _acquire(
-            self._backend, Request(resource, milliseconds(ttl), retry, renewal, fencing, owner_label(owner))
-        )
+        lease = None
+        try:
+            lease = Lease(self, resource, operation, self._run(operation), on_lost)
+            if auto_extend:
+                lease._renew(max_hold)
+        except BaseException:  # whatever was raised, and whenever, no lock may be left behind
+            if lease:
+                lease.release()
+            else:
+                self._undo(operation)
+            raise
+        return lease
 
     def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
         """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
@@ -651,15 +482,13 @@ class Redlock:
             ValueError: a ttl that leaves no validity.
             NotImplementedError: ``lock_instance`` is overridden.
         """
-        if isinstance(lock, Lease):
-            try:
-                lock.extend(ttl)
-            except LockLost:
-                return False
-            return Lock(lock.validity, lock.resource, lock.key)
-        backend = self._backend()
-        outcome = backend.extend((lock.resource,), lock.key, backend.usable_ttl(ttl))
-        return False if isinstance(outcome, list) else Lock(outcome.validity_ms, lock.resource, lock.key)
+        if not isinstance(lock, Lease):
+            return (self.try_extend(lock, ttl)).lock or False
+        try:
+            lock.extend(ttl)
+        except LockLost:
+            return False
+        return Lock(lock.validity, lock.resource, lock.key)
 
     def locked(self, resource: Encodable) -> bool:
         """Ask whether a client holds ``resource``.
@@ -672,7 +501,9 @@ class Redlock:
             TypeError: a resource of a type that cannot be sent.
             NotImplementedError: as :meth:`inspect`.
         """
-        return is_locked(resource, self.inspect(resource), self.quorum)
+        found = self._run(Operation.inspect(self, resource))
+        check_available(resource, found)
+        return found.is_locked
 
     def inspect(self, resource: Encodable) -> list[MasterView]:
         """Ask each master who holds ``resource``.
@@ -685,8 +516,7 @@ class Redlock:
             NotImplementedError: ``lock_instance`` is overridden, or a master is a client without ``get`` and
                 ``pttl``.
         """
-        backend = self._backend()
-        return backend.views(backend.inspect(resource))
+        return views(self._run(Operation.inspect(self, resource)))
 
     def force_release(self, resource: Encodable) -> bool:
         """Release ``resource``, although another client holds it. Use this only if the holder is known to be dead.
@@ -702,10 +532,10 @@ class Redlock:
             TypeError: a resource of a type that cannot be sent.
             NotImplementedError: as :meth:`inspect`.
         """
-        backend = self._backend()
-        found = backend.inspect(resource)
-        votes = [backend.release((resource,), key) for key in keys_of(found)]
-        return backend.is_released(resource, found, votes)
+        found = self._run(Operation.inspect(self, resource))
+        releases = [self._release(Operation.release(self, resource, key)) for key in holders(found)]
+        check_available(resource, found, *releases)
+        return any(each.reason is None for each in releases)
 
     def synchronized(
         self,
@@ -761,14 +591,6 @@ class Redlock:
 
         return decorate
 
-    def stats(self) -> Stats:
-        """Count what this manager has done so far.
-
-        Returns:
-            These counts, and the state of the masters.
-        """
-        return self._backend().stats(len(Registry.current().held(self._backend().activity)))
-
     # -- what callers override -----------------------------------------------------------------------------------------
 
     def lock_instance(self, server: SupportsSetEval, resource: Encodable, val: Encodable, ttl: int) -> object:
@@ -781,71 +603,90 @@ class Redlock:
             ValueError: ``ttl`` is not an int.
             redis.exceptions.RedisError: the master failed.
         """
-        check_ttl(ttl)
+        milliseconds(ttl)
         return server.set(resource, val, nx=True, px=ttl)
 
     def unlock_instance(self, server: SupportsSetEval, resource: Encodable, val: Encodable) -> None:
         """Release the lock on one master through its client, and log errors. Subclasses may override this."""
-        _redis_py.unlock_instance(server, resource, val, self.unlock_script, self._made_activity().failing_releases)
-
-    def get_unique_id(self) -> Encodable:
-        """Make the key of a new lock. Subclasses may override this.
-
-        Returns:
-            22 random letters and digits, as bytes.
-        """
-        return random_key()
+        try:
+            server.eval(self.unlock_script, 1, resource, val)
+            self._failing -= {id(server)}
+        except Exception as error:  # noqa: BLE001 - redlock-py's contract: an unlock does not raise
+            text, trace = str(error) or type(error).__name__, None if is_failure(error) else error
+            self._log_failure(id(server), (resource,), redis_py().name_of(server), text, trace)
 
     # -- what asks the masters -----------------------------------------------------------------------------------------
 
-    def _backend(self) -> Backend[Any]:
-        """Return the backend for one call: the engine's, unless methods of the caller or of the clients must be called.
+    def _connect(self) -> None:
+        self._masters = Masters.of_items(self._items, self._counters, self._guards, is_async=False)
+        self._listed = self._masters.servers or ()
+        if self._items and (self._listed or "servers" in vars(self) or type(self).servers is not _SERVERS):
+            self.servers = _SERVERS.func(self)
 
-        Callers may change ``servers`` and replace methods at any time, so each call chooses again.
-        """
-        masters, kind, own = self._masters, type(self), self.__dict__
-        servers = own.get("servers") if kind.servers is _SERVERS else self.servers
-        # `None` stands for the clients of the connection list, which were not used yet.
-        if masters is None or (masters.clients is not self._listed if servers is None else masters.servers != servers):
-            if masters:
-                masters.close_connections()
-            masters = self._masters = _redis_py.Masters.of_servers(self.servers, self._guards)
-        activity = self._activity or self._made_activity()
-        if (
-            masters.engine is None
-            or kind.lock_instance is not _LOCK_INSTANCE
-            or kind.unlock_instance is not _UNLOCK_INSTANCE
-            or "lock_instance" in own
-            or "unlock_instance" in own
-            or masters.is_patched()
+    def _route(self) -> tuple[Masters, Mapping[str, Callable[..., Any]]]:
+        """Callers may change ``servers`` and replace methods at any time, so each call looks again."""
+        kind, own = type(self), self.__dict__
+        masters: Masters | None = own.get("_masters")
+        if masters is None or (
+            (masters.servers is not None or "servers" in own or kind.servers is not _SERVERS)
+            and self.servers != masters.servers
         ):
-            return self._client_backend(masters, activity)
-        backend = EngineBackend(masters.engine, masters.names, self, activity)
-        if kind.get_unique_id is not _GET_UNIQUE_ID or "get_unique_id" in own:
-            backend.new_key = self.get_unique_id
-        return backend
+            replaced, masters = masters, Masters.of_servers(self.servers, self._counters, self._guards)
+            self._masters = masters
+            if replaced:
+                replaced.engine.close()
+        overridden = {}
+        for name, default in _OVERRIDABLE:
+            if getattr(kind, name) is not default or name in own:
+                overridden[name] = getattr(self, name)
+        if "lock_instance" in overridden or "unlock_instance" in overridden or masters.is_patched():
+            masters = masters.all_delegated(self.servers)
+        return masters, overridden
 
-    def _client_backend(self, masters: "_redis_py.Masters", activity: Activity) -> Backend[Any]:
-        if masters.servers is None:
-            self.__dict__.setdefault("servers", masters.made())
-        # A subclass, this instance or a test may have replaced these methods.
-        overridden = [
-            getattr(self, name) if getattr(type(self), name) is not default or name in self.__dict__ else None
-            for name, default in (("lock_instance", _LOCK_INSTANCE), ("unlock_instance", _UNLOCK_INSTANCE))
-        ]
-        overrides = _redis_py.Overrides(type(self).__name__, self.get_unique_id, *overridden)
-        return _redis_py.ClientBackend.of(masters, self, activity, overrides)
+    def _release(self, operation: Operation) -> Outcome:
+        return self._log_release(operation, self._run(operation))
 
-    def _made_activity(self) -> Activity:
-        """Return the counters, which are made here because some subclasses do not call `__init__`."""
-        activity: Activity = self._activity or self.__dict__.setdefault("_activity", Activity())
-        return activity
+    def _undo(self, operation: Operation) -> None:
+        """Release the grant of an operation, if it has one, since its caller does not get it."""
+        if release := operation.undo():
+            self._run(release, is_reported=True)
+
+    def _run_reported(self, operation: Operation, masters: Masters) -> Outcome:
+        """Run an operation within the hooks. If one of them raises or takes too long, no lock is left behind."""
+        has_begun = False
+        try:
+            with self._reported(operation, masters):
+                has_begun = True
+                self._run(operation, is_reported=True)
+        except BaseException:
+            if operation.name == "release" and not has_begun:
+                self._run(operation, is_reported=True)
+            self._undo(operation)
+            raise
+        if operation.is_late():
+            self._undo(operation)
+        return masters.engine.outcome(operation)
+
+    def _run(self, operation: Operation, *, is_reported: bool = False) -> Outcome:
+        masters, overridden = self._route()
+        if self.hooks and not is_reported:
+            return self._run_reported(operation, masters)
+        if not (masters.delegated or overridden):
+            return masters.engine.run(operation)
+        clients = {index: each for index, each in enumerate(masters.servers or ()) if index in masters.delegated}
+        delegate = Delegate(self, operation, clients, overridden)
+        outcome = masters.engine.run(operation, delegate)
+        if delegate.errors:
+            raise MultipleRedlockException(delegate.errors)
+        return outcome
 
 
-_SERVERS = Redlock.servers
-_LOCK_INSTANCE = Redlock.lock_instance
-_UNLOCK_INSTANCE = Redlock.unlock_instance
-_GET_UNIQUE_ID = Redlock.get_unique_id
+_SERVERS: Any = Redlock.servers
+_OVERRIDABLE = (
+    ("lock_instance", Redlock.lock_instance),
+    ("unlock_instance", Redlock.unlock_instance),
+    ("get_unique_id", GET_UNIQUE_ID),
+)
 
 
 def _suspending(function: Callable[..., Any]) -> Literal["async", "a generator"] | None:

@@ -2,7 +2,7 @@
 
 import re
 from collections import namedtuple
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from hashlib import sha256
@@ -72,24 +72,29 @@ class SupportsUnlock(Protocol):
         """The lock's key."""
 
 
-RawView: TypeAlias = tuple[bytes | None, int | None, str | None, int]
-"""What one master knows about a lock: the holder's key, the milliseconds until it expires, the master's error, and how
-many calls wait in the queue that it keeps."""
+class InMemory:
+    """A master of :mod:`redlock.testing`, which has a virtual clock.
+
+    Attributes:
+        name: its name in logs and errors.
+    """
+
+    def __init__(self, name: str, world: Any) -> None:
+        self.name: str = name
+        self._world = world
+
+    @staticmethod
+    def world_of(clients: Iterable[object]) -> Any:
+        """Return the :class:`redlock.testing._World` of these clients, or ``None`` if any of them is from elsewhere."""
+        worlds = {client._world if isinstance(client, InMemory) else None for client in clients}
+        return worlds.pop() if len(worlds) == 1 else None
+
 
 NotObtained: TypeAlias = Literal["contended", "timeout", "unavailable"]
 """Why a lease was not granted."""
 
 Reason: TypeAlias = Literal["expired", "taken over", "unavailable", "forked", "released"]
 """Why a lease cannot be relied on."""
-
-NotGranted: TypeAlias = Literal["contended", "expired", "unavailable", "unfenced"]
-"""Why votes did not grant a lock."""
-
-NotReleased: TypeAlias = Literal["expired", "unavailable"]
-"""Why a release failed."""
-
-NotExtended: TypeAlias = Literal["taken over", "expired", "unavailable"]
-"""Why a lock was not extended."""
 
 NotDone: TypeAlias = Literal["contended", "taken over", "expired", "unavailable"]
 """Why an attempt failed."""

@@ -5,36 +5,23 @@ import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Collection, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextvars import Context, copy_context
 from types import TracebackType
 from typing import Any, Literal, ParamSpec, TypeVar, cast
 from weakref import WeakMethod
 
-from redlock._backend import Grant, keys_of
-from redlock._exceptions import CannotObtainLock, LockLost, is_locked
-from redlock._lease import MAX_WAIT, LeaseBase, LossBase, Registry, check_no_lease
-from redlock._loop import AsyncBackend, AsyncEngineBackend, LoopHosts, call_if_alive, start_task
-from redlock._options import (
-    RenewalOptions,
-    Request,
-    RetryPolicy,
-    check_finished,
-    encode,
-    guards,
-    milliseconds,
-    names_of,
-    owner_label,
-    seconds,
-    whole_tries,
-)
-from redlock._redis_py import AsyncClientBackend, Masters
-from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, random_key
-from redlock._stats import Activity, Stats
+from redlock._delegate import Delegate
+from redlock._exceptions import LockLost
+from redlock._lease import MAX_WAIT, LeaseBase, LossBase, check_no_lease
+from redlock._loop import LoopHost, call_if_alive, start_task
+from redlock._manager import GET_UNIQUE_ID, BaseManager, attempt, check_available, holders, views
+from redlock._masters import Masters, redis_py
+from redlock._options import check_finished, owner_label
+from redlock._redlock import Operation, Outcome, now
 from redlock._types import (
     Attempt,
     Encodable,
-    Item,
     Lock,
     MasterView,
     Milliseconds,
@@ -43,7 +30,6 @@ from redlock._types import (
     Self,
     SupportsUnlock,
 )
-from redlock.instrumentation import Hook
 
 __all__ = ["AsyncLease", "AsyncRedlock"]
 
@@ -69,7 +55,7 @@ class AsyncLoss(LossBase[Callable[[], Coroutine[Any, Any, None]]]):
         Returns:
             Whether the lease is lost.
         """
-        while self._why_not() is None:
+        while self._end_reason() is None:
             # If the lease was extended meanwhile, this waits again.
             await self._wait_over()
         return self.is_set()
@@ -123,16 +109,8 @@ class AsyncLease(LeaseBase):
     # The tasks that learn of a loss from `extend`, and so are not cancelled.
     _extending: frozenset[asyncio.Task[Any] | None] = frozenset()
 
-    def __init__(
-        self,
-        choose: Callable[[], AsyncBackend[Any]],
-        backend: AsyncBackend[Any],
-        request: Request,
-        names: Sequence[Encodable],
-        grant: Grant,
-    ) -> None:
-        super().__init__(backend, request, names, grant)
-        self._choose = choose
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self._loop = asyncio.get_running_loop()
         if self._on_lost:
             self._context = copy_context()
@@ -160,7 +138,7 @@ class AsyncLease(LeaseBase):
         Raises:
             LockLost: the lease was not held until here, and the body raised nothing else.
         """
-        reason = self._state.why_not
+        reason = self._state.end_reason
         scope, self._scope = self._scope, None
         is_ours = scope is not None and scope.is_ended_by_us(error)
         try:
@@ -183,29 +161,21 @@ class AsyncLease(LeaseBase):
         return AsyncLoss(self.resource, self._check, self._wait_over)
 
     async def extend(self, ttl: Milliseconds | None = None) -> None:
-        """Extend the lease on a quorum of masters, to at least ttl from now on. A lease that was lost stays lost.
-
-        Args:
-            ttl: milliseconds; by default the same as before. Later extensions use it, too.
-
-        Raises:
-            LockLost: no quorum extended it. If the reason is ``"unavailable"``, another try may succeed. Until then the
-                lease ends at its old deadline.
-            ValueError: a ttl that leaves no validity, or another ttl than the first if the masters forbid scripts.
-            TypeError: a ttl that is not a number.
-        """
-        ttl = self.ttl if ttl is None else self._choose().usable_ttl(ttl)
-        caller, reason = asyncio.current_task(), None
+        """:meth:`Lease.extend` for asyncio."""
+        caller, is_told = asyncio.current_task(), False
         self._extending |= {caller}
         try:
             # In a task of its own, so that it goes on if the caller is cancelled.
-            reason = self._check() or await asyncio.shield(self._start(self._choose().extend_lease(self._holding, ttl)))
+            reason = (
+                self._check() or (await asyncio.shield(self._start(self._manager._run(self._extension(ttl))))).reason
+            )
+            is_told = bool(reason and self.lost)
         finally:
-            if not (self.lost and reason):
+            if not is_told:
                 self._extending -= {caller}
-            if self.lost and reason is None:
-                self._tell_holder()
-        if reason is not None:
+                if self.lost:
+                    self._tell_holder()
+        if reason:
             raise self._error(reason)
 
     async def release(self) -> None:
@@ -214,10 +184,10 @@ class AsyncLease(LeaseBase):
         Failures of masters are logged. If they no longer had the lease, it was :attr:`lost`.
         If the caller is cancelled, the release goes on in the background.
         """
-        if self._state.why_not == "forked":
+        if self._state.end_reason == "forked":
             return
         try:
-            await self._choose().release_lease(self._holding)
+            await self._manager._release(Operation.release_lease(self._state, self._resources, self._own_key))
         except BaseException:  # a hook may raise before the release, or the loop may end
             self._state.release_later()
             raise
@@ -230,12 +200,10 @@ class AsyncLease(LeaseBase):
     def _needs_events(self) -> bool:
         return True  # to cancel the block
 
-    def _on_event(self, event: str, ttl: int) -> None:
-        if event == "renew":
-            self._in_loop(lambda: self._start(self._choose().extend_lease(self._holding, ttl)))
-        elif event == "log" and (engine := self._choose().engine):
-            engine.write_log()
-        self._check()
+    def _renew_by_delegate(self) -> None:
+        with contextlib.suppress(LockLost):
+            operation = self._extension()
+            self._in_loop(lambda: self._start(self._manager._run(operation, is_reported=True)))
 
     def _in_loop(self, work: Callable[[], object]) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -321,35 +289,10 @@ class Acquisition(Coroutine[Any, Any, AsyncLease]):
             await self._lease.__aexit__(kind, error, trace)
 
 
-async def _acquire(choose: Callable[[], AsyncBackend[Any]], request: Request) -> AsyncLease:
-    """:meth:`AsyncRedlock.acquire`, awaited."""
-    names = names_of(request.resource)
-    backend = choose()
-    backend.usable_ttl(request.ttl)
-    request = request.capped(backend.drift_factor)
-    start = now()
-    ttl, fencing, owner = request.ttl, request.fencing, request.owner
-    outcome = await backend.acquire(names, ttl, request.retry, fencing=fencing, owner=owner)
-    lease: AsyncLease | None = None
-    try:
-        grant = backend.granted(request, outcome, now() - start)
-        lease = AsyncLease(choose, backend, request, names, grant)
-        if request.renewal.auto_extend:
-            lease._renew(request.renewal.max_hold)  # noqa: SLF001 - of this module
-    except BaseException:
-        # `_renew` raises if no thread can be started.
-        if lease:
-            await lease.release()
-        elif not isinstance(outcome, list):
-            await backend.release(names, outcome.key)
-        raise
-    return lease
-
-
 # -- the manager -------------------------------------------------------------------------------------------------------
 
 
-class AsyncRedlock:
+class AsyncRedlock(BaseManager):
     """Distributed locks over N independent Redis masters, for asyncio.
 
     Its locks exclude those of :class:`redlock.Redlock`. Several event loops can use a manager, also in several threads
@@ -365,82 +308,6 @@ class AsyncRedlock:
 
     __module__ = "redlock"
 
-    default_retry_count: float = 3
-    default_retry_delay: float = 0.2
-    clock_drift_factor: float = 0.01
-    unlock_script: str = UNLOCK_SCRIPT
-    prefix: Encodable = ""
-    hooks: Sequence[Hook] = ()
-
-    quorum: int
-    retry_count: float
-    retry_delay: Seconds
-    _is_closed = False
-
-    def __init__(
-        self,
-        connection_list: Collection[Item],
-        retry_count: float | None = None,
-        retry_delay: Seconds | None = None,
-        *,
-        restart_guard: bool | Milliseconds = False,
-        clock_guard: bool = False,
-        min_replicas: int = 0,
-        prefix: Encodable = "",
-    ) -> None:
-        """Read the connection list. Nothing connects yet, and no event loop is needed.
-
-        Args:
-            connection_list: for each master a URL (``redis://``, ``rediss://``, ``unix://`` or ``redis+sentinel://``,
-                with redis-py's options), a mapping of ``redis.Redis`` arguments, or a plain ``redis.asyncio.Redis`` or
-                ``redis.Redis``, of which only the settings are used. If one client is another asyncio client, the
-                ``set`` and ``eval`` of all clients are called.
-            retry_count: how often :meth:`lock` tries; 0 and ``None`` stand for ``default_retry_count``. If it is
-                negative, :meth:`lock` always returns ``False``.
-            retry_delay: the longest pause between two tries, in seconds; 0 and ``None`` stand for
-                ``default_retry_delay``.
-            restart_guard: as in :class:`redlock.Redlock`.
-            clock_guard: the same.
-            min_replicas: the same.
-            prefix: the same.
-
-        Raises:
-            Warning: a master that cannot be used, or one that is listed twice.
-            CannotObtainLock: ``connection_list`` is empty.
-            TypeError: ``connection_list`` is not iterable, or ``prefix`` cannot be sent.
-            ValueError: a ``restart_guard`` that is not positive, or a negative ``min_replicas``.
-        """
-        if prefix:
-            encode("prefix", prefix)
-            self.prefix = prefix
-        try:
-            masters, self._clients = Masters.of_async_items(
-                connection_list, guards(restart_guard, clock_guard, min_replicas)
-            )
-        except Warning as warning:
-            # Error trackers show the variables of every frame, and these contain passwords.
-            connection_list = ()
-            raise warning.with_traceback(None) from None
-        if not masters.names:
-            raise CannotObtainLock("Failed to connect to the majority of redis servers")
-        # Makes the backend of each call.
-        self._kind: Callable[..., AsyncBackend[Any]]
-        if masters.engine:
-            hosts = LoopHosts(masters.engine)
-            self._kind, self._aclose = functools.partial(AsyncEngineBackend, hosts, masters.engine), hosts.aclose
-        elif self._clients:
-            self._kind, self._aclose = functools.partial(AsyncClientBackend.of, self._clients), self._clients.aclose
-        self._master_names = masters.names
-        self._activity = Activity()
-        self.quorum = majority(len(masters.names))
-        self.retry_count = retry_count or self.default_retry_count
-        self.retry_delay = retry_delay or self.default_retry_delay
-
-    def __repr__(self) -> str:
-        """Show the number of masters, but not the clients, whose repr contains passwords."""
-        names = getattr(self, "_master_names", ())
-        return f"<{type(self).__name__} over {len(names)} masters, quorum {getattr(self, 'quorum', None)}>"
-
     async def __aenter__(self) -> Self:
         """Return the manager, which is closed at the end of the block. This takes no lock."""
         self._check_open()
@@ -451,53 +318,26 @@ class AsyncRedlock:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close the connections, unless another manager shares them. A second call does no harm.
-
-        No lock ends by this. Leases stay held and renewed, and they and plain locks can still be extended and released.
-        Calls in progress and pending releases go on; this waits a second at most. Then their connections close.
-        To take a new lock raises ``RuntimeError``. Clients that you passed are not closed.
-        """
+        """:meth:`Redlock.close` for asyncio. Calls in progress and pending releases get up to a second here."""
         self._is_closed = True
-        await self._aclose()
-
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise RuntimeError(f"{self!r} is closed: make a new manager to take a lock")
+        self._masters.engine.close()
+        await LoopHost.of(self._masters.engine).drain()
+        for master, client in self._clients.pop(asyncio.get_running_loop(), {}).items():
+            if self._is_owned(master):
+                await (getattr(client, "aclose", None) or client.close)()  # redis-py 5.0.0 has no aclose
 
     async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
-        """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
-
-        This is :meth:`redlock.Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind.
-
-        Returns:
-            The lock, or ``False`` if others hold it or no quorum answered. An outage is logged.
-
-        Raises:
-            TypeError: a resource or ttl of a type that cannot be sent.
-            ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
-        """
-        self._check_open()
-        retry = RetryPolicy(whole_tries(self.retry_count), seconds(self.retry_delay), full_pauses=True)
-        backend = self._backend()
-        return backend.lock_of(resource, await backend.acquire((resource,), milliseconds(ttl), retry))
+        """:meth:`Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind."""
+        operation = Operation.lock(self, resource, ttl)
+        outcome = await self._run(operation)
+        return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
 
     async def unlock(self, lock: SupportsUnlock) -> None:
-        """Release a lock on every master. If it has expired or another client holds it, this does nothing.
-
-        If it is cancelled, it releases the lock all the same. Errors of masters are logged.
-
-        Args:
-            lock: the result of :meth:`lock`, a lease, or any object with its ``resource`` and ``key``.
-
-        Raises:
-            AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
-            TypeError: a resource or key of a type that cannot be sent.
-        """
+        """:meth:`Redlock.unlock` for asyncio. If it is cancelled, it releases the lock all the same."""
         if isinstance(lock, AsyncLease):
             await lock.release()
-            return
-        votes = await self._backend().release((lock.resource,), lock.key)
-        self._activity.released += Vote.RELEASED in votes
+        else:
+            await self._release(Operation.release(self, lock.resource, lock.key))
 
     # -- the same, with reasons ----------------------------------------------------------------------------------------
 
@@ -511,70 +351,21 @@ class AsyncRedlock:
         retry_delay: Seconds | None = None,
         owner: str | None = None,
     ) -> Attempt:
-        """Like :meth:`lock`, but say why it failed. By default, try once.
-
-        If it is cancelled, it leaves no lock behind.
-
-        Args:
-            resource: the name, as in :meth:`lock`.
-            ttl: how long the masters keep the lock, in milliseconds.
-            timeout: seconds to wait at most; 0: try once; ``None``: no limit.
-            retry_count: how often to try; ``None``: as often as the timeout allows. The manager's is not used.
-            retry_delay: the longest pause between two tries, in seconds; ``None``: the manager's.
-            owner: as in :meth:`acquire`.
-
-        Returns:
-            A true result with the lock, or a false one with the reason. Neither contention nor an outage raises an
-            exception.
-
-        Raises:
-            TypeError: a resource, ttl, time or owner of a type that cannot be used.
-            ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, a negative time, or an
-                owner that cannot be shown.
-        """
-        self._check_open()
-        retry, label = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay), owner_label(owner)
-        backend = self._backend()
-        outcome = await backend.acquire((resource,), backend.usable_ttl(ttl), retry, owner=label)
-        return backend.lock_attempt(resource, outcome)
+        """:meth:`Redlock.try_lock` for asyncio. If it is cancelled, it leaves no lock behind."""
+        operation = Operation.acquire(self, (resource,), ttl, timeout, retry_count, retry_delay, owner_label(owner))
+        return attempt(operation, await self._run(operation))
 
     async def try_unlock(self, lock: SupportsUnlock) -> Attempt:
-        """Like :meth:`unlock`, but return what each master answered.
-
-        Args:
-            lock: the lock of :meth:`lock` or :meth:`try_lock`, of this or another process, or any object with its
-                ``resource`` and ``key``.
-
-        Returns:
-            A true result if a master still had the lock and a quorum answered, or a false one with the reason.
-
-        Raises:
-            AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
-            TypeError: a resource or key of a type that cannot be sent, or a lease, which has its own ``release``.
-        """
+        """:meth:`Redlock.try_unlock` for asyncio."""
         check_no_lease(lock)
-        backend = self._backend()
-        return backend.unlock_attempt(await backend.release((lock.resource,), lock.key))
+        operation = Operation.release(self, lock.resource, lock.key)
+        return attempt(operation, await self._release(operation))
 
     async def try_extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Attempt:
-        """Like :meth:`extend`, but say why it failed.
-
-        Args:
-            lock: as in :meth:`try_unlock`.
-            ttl: the new ttl in milliseconds.
-
-        Returns:
-            A true result with the lock and its new validity, or a false one with the reason. If that is
-            ``"unavailable"``, another try may succeed. Until then the lock ends at its old deadline.
-
-        Raises:
-            AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
-            TypeError: a resource, key or ttl of a type that cannot be sent, or a lease, which has its own ``extend``.
-            ValueError: a ttl that leaves no validity.
-        """
+        """:meth:`Redlock.try_extend` for asyncio."""
         check_no_lease(lock)
-        backend = self._backend()
-        return backend.extend_attempt(lock, await backend.extend((lock.resource,), lock.key, backend.usable_ttl(ttl)))
+        operation = Operation.extend(self, lock.resource, lock.key, ttl)
+        return attempt(operation, await self._run(operation))
 
     # -- leases --------------------------------------------------------------------------------------------------------
 
@@ -592,114 +383,69 @@ class AsyncRedlock:
         fencing: bool = False,
         owner: str | None = None,
     ) -> Acquisition:
-        """Wait for ``resource`` and return a lease.
+        """:meth:`Redlock.acquire` for asyncio, with the same arguments and errors. ``on_lost`` may be async.
 
         ``async with manager.acquire(...) as lease`` holds the lease for a block. When it is lost, the block is
         cancelled and raises :class:`LockLost`. After ``lease = await manager.acquire(...)``, the caller has to watch
         :attr:`AsyncLease.lost` and to release the lease.
 
-        Args:
-            resource: the name, as in :meth:`lock`, or a sequence of names that are acquired together.
-            ttl: how long the masters keep the lease after it was acquired or extended, in milliseconds.
-            timeout: seconds to wait at most; 0: try once; ``None``: no limit.
-            retry_count: how often to try; ``None``: as often as the timeout allows. The manager's is not used.
-            retry_delay: the longest pause between two tries, in seconds; ``None``: the manager's.
-            auto_extend: the engine extends the lease after each third of the ttl, until it is released. If nothing
-                refers to the lease any more, it expires, and a warning is logged.
-            max_hold: seconds after which the lease ends, in case its holder hangs; ``None``: no limit.
-            on_lost: a function, which may be async. It is called once with the lease when that is lost. That is before
-                the validity ends, unless the loop is busy.
-            fencing: get a fencing token, :attr:`AsyncLease.token`, which is greater than all tokens before it. With it,
-                the protected resource can refuse late writers. See ``docs/fencing.md``.
-            owner: a label for the holder, such as ``"worker-7"``. The key begins with it, so that ``GET``,
-                :meth:`inspect` and ``redlock status`` show it. 256 bytes at most.
-
         Returns:
             An object for ``await`` or ``async with``. Both return the lease when it is held.
-
-        Raises:
-            LockContended: others hold it, and the timeout is over or all tries have failed.
-            QuorumUnavailable: no quorum of masters answered in the last round.
-            FencingUnavailable: no quorum of masters runs the scripts of ``fencing``.
-            TypeError: a resource, ttl, time or owner of a type that cannot be used, or an ``on_lost`` that cannot be
-                called.
-            ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, the same name twice, a
-                negative time, an owner that cannot be shown, or ``max_hold`` or ``on_lost`` without ``auto_extend``.
         """
-        self._check_open()
-        retry = RetryPolicy.of(timeout, retry_count, retry_delay, self.retry_delay)
-        renewal = RenewalOptions(auto_extend, max_hold, on_lost)
-        request = Request(resource, milliseconds(ttl), retry, renewal, fencing, owner_label(owner))
-        return Acquisition(_acquire(self._backend, request))
+        retry = timeout, retry_count, retry_delay
+        operation = self._acquisition(
+            resource,
+            ttl,
+            retry,
+            auto_extend=auto_extend,
+            max_hold=max_hold,
+            on_lost=on_lost,
+            fencing=fencing,
+            owner=owner,
+        )
+
+        async def acquire() -> AsyncLease:
+            lease = None
+            try:
+                lease = AsyncLease(self, resource, operation, await self._run(operation), on_lost)
+                if auto_extend:
+                    lease._renew(max_hold)
+            except BaseException:  # whatever was raised, and whenever, no lock may be left behind
+                if lease:
+                    await lease.release()
+                else:
+                    await self._undo(operation)
+                raise
+            return lease
+
+        return Acquisition(acquire())
 
     async def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
-        """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
-
-        Args:
-            lock: the result of :meth:`lock`, of this or another process, or any object with its ``resource`` and
-                ``key``.
-            ttl: the new ttl in milliseconds.
-
-        Returns:
-            The lock with its new validity; ``False`` if no quorum of masters still has it, or no quorum answered. Then
-            it ends at its old deadline.
-
-        Raises:
-            AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
-            TypeError: a resource, key or ttl of a type that cannot be sent.
-            ValueError: a ttl that leaves no validity.
-        """
-        if isinstance(lock, AsyncLease):
-            try:
-                await lock.extend(ttl)
-            except LockLost:
-                return False
-            return Lock(lock.validity, lock.resource, lock.key)
-        backend = self._backend()
-        outcome = await backend.extend((lock.resource,), lock.key, backend.usable_ttl(ttl))
-        return False if isinstance(outcome, list) else Lock(outcome.validity_ms, lock.resource, lock.key)
+        """:meth:`Redlock.extend` for asyncio."""
+        if not isinstance(lock, AsyncLease):
+            return (await self.try_extend(lock, ttl)).lock or False
+        try:
+            await lock.extend(ttl)
+        except LockLost:
+            return False
+        return Lock(lock.validity, lock.resource, lock.key)
 
     async def locked(self, resource: Encodable) -> bool:
-        """Ask whether a client holds ``resource``.
-
-        Returns:
-            Whether one holds it on a quorum of masters. This may change at any moment.
-
-        Raises:
-            QuorumUnavailable: no quorum of masters answered.
-            TypeError: a resource of a type that cannot be sent.
-            NotImplementedError: as :meth:`inspect`.
-        """
-        return is_locked(resource, await self.inspect(resource), self.quorum)
+        """:meth:`Redlock.locked` for asyncio."""
+        found = await self._run(Operation.inspect(self, resource))
+        check_available(resource, found)
+        return found.is_locked
 
     async def inspect(self, resource: Encodable) -> list[MasterView]:
-        """Ask each master who holds ``resource``.
-
-        Returns:
-            For each master a digest of the holder's key, the remaining time, and how many calls wait.
-
-        Raises:
-            TypeError: a resource of a type that cannot be sent.
-            NotImplementedError: a master is a client without ``get`` and ``pttl``.
-        """
-        backend = self._backend()
-        return backend.views(await backend.inspect(resource))
+        """:meth:`Redlock.inspect` for asyncio."""
+        return views(await self._run(Operation.inspect(self, resource)))
 
     async def force_release(self, resource: Encodable) -> bool:
-        """Release ``resource``, although another client holds it; see :meth:`redlock.Redlock.force_release`.
-
-        Returns:
-            Whether a master had the lock.
-
-        Raises:
-            QuorumUnavailable: no quorum of masters answered. The others have released the lock.
-            TypeError: a resource of a type that cannot be sent.
-            NotImplementedError: as :meth:`inspect`.
-        """
-        backend = self._backend()
-        found = await backend.inspect(resource)
-        votes = [await backend.release((resource,), key) for key in keys_of(found)]
-        return backend.is_released(resource, found, votes)
+        """:meth:`Redlock.force_release` for asyncio."""
+        found = await self._run(Operation.inspect(self, resource))
+        releases = [await self._release(Operation.release(self, resource, key)) for key in holders(found)]
+        check_available(resource, found, *releases)
+        return any(each.reason is None for each in releases)
 
     def synchronized(
         self,
@@ -716,16 +462,7 @@ class AsyncRedlock:
     ) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], Callable[P, Coroutine[Any, Any, R]]]:
         """Decorate an async function so that each call holds a lease, and is cancelled when the lease is lost.
 
-        Args:
-            name: the resource, or a function that returns it for the arguments of a call.
-            ttl: see :meth:`acquire`, as for all other arguments.
-            timeout: the same.
-            retry_count: the same.
-            retry_delay: the same.
-            auto_extend: the same.
-            max_hold: the same.
-            on_lost: the same.
-            owner: the same.
+        The arguments are those of :meth:`Redlock.synchronized`.
 
         Returns:
             The decorator.
@@ -752,28 +489,65 @@ class AsyncRedlock:
 
         return decorate
 
-    def get_unique_id(self) -> Encodable:
-        """Make the key of a new lock. Subclasses may override this.
+    def _connect(self) -> None:
+        self._masters = Masters.of_items(self._items, self._counters, self._guards, is_async=True)
+        self._clients: dict[asyncio.AbstractEventLoop, dict[int, Any]] = {}
+        self._new_clients()  # refuses synchronous ones
 
-        Returns:
-            22 random letters and digits, as bytes.
-        """
-        return random_key()
+    def _new_clients(self) -> dict[int, Any]:
+        """Return the clients that must be called, by the index of their master."""
+        return {
+            index: redis_py().connect([self._items[index]], redis_py().async_client)[0]
+            for index in self._masters.delegated
+        }
 
-    def stats(self) -> Stats:
-        """Count what this manager has done so far.
+    def _loop_clients(self) -> dict[int, Any]:
+        """Return them for the running loop, since redis-py's connections belong to one."""
+        loop = asyncio.get_running_loop()
+        for closed in [each for each in self._clients.copy() if each.is_closed()]:
+            self._clients.pop(closed, None)
+        return self._clients.get(loop) or self._clients.setdefault(loop, self._new_clients())
 
-        Returns:
-            These counts, and the state of the masters.
-        """
-        return self._backend().stats(len(Registry.current().held(self._backend().activity)))
+    def _route(self) -> tuple[Masters, Mapping[str, Callable[..., Any]]]:
+        is_overridden = type(self).get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in self.__dict__
+        return self._masters, {"get_unique_id": self.get_unique_id} if is_overridden else {}
 
-    def _backend(self) -> AsyncBackend[Any]:
-        """Return the backend for one call, with the present settings."""
-        backend = self._kind(self._master_names, self, self._activity)
-        if type(self).get_unique_id is not _GET_UNIQUE_ID or "get_unique_id" in vars(self):
-            backend.new_key = self.get_unique_id
-        return backend
+    async def _release(self, operation: Operation) -> Outcome:
+        return self._log_release(operation, await self._run(operation))
 
+    async def _undo(self, operation: Operation) -> None:
+        """Release the grant of an operation, if it has one, since its caller does not get it."""
+        if release := operation.undo():
+            await self._run(release, is_reported=True)
 
-_GET_UNIQUE_ID = AsyncRedlock.get_unique_id
+    async def _run_reported(self, operation: Operation, masters: Masters) -> Outcome:
+        """Run an operation within the hooks. If one of them raises or takes too long, no lock is left behind."""
+        has_begun = False
+        try:
+            with self._reported(operation, masters):
+                has_begun = True
+                await self._run(operation, is_reported=True)
+        except BaseException:
+            if operation.name == "release" and not has_begun:
+                await self._run(operation, is_reported=True)
+            await self._undo(operation)
+            raise
+        if operation.is_late():
+            await self._undo(operation)
+        return masters.engine.outcome(operation)
+
+    async def _run(self, operation: Operation, *, is_reported: bool = False) -> Outcome:
+        masters, overridden = self._route()
+        if self.hooks and not is_reported:
+            return await self._run_reported(operation, masters)
+        delegate = (
+            Delegate(self, operation, self._loop_clients(), overridden) if masters.delegated or overridden else None
+        )
+        while True:
+            await LoopHost.of(masters.engine).run(operation, delegate)
+            if not operation.is_late():
+                break
+            await self._undo(operation)  # the loop was busy until the validity was over
+            if not operation.retry():
+                break
+        return masters.engine.outcome(operation)

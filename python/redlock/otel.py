@@ -120,7 +120,7 @@ class _Counts:
         """Count what this manager does, without keeping it alive."""
         with _MUTEX:
             self._move_gone()
-            self._managers[manager._backend().activity] = weakref.ref(manager)  # noqa: SLF001 - of this package
+            self._managers[manager._counters] = weakref.ref(manager)
 
     def held(self, _: CallbackOptions) -> Iterable[Observation]:
         return [Observation(sum(len(Registry.current().held(counters)) for counters in self._managers.copy()))]
@@ -134,13 +134,13 @@ class _Counts:
     def _sum(self, name: str) -> int:
         with _MUTEX:
             self._move_gone()
-            total: int = sum((getattr(counters, name) for counters in self._managers), self._gone[name])
+            total: int = sum((counters.totals()[name] for counters in self._managers), self._gone[name])
             return total
 
     def _move_gone(self) -> None:
         for counters in [counters for counters, manager in self._managers.items() if manager() is None]:
             del self._managers[counters]
-            self._gone.update({name: getattr(counters, name) for name in (*_OUTCOMES, "lost")})
+            self._gone.update({name: counters.totals()[name] for name in (*_OUTCOMES, "lost")})
 
 
 _COUNTS: weakref.WeakKeyDictionary[Any, _Counts] = weakref.WeakKeyDictionary()

@@ -13,32 +13,22 @@ True
 With pytest, the fixture ``redlock_masters`` is a :class:`MemoryMasters` of three.
 """
 
-import functools
+import contextlib
 import itertools
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
 from typing import Any
 from weakref import WeakSet
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
+from redlock._delegate import Delegate
+from redlock._exceptions import LockLost
 from redlock._lease import Registry
-from redlock._options import MAX_TRIES, RetryPolicy, encode, seconds, ttl_and_drift
-from redlock._redis_py.backend import (
-    EXTEND_SCRIPT,
-    AsyncClientBackend,
-    ClientBackend,
-    ClientGrant,
-    ClientMaster,
-    extend_at,
-)
-from redlock._redis_py.clients import InMemory
-from redlock._redlock import UNLOCK_SCRIPT, Vote, majority, now, why_not_extended
-from redlock._stats import Activity
-from redlock._types import Encodable, Seconds
+from redlock._redlock import EXTEND_SCRIPT, FENCING_SCRIPTS, UNLOCK_SCRIPT, Counters, encode, now, seconds
+from redlock._types import Encodable, InMemory, Seconds
 
 __all__ = ["MemoryMaster", "MemoryMasters"]
 
@@ -61,6 +51,7 @@ class MemoryMaster(InMemory):
     def __init__(self, name: str, world: Any) -> None:
         super().__init__(name, world)
         self._values: dict[bytes, tuple[bytes, float]] = {}  # and when they expire
+        self._fences: dict[Encodable, int] = {}
         self._failure: RedisError | None = None
 
     def __repr__(self) -> str:
@@ -134,8 +125,8 @@ class MemoryMaster(InMemory):
             found = [encode("name", name) for name in names if self._find(name)]
             return sum(self._values.pop(name, None) is not None for name in found)
 
-    def eval(self, script: str, numkeys: int, *keys_and_args: Encodable) -> int:
-        """Do what a script of this package does: release a lock, or extend it.
+    def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any:
+        """Do what a script of this package does: release or extend a lock, or take it with a fencing token.
 
         Returns:
             What the script returns.
@@ -144,6 +135,8 @@ class MemoryMaster(InMemory):
             RedisError: the master fails.
             NotImplementedError: it is another script.
         """
+        if script in FENCING_SCRIPTS:
+            return self._fence(*keys_and_args[:-1])
         words = script.split()  # a copy of a script may be indented in another way
         if words not in (_RELEASE, _EXTEND):
             raise NotImplementedError(f"masters in memory run only the scripts of redlock, not {script!r:.200}")
@@ -151,12 +144,21 @@ class MemoryMaster(InMemory):
         with self._world.mutex:
             found = self._find(name)
             if found is None or found[0] != encode("key", key):
-                return -1 if found and words == _EXTEND else 0
+                return (found and found[0]) if words == _EXTEND else 0
             if words == _RELEASE:
                 return self.delete(name)
             if not self._world.now() + int(ttl[0]) / 1000 <= found[1] < math.inf:
                 self._put(name, found[0], int(ttl[0]))
-            return 1
+            return found[0]
+
+    def _fence(self, name: Encodable, fence: Encodable, key: Encodable, *ttl_and_token: int) -> list[object]:
+        """Take the lock if there is a ttl, and accept the token if it is the greatest: see ``docs/fencing.md``."""
+        *ttl, token = ttl_and_token
+        with self._world.mutex:
+            is_ours = bool(ttl and self.set(name, key, px=ttl[0], nx=True)) or self.get(name) == encode("key", key)
+            if is_accepted := is_ours and token > self._fences.get(fence, 0):
+                self._fences[fence] = token
+            return [int(is_ours), int(is_accepted), b"%d" % self._fences.get(fence, 0)]
 
     def _find(self, name: Encodable) -> tuple[bytes, float] | None:
         if self._failure:
@@ -166,30 +168,6 @@ class MemoryMaster(InMemory):
 
     def _put(self, name: Encodable, value: bytes, px: int | None) -> None:
         self._values[encode("name", name)] = value, math.inf if px is None else self._world.now() + px / 1000
-
-
-class _AsyncMemoryMaster(InMemory):
-    """The same master for asyncio."""
-
-    def __init__(self, master: MemoryMaster, world: "_World") -> None:
-        super().__init__(master.name, world)
-        self._master = master
-
-    async def set(self, *args: Any, **options: Any) -> bool | None:
-        """:meth:`MemoryMaster.set`."""
-        return self._master.set(*args, **options)
-
-    async def get(self, name: Encodable) -> bytes | None:
-        """:meth:`MemoryMaster.get`."""
-        return self._master.get(name)
-
-    async def pttl(self, name: Encodable) -> int:
-        """:meth:`MemoryMaster.pttl`."""
-        return self._master.pttl(name)
-
-    async def eval(self, *args: Any) -> int:
-        """:meth:`MemoryMaster.eval`."""
-        return self._master.eval(*args)
 
 
 class MemoryMasters(list[MemoryMaster]):
@@ -251,43 +229,28 @@ class _World:
     Attributes:
         mutex: held while a master carries out a command.
         prefixes: those that managers have put before names.
-        backend: makes the backend for a call of :class:`redlock.Redlock`.
-        async_backend: the same for :class:`redlock.AsyncRedlock`.
     """
 
     def __init__(self, masters: MemoryMasters) -> None:
         self._masters = masters
         self._moved = 0.0  # seconds
-        self._token = 0
-        self._managers: WeakSet[Activity] = WeakSet()
+        self._managers: WeakSet[Counters] = WeakSet()
         self.prefixes = {b""}
         self.mutex = threading.RLock()
-        self.backend = functools.partial(_MemoryBackend, self)
-        self.async_backend = functools.partial(_AsyncMemoryBackend, self)
-
-    def for_asyncio(self, master: MemoryMaster) -> _AsyncMemoryMaster:
-        """Return the asyncio client for a master."""
-        return _AsyncMemoryMaster(master, self)
 
     def now(self) -> float:
         """Return the masters' time in seconds."""
         return now() + self._moved
 
-    def next_token(self) -> int:
-        """Return a fencing token that is greater than all before it: like a real one, the time in microseconds."""
-        with self.mutex:
-            self._token = max(self._token + 1, time.time_ns() // 1000)
-            return self._token
-
-    def join(self, manager: Activity, prefix: Encodable) -> None:
+    def join(self, manager: Any) -> None:
         """Have the leases of a manager take part in :meth:`advance`, and its names in :meth:`MemoryMasters.lose`."""
         with self.mutex:
-            self._managers.add(manager)
-            self.prefixes.add(encode("prefix", prefix))
+            self._managers.add(manager._counters)
+            self.prefixes.add(encode("prefix", manager.prefix))
 
     def advance(self, duration: Seconds) -> None:
         """:meth:`MemoryMasters.advance`."""
-        duration = seconds(duration, "seconds")
+        duration = seconds("seconds", duration)
         with self.mutex:
             leases = [lease for manager in self._managers for lease in Registry.current().held(manager)]
             aging = [lease for lease in leases if not self._is_extended(lease, duration)]
@@ -297,80 +260,30 @@ class _World:
             lease._check()
 
     def _is_extended(self, lease: Any, duration: float) -> bool:
-        """Extend a lease until ``duration`` and its ttl are over, if it is renewed and the masters still have it."""
-        state, names = lease._state, lease._choose().in_redis(lease._holding.resources)
-        if not state.is_renewed or state.why_not:
+        """Renew a lease now. If that succeeds, so would the later renewals: its keys do not age in ``duration``."""
+        if not lease._state.is_renewed:
             return False
-        ttl, drift = ttl_and_drift(state.ttl_ms, 0.01)
-        until = max(ttl, state.remaining_ms + drift) + math.ceil(duration * 1000)
-        votes = [extend_at(ClientMaster(master), names, lease.key, until) for master in self._masters]
-        if votes.count(Vote.EXTENDED) >= majority(len(votes)):
-            return state.end_extension(ttl, drift, now() + (ttl - drift) / 1000, None) is None
-        reason = why_not_extended(votes, majority(len(votes)))
-        if reason != "unavailable":  # otherwise it is lost when its time is over
-            state.end_extension(ttl, drift, None, reason)
+        with contextlib.suppress(LockLost):
+            renewal = lease._extension()
+            clients = dict(enumerate(lease._masters.servers))
+            if not lease._masters.engine.run(renewal, Delegate(lease._manager, renewal, clients, {})).reason:
+                for master, name in itertools.product(clients.values(), renewal.names):
+                    if not master._failure and master.get(name) == lease.key:
+                        master._values[name] = lease.key, master._values[name][1] + duration
+                return True
         return False
 
-    def tries(self, retry: RetryPolicy) -> Iterator[RetryPolicy]:
-        """Yield how to try: as the caller wants it, or without pauses if they are skipped."""
+    def skip(self, least: float, most: float) -> float:
+        """Move the clock instead of a pause of ``least`` to ``most`` seconds, if that is wanted. Return how far."""
         if not self._masters.skip_waits:
-            yield retry
-            return
-        left = math.inf if retry.timeout is None else retry.timeout
-        for number in range(retry.tries):
-            if number:
-                skipped = min(left, self._next_expiry() if retry.tries == MAX_TRIES else retry.delay)
-                self.advance(skipped)
-                time.sleep(BREATH)
-                left -= skipped
-                if left <= 0:
-                    return
-            yield RetryPolicy(1, 0.0)
+            return 0.0
+        skipped = max(least, min(most, self._next_expiry()))
+        self.advance(skipped)
+        time.sleep(BREATH)
+        return skipped
 
     def _next_expiry(self) -> float:
         """Return in how many seconds a key expires on any master, or after which to try again if none does."""
         with self.mutex:
             ends = [end - self.now() for master in self._masters for _, end in master._values.values()]
         return min((end + 0.001 for end in ends if 0 < end < MAX_SKIP), default=MAX_SKIP)
-
-
-# -- backends ----------------------------------------------------------------------------------------------------------
-
-
-class _MemoryBackend(ClientBackend):
-    """Asks masters in memory for :class:`redlock.Redlock`. It can skip pauses, and gives fencing tokens."""
-
-    def __init__(self, world: _World, *args: Any) -> None:
-        super().__init__(*args)
-        self._world = world
-        world.join(self.activity, self.prefix)
-
-    def _acquire(
-        self, resources: Sequence[Encodable], ttl: int, retry: RetryPolicy, *, fencing: bool, owner: bytes
-    ) -> ClientGrant | list[Vote]:
-        outcome: ClientGrant | list[Vote] = []
-        for each in self._world.tries(retry):
-            outcome = super()._acquire(resources, ttl, each, fencing=False, owner=owner)
-            if isinstance(outcome, ClientGrant):
-                # The holder gets its token after the lock, so tokens follow the order of the holders.
-                return outcome._replace(token=self._world.next_token()) if fencing else outcome
-        return outcome
-
-
-class _AsyncMemoryBackend(AsyncClientBackend):
-    """The same for :class:`redlock.AsyncRedlock`."""
-
-    def __init__(self, world: _World, *args: Any) -> None:
-        super().__init__(*args)
-        self._world = world
-        world.join(self.activity, self.prefix)
-
-    async def _acquire(
-        self, resources: Sequence[Encodable], ttl: int, retry: RetryPolicy, *, fencing: bool, owner: bytes
-    ) -> ClientGrant | list[Vote]:
-        outcome: ClientGrant | list[Vote] = []
-        for each in self._world.tries(retry):
-            outcome = await super()._acquire(resources, ttl, each, fencing=False, owner=owner)
-            if isinstance(outcome, ClientGrant):
-                return outcome._replace(token=self._world.next_token()) if fencing else outcome
-        return outcome

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{FusedFuture, select};
+use futures_util::future::FusedFuture;
 
 use crate::clock::Instant;
 use crate::engine::request::{Cancel, Held, Request, Vote};
@@ -68,7 +68,7 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let is_behind = request.may_wait() && masters.is_contended(&request.resources);
+        let is_behind = masters.may_queue(request) && masters.is_contended(&request.resources);
         if is_behind && !masters.needs_suspects(request.quorum) {
             return None;
         }
@@ -89,17 +89,19 @@ impl Call {
                 return result;
             }
         }
+        let (start, skipped) = (self.start, waiting.skipped);
+        let after_pauses = |pauses| request.after_pauses(start, pauses).before(skipped);
         // Leave the queue before the caller continues.
         drop(waiting);
         masters.handle().sleep(Duration::ZERO).await;
         if request.full_pauses && !cancel.is_terminated() {
             // The last try is made even if others are ahead in the queue: they may be dead.
-            if self.asked_at < Some(request.after_pauses(self.start, request.tries.saturating_sub(1)))
+            if self.asked_at < Some(after_pauses(request.tries.saturating_sub(1)))
                 && let Some(result) = self.ask(masters, request, None, &mut cancel).await
             {
                 return result;
             }
-            select(masters.handle().sleep_until(request.after_pauses(self.start, request.tries)), cancel).await;
+            masters.pause(after_pauses(request.tries), after_pauses(request.tries), &mut cancel).await;
         }
         Err(self.votes.unwrap_or_else(|| masters.presumed()))
     }
@@ -114,6 +116,13 @@ impl Call {
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
         let timeout_at = request.timeout_at(self.start);
+        let request = match &masters.delegate {
+            Some(delegate) => match delegate.key().await {
+                Ok(key) => &Request { key, ..request.clone() },
+                Err(error) => return Some(Err(vec![Err(error); masters.len()])),
+            },
+            None => request,
+        };
         loop {
             let asked_at = *self.asked_at.insert(masters.handle().now());
             let budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
@@ -203,6 +212,7 @@ mod tests {
             (vec![Ok(Refused), Ok(Refused), Ok(Granted)], Refusal::Contended),
             (vec![Ok(Refused), Ok(Granted), silent()], Refusal::Contended),
             (vec![Ok(Refused), silent(), silent()], Refusal::Unavailable),
+            (vec![Ok(Refused), Err(Error::NotSent), Err(Error::NotAwaited)], Refusal::Contended),
             (vec![silent(), silent(), silent()], Refusal::Unavailable),
             (vec![Ok(Granted), Ok(Granted), silent()], Refusal::Expired),
             (vec![unfenced(), Ok(Refused), Ok(Granted)], Refusal::Contended),

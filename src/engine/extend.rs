@@ -12,6 +12,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, DebtKind};
+use crate::engine::settle::backfill_delegated;
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
@@ -147,9 +148,14 @@ fn close(
 ) -> Vec<Answer> {
     let owes = {
         let (request, claim) = (request.clone(), Arc::clone(claim));
-        move |master, answer: &Answer| match verdict {
-            Verdict::Granted => debt(&request, &claim, master, answer),
-            _ => None,
+        let (handle, list) = (masters.handle().clone(), masters.to_vec());
+        move |master: usize, answer: &Answer| {
+            let debt = (verdict == Verdict::Granted).then(|| debt(&request, &claim, master, answer))??;
+            if list[master].is_delegated() && !debt.is_sent {
+                handle.spawn(backfill_delegated(handle.clone(), Arc::clone(&list[master]), debt));
+                return None;
+            }
+            Some(debt)
         }
     };
     masters.owe(fanout.answers.iter().enumerate().filter_map(|(master, answer)| owes(master, answer)).collect());

@@ -10,12 +10,15 @@ use std::time::Duration;
 use futures_util::future::select;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
 
+use crate::clock::Instant;
 use crate::engine::contention::{ContentionTracker, WaiterGuard};
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::Owed;
+use crate::engine::request::{Cancel, Request};
 use crate::error::Error;
 use crate::key::{self, Key};
 use crate::master::Master;
+use crate::master::delegate::Delegate;
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::{Claim, PoolId};
@@ -45,6 +48,7 @@ pub(super) type LocalQueue = AsyncMutex<()>;
 #[derive(Debug)]
 pub struct Masters {
     list: Vec<Arc<Master>>,
+    pub(super) delegate: Option<Arc<dyn Delegate>>,
     handle: Handle,
     local_queues: Mutex<HashMap<Vec<u8>, Weak<LocalQueue>>>,
     pub(super) contention: Arc<ContentionTracker>,
@@ -70,6 +74,7 @@ impl Masters {
     ) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             list,
+            delegate: None,
             handle,
             local_queues: Mutex::default(),
             contention,
@@ -77,6 +82,37 @@ impl Masters {
             me: Weak::clone(me),
             renewals: Semaphore::new(MAX_RENEWALS),
         })
+    }
+
+    /// The same masters and connections for one operation, in which `delegate` takes part.
+    #[must_use]
+    pub fn with_delegate(&self, delegate: Arc<dyn Delegate>) -> Arc<Self> {
+        Arc::new(Self {
+            list: self.iter().enumerate().map(|(index, master)| master.with_delegate(&delegate, index)).collect(),
+            delegate: Some(delegate),
+            handle: self.handle.clone(),
+            local_queues: Mutex::default(),
+            contention: Arc::clone(&self.contention),
+            owed: Arc::clone(&self.owed),
+            me: Weak::clone(&self.me),
+            renewals: Semaphore::new(MAX_RENEWALS),
+        })
+    }
+
+    /// Pauses until `end`, or until the caller cancels. A delegate may skip the pause, up to `latest`. Returns the time
+    /// that it has skipped.
+    pub(super) async fn pause(&self, end: Instant, latest: Instant, cancel: &mut Cancel) -> Duration {
+        let skipped = match (&self.delegate, self.handle.now()) {
+            (Some(delegate), now) => delegate.skip(end.since(now), latest.since(now)).await,
+            (None, _) => Duration::ZERO,
+        };
+        select(self.handle.sleep_until(end.before(skipped)), cancel).await;
+        skipped
+    }
+
+    /// Whether a call waits in the queue and watches the lock. Otherwise it polls.
+    pub(super) fn may_queue(&self, request: &Request) -> bool {
+        request.may_wait() && self.delegate.is_none()
     }
 
     /// The timers, the tasks and the outside world of this session.

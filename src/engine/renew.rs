@@ -30,8 +30,7 @@ pub trait Listener: Send + Sync {
     /// The lease is lost. The holder must be told.
     fn lost(&self, reason: Reason);
 
-    /// The lease must be extended through the clients' own methods. The code that calls them reports the result with
-    /// [`SharedLease::extension_ended`].
+    /// The lease is due for [`SharedLease::extend`], which needs a delegate.
     fn renew(&self, ttl: Ttl);
 
     /// There is something to log about the masters.
@@ -84,6 +83,12 @@ impl SharedLease {
     #[must_use]
     pub const fn claim(&self) -> &Arc<Claim> {
         &self.claim
+    }
+
+    /// How many masters must agree to an extension.
+    #[must_use]
+    pub const fn quorum(&self) -> usize {
+        self.quorum
     }
 
     /// Reads or changes the state in one step. If that makes the lease lost, the listener is told.
@@ -176,7 +181,7 @@ impl SharedLease {
     }
 
     /// Notes the result of an extension: the new end of the validity, or why the masters did not extend the lease.
-    pub fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
+    fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
         let result = self.with(|state| match (state.check(now), answers) {
             (Some(reason), _) => Err(reason),
             (None, Ok(expires_at)) => state.extended(now, ttl, expires_at),
@@ -189,9 +194,14 @@ impl SharedLease {
         result
     }
 
-    /// Does [`Lease::advance`], and tells the task that renews the lease.
-    pub fn advance(&self, time: Duration) {
-        self.with(|state| state.advance(time));
+    /// Does [`Lease::advance`] for a time in which no renewal has succeeded.
+    pub fn advance(&self, now: Instant, time: Duration) {
+        self.with(|state| {
+            state.advance(time);
+            if let Step::Lose(reason) = state.next(now.min(state.lost_at())) {
+                state.lose(reason);
+            }
+        });
         self.changed.notify();
     }
 }
@@ -228,7 +238,7 @@ async fn wait_for_loss(lease: &SharedLease, handle: &Handle) {
 /// Renews the lease once.
 async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
     let handle = masters.handle();
-    if masters.is_empty() {
+    if masters.is_empty() || masters.iter().any(|master| master.is_delegated()) {
         lease.listener.renew(ttl);
         return wait(lease, handle, lease.with(|state| state.lost_at())).await;
     }

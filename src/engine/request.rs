@@ -12,6 +12,9 @@ use crate::error::Error;
 use crate::wire::claim::Claim;
 use crate::wire::script::{Grant, UnlockScript};
 
+/// A call with this many tries never ends by them.
+pub const UNLIMITED_TRIES: u64 = (1 << 31) - 1;
+
 /// A request to take a lock.
 #[derive(Debug, Clone)]
 pub struct Request {

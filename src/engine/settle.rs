@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum;
+use crate::runtime::Handle;
 use crate::wire::claim::Claim;
 use crate::wire::script::{self, Extension, Grant};
 
@@ -47,7 +48,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 impl Masters {
     /// Has these debts settled.
-    pub(super) fn owe(&self, debts: Vec<Debt>) {
+    pub(super) fn owe(&self, mut debts: Vec<Debt>) {
+        debts.retain(|debt| !self[debt.master].is_delegated()); // only the caller can ask these
         if self.owed.add(debts, self.handle().now())
             && let Some(masters) = self.me.upgrade()
         {
@@ -252,10 +254,11 @@ async fn try_once(masters: &Masters, debt: &Debt) -> Result<(), Error> {
     let has_it = match debt.kind {
         DebtKind::Release => return release_unawaited(Arc::clone(master), Arc::clone(claim), debt.master).await,
         DebtKind::Lock(token) => {
-            for_all_resources(&claim.resources, |resource| give(masters, master, debt, token, resource)).await?
+            for_all_resources(&claim.resources, |resource| give(masters.handle(), master, debt, token, resource))
+                .await?
         }
         DebtKind::Extension => {
-            for_all_resources(&claim.resources, |resource| prolong(masters, master, debt, resource)).await?
+            for_all_resources(&claim.resources, |resource| prolong(masters.handle(), master, debt, resource)).await?
         }
     };
     match (debt.kind, has_it.iter().all(|&has_it| has_it)) {
@@ -265,6 +268,14 @@ async fn try_once(masters: &Masters, debt: &Debt) -> Result<(), Error> {
         (_, false) => return Err(Error::NotSent),
     }
     Ok(())
+}
+
+/// Gives a lease once to a delegated master that has lost it. The next extension tries again.
+pub(super) async fn backfill_delegated(handle: Handle, master: Arc<Master>, debt: Debt) {
+    _ = for_all_resources(&debt.claim.resources, |resource| give(&handle, &master, &debt, None, resource)).await;
+    if debt.claim.is_over() {
+        _ = release_unawaited(master, debt.claim, debt.master).await; // another thread's release may have come first
+    }
 }
 
 /// Whether a master has all resources of a lock.
@@ -284,26 +295,26 @@ async fn has(master: &Master, claim: &Claim) -> Result<bool, Error> {
 
 /// Gives one resource of a lock to a master. Returns whether the master has it now.
 async fn give(
-    masters: &Masters,
+    handle: &Handle,
     master: &Master,
     debt: &Debt,
     token: Option<u64>,
     resource: &[u8],
 ) -> Result<bool, Error> {
-    let (claim, handle) = (&debt.claim, masters.handle());
+    let claim = &debt.claim;
     let still_needed = || debt.is_still_needed(handle.now(), master);
     let sent_claim = || SentClaim { claim: Arc::clone(claim), master: debt.master };
     let ttl_ms = || debt.left(handle.now());
     let exchange = |connection| take(connection, resource, sent_claim(), ttl_ms, token, still_needed);
     let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
     let (grant, _) = reply.map_err(|reply| why_not_taken(reply, token))?;
-    Ok(grant == Grant::Granted || prolong(masters, master, debt, resource).await?)
+    Ok(grant == Grant::Granted || prolong(handle, master, debt, resource).await?)
 }
 
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
 /// an earlier command may have been carried out although its answer never arrived.
-async fn prolong(masters: &Masters, master: &Master, debt: &Debt, resource: &[u8]) -> Result<bool, Error> {
-    let (key, handle) = (&debt.claim.key, masters.handle());
+async fn prolong(handle: &Handle, master: &Master, debt: &Debt, resource: &[u8]) -> Result<bool, Error> {
+    let key = &debt.claim.key;
     let exchange = |connection: Connection| async move {
         let mut reply = connection.call(&script::extend(resource, key, debt.left(handle.now())), None).await?;
         // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the

@@ -19,7 +19,7 @@ use crate::backoff::{self, Pauses};
 use crate::clock::Instant;
 use crate::engine::exchange::for_all_resources;
 use crate::engine::masters::LocalQueue;
-use crate::engine::request::{Cancel, Request, Vote};
+use crate::engine::request::{Cancel, Request, UNLIMITED_TRIES, Vote};
 use crate::engine::watch::KeyWatch;
 use crate::engine::{Masters, contention, queue};
 use crate::error::Error;
@@ -49,6 +49,8 @@ pub(super) struct Waiting<'a> {
     pauses: Pauses<StdRng>,
     pause_ends_at: Instant,
     timeout_at: Instant,
+    /// How much of the pauses a delegate has skipped.
+    pub(super) skipped: Duration,
     position: Position,
     news: News,
     /// The calls of this session that wait for the same lock.
@@ -97,6 +99,7 @@ impl<'a> Waiting<'a> {
             pauses: Pauses::new(request.tries, request.retry_delay.max(MIN_RETRY_DELAY), random),
             pause_ends_at: start,
             timeout_at: request.timeout_at(start),
+            skipped: Duration::ZERO,
             position: Position::default(),
             news: News::Nothing,
             local_queue: masters.local_queue(&request.resources),
@@ -139,7 +142,7 @@ impl<'a> Waiting<'a> {
         }
         votes.inspect(|votes| self.learn(votes));
         let is_refused = votes.is_none_or(|votes| votes.contains(&Ok(Grant::Refused)));
-        if !is_refused || !self.request.may_wait() {
+        if !is_refused || !self.masters.may_queue(self.request) {
             return self.pause_outside_queue(cancel).await;
         }
         let mut position = std::mem::take(&mut self.position);
@@ -161,7 +164,11 @@ impl<'a> Waiting<'a> {
     async fn pause_outside_queue(&mut self, cancel: &mut Cancel) -> bool {
         (self.position, self.news) = (Position::default(), News::Nothing);
         let handle = self.masters.handle();
-        select(handle.sleep_until(self.pause_ends_at.min(self.timeout_at)), &mut *cancel).await;
+        let end = self.pause_ends_at.min(self.timeout_at);
+        let latest = if self.request.tries == UNLIMITED_TRIES { self.timeout_at } else { end };
+        let skipped = self.masters.pause(end, latest, cancel).await;
+        (self.pause_ends_at, self.timeout_at) = (self.pause_ends_at.before(skipped), self.timeout_at.before(skipped));
+        self.skipped += skipped;
         !cancel.is_terminated() && handle.now() < self.timeout_at
     }
 

@@ -80,7 +80,7 @@ impl Effects for System {
                 }
                 Address::Unix(path) => socket::connect_unix(&path, &handle).await?,
                 // The sentinels are asked before, and the address that they name is connected to.
-                Address::Sentinel { .. } => return Err(io::ErrorKind::Unsupported.into()),
+                Address::Sentinel { .. } | Address::Client(_) => return Err(io::ErrorKind::Unsupported.into()),
             };
             Ok(Box::new(socket) as Stream)
         }

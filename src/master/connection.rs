@@ -15,6 +15,7 @@ use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use crate::address::Address;
 use crate::clock::Instant;
 use crate::error::Error;
+use crate::master::delegate::Delegate;
 use crate::master::invalidations::{Invalidations, KeyInvalidated};
 use crate::net::bounded::Outstanding;
 use crate::quorum::DEFAULT_TIMEOUT;
@@ -42,8 +43,24 @@ pub(super) type WaitReply = futures_util::future::Shared<oneshot::Receiver<Resul
 #[derive(Clone)]
 pub struct Connection(Arc<Shared>);
 
+/// What carries the commands.
+enum Transport {
+    Socket(MultiplexedConnection),
+    /// A delegate, and the index of the master.
+    Delegate(Arc<dyn Delegate>, usize),
+}
+
+impl Transport {
+    async fn send(&self, command: &Cmd) -> Result<Value, Error> {
+        match self {
+            Self::Socket(connection) => Ok(connection.clone().send_packed_command(command).await?),
+            Self::Delegate(delegate, master) => delegate.call(*master, command).await,
+        }
+    }
+}
+
 struct Shared {
-    connection: MultiplexedConnection,
+    transport: Transport,
     address: Address,
     handle: Handle,
     timeout: Duration,
@@ -158,10 +175,38 @@ impl Connection {
         invalidations: Option<Arc<Invalidations>>,
         outstanding: Outstanding,
     ) -> Self {
-        let life = Arc::new(Life::default());
-        handle.spawn(drive(driver, Arc::clone(&life)));
+        let this = Self::over(Transport::Socket(connection), address, handle, timeout, invalidations, outstanding);
+        handle.spawn(drive(driver, Arc::clone(&this.0.life)));
+        this
+    }
+
+    /// A connection through a delegate. It is never closed, and carries only `SET`, `EVAL` and reads.
+    pub(super) fn delegated(delegate: Arc<dyn Delegate>, master: usize, handle: &Handle) -> Self {
+        let this = Self::over(
+            Transport::Delegate(delegate, master),
+            Address::Client(master.to_string()),
+            handle,
+            None,
+            None,
+            Outstanding::default(),
+        );
+        this.learn(|server| {
+            (server.compare_command, server.fencing_form, server.is_minimal) =
+                (CompareAndDelete::Eval, Form::EVAL_ONLY, true);
+        });
+        this
+    }
+
+    fn over(
+        transport: Transport,
+        address: Address,
+        handle: &Handle,
+        timeout: Option<Duration>,
+        invalidations: Option<Arc<Invalidations>>,
+        outstanding: Outstanding,
+    ) -> Self {
         Self(Arc::new(Shared {
-            connection,
+            transport,
             address,
             handle: handle.clone(),
             timeout: timeout.unwrap_or(DEFAULT_TIMEOUT),
@@ -171,7 +216,7 @@ impl Connection {
             outstanding,
             unanswered: Mutex::default(),
             last_reply: Mutex::new(LastReply { at: handle.now(), usual: Duration::ZERO }),
-            life,
+            life: Arc::default(),
             commands_sent: AtomicUsize::new(0),
             next_wait: Mutex::default(),
             wait_in_flight: AsyncMutex::default(),
@@ -297,13 +342,13 @@ impl Connection {
         }
         let _unanswered = match sent_claim.map(|sent_claim| Unanswered::new(self, sent_claim)) {
             Some(None) => return Err(Error::NotSent),
-            unanswered => unanswered.flatten(),
+            // A delegate keeps the order itself, so no release has to find this connection.
+            unanswered => unanswered.flatten().filter(|_| matches!(self.0.transport, Transport::Socket(_))),
         };
         let _expected = self.0.outstanding.expect();
         self.0.commands_sent.fetch_add(1, Ordering::Relaxed);
         let (sent, absent) = (self.0.handle.now(), self.0.handle.unattended());
-        let mut connection = self.0.connection.clone();
-        let reply = std::pin::pin!(connection.send_packed_command(command));
+        let reply = std::pin::pin!(self.0.transport.send(command));
         let timeout = std::pin::pin!(async {
             self.0.handle.sleep_until(sent.after(self.0.timeout)).await;
             if self.0.is_deferrable {
@@ -317,7 +362,7 @@ impl Connection {
                 lock(&self.0.last_reply).note(sent, elapsed.saturating_sub(absent), elapsed);
                 Ok(read(value))
             }
-            Either::Left((Err(error), _)) => Err(self.0.life.why_aborted().unwrap_or_else(|| error.into())),
+            Either::Left((Err(error), _)) => Err(self.0.life.why_aborted().unwrap_or(error)),
             Either::Right(_) => {
                 self.abort();
                 Err(Error::Timeout)
@@ -383,6 +428,7 @@ impl Connection {
     /// overtake the `SET`. There is one exception: if an extension has found the lock at this master, the `SET` was
     /// carried out, and the holder relies on it.
     pub fn abort(&self) {
+        let Transport::Socket(socket) = &self.0.transport else { return };
         let mut unanswered = std::mem::take(&mut *lock(&self.0.unanswered));
         unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_claim.claim, &other.sent_claim.claim));
         for Pending { sent_claim: SentClaim { claim, master }, .. } in unanswered {
@@ -393,7 +439,7 @@ impl Connection {
                 let mut release =
                     self.capabilities().compare_command.release_in_full(&claim.script, resource, &claim.key);
                 release.set_no_response(true);
-                let mut connection = self.0.connection.clone();
+                let mut connection = socket.clone();
                 let last_release = async move { _ = connection.send_packed_command(&release).await };
                 lock(&self.0.life.last_releases).push(last_release.boxed());
             }

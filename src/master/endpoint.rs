@@ -182,7 +182,10 @@ impl Endpoint {
 /// `host:port/db`, `path/db` or `sentinel(service)@host:port,host:port/db`, as in the log.
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.db)
+        match &self.address {
+            Address::Client(name) => f.write_str(name),
+            address => write!(f, "{address}/{}", self.db),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 mod cluster;
 mod connect;
 pub mod connection;
+pub mod delegate;
 pub mod endpoint;
 pub mod health;
 mod identity;
@@ -26,7 +27,8 @@ use crate::wire::claim::Claim;
 use crate::wire::script::{BadReply, Reply};
 use cluster::Routes;
 use connection::Connection;
-use endpoint::Endpoint;
+use delegate::Delegate;
+use endpoint::{Address, Endpoint};
 use health::Health;
 use node::Node;
 use replication::Replication;
@@ -87,6 +89,24 @@ impl Master {
         Arc::new(Self { seed, routes, health, handle })
     }
 
+    /// Whether only a [`Delegate`] reaches it.
+    #[must_use]
+    pub fn is_delegated(&self) -> bool {
+        matches!(self.seed.endpoint().address, Address::Client(_))
+    }
+
+    /// The same master for one operation, whose `delegate` knows it by `index`.
+    #[must_use]
+    pub fn with_delegate(self: &Arc<Self>, delegate: &Arc<dyn Delegate>, index: usize) -> Arc<Self> {
+        if !self.is_delegated() {
+            return Arc::clone(self);
+        }
+        let seed =
+            Arc::new(self.seed.with_connection(Connection::delegated(Arc::clone(delegate), index, &self.handle)));
+        let routes = Mutex::new(Routes::new(Arc::clone(&seed)));
+        Arc::new(Self { seed, routes, health: Arc::clone(&self.health), handle: self.handle.clone() })
+    }
+
     /// Whether it answered the last time, as far as known. A master that did not is suspect.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
@@ -97,7 +117,9 @@ impl Master {
     /// this caller has the turn to do so.
     #[must_use]
     pub fn is_due(&self) -> bool {
-        self.is_healthy() || self.handle.with_random(|random| self.health.is_due(self.handle.now(), random))
+        self.is_healthy()
+            || self.is_delegated()
+            || self.handle.with_random(|random| self.health.is_due(self.handle.now(), random))
     }
 
     /// Gives the turn to the next caller, since nothing was sent to the master.
@@ -354,7 +376,7 @@ impl Master {
                 self.health.answered_with(&error.clone().into());
             }
             Ok(_) => self.health.answered(),
-            Err(Error::NotSent | Error::Forgotten) => self.yield_probe(),
+            Err(Error::NotSent | Error::NotAwaited | Error::Forgotten) => self.yield_probe(),
             Err(error) => self.handle.with_random(|random| self.health.failed(error, start, self.handle.now(), random)),
         }
     }

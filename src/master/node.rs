@@ -50,6 +50,13 @@ impl Node {
         Self { endpoint, health, handle, sentinels, state: Mutex::default(), is_replacing: AtomicBool::new(false) }
     }
 
+    /// The same server with this connection.
+    pub(super) fn with_connection(&self, connection: Connection) -> Self {
+        let node = Self::new(Arc::clone(&self.endpoint), Arc::clone(&self.health), self.handle.clone());
+        *lock(&node.state) = State::Connected(connection);
+        node
+    }
+
     /// The endpoint of the server.
     pub(super) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
@@ -110,6 +117,7 @@ impl Node {
             match &*state {
                 State::Connected(connection) if connection.is_open() => return Ok(connection.clone()),
                 State::Connecting { result, .. } => result.clone(),
+                _ if matches!(self.endpoint.address, Address::Client(_)) => return Err(Error::NotAwaited),
                 _ => {
                     let connecting = self.start_connecting();
                     *state = State::Connecting { result: connecting.clone(), is_late: false };

@@ -74,6 +74,11 @@ impl Endpoint {
         })))
     }
 
+    #[staticmethod]
+    fn delegated(name: String) -> Self {
+        Self(Arc::new(endpoint::Endpoint::new(Address::Client(name))))
+    }
+
     #[getter]
     fn address(&self) -> String {
         self.0.to_string()

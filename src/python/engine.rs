@@ -6,20 +6,25 @@ use std::time::Duration;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
 
-use crate::clock::{BootClock, Clock};
+use crate::address::Address;
+use crate::engine::Masters;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
+use crate::host::pool::ProcessPool;
 use crate::host::shared::{self, SharedPool};
 use crate::lease::Ttl;
 use crate::master::health::{EventLog, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
+use crate::python::counters::{Counters, Counts};
+use crate::python::delegate::PyDelegate;
 use crate::python::endpoint::Endpoint;
-use crate::python::lease::{LeaseState, Renewals};
-use crate::python::operation::{Kind, Operation};
-use crate::python::outcome::{Held, Outcome};
+use crate::python::lease::LeaseState;
+use crate::python::operation::{Job, Operation};
+use crate::python::outcome::Outcome;
 use crate::python::waiting::{self, Caller};
 use crate::quorum::DEFAULT_TIMEOUT;
+use crate::runtime::{Alarm, Source};
 
 /// Sessions to N masters, and the operations over them.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -28,62 +33,59 @@ pub(super) struct Engine {
     /// The process in which this was made, and how often the masters had failed by then: other managers may have used
     /// them.
     before: (Pid, Vec<Summary>),
-    renewals: Arc<Renewals>,
+    names: Arc<[String]>,
+    counts: Arc<Counts>,
     pub(super) log: Py<PyAny>,
 }
 
 #[pymethods]
 impl Engine {
     #[new]
-    #[pyo3(signature = (endpoints, log, restart_guard_ms = None, clock_guard = false, min_replicas = 0, *, shares = true))]
     #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
     fn new(
         py: Python<'_>,
         endpoints: Vec<PyRef<'_, Endpoint>>,
         log: Py<PyAny>,
-        restart_guard_ms: Option<u64>,
-        clock_guard: bool,
-        min_replicas: u32,
-        shares: bool,
+        counters: &Counters,
+        guards: (Option<u64>, bool, u32),
     ) -> PyResult<Self> {
-        if endpoints.is_empty() {
-            return Err(PyValueError::new_err("endpoints: expected at least one"));
-        }
+        let (restart_guard_ms, clock_guard, min_replicas) = guards;
+        let names = endpoints.iter().map(|endpoint| endpoint.0.to_string()).collect();
+        let shares = !endpoints.iter().any(|endpoint| matches!(endpoint.0.address, Address::Client(_)));
         let mut guards = Guards::new(restart_guard_ms.is_some(), clock_guard, restart_guard_ms.unwrap_or_default());
         guards.min_replicas = min_replicas;
         waiting::patched_select(py)?; // notes for event loops whether there are greenlets
         let endpoints = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.0)).collect();
         let pool = if shares { SharedPool::of(endpoints, guards) } else { SharedPool::alone(endpoints, guards) };
         let before = (getpid(), pool.here().summaries());
-        Ok(Self { pool, before, renewals: Arc::default(), log })
+        Ok(Self { pool, before, names, counts: Arc::clone(&counters.0), log })
     }
 
     /// Runs an operation in this thread, and logs what was noticed about the masters. If an exception is raised, or if
     /// the validity is already over, a lock that was taken is released.
-    fn run<'py>(&self, py: Python<'py>, operation: &Operation) -> PyResult<Bound<'py, PyAny>> {
+    #[pyo3(signature = (operation, delegate = None))]
+    fn run(&self, py: Python<'_>, operation: &Operation, delegate: Option<Py<PyAny>>) -> PyResult<Outcome> {
         let caller = Caller::here(py, self.pool.here())?;
-        let start = BootClock.now();
-        let (outcome, reason) = self.perform(py, operation, caller)?;
-        // This is the last moment at which an exception finds the lock in our hands. If it were raised later, the lock
-        // would be lost with the result.
-        let reason = reason.or_else(|| caller.check(py).err());
-        // Everything that may take long is over: the log, and the wait for the interpreter.
-        if reason.is_none() && !outcome.is_over(BootClock.now()) {
-            return outcome.into_python(py);
+        let delegate = delegate.map(|object| PyDelegate::new(object, Arc::default()));
+        loop {
+            // Look for signals at the last moment at which an exception finds the lock in our hands.
+            let mut error = self.perform(py, operation, delegate.as_ref(), caller)?.or_else(|| caller.check(py).err());
+            if error.is_none() && !operation.is_late() {
+                return self.outcome(operation);
+            }
+            if caller.home.is_here()
+                && let Some(release) = operation.undo(py)
+            {
+                error = waiting::last(py, error, self.perform(py, &release, delegate.as_ref(), caller)?);
+            }
+            if error.is_some() || !operation.retry() {
+                return error.map_or_else(|| self.outcome(operation), Err);
+            }
         }
-        let mut again = None;
-        if let Some(claim) = outcome.taken()
-            && caller.home.is_here()
-        {
-            // Run this to its end, even if another signal handler raises meanwhile. That exception is raised
-            // afterwards.
-            again = self.perform(py, &Operation::release_of(claim), caller)?.1;
-        }
-        match (waiting::last(py, reason, again), operation.rest(BootClock.now().since(start).as_secs_f64())) {
-            (Some(error), _) => Err(error),
-            (None, Some(rest)) => self.run(py, &rest),
-            (None, None) => outcome.refused().into_python(py),
-        }
+    }
+
+    fn outcome(&self, operation: &Operation) -> PyResult<Outcome> {
+        operation.job.outcome(&self.names, &self.counts)
     }
 
     /// For each master: the last failure, unless it has answered since, and the numbers of errors and of timeouts.
@@ -96,12 +98,6 @@ impl Engine {
             (summary.failure.map(|error| error.to_string()), summary.errors - errors, summary.timeouts - timeouts)
         };
         self.pool.here().summaries().into_iter().enumerate().map(facts).collect()
-    }
-
-    /// How many leases were extended, and how long
-    /// the masters took to answer: the count of each bucket, and the sum in seconds.
-    fn renewals(&self) -> (u64, Vec<u64>, f64) {
-        self.renewals.read()
     }
 
     #[getter]
@@ -121,10 +117,21 @@ impl Engine {
     }
 
     /// Makes a lease of a lock that this engine has acquired.
-    fn lease(&self, held: &Held, quorum: usize, ttl_ms: u64, drift_ms: u64) -> LeaseState {
-        let (pool, renewals) = (Arc::clone(&self.pool), Arc::clone(&self.renewals));
-        // The claim that was acquired, and no copy: other sessions may still work on it.
-        LeaseState::of(held.claim(), quorum, Ttl { ms: ttl_ms, drift_ms }, held.expires_at(), pool, renewals)
+    fn lease(&self, operation: &Operation, outcome: &Outcome) -> PyResult<LeaseState> {
+        let (Some(request), Some(claim), Some(end)) = (operation.job.request(), &outcome.claim, outcome.expires_at)
+        else {
+            return Err(PyValueError::new_err("expected the outcome of a grant"));
+        };
+        self.counts.wait.record(operation.job.elapsed());
+        let ttl = Ttl { ms: request.ttl_ms, drift_ms: request.drift_ms };
+        Ok(LeaseState::of(
+            Arc::clone(claim),
+            request.quorum,
+            ttl,
+            end,
+            Arc::clone(&self.pool),
+            Arc::clone(&self.counts),
+        ))
     }
 
     /// Logs what was noticed about the masters since the last call. An error in a log handler must not cost a caller
@@ -150,42 +157,77 @@ impl Engine {
         result
     }
 
-    /// Runs an operation to its end. Returns its outcome, and the exception to raise, if there is one.
-    fn perform(&self, py: Python<'_>, operation: &Operation, caller: Caller<'_>) -> PyResult<(Outcome, Option<PyErr>)> {
-        let (home, key) = (caller.home, operation.key());
-        let ended = match (waiting::patched_select(py)?, operation.kind()) {
-            (None, Kind::Acquire(request)) => {
-                py.detach(|| home.acquire(&request, blocking::alarm, caller.detached())).map(Outcome::Acquired)
-            }
-            // Wait for another thread's session no longer than a master may take to answer.
-            (None, kind) => py.detach(|| {
-                let work = |masters, cancel| kind.perform(masters, cancel);
-                home.perform(key, DEFAULT_TIMEOUT, blocking::alarm, work, caller.detached())
-            }),
+    /// Runs an operation to its end. Returns the exception to raise, if there is one. `Err` in a forked child.
+    fn perform(
+        &self,
+        py: Python<'_>,
+        operation: &Operation,
+        delegate: Option<&Arc<PyDelegate>>,
+        caller: Caller<'_>,
+    ) -> PyResult<Option<PyErr>> {
+        let (home, job) = (caller.home, &operation.job);
+        let ended = match (delegate, waiting::patched_select(py)?) {
+            (None, None) => py.detach(|| run(home, job, DEFAULT_TIMEOUT, blocking::alarm, caller.detached())),
             // Do not wait for another thread's session: other greenlets, and threads that want the interpreter, would
             // wait, too.
-            (Some(select), kind) => {
+            (None, Some(select)) => {
                 let wait = waiting::chained(|sources, timeout| caller.through(&select, sources, timeout));
-                match kind {
-                    Kind::Acquire(request) => home.acquire(&request, || None, wait).map(Outcome::Acquired),
-                    kind => home.perform(
-                        key,
-                        Duration::ZERO,
-                        || None,
-                        |masters, cancel| kind.perform(masters, cancel),
-                        wait,
-                    ),
-                }
+                run(home, job, Duration::ZERO, || None, wait)
             }
+            (Some(delegate), select) => run_delegated(py, caller, job, delegate, select.as_ref()),
         };
-        let (outcome, reason) = match ended {
-            Completion::Finished(outcome) => (outcome, None),
-            Completion::Interrupted(outcome, reason) => (outcome, Some(reason)),
-            Completion::Forked(reason) => return Err(reason),
+        let error = match ended {
+            Completion::Finished(()) => None,
+            Completion::Interrupted((), error) => Some(error),
+            Completion::Forked(error) => return Err(error),
         };
-        let logged = Self::write(self.log.bind(py), caller.home.event_log());
-        Ok((outcome, waiting::last(py, reason, logged.err())))
+        Ok(waiting::last(py, error, Self::write(self.log.bind(py), home.event_log()).err()))
     }
+}
+
+/// Runs a job in this thread, or in the driver while it waits for a lock. See [`ProcessPool::perform`].
+fn run(
+    home: &Arc<ProcessPool>,
+    job: &Arc<Job>,
+    answer_timeout: Duration,
+    alarm: fn() -> Option<Alarm>,
+    wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
+) -> Completion<(), PyErr> {
+    if let Some(request) = job.rest() {
+        return home.acquire(&request, alarm, wait).map(|result| job.finish(Outcome::acquired(result, job.quorum)));
+    }
+    let (key, job) = (job.claim().map(|claim| &claim.key[..]), Arc::clone(job));
+    home.perform(key, answer_timeout, alarm, |masters, cancel| job.perform(masters, cancel), wait)
+}
+
+/// Runs a job in this thread alone, and calls its delegate between two turns.
+fn run_delegated(
+    py: Python<'_>,
+    caller: Caller<'_>,
+    job: &Arc<Job>,
+    delegate: &Arc<PyDelegate>,
+    select: Option<&Bound<'_, PyAny>>,
+) -> Completion<(), PyErr> {
+    let work = |masters: Arc<Masters>, cancel| {
+        let (job, delegate) = (Arc::clone(job), Arc::clone(delegate));
+        async move {
+            job.perform(masters.with_delegate(delegate.clone()), cancel).await;
+            // No call is made after the job has ended, so wait for those that follow its result.
+            masters.handle().sleep(Duration::ZERO).await;
+            while delegate.is_busy() {
+                masters.handle().sleep(Duration::from_nanos(1)).await;
+            }
+        }
+    };
+    let mut poll = caller.detached();
+    let wait = waiting::chained(|sources, timeout| {
+        let timeout = if delegate.run_calls(py)? { Duration::ZERO } else { timeout };
+        match select {
+            Some(select) => caller.through(select, sources, timeout),
+            None => py.detach(|| poll(sources, timeout)),
+        }
+    });
+    caller.home.run(job.claim().map(|claim| &claim.key[..]), Duration::ZERO, work, wait)
 }
 
 /// Drops what belongs to the parent process, in a child that was just forked.

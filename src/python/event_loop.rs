@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use pyo3::panic::PanicException;
 use pyo3::prelude::*;
 use rustix::fd::{AsRawFd, RawFd};
 use tokio::sync::oneshot;
@@ -19,9 +18,9 @@ use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
 use crate::host::queue::Queue;
 use crate::python::credentials;
+use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
 use crate::python::engine::Engine;
-use crate::python::operation::Operation;
-use crate::python::outcome::Outcome;
+use crate::python::operation::{Job, Operation};
 use crate::runtime::{Source, lock};
 
 /// If a turn is late by more than this, the event loop was busy with something else.
@@ -33,6 +32,7 @@ pub(super) struct LoopSession {
     log: Py<PyAny>,
     home: Arc<ProcessPool>,
     state: Mutex<State>,
+    outbox: Outbox,
 }
 
 struct State {
@@ -46,22 +46,19 @@ struct State {
     queue: Option<Queue>,
 }
 
-/// The finished operations with their outcomes. `None` if the operation has panicked.
-type Finished = Vec<(u64, Option<Outcome>)>;
+/// The operations that have ended. `None` if the operation has panicked.
+type Finished = Vec<(u64, Option<Arc<Job>>)>;
 
-/// The finished operations with their outcomes, the descriptor that the loop is to watch, and the seconds until the
-/// next turn.
-type Turn<T> = (Vec<(u64, T)>, Option<RawFd>, Option<f64>);
-
-/// The same, and whether there is something to log.
-type Report<T> = (Vec<(u64, T)>, Option<RawFd>, Option<f64>, bool);
+/// The operations that have ended and whether they have panicked, the calls for delegates, the descriptor that the loop
+/// is to watch, the seconds until the next turn, and whether there is something to log.
+type Report = (Vec<(u64, bool)>, Vec<ClientCall>, Option<RawFd>, Option<f64>, bool);
 
 #[pymethods]
 impl LoopSession {
     #[new]
     fn new(py: Python<'_>, engine: &Engine) -> Self {
         let home = Arc::clone(engine.pool.here());
-        Self { log: engine.log.clone_ref(py), state: Mutex::new(State::new(&home)), home }
+        Self { log: engine.log.clone_ref(py), state: Mutex::new(State::new(&home)), outbox: Outbox::default(), home }
     }
 
     fn is_closed(&self) -> bool {
@@ -76,25 +73,22 @@ impl LoopSession {
         drop(old); // without the mutex: this may call Python
     }
 
-    fn start(&self, operation: &Operation) -> u64 {
+    fn start(&self, operation: &Operation, delegate: Option<Py<PyAny>>) -> u64 {
         if self.is_inherited() {
             return 0;
         }
-        lock(&self.state).start(operation)
+        lock(&self.state)
+            .start(Arc::clone(&operation.job), delegate.map(|object| PyDelegate::new(object, Arc::clone(&self.outbox))))
     }
 
-    fn turn<'py>(&self, py: Python<'py>) -> Report<Bound<'py, PyAny>> {
+    fn turn(&self) -> Report {
         if self.is_inherited() {
             return Report::default();
         }
         let (finished, queue, pause) = lock(&self.state).turn();
         credentials::start_greenlets();
-        let panicked = || PanicException::new_err("the engine has panicked; standard error says why");
-        let finished = finished.into_iter().map(|(operation, outcome)| {
-            let outcome = outcome.ok_or_else(panicked).and_then(|outcome| outcome.into_python(py));
-            (operation, outcome.unwrap_or_else(|error| error.into_value(py).into_bound(py).into_any()))
-        });
-        (finished.collect(), queue, pause, self.home.event_log().has_events())
+        let finished = finished.into_iter().map(|(number, job)| (number, job.is_none())).collect();
+        (finished, std::mem::take(&mut lock(&self.outbox)), queue, pause, self.home.event_log().has_events())
     }
 
     fn cancel(&self, operation: u64) {
@@ -145,16 +139,16 @@ impl State {
         }
     }
 
-    fn start(&mut self, operation: &Operation) -> u64 {
+    fn start(&mut self, job: Arc<Job>, delegate: Option<Arc<PyDelegate>>) -> u64 {
         self.last_operation += 1;
         let number = self.last_operation;
         let (cancel, cancelled) = oneshot::channel();
         self.cancels.insert(number, cancel);
         let finished = Arc::clone(&self.finished);
-        let work = operation.kind();
         self.session.spawn(|masters| {
-            let work = AssertUnwindSafe(work.perform(masters, cancelled.fuse())).catch_unwind();
-            work.map(move |outcome| lock(&finished).push((number, outcome.ok())))
+            let masters = delegate.map(|delegate| masters.with_delegate(delegate)).unwrap_or(masters);
+            let work = AssertUnwindSafe(Arc::clone(&job).perform(masters, cancelled.fuse())).catch_unwind();
+            work.map(move |ended| lock(&finished).push((number, ended.is_ok().then_some(job))))
         });
         number
     }
@@ -168,7 +162,7 @@ impl State {
 
     /// Answers that have arrived are read first. When the loop was busy for long, deadlines have passed, too, but an
     /// answer that is there comes before its deadline.
-    fn turn(&mut self) -> Turn<Option<Outcome>> {
+    fn turn(&mut self) -> (Finished, Option<RawFd>, Option<f64>) {
         self.session.handle().end_wait();
         let anything = self.queue.as_mut().is_some_and(Queue::read_events);
         let now = BootClock.now();
@@ -200,7 +194,7 @@ impl State {
     fn abandon(&mut self) {
         self.cancels.drain().for_each(|(_, cancel)| _ = cancel.send(()));
         self.session.turn();
-        for claim in lock(&self.finished).iter().filter_map(|(_, outcome)| outcome.as_ref()?.taken()) {
+        for claim in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.grant()) {
             self.session.spawn(|masters| async move { drop(release(&masters, &claim).await) });
         }
         self.session.turn();

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,45 +20,14 @@ use crate::host::driver;
 use crate::host::pool::Pool;
 use crate::lease::{Lease, Reason, Ttl};
 use crate::os::{Pid, getpid};
-use crate::python::outcome::{reason_of, word};
+use crate::python::counters::Counts;
+use crate::python::outcome::word;
 use crate::python::waiting::{self, Caller};
 use crate::runtime::lock;
 use crate::wire::claim::Claim;
 
-/// The upper bounds of the buckets of [`Renewals`], in seconds. They are the same as `BOUNDS` in `_stats.py`.
-const BOUNDS: [f64; 15] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];
-
-/// Counts the renewals of one manager's leases.
-#[derive(Debug, Default)]
-pub(super) struct Renewals {
-    extended: AtomicU64,
-    counts: [AtomicU64; BOUNDS.len() + 1],
-    nanos: AtomicU64,
-}
-
-impl Renewals {
-    fn add(&self, took: Duration) {
-        let bucket = BOUNDS.partition_point(|&bound| bound < took.as_secs_f64());
-        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.nanos.fetch_add(nanos, Ordering::Relaxed);
-    }
-
-    /// How many leases were extended, and how long
-    /// the masters took to answer: the count of each bucket, and the sum in seconds.
-    pub(super) fn read(&self) -> (u64, Vec<u64>, f64) {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let seconds = Duration::from_nanos(read(&self.nanos)).as_secs_f64();
-        (read(&self.extended), self.counts.iter().map(read).collect(), seconds)
-    }
-}
-
-/// What a Python thread has to do for a lease that is renewed.
-enum Event {
-    Lost,
-    Renew(Ttl),
-    Log,
-}
+/// What a Python thread has to do for a lease that is renewed: "lost", "renew" or "log".
+type Event = &'static str;
 
 /// The events that the Python thread has not handled yet.
 #[derive(Default)]
@@ -69,7 +38,7 @@ struct Inbox {
 
 /// Notifies the Python thread about one lease, from the thread of the driver.
 struct Notifier {
-    renewals: Arc<Renewals>,
+    counts: Arc<Counts>,
     inbox: Mutex<Option<(Arc<Inbox>, u64)>>,
 }
 
@@ -84,20 +53,20 @@ impl Notifier {
 
 impl Listener for Notifier {
     fn asked(&self, was_extended: bool, took: Duration) {
-        self.renewals.extended.fetch_add(was_extended.into(), Ordering::Relaxed);
-        self.renewals.add(took);
+        self.counts.extended.add(was_extended);
+        self.counts.round_trip.record(took);
     }
 
     fn lost(&self, _: Reason) {
-        self.notify(Event::Lost);
+        self.notify("lost");
     }
 
-    fn renew(&self, ttl: Ttl) {
-        self.notify(Event::Renew(ttl));
+    fn renew(&self, _: Ttl) {
+        self.notify("renew");
     }
 
     fn news(&self) {
-        self.notify(Event::Log);
+        self.notify("log");
     }
 }
 
@@ -109,9 +78,6 @@ pub(super) struct Events {
     pool: Pool,
 }
 
-/// The number of the lease, the event, and for a renewal the TTL in milliseconds.
-type News = (u64, &'static str, u64);
-
 #[pymethods]
 impl Events {
     #[new]
@@ -119,7 +85,7 @@ impl Events {
         Self { inbox: Arc::default(), pool: Pool::default() }
     }
 
-    fn wait(&self, py: Python<'_>, seconds: f64) -> PyResult<Vec<News>> {
+    fn wait(&self, py: Python<'_>, seconds: f64) -> PyResult<Vec<(u64, Event)>> {
         let caller = Caller::here(py, self.pool.here())?;
         let longest = Duration::try_from_secs_f64(seconds).unwrap_or_default();
         let inbox = Arc::clone(&self.inbox);
@@ -139,13 +105,7 @@ impl Events {
         if let Completion::Interrupted((), reason) | Completion::Forked(reason) = ended {
             return Err(reason);
         }
-        let events = std::mem::take(&mut *lock(&self.inbox.events));
-        let in_words = |(number, event)| match event {
-            Event::Lost => (number, "lost", 0),
-            Event::Renew(ttl) => (number, "renew", ttl.ms),
-            Event::Log => (number, "log", 0),
-        };
-        Ok(events.into_iter().map(in_words).collect())
+        Ok(std::mem::take(&mut *lock(&self.inbox.events)))
     }
 }
 
@@ -162,13 +122,6 @@ pub(super) struct LeaseState {
 
 #[pymethods]
 impl LeaseState {
-    /// Makes a lease that only the clients' own methods can extend and release.
-    #[new]
-    fn new(quorum: usize, ttl_ms: u64, drift_ms: u64, expires_at: f64) -> Self {
-        let nothing = Arc::new(Claim::new(Vec::new(), Vec::new(), Arc::default()));
-        Self::of(nothing, quorum, Ttl { ms: ttl_ms, drift_ms }, expires_at, Arc::default(), Arc::default())
-    }
-
     /// How many milliseconds of the validity are left. 0 if the lease has ended, and in a forked child.
     #[getter]
     fn remaining_ms(&self) -> u64 {
@@ -180,7 +133,7 @@ impl LeaseState {
     }
 
     #[getter]
-    fn why_not(&self) -> Option<&'static str> {
+    fn end_reason(&self) -> Option<&'static str> {
         if self.is_inherited() {
             return Some("forked");
         }
@@ -229,44 +182,14 @@ impl LeaseState {
         })
     }
 
-    /// The TTL for an extension by the clients' own methods: `ttl_ms`, or the rest of `max_hold` if that is less.
-    fn capped_ttl(&self, ttl_ms: u64) -> u64 {
-        self.read(|state| state.capped(BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 0 }).ms).unwrap_or(ttl_ms)
-    }
-
     /// Has its validity end earlier, since the clock of masters in memory was advanced.
     fn advance(&self, seconds: f64) {
-        self.lease.advance(Duration::try_from_secs_f64(seconds).unwrap_or_default());
-    }
-
-    /// Notes that an extension by the clients' own methods has ended: `expires_at` is the end of its validity, or
-    /// `reason` says why there is none. Returns why the lease was not extended, if it was not.
-    fn end_extension(
-        &self,
-        ttl_ms: u64,
-        drift_ms: u64,
-        expires_at: Option<f64>,
-        reason: Option<&str>,
-    ) -> Option<&'static str> {
-        let until = |seconds| Instant::from_zero(Duration::try_from_secs_f64(seconds).unwrap_or_default());
-        let answers = expires_at.map(until).ok_or_else(|| reason.map_or(Reason::Unavailable, reason_of));
-        let ttl = Ttl { ms: ttl_ms, drift_ms };
-        self.lease.extension_ended(BootClock.now(), ttl, answers).err().map(word)
-    }
-
-    /// Notes that a release by the clients' own methods begins. Returns whether they must do so: `false` if the lease
-    /// was released before.
-    fn begin_release(&self) -> bool {
-        self.read(|state| state.begin_release(BootClock.now())).unwrap_or_default()
-    }
-
-    fn end_release(&self, was_held: bool) {
-        self.read(|state| state.end_release(was_held));
+        self.lease.advance(BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or_default());
     }
 
     /// Has the driver release it, unless it was released before.
     fn release_later(&self) {
-        if self.begin_release() {
+        if self.read(|state| state.begin_release(BootClock.now())) == Some(true) {
             // If no thread can be started, the lock expires by itself.
             _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
         }
@@ -278,12 +201,11 @@ impl LeaseState {
         claim: Arc<Claim>,
         quorum: usize,
         ttl: Ttl,
-        expires_at: f64,
+        expires_at: Instant,
         pool: Arc<Pool>,
-        renewals: Arc<Renewals>,
+        counts: Arc<Counts>,
     ) -> Self {
-        let notifier = Arc::new(Notifier { renewals, inbox: Mutex::default() });
-        let expires_at = Instant::from_zero(Duration::try_from_secs_f64(expires_at).unwrap_or_default());
+        let notifier = Arc::new(Notifier { counts, inbox: Mutex::default() });
         let state = Lease::new(BootClock.now(), ttl, expires_at);
         let listener = Arc::<Notifier>::clone(&notifier);
         let lease = Arc::new(SharedLease::new(claim, quorum, state, listener));

@@ -1,17 +1,19 @@
 //! The Python binding. It converts arguments and results, and detaches from the interpreter while a host waits.
 
+mod arguments;
+mod counters;
 mod credentials;
+mod delegate;
 mod endpoint;
 mod engine;
 mod event_loop;
 mod lease;
 mod operation;
 mod outcome;
-mod rules;
 mod waiting;
 
 use crate::clock::{BootClock, Clock};
-use crate::wire::script;
+use crate::wire::{fence, script};
 use pyo3::prelude::*;
 
 /// The Rust engine of `redlock`. It is private: the public names are in the package.
@@ -28,21 +30,39 @@ mod _redlock {
     #[pymodule_export]
     use super::operation::Operation;
     #[pymodule_export]
-    use super::outcome::{Held, Vote};
+    use super::outcome::Outcome;
+    use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, fence, pyfunction, script};
     #[pymodule_export]
-    use super::rules::{majority, pause, random_key, validity, why_not_extended, why_not_granted, why_not_released};
-    use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, pyfunction, script};
+    use super::{
+        arguments::{encode, milliseconds, seconds},
+        counters::Counters,
+        delegate::ClientCall,
+    };
 
-    /// The time now in seconds, on the clock of `Held.expires_at`.
+    /// The time now in seconds, on the clock of `LeaseState.expires_at`.
     #[pyfunction]
     fn now() -> f64 {
         BootClock.now().since_zero().as_secs_f64()
+    }
+
+    /// How many of `masters` must agree.
+    #[pyfunction]
+    const fn majority(masters: usize) -> usize {
+        crate::quorum::majority(masters)
+    }
+
+    /// A new random key, which proves who holds a lock.
+    #[pyfunction]
+    fn random_key() -> crate::key::Key {
+        crate::key::generate(|bytes| crate::runtime::Effects::fill_random(&crate::host::System::default(), bytes))
     }
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         super::waiting::prepare(module.py())?;
         module.add("UNLOCK_SCRIPT", script::UNLOCK)?;
+        module.add("EXTEND_SCRIPT", script::EXTEND)?;
+        module.add("FENCING_SCRIPTS", (fence::ACQUIRE, fence::BUMP))?;
         module.add("__version__", env!("CARGO_PKG_VERSION"))
     }
 }

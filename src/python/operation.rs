@@ -1,206 +1,378 @@
-//! `_redlock.Operation`: something to do at the masters, for a thread or for an event loop.
+//! `_redlock.Operation`: one call of a manager or a lease, for a thread or for an event loop.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyRuntimeError, PyValueError};
+use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 
-use crate::clock::Instant;
+use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Masters;
 use crate::engine::acquire::acquire;
 use crate::engine::extend::{self, extend};
 use crate::engine::inspect::inspect;
 use crate::engine::release::release;
-use crate::engine::renew::SharedLease;
-use crate::engine::request::{Cancel, Request};
-use crate::lease::Ttl;
+use crate::engine::renew::{ExtendError, SharedLease};
+use crate::engine::request::{Cancel, Request, UNLIMITED_TRIES};
+use crate::lease::{Reason, Ttl};
+use crate::python::arguments::{Object, Settings, duration, milliseconds, tries};
+use crate::python::counters::Counts;
 use crate::python::lease::LeaseState;
 use crate::python::outcome::Outcome;
+use crate::runtime::lock;
 use crate::wire::claim::Claim;
-use crate::wire::script::UnlockScript;
 
-/// Something to do at the masters. It can be run several times.
+/// One call. It keeps its outcome, so that a grant can be undone whenever an exception comes.
 #[pyclass(frozen, module = "redlock._redlock")]
-pub(super) struct Operation(Kind);
+pub(super) struct Operation {
+    /// The caller's own objects: hooks and clients get these.
+    #[pyo3(get)]
+    resources: Vec<Py<PyAny>>,
+    key: Mutex<Option<Py<PyAny>>>,
+    pub(super) job: Arc<Job>,
+}
 
-#[derive(Clone)]
+/// The part of an operation without Python objects.
+pub(super) struct Job {
+    pub(super) kind: Kind,
+    pub(super) quorum: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    start: Option<Instant>,
+    /// How many grants have expired before the caller got them.
+    late_grants: u64,
+    outcome: Outcome,
+    needs_scripts: bool,
+    is_counted: bool,
+}
+
 pub(super) enum Kind {
     Acquire(Arc<Request>),
     Release(Arc<Claim>),
-    Extend(Arc<extend::Request>),
+    Extend(extend::Request),
     ReleaseLease(Arc<SharedLease>),
     ExtendLease(Arc<SharedLease>, Ttl),
-    Inspect(Arc<Vec<u8>>),
+    Inspect(Vec<Vec<u8>>),
 }
 
 #[pymethods]
 impl Operation {
     #[staticmethod]
-    #[pyo3(signature = (resources, ttl_ms, quorum, drift_ms, tries, retry_delay, timeout = None, unlock_script = None,
-        key = None, fencing = false, owner = None, full_pauses = false))]
-    #[expect(clippy::too_many_arguments, reason = "one call, one crossing of the border")]
+    fn lock(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, ttl: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let tries = tries(&manager.getattr(intern!(manager.py(), "retry_count"))?)?;
+        let (ttl, resources) = (Settings(manager).ttl(milliseconds(ttl)?)?, vec![resource]);
+        let request = Request { tries, full_pauses: true, ..request(manager, &resources, ttl, None)? };
+        Ok(Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None))
+    }
+
+    #[staticmethod]
+    #[pyo3(signature = (manager, resources, ttl, timeout, retry_count, retry_delay, owner, fencing = false, max_hold = None))]
+    #[expect(clippy::too_many_arguments, reason = "those of Redlock.acquire")]
     fn acquire(
-        resources: Vec<Vec<u8>>,
-        ttl_ms: u64,
-        quorum: usize,
-        drift_ms: u64,
-        tries: u64,
-        retry_delay: f64,
-        timeout: Option<f64>,
-        unlock_script: Option<&str>,
-        key: Option<Vec<u8>>,
+        manager: &Bound<'_, PyAny>,
+        resources: Vec<Py<PyAny>>,
+        ttl: &Bound<'_, PyAny>,
+        timeout: Option<&Bound<'_, PyAny>>,
+        retry_count: Option<&Bound<'_, PyAny>>,
+        retry_delay: Option<&Bound<'_, PyAny>>,
+        owner: Vec<u8>,
         fencing: bool,
-        owner: Option<Vec<u8>>,
-        full_pauses: bool,
+        max_hold: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
-        let request = Request {
-            resources: some(resources)?,
-            ttl_ms,
-            drift_ms,
-            quorum,
-            tries,
-            retry_delay: seconds("retry_delay", retry_delay)?,
-            full_pauses,
-            timeout: timeout.map(|timeout| seconds("timeout", timeout)).transpose()?,
-            script: script(unlock_script),
-            key,
-            owner: owner.unwrap_or_default(),
-            fencing,
-            progress: Arc::default(),
+        let mut ttl = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
+        if let Some(max_hold) = max_hold {
+            let longest = u64::try_from(duration("max_hold", max_hold)?.as_millis())?;
+            ttl = Settings(manager).usable_ttl("max_hold", max_hold, ttl.ms.min(longest))?;
+        }
+        let tries = retry_count.map_or(Ok(UNLIMITED_TRIES), tries)?;
+        if let (0, Some(count)) = (tries, retry_count) {
+            return Err(PyValueError::new_err(format!("retry_count must be at least 1, not {count:?}")));
+        }
+        let (tries, timeout) = match timeout.map(|timeout| duration("timeout", timeout)).transpose()? {
+            Some(Duration::ZERO) => (1, None), // one try needs more time than zero
+            timeout => (tries, timeout),
         };
-        Ok(Self(Kind::Acquire(Arc::new(request))))
+        let request = Request { tries, timeout, owner, fencing, ..request(manager, &resources, ttl, retry_delay)? };
+        Ok(Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None))
     }
 
     #[staticmethod]
-    #[pyo3(signature = (resources, key, unlock_script = None))]
-    fn release(resources: Vec<Vec<u8>>, key: Vec<u8>, unlock_script: Option<&str>) -> PyResult<Self> {
-        let script = script(unlock_script);
-        Ok(Self::release_of(Arc::new(Claim::of_key(some(resources)?, key, script))))
+    fn release(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
+        let resources = vec![resource];
+        let kind = Kind::Release(claim(manager, &resources, &key)?);
+        Ok(Self::new(Settings(manager).quorum()?, kind, resources, Some(key.unbind())))
     }
 
     #[staticmethod]
-    #[pyo3(signature = (resources, key, ttl_ms, quorum, drift_ms, valid_until = None))]
     fn extend(
-        resources: Vec<Vec<u8>>,
-        key: Vec<u8>,
-        ttl_ms: u64,
-        quorum: usize,
-        drift_ms: u64,
-        valid_until: Option<f64>,
+        manager: &Bound<'_, PyAny>,
+        resource: Py<PyAny>,
+        key: Bound<'_, PyAny>,
+        ttl: &Bound<'_, PyAny>,
     ) -> PyResult<Self> {
-        let claim = Arc::new(Claim::of_key(some(resources)?, key, script(None)));
-        let valid_until = valid_until.map(|until| seconds("valid_until", until)).transpose()?.map(Instant::from_zero);
-        let request = extend::Request { claim, ttl_ms, drift_ms, quorum, valid_until, fixed_ttl_ms: None };
-        Ok(Self(Kind::Extend(Arc::new(request))))
+        let Ttl { ms: ttl_ms, drift_ms } = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
+        let (resources, quorum) = (vec![resource], Settings(manager).quorum()?);
+        let claim = claim(manager, &resources, &key)?;
+        let request = extend::Request { claim, ttl_ms, drift_ms, quorum, valid_until: None, fixed_ttl_ms: None };
+        Ok(Self::new(quorum, Kind::Extend(request), resources, Some(key.unbind())))
     }
 
     #[staticmethod]
-    fn release_lease(lease: &Bound<'_, LeaseState>) -> Self {
-        let state = lease.get();
-        Self(Kind::ReleaseLease(Arc::clone(state.lease())))
+    fn release_lease(lease: &LeaseState, resources: Vec<Py<PyAny>>, key: Py<PyAny>) -> Self {
+        Self::new(lease.lease().quorum(), Kind::ReleaseLease(Arc::clone(lease.lease())), resources, Some(key))
     }
 
     #[staticmethod]
-    fn extend_lease(lease: &Bound<'_, LeaseState>, ttl_ms: u64, drift_ms: u64) -> Self {
-        let (state, ttl) = (lease.get(), Ttl { ms: ttl_ms, drift_ms });
-        Self(Kind::ExtendLease(Arc::clone(state.lease()), ttl))
+    fn extend_lease(
+        manager: &Bound<'_, PyAny>,
+        lease: &LeaseState,
+        resources: Vec<Py<PyAny>>,
+        key: Py<PyAny>,
+        ttl: &Bound<'_, PyAny>,
+    ) -> PyResult<Self> {
+        let ttl = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
+        Ok(Self::new(lease.lease().quorum(), Kind::ExtendLease(Arc::clone(lease.lease()), ttl), resources, Some(key)))
     }
 
     #[staticmethod]
-    fn inspect(resource: Vec<u8>) -> Self {
-        Self(Kind::Inspect(Arc::new(resource)))
+    fn inspect(manager: &Bound<'_, PyAny>, resource: Py<PyAny>) -> PyResult<Self> {
+        let (settings, resources) = (Settings(manager), vec![resource]);
+        Ok(Self::new(settings.quorum()?, Kind::Inspect(settings.names(&resources)?), resources, None))
     }
 
-    /// The rest of a call that has taken `elapsed` seconds, and whose grant has expired before the caller got it. `None`
-    /// if it has no try or no time left.
-    pub(super) fn rest(&self, elapsed: f64) -> Option<Self> {
-        let Kind::Acquire(request) = &self.0 else { return None };
-        let timeout = request.timeout.map(|timeout| timeout.saturating_sub(Duration::from_secs_f64(elapsed)));
-        (request.tries > 1 && timeout != Some(Duration::ZERO)).then(|| {
-            Self(Kind::Acquire(Arc::new(Request { tries: request.tries - 1, timeout, ..Request::clone(request) })))
+    #[getter]
+    fn name(&self) -> &'static str {
+        match self.job.kind {
+            Kind::Acquire(_) => "acquire",
+            Kind::Release(_) | Kind::ReleaseLease(_) => "release",
+            Kind::Extend(_) | Kind::ExtendLease(..) => "extend",
+            Kind::Inspect(_) => "inspect",
+        }
+    }
+
+    #[getter]
+    fn names(&self) -> &[Vec<u8>] {
+        match &self.job.kind {
+            Kind::Acquire(request) => &request.resources,
+            Kind::Inspect(names) => names,
+            _ => self.job.claim().map_or(&[], |claim| &claim.resources),
+        }
+    }
+
+    #[getter]
+    fn ttl(&self) -> Option<u64> {
+        match &self.job.kind {
+            Kind::Acquire(request) => Some(request.ttl_ms),
+            Kind::Extend(request) => Some(request.ttl_ms),
+            Kind::ExtendLease(_, ttl) => Some(ttl.ms),
+            _ => None,
+        }
+    }
+
+    #[getter]
+    fn owner(&self) -> &[u8] {
+        self.job.request().map_or(&[], |request| &request.owner)
+    }
+
+    #[getter]
+    fn key(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+        let own = lock(&self.key).as_ref().map(|key| key.clone_ref(py));
+        own.or_else(|| self.job.grant().map(|claim| PyBytes::new(py, &claim.key).into_any().unbind()))
+    }
+
+    fn use_key(&self, key: Py<PyAny>) {
+        let _old = lock(&self.key).replace(key);
+    }
+
+    #[getter]
+    fn progress(&self) -> (u64, u64) {
+        let progress = self.job.request().map(|request| &request.progress);
+        progress.map_or((0, 0), |progress| {
+            (progress.rounds.load(Ordering::Relaxed), progress.place.load(Ordering::Relaxed))
         })
     }
 
-    #[getter]
-    fn rounds(&self) -> u64 {
-        match &self.0 {
-            Kind::Acquire(request) => request.progress.rounds.load(Ordering::Relaxed),
-            _ => 0,
-        }
+    pub(super) fn is_late(&self) -> bool {
+        lock(&self.job.state).outcome.is_late()
     }
 
-    #[getter]
-    fn place(&self) -> u64 {
-        match &self.0 {
-            Kind::Acquire(request) => request.progress.place.load(Ordering::Relaxed),
-            _ => 0,
-        }
+    /// Takes back the grant, if there is one, and returns its release.
+    pub(super) fn undo(&self, py: Python<'_>) -> Option<Self> {
+        let key = self.key(py);
+        let claim = lock(&self.job.state).outcome.claim.take()?;
+        let resources = self.resources.iter().map(|resource| resource.clone_ref(py)).collect();
+        let release = Self::new(self.job.quorum, Kind::Release(claim), resources, key);
+        lock(&release.job.state).is_counted = true;
+        Some(release)
     }
 
-    fn __repr__(&self) -> String {
-        let (what, resources) = match &self.0 {
-            Kind::Acquire(request) => ("acquire", &request.resources[..]),
-            Kind::Release(claim) => ("release", &claim.resources[..]),
-            Kind::Extend(request) => ("extend", &request.claim.resources[..]),
-            Kind::ReleaseLease(lease) => ("release_lease", &lease.claim().resources[..]),
-            Kind::ExtendLease(lease, ..) => ("extend_lease", &lease.claim().resources[..]),
-            Kind::Inspect(resource) => ("inspect", std::slice::from_ref(&**resource)),
-        };
-        let names: Vec<_> = resources.iter().map(|resource| resource.escape_ascii().to_string()).collect();
-        format!("<Operation {what} {}>", names.join(", "))
+    /// Notes that the grant has expired before the caller got it. Returns whether a try and time are left.
+    pub(super) fn retry(&self) -> bool {
+        lock(&self.job.state).late_grants += 1;
+        self.job.rest().is_some()
     }
 }
 
 impl Operation {
-    pub(super) fn release_of(claim: Arc<Claim>) -> Self {
-        Self(Kind::Release(claim))
+    fn new(quorum: usize, kind: Kind, resources: Vec<Py<PyAny>>, key: Option<Py<PyAny>>) -> Self {
+        Self { resources, key: Mutex::new(key), job: Arc::new(Job { kind, quorum, state: Mutex::default() }) }
+    }
+}
+
+impl Job {
+    pub(super) const fn request(&self) -> Option<&Arc<Request>> {
+        if let Kind::Acquire(request) = &self.kind { Some(request) } else { None }
     }
 
-    /// The key of the lock, if the operation is about a lock that was taken before.
-    pub(super) fn key(&self) -> Option<&[u8]> {
-        match &self.0 {
-            Kind::Release(claim) => Some(&claim.key),
-            Kind::Extend(request) => Some(&request.claim.key),
-            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, ..) => Some(&lease.claim().key),
+    /// The lock, if this is about one that was taken before.
+    pub(super) fn claim(&self) -> Option<&Claim> {
+        match &self.kind {
+            Kind::Release(claim) => Some(claim),
+            Kind::Extend(request) => Some(&request.claim),
+            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, _) => Some(lease.claim()),
             Kind::Acquire(_) | Kind::Inspect(_) => None,
         }
     }
 
-    /// What the operation does.
-    pub(super) fn kind(&self) -> Kind {
-        self.0.clone()
+    /// The lock that was granted.
+    pub(super) fn grant(&self) -> Option<Arc<Claim>> {
+        lock(&self.state).outcome.claim.clone()
     }
-}
 
-impl Kind {
-    /// Runs the operation once.
-    pub(super) async fn perform(self, masters: Arc<Masters>, cancel: Cancel) -> Outcome {
-        match self {
-            Self::Acquire(request) => Outcome::Acquired(acquire(&masters, &request, cancel).await),
-            Self::Release(claim) => Outcome::Released(release(&masters, &claim).await),
-            Self::Extend(request) => Outcome::Extended(extend(&masters, &request).await),
-            Self::ReleaseLease(lease) => Outcome::LeaseReleased(lease.release(&masters).await),
-            Self::ExtendLease(lease, ttl) => Outcome::LeaseExtended(lease.extend(&masters, ttl).await),
-            Self::Inspect(resource) => Outcome::Inspected(inspect(&masters, &resource).await),
+    /// The time since it was first run.
+    pub(super) fn elapsed(&self) -> Duration {
+        let now = BootClock.now();
+        now.since(*lock(&self.state).start.get_or_insert(now))
+    }
+
+    /// The request with the tries and the time that are left. `None` if it allows no round.
+    pub(super) fn rest(&self) -> Option<Arc<Request>> {
+        let (mut request, elapsed) = (Arc::clone(self.request()?), self.elapsed());
+        let late_grants = lock(&self.state).late_grants;
+        if late_grants > 0 {
+            let rest = Arc::make_mut(&mut request);
+            rest.tries = rest.tries.saturating_sub(late_grants);
+            rest.timeout = rest.timeout.map(|timeout| timeout.saturating_sub(elapsed));
+        }
+        (request.tries > 0 && request.ttl_ms > request.drift_ms && request.timeout != Some(Duration::ZERO))
+            .then_some(request)
+    }
+
+    /// Asks the masters, and keeps the outcome.
+    pub(super) async fn perform(self: Arc<Self>, masters: Arc<Masters>, cancel: Cancel) {
+        let quorum = self.quorum;
+        lock(&self.state).start.get_or_insert_with(|| BootClock.now());
+        // Boxed, so that a release does not move a future as large as that of a wait.
+        let outcome = match (&self.kind, self.rest()) {
+            (Kind::Acquire(_), None) => Outcome::ended(Some(Reason::Expired)),
+            (Kind::Acquire(_), Some(request)) => {
+                Outcome::acquired(Box::pin(acquire(&masters, &request, cancel)).await, quorum)
+            }
+            (Kind::Release(claim), _) => Outcome::released(release(&masters, claim).await, quorum),
+            (Kind::Extend(request), _) => Outcome::extended(extend(&masters, request).await, quorum),
+            (Kind::Inspect(names), _) => Outcome::inspected(Box::pin(inspect(&masters, &names[0])).await, quorum),
+            (Kind::ReleaseLease(lease), _) => match lease.release(&masters).await {
+                Some(answers) => Outcome::released(answers, quorum),
+                None => Outcome::ended(Some(Reason::Released)),
+            },
+            (Kind::ExtendLease(lease, ttl), _) => {
+                Outcome::ended(lease.extend(&masters, *ttl).await.err().map(|error| match error {
+                    ExtendError::Failed(reason) => reason,
+                    ExtendError::NeedsScripts(_) => {
+                        lock(&self.state).needs_scripts = true;
+                        Reason::Unavailable
+                    }
+                }))
+            }
+        };
+        self.finish(outcome);
+    }
+
+    pub(super) fn finish(&self, outcome: Outcome) {
+        lock(&self.state).outcome = outcome;
+    }
+
+    /// Returns the outcome as it is now, and counts it once. A grant or an extension fails if its validity is over.
+    pub(super) fn outcome(&self, names: &Arc<[String]>, counts: &Counts) -> PyResult<Outcome> {
+        let elapsed = self.elapsed();
+        let mut state = lock(&self.state);
+        if let (Kind::ExtendLease(_, Ttl { ms, .. }), true) = (&self.kind, state.needs_scripts) {
+            let why = "the masters forbid scripts, so a lease keeps its first ttl; allow +eval +get +pttl +pexpire";
+            return Err(PyValueError::new_err(format!("ttl {ms} ms: {why}")));
+        }
+        let mut outcome = state.outcome.clone();
+        outcome.names = Arc::clone(names);
+        if outcome.is_late() {
+            outcome.reason = Some(if self.request().is_some() { "expired" } else { "unavailable" });
+        }
+        outcome.is_timeout = self.request().is_some_and(|request| {
+            request.timeout.is_some_and(|timeout| request.tries == UNLIMITED_TRIES || elapsed >= timeout)
+        });
+        if !std::mem::replace(&mut state.is_counted, true) && !outcome.answers.is_empty() {
+            self.count(&outcome, elapsed, counts);
+        }
+        Ok(outcome)
+    }
+
+    fn count(&self, outcome: &Outcome, elapsed: Duration, counts: &Counts) {
+        match (&self.kind, outcome.reason) {
+            (Kind::Acquire(_), None) => {
+                counts.acquired.add(true);
+                counts.fenced.add(outcome.token.is_some());
+                counts.fenced_at_once.add(outcome.token.is_some_and(|token| token.at_once));
+            }
+            (Kind::Acquire(_), Some("contended")) => counts.contended.add(true),
+            (Kind::Acquire(_), _) => counts.unavailable.add(true),
+            (Kind::Release(_), _) => counts.released.add(outcome.answers.contains(&Ok("released"))),
+            (Kind::Extend(_), reason) => {
+                counts.extended.add(reason.is_none());
+                counts.round_trip.record(elapsed);
+            }
+            (Kind::ReleaseLease(_), _) => counts.round_trip.record(elapsed),
+            (Kind::ExtendLease(..) | Kind::Inspect(_), _) => {}
         }
     }
 }
 
-fn some(resources: Vec<Vec<u8>>) -> PyResult<Vec<Vec<u8>>> {
-    if resources.is_empty() {
-        return Err(PyValueError::new_err("resources: expected at least one"));
+/// A request with one try.
+fn request(
+    manager: Object<'_, '_>,
+    resources: &[Py<PyAny>],
+    ttl: Ttl,
+    delay: Option<Object<'_, '_>>,
+) -> PyResult<Request> {
+    let (py, settings) = (manager.py(), Settings(manager));
+    if manager.getattr(intern!(py, "_is_closed"))?.is_truthy()? {
+        return Err(PyRuntimeError::new_err(format!("{manager:?} is closed: make a new manager to take a lock")));
     }
-    Ok(resources)
+    let retry_delay = match delay {
+        Some(delay) => duration("retry_delay", delay)?,
+        None => duration("retry_delay", &manager.getattr(intern!(py, "retry_delay"))?)?,
+    };
+    Ok(Request {
+        resources: settings.names(resources)?,
+        ttl_ms: ttl.ms,
+        drift_ms: ttl.drift_ms,
+        quorum: settings.quorum()?,
+        tries: 1,
+        retry_delay,
+        full_pauses: false,
+        timeout: None,
+        script: settings.script()?,
+        key: None,
+        owner: Vec::new(),
+        fencing: false,
+        progress: Arc::default(),
+    })
 }
 
-fn script(text: Option<&str>) -> Arc<UnlockScript> {
-    static STANDARD: LazyLock<Arc<UnlockScript>> = LazyLock::new(Arc::default);
-    text.map_or_else(|| Arc::clone(&STANDARD), |text| Arc::new(UnlockScript::new(text)))
-}
-
-pub(super) fn seconds(name: &str, value: f64) -> PyResult<Duration> {
-    let error = |_| PyValueError::new_err(format!("{name} {value}: expected 0 seconds or more"));
-    Duration::try_from_secs_f64(value).map_err(error)
+fn claim(manager: Object<'_, '_>, resources: &[Py<PyAny>], key: Object<'_, '_>) -> PyResult<Arc<Claim>> {
+    let settings = Settings(manager);
+    Ok(Arc::new(Claim::of_key(settings.names(resources)?, settings.encode("key", key)?, settings.script()?)))
 }

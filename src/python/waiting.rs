@@ -164,7 +164,7 @@ pub(super) fn last(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) 
 pub(super) fn patched_select(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
     static SELECT: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
     let module = SELECT.get_or_try_init(py, || py.import("select").map(Bound::unbind))?.bind(py);
-    let select = module.getattr("select")?;
+    let select = module.getattr(pyo3::intern!(py, "select"))?;
     let is_patched = !select.is_instance_of::<PyCFunction>();
     credentials::HAS_GREENLETS.store(is_patched, Ordering::Relaxed);
     Ok(is_patched.then(|| module.as_any().clone()))

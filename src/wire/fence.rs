@@ -170,6 +170,9 @@ enum ScriptCall {
 }
 
 impl Form {
+    /// Always sends the whole script.
+    pub const EVAL_ONLY: Self = Self { call: ScriptCall::EvalOnly, tagged: false };
+
     /// The form to try after the server has refused this one with `error`. `None` if the error has another cause.
     #[must_use]
     pub fn fallback(self, error: &ServerError) -> Option<Self> {

@@ -78,5 +78,6 @@ class Driver:
         except StopIteration:
             pass
         finally:
-            for client in dlm._clients.clients if dlm._clients else ():
+            await dlm.aclose()
+            for client in dlm._loop_clients().values():
                 await client.aclose()

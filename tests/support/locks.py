@@ -39,6 +39,11 @@ def amanager(places: Iterable[Place], retry_count: float = 3, retry_delay: float
     return redlock.AsyncRedlock([place.url for place in places], retry_count, retry_delay)
 
 
+def is_native(dlm: Any) -> bool:
+    """Whether the engine itself connects to all masters of a manager."""
+    return not dlm._route()[0].delegated
+
+
 def held(servers: Iterable[Server], resource: str = "r") -> list[bytes | None]:
     """The value of ``resource`` on each server."""
     return [server.get(resource) for server in servers]

@@ -45,7 +45,7 @@ def completion(options: argparse.Namespace) -> int:
     commands = subcommands(parser)
     commands["run"].add_argument("command", nargs=ZERO_OR_MORE, help="a program and its arguments")
     for each in (parser, *commands.values()):
-        for action in each._actions:  # noqa: SLF001 - shtab reads them as well
+        for action in each._actions:
             described: Any = action
             if action.dest == "urls_file":
                 described.complete = shtab.FILE

@@ -2,28 +2,20 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import sys
 from pathlib import Path
 
 from redlock import Redlock
-from redlock._options import NO_GUARDS
-from redlock._redlock import Endpoint, Engine, majority
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable
 
 STDIN = "-"
 
 # A URL without options, TLS or escaped characters.
-_PLAIN = re.compile(
-    r"redis://(?:(?P<username>[\w.-]*):(?P<password>[\w.-]+)@)?(?P<host>[\w.-]+)(?::(?P<port>\d+))?(?:/(?P<db>\d*))?",
-    re.ASCII,
-)
 _SCHEMES = ("redis", "rediss", "unix", "redis+unix", "redis+sentinel", "rediss+sentinel")
 _UNREADABLE = (
     "its login, host or port cannot be read; in a login, a blank is %20, a comma %2C, / %2F, ? %3F, # %23, @ %40"
@@ -79,54 +71,8 @@ def manager(options: argparse.Namespace, retry_count: float | None = None, retry
         Warning: the URLs cannot be used together.
         ValueError: a URL cannot be used, or :func:`urls` raises it.
     """
-    given = urls(options)
-    made = None if options.min_replicas or options.restart_guard else _plain_manager(given)
-    made = made or Redlock(checked(given), min_replicas=options.min_replicas, restart_guard=options.restart_guard)
-    made.retry_count = retry_count or made.default_retry_count
-    made.retry_delay = retry_delay or made.default_retry_delay
-    return made
-
-
-class _PlainMasters:
-    """The masters of plain URLs, without redis-py, which takes longer to import than the rest of a command.
-
-    This is the part of :class:`redlock._redis_py.Masters` that the calls of a command use.
-    """
-
-    servers = clients = None
-
-    def __init__(self, endpoints: list[Endpoint], log: Callable[[int, str], None]) -> None:
-        self.names = [endpoint.address for endpoint in endpoints]
-        self.engine = Engine(endpoints, log, *NO_GUARDS)
-
-    def is_patched(self) -> bool:
-        """Whether a method of redis-py was replaced: there are no such clients."""
-        return False
-
-
-def _plain_manager(given: list[str]) -> Redlock | None:
-    """Return a manager of these URLs, or ``None`` if redis-py must read them, or say what is wrong with them."""
-    try:
-        endpoints = [_endpoint(**found.groupdict()) for found in map(_PLAIN.fullmatch, given) if found]
-    except ValueError:
-        return None
-    if len({endpoint.address.partition("/")[0] for endpoint in endpoints}) < len(given):
-        return None
-    made = Redlock.__new__(Redlock)
-    made._masters = _PlainMasters(endpoints, logging.getLogger("redlock").log)  # type: ignore[assignment] # noqa: SLF001
-    made.quorum = majority(len(endpoints))
-    return made
-
-
-def _endpoint(host: str, port: str | None, db: str | None, username: str | None, password: str | None) -> Endpoint:
-    return Endpoint(
-        host=host,
-        port=int(port or 6379),
-        db=int(db or 0),
-        socket_keepalive=True,
-        username=username or None,
-        password=password,
-    )
+    guards = {"min_replicas": options.min_replicas, "restart_guard": options.restart_guard}
+    return Redlock(checked(urls(options)), retry_count, retry_delay, **guards)
 
 
 def checked(given: list[str]) -> list[str]:

@@ -176,7 +176,7 @@ def _report_foreign(out: Output, command: Command, name: str) -> None:
 
 
 def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
-    key = lease.key.decode() if isinstance(lease.key, bytes) else str(lease.key)
+    key = lease.key.decode()
     holders = f"{lease.holder} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": key, "REDLOCK_HOLDERS": holders}
     environment.pop("REDLOCK_TOKEN", None)  # it may belong to a lock around this one

@@ -1,10 +1,19 @@
-"""Everything that needs redis-py: how a connection list is read, and the backends that call the masters' clients.
+"""Everything that needs redis-py: how it reads a connection list, and whether a test has patched it.
 
-:mod:`redlock._sync` imports this package when the first manager is made: redis-py takes long to import. It also
-imports :mod:`ssl`, which gevent must patch first.
+Only :mod:`redlock._masters` and the command import this, and only if they have to: redis-py takes long to import.
 """
 
-from redlock._redis_py.backend import AsyncClientBackend, ClientBackend, Overrides, unlock_instance
-from redlock._redis_py.masters import Clients, Masters
+from redlock._redis_py.clients import async_client, client, connect, endpoint_of, name_of, readable_client
+from redlock._redis_py.patches import Patches, is_pristine, pristine_client
 
-__all__ = ["AsyncClientBackend", "ClientBackend", "Clients", "Masters", "Overrides", "unlock_instance"]
+__all__ = [
+    "Patches",
+    "async_client",
+    "client",
+    "connect",
+    "endpoint_of",
+    "is_pristine",
+    "name_of",
+    "pristine_client",
+    "readable_client",
+]

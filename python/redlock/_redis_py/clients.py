@@ -25,8 +25,9 @@ import redis.asyncio
 import redis.connection
 import redis.sentinel
 
+from redlock._options import is_pipeline
 from redlock._redlock import Endpoint
-from redlock._types import Item, SupportsSetEval
+from redlock._types import InMemory, Item, SupportsSetEval
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -70,24 +71,6 @@ _ASYNC_POOLS = (redis.asyncio.ConnectionPool, redis.asyncio.BlockingConnectionPo
 
 class NotNativeError(Exception):
     """The engine cannot replace a client. The text says why, without the values of settings."""
-
-
-class InMemory:
-    """A master of :mod:`redlock.testing`. It is no server, so managers ask it in a way of its own.
-
-    Attributes:
-        name: its name in logs and errors.
-    """
-
-    def __init__(self, name: str, world: Any) -> None:
-        self.name: str = name
-        self._world = world
-
-    @staticmethod
-    def world_of(clients: Iterable[object]) -> Any:
-        """Return the :class:`redlock.testing._World` of these clients, or ``None`` if any of them is from elsewhere."""
-        worlds = [client._world if isinstance(client, InMemory) else None for client in clients]  # noqa: SLF001 - its own
-        return worlds[0] if worlds and all(world is worlds[0] for world in worlds) else None
 
 
 def redis_module() -> Any:
@@ -145,11 +128,6 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
         raise TypeError(f"a master is a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
-
-
-def is_pipeline(item: object) -> bool:
-    """Whether this is a pipeline, whose methods only collect commands."""
-    return any(base.__name__.endswith("Pipeline") for base in type(item).__mro__)
 
 
 def _redis_py_url(url: str) -> str:
@@ -245,20 +223,16 @@ def async_client(item: Item) -> Any:
     """
     if isinstance(item, bytes):
         item = item.decode()
-    if _is_async(item):
+    if _is_async(item) or isinstance(item, InMemory):
         return item
-    if isinstance(item, InMemory):
-        return InMemory.world_of((item,)).for_asyncio(item)
     if isinstance(item, str) and not _is_sentinel_url(item):
         return redis.asyncio.Redis.from_url(_redis_py_url(item))
     if isinstance(item, Mapping):
         return redis.asyncio.Redis(**item)
     what = "redis+sentinel URL" if isinstance(item, str) else type(item).__qualname__
-    message = (
-        f"AsyncRedlock cannot use this {what}: a master of the list has settings or methods of its own, so that all "
-        "must be asyncio clients, mappings or URLs of other kinds"
+    raise TypeError(
+        f"AsyncRedlock cannot use this {what}: with settings or methods of its own, it must be asynchronous"
     )
-    raise TypeError(message)
 
 
 def _is_async(item: object) -> bool:

@@ -1,0 +1,67 @@
+"""Finds the parts of redis-py that a test has replaced. As in redlock-py, the replacements must be used."""
+
+import operator
+from collections.abc import Collection
+from typing import Any, cast
+
+import redis
+import redis.connection
+
+from redlock._redis_py.clients import client, is_redis_py, redis_module
+from redlock._types import Item, SupportsSetEval
+
+# The functions that read a URL or a dict.
+_READERS = operator.attrgetter(
+    "client.Redis.__init__",
+    "client.Redis.from_url",
+    "client.ConnectionPool.__init__",
+    "connection.parse_url",
+    "connection.ConnectionPool.from_url",
+    "connection.Connection.__init__",
+)
+# The methods of redis-py that callers may replace, in one client or in a class.
+_METHODS = ("set", "eval", "execute_command")
+_CLIENT_METHODS = operator.attrgetter(*_METHODS)
+_CONNECT = operator.attrgetter("connect")
+
+
+def is_pristine() -> bool:
+    """Whether redis-py would read a URL or a dict with its own functions."""
+    return redis_module().StrictRedis is redis.client.Redis and all(map(is_redis_py, _READERS(redis)))
+
+
+def pristine_client(item: Item) -> SupportsSetEval:
+    """Return the client for an item that was read before a test has replaced ``redis.StrictRedis``."""
+    return client(item, redis.client.Redis, redis.client.Redis.from_url)
+
+
+class Patches:
+    """Finds methods of redis-py that were replaced, in clients or in their classes."""
+
+    def __init__(self, servers: Collection[SupportsSetEval]) -> None:
+        self._kinds = {cast("Any", each).connection_pool.connection_class for each in servers} or {
+            redis.connection.Connection
+        }
+        # The methods of the classes that were checked last.
+        self._checked: list[Any] = []
+        # The live attributes of the clients. A replaced method is an additional attribute, so their number shows it.
+        self._namespaces = [vars(server) for server in servers]
+        self._size = 0
+
+    def are_there(self) -> bool:
+        """Whether a method is replaced now. Every call checks this, so it has to be fast."""
+        found = [_CLIENT_METHODS(redis.client.Redis), *map(_CONNECT, self._kinds)]
+        if found != self._checked:
+            if not all(map(is_redis_py, (*found[0], *found[1:]))):
+                return True
+            self._checked = found
+        size = sum(map(len, self._namespaces))
+        if size != self._size:
+            for names in self._namespaces:
+                if "set" in names or "eval" in names:
+                    return True
+                if "execute_command" in names and not is_redis_py(names["execute_command"]):
+                    return True
+            if all(map(frozenset(_METHODS).isdisjoint, self._namespaces)):
+                self._size = size
+        return False
