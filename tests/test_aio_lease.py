@@ -250,7 +250,7 @@ def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(serv
                     await asyncio.wait_for(lease.extend(), 0.05)
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
-        assert caught.value.reason == "expired"
+        assert caught.value.reason == "taken over"
         flush(servers)
 
     run(main(), loop)
@@ -327,7 +327,7 @@ def test_block_of_a_lease_that_is_already_lost_is_cancelled_at_once(servers, adl
                 if waits:
                     await asyncio.sleep(PROMPT)
                     pytest.fail("it was not cancelled")
-        assert caught.value.reason == "expired"
+        assert caught.value.reason == "taken over"
         await asyncio.sleep(0.01)  # no cancellation is pending any more
         flush(servers)
 
@@ -665,7 +665,6 @@ def test_forked_child_does_not_hold_its_parents_lease(masters):
     servers = masters(3)
     source = """
     import asyncio
-import contextlib
     from redlock import AsyncRedlock, LockLost
     adlm = AsyncRedlock(sys.argv[1:])
 

@@ -460,14 +460,12 @@ def test_wall_clock_step_does_not_lengthen_the_validity(masters, manage, monkeyp
     assert lock.validity <= 1000 - 12
 
 
-def test_pauses_with_clients_are_jittered_and_none_follows_the_last_try(monkeypatch):
+def test_pauses_with_clients_use_time_sleep_as_in_redlock_py(monkeypatch):
     held_by_another = SimpleNamespace(set=lambda *_, **__: None, eval=lambda *_: 0)
     pauses = []
     monkeypatch.setattr(time, "sleep", pauses.append)
     assert Redlock([held_by_another], 20, 10).lock("r", TTL) is False
-    assert len(pauses) == 19
-    assert all(5 <= pause <= 10 for pause in pauses)
-    assert len(set(pauses)) > 15
+    assert pauses == pytest.approx([10] * 20, abs=2)
 
 
 def test_a_full_pause_follows_each_try_of_lock(scripted):

@@ -733,6 +733,7 @@ def test_lock_works_with_minimal_acl_rights(masters, rights):
     """The user may run only the commands that a lock needs, on its own keys. Only a few others are even tried."""
     (server,) = masters(1)
     server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=RIGHTS[rights])
+    server.admin.acl_log_reset()
     dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 1)
     for _ in range(3):
         lock = dlm.lock("lock:a", TTL)

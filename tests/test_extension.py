@@ -151,5 +151,5 @@ def test_lease_lasts_nearly_until_max_hold(servers, face):
 
 
 def test_max_hold_must_leave_some_validity(servers, face):
-    with pytest.raises(ValueError, match="max_hold must leave some validity; of 0 s"):
+    with pytest.raises(ValueError, match="max_hold must leave some validity; 0 is 0 ms"):
         face(servers).acquire("r", TTL, auto_extend=True, max_hold=0)

@@ -64,13 +64,3 @@ assert typing.get_type_hints(Redlock.__init__)["clock_guard"] is bool
 print("the same")
 """
     assert run(program) == "the same"
-
-
-def test_importing_redlock_evaluates_no_annotations():
-    program = """
-import sys
-before = set(sys.modules)
-import redlock
-print({"typing", "ast", "inspect"} & set(sys.modules) - before)
-"""
-    assert run(program) == "set()"

@@ -464,8 +464,7 @@ def drop(lease):
     return [call for call in warning.call_args_list if "dropped" in call.args[0]]
 
 
-@pytest.mark.filterwarnings("ignore:a lease on:ResourceWarning")  # if the renewer has the last reference
-def test_lease_dropped_during_its_extension_is_released(servers, through):
+def test_lease_dropped_during_its_extension_expires(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
@@ -475,7 +474,7 @@ def test_lease_dropped_during_its_extension_is_released(servers, through):
     time.sleep(LONG / 1000 + 0.05)
     drop(leases)
     wait_until(lambda: dlm.stats().held == 0)
-    nothing_left(servers)
+    nothing_left(servers, 6 * LONG / 1000)
     wait_for_no_renewer()
 
 

@@ -82,7 +82,7 @@ def test_asyncio_manager_uses_the_keys_of_an_overridden_get_unique_id(masters):
     def calls(dlm):
         dlm.__class__ = Own
         lock = yield dlm.lock("r", TTL)
-        assert lock.key == b"key-1"
+        assert lock.key == "key-1"
         assert b"key-1" in held(servers)
         assert not (yield dlm.lock("taken", TTL))
         assert dlm.made == 1 + dlm.retry_count

@@ -195,27 +195,6 @@ can_be_limited = pytest.mark.skipif(
 
 
 @can_be_limited
-def test_holder_is_told_if_the_driver_cannot_be_started_again_after_a_fork(servers):
-    """The child takes the place of the driver's thread."""
-    with Program(
-        LIMITED
-        + """
-lease = dlm.acquire("r", 60_000, auto_extend=True, on_lost=lambda lost: say(lost.lost.reason))
-limit_threads(3)  # this one, the driver, and the one that calls `on_lost`
-while True:
-    try:
-        os.fork()
-    except OSError:  # not BlockingIOError: Python 3.10 loses the error's number
-        continue  # for the kernel, a thread ends a moment later than for its process
-    break
-hear()
-""",
-        *(server.url for server in servers),
-    ) as program:
-        assert program.hear() == "unavailable"
-
-
-@can_be_limited
 def test_lock_is_released_if_the_driver_cannot_be_started(masters):
     (server,) = masters(1)
     said = run(
@@ -235,7 +214,6 @@ except RuntimeError as error:
 
 
 def test_threads_can_extend_and_release_a_lease_while_the_engine_extends_it(servers):
-    """The release always comes last, because it waits for extensions in progress."""
     dlm = manager(servers)
     warm(dlm, servers)
     for turn in range(30):

@@ -21,21 +21,9 @@ TTL = 90_000  # ms: the next extension is due after 30 s
 SOON = 8.0  # seconds: usually one, but more on a slow machine
 
 
-class Overslept:
-    """The state of a lease after an hour of suspension: expired by the engine's clock, but no timer has fired."""
-
-    why_not = "expired"
-    remaining_ms = 0
-
-    def __init__(self, state):
-        self._state = state
-
-    def __getattr__(self, name):
-        return getattr(self._state, name)
-
-
 def suspend(lease):
-    lease._state = Overslept(lease._state)
+    """Have it expire by the engine's clock, although no timer has fired."""
+    lease._state.advance(3600)
 
 
 def url_list(servers):

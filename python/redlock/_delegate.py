@@ -6,11 +6,12 @@ It decides nothing. The engine says what to call on which master, counts the vot
 import contextvars
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from redlock._options import is_deferred, is_pipeline
-from redlock._redlock import Operation
+from redlock._redlock import ClientCall, Engine, Operation, Outcome, Steps, now
 from redlock._types import InMemory
 
 logger = logging.getLogger("redlock")
@@ -59,6 +60,7 @@ class Delegate:
         self._operation, self._clients, self._overridden = operation, clients, overridden
         self._encode = manager._encode
         self._world = InMemory.world_of(clients.values())
+        self._sleeps = not self._world and len(clients) == len(manager._masters.names)
         if self._world:
             self._world.join(manager)
         # Clients get the caller's own objects, as from redlock-py.
@@ -70,8 +72,43 @@ class Delegate:
             if not (callable(getattr(client, "get", None)) and callable(getattr(client, "pttl", None))):
                 raise NotImplementedError(f"cannot inspect: a {type(client).__qualname__} has no get and pttl")
 
-    def __call__(self, master: int, words: list[bytes]) -> object:
+    def run(self, engine: Engine) -> Outcome:
+        """Run the operation in this thread. After an exception, or if it comes too late, a grant is released."""
+        operation = self._operation
+        try:
+            self._drive(Steps(engine, operation))
+            engine.write_log()
+        except BaseException:
+            if release := operation.undo():
+                self._drive(Steps(engine, release))
+            raise
+        if operation.is_late() and (release := operation.undo()):
+            self._drive(Steps(engine, release))
+            if operation.retry():
+                return self.run(engine)
+        return engine.outcome(operation)
+
+    def _drive(self, steps: Steps, calls: list[ClientCall] | None = None) -> None:
+        """Make all calls. ``calls`` are those that an exception has left: from then on, only releases are made."""
+        is_cancelled = calls is not None
+        try:
+            while calls or (calls := steps.next()):
+                if not is_cancelled or is_release(calls[0].words):
+                    calls[0].reply(self._call(calls[0].master, calls[0].words))
+                del calls[0]  # without a reply, the engine stops waiting for it
+        except BaseException:
+            calls = calls or []
+            del calls[:1]
+            if steps.cancel():
+                self._drive(steps, calls)
+            raise
+
+    def _call(self, master: int, words: list[bytes]) -> object:
         """Carry out a command in this thread. Return its reply, or the error with which the master has failed."""
+        if words[0] == b"SKIP" and self._sleeps:  # as redlock-py does, since tests with doubles patch it
+            end = now() + float(words[1])
+            time.sleep(float(words[1]))
+            return max(0, math.ceil((end - now()) * 1e6))
         try:
             return _reply(words, self._send(master, words))
         except Exception as error:  # noqa: BLE001 - `_failure` raises the others

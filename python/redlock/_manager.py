@@ -262,6 +262,12 @@ class BaseManager:
 GET_UNIQUE_ID = BaseManager.get_unique_id
 
 
+class _Items(list[Item]):
+    """A connection list that does not show its passwords to debuggers and error trackers."""
+
+    __repr__ = object.__repr__
+
+
 def _listed(items: Collection[Item]) -> list[Item]:
     """Return a copy of a connection list.
 
@@ -270,7 +276,7 @@ def _listed(items: Collection[Item]) -> list[Item]:
     """
     if isinstance(items, (str, bytes, Mapping)) or hasattr(type(items), "execute_command"):
         raise Warning(f"expected a list of masters, not a single {type(items).__name__}: put it into brackets")
-    return [dict(item) if isinstance(item, Mapping) else item for item in items]
+    return _Items(dict(item) if isinstance(item, Mapping) else item for item in items)
 
 
 def attempt(operation: Operation, outcome: Outcome) -> Attempt:

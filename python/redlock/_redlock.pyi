@@ -23,6 +23,7 @@ __all__ = [
     "LoopSession",
     "Operation",
     "Outcome",
+    "Steps",
     "__version__",
     "close_unused",
     "encode",
@@ -140,11 +141,11 @@ class Engine:
         counters: Counters,
         guards: tuple[int | None, bool, int],
     ) -> Engine: ...
-    def run(self, operation: Operation, delegate: Callable[[int, list[bytes]], object] | None = None) -> Outcome:
+    def run(self, operation: Operation) -> Outcome:
         """Run an operation in this thread, without the GIL while it waits.
 
         Raises:
-            BaseException: what a signal handler or the delegate has raised. A lock that was taken is released before.
+            BaseException: what a signal handler has raised. A lock that was taken is released before.
         """
 
     def outcome(self, operation: Operation) -> Outcome:
@@ -336,6 +337,17 @@ class Outcome:
     @property
     def is_locked(self) -> bool:
         """After ``inspect``: whether a quorum has the same key."""
+
+@final
+class Steps:
+    """An operation whose delegated calls this thread makes."""
+
+    def __new__(cls, engine: Engine, operation: Operation) -> Steps: ...
+    def next(self) -> list[ClientCall]:
+        """Wait for the next calls, and return them in the order of the masters. There are none at the end."""
+
+    def cancel(self) -> bool:
+        """Have it end as soon as it has cleaned up. Return ``False`` if it cannot go on, as in a forked child."""
 
 @final
 class ClientCall:

@@ -675,7 +675,7 @@ class Redlock(BaseManager):
             return masters.engine.run(operation)
         clients = {index: each for index, each in enumerate(masters.servers or ()) if index in masters.delegated}
         delegate = Delegate(self, operation, clients, overridden)
-        outcome = masters.engine.run(operation, delegate)
+        outcome = delegate.run(masters.engine)
         if delegate.errors:
             raise MultipleRedlockException(delegate.errors)
         return outcome

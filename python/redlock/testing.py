@@ -266,7 +266,7 @@ class _World:
         with contextlib.suppress(LockLost):
             renewal = lease._extension()
             clients = dict(enumerate(lease._masters.servers))
-            if not lease._masters.engine.run(renewal, Delegate(lease._manager, renewal, clients, {})).reason:
+            if not Delegate(lease._manager, renewal, clients, {}).run(lease._masters.engine).reason:
                 for master, name in itertools.product(clients.values(), renewal.names):
                     if not master._failure and master.get(name) == lease.key:
                         master._values[name] = lease.key, master._values[name][1] + duration

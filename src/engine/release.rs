@@ -250,7 +250,9 @@ async fn release_at(
 ) -> Answer {
     let ask_for = |resource| ask_for(resource, &master, &claim, || unsent.note_sent(index));
     let answers = for_all_resources(&claim.resources, ask_for).await;
-    let answer = answers.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
+    // A repair in another session may have released it a moment earlier. That is no sign of a loss.
+    let is_absent = |all: Vec<_>| all.contains(&Release::Absent) && !claim.is_release_sent(index);
+    let answer = answers.map(|all| if is_absent(all) { Release::Absent } else { Release::Released });
     unsent.set(index, 0); // what was not sent by now will not be sent
     if answer.is_ok() {
         claim.note_released(index);

@@ -94,7 +94,11 @@ pub fn drain(session: &mut Session) {
     session.turn();
 }
 
-fn wait_once<E>(session: &Session, wait: &mut impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>) -> Result<(), E> {
+/// Waits once for what the session's tasks wait for.
+pub fn wait_once<E>(
+    session: &Session,
+    wait: &mut impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
+) -> Result<(), E> {
     let all = session.wait();
     let now = BootClock.now();
     let timeout = all.deadline.map_or(MAX_WAIT, |deadline| deadline.since(now).min(MAX_WAIT));

@@ -317,6 +317,12 @@ impl ProcessPool {
         }
     }
 
+    /// Lends the session that [`Self::run`] would take, without waiting for other threads.
+    #[must_use]
+    pub fn lend(&self, key: Option<&[u8]>) -> Session {
+        self.take(key, Duration::ZERO).0.unwrap_or_else(|| self.new_session())
+    }
+
     /// How many calls wait for a lock.
     #[must_use]
     pub fn waiting(&self) -> usize {

@@ -24,7 +24,7 @@ pub(super) type Outbox = Arc<Mutex<Vec<ClientCall>>>;
 pub(super) struct ClientCall {
     delegate: Arc<Py<PyAny>>,
     #[pyo3(get)]
-    master: usize,
+    pub(super) master: usize,
     #[pyo3(get)]
     words: Vec<Vec<u8>>,
     reply: Option<oneshot::Sender<Result<Value, Error>>>,
@@ -72,28 +72,6 @@ pub(super) struct PyDelegate {
 impl PyDelegate {
     pub(super) fn new(object: Py<PyAny>, outbox: Outbox) -> Arc<Self> {
         Arc::new(Self { object: Arc::new(object), outbox })
-    }
-
-    /// Makes the calls in this thread, in the order of the masters. Returns whether there were any. After an exception,
-    /// no further master is asked for a lock, but all releases are still made.
-    pub(super) fn run_calls(&self, py: Python<'_>) -> PyResult<bool> {
-        let mut calls = std::mem::take(&mut *lock(&self.outbox));
-        calls.sort_by_key(|call| call.master);
-        let mut result = Ok(!calls.is_empty());
-        for mut call in calls {
-            if result.is_ok() || call.words[0] != b"SET" {
-                match self.object.bind(py).call1((call.master, std::mem::take(&mut call.words))) {
-                    Ok(reply) => call.reply(&reply),
-                    Err(error) => result = result.and(Err(error)),
-                }
-            }
-        }
-        result
-    }
-
-    /// Whether there are calls to make.
-    pub(super) fn is_busy(&self) -> bool {
-        !lock(&self.outbox).is_empty()
     }
 }
 

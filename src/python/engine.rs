@@ -7,7 +7,6 @@ use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
 
 use crate::address::Address;
-use crate::engine::Masters;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
 use crate::host::pool::ProcessPool;
@@ -17,7 +16,6 @@ use crate::master::health::{EventLog, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
 use crate::python::counters::{Counters, Counts};
-use crate::python::delegate::PyDelegate;
 use crate::python::endpoint::Endpoint;
 use crate::python::lease::LeaseState;
 use crate::python::operation::{Job, Operation};
@@ -63,20 +61,18 @@ impl Engine {
 
     /// Runs an operation in this thread, and logs what was noticed about the masters. If an exception is raised, or if
     /// the validity is already over, a lock that was taken is released.
-    #[pyo3(signature = (operation, delegate = None))]
-    fn run(&self, py: Python<'_>, operation: &Operation, delegate: Option<Py<PyAny>>) -> PyResult<Outcome> {
+    fn run(&self, py: Python<'_>, operation: &Operation) -> PyResult<Outcome> {
         let caller = Caller::here(py, self.pool.here())?;
-        let delegate = delegate.map(|object| PyDelegate::new(object, Arc::default()));
         loop {
             // Look for signals at the last moment at which an exception finds the lock in our hands.
-            let mut error = self.perform(py, operation, delegate.as_ref(), caller)?.or_else(|| caller.check(py).err());
+            let mut error = self.perform(py, operation, caller)?.or_else(|| caller.check(py).err());
             if error.is_none() && !operation.is_late() {
                 return self.outcome(operation);
             }
             if caller.home.is_here()
                 && let Some(release) = operation.undo(py)
             {
-                error = waiting::last(py, error, self.perform(py, &release, delegate.as_ref(), caller)?);
+                error = waiting::last(py, error, self.perform(py, &release, caller)?);
             }
             if error.is_some() || !operation.retry() {
                 return error.map_or_else(|| self.outcome(operation), Err);
@@ -158,23 +154,16 @@ impl Engine {
     }
 
     /// Runs an operation to its end. Returns the exception to raise, if there is one. `Err` in a forked child.
-    fn perform(
-        &self,
-        py: Python<'_>,
-        operation: &Operation,
-        delegate: Option<&Arc<PyDelegate>>,
-        caller: Caller<'_>,
-    ) -> PyResult<Option<PyErr>> {
+    fn perform(&self, py: Python<'_>, operation: &Operation, caller: Caller<'_>) -> PyResult<Option<PyErr>> {
         let (home, job) = (caller.home, &operation.job);
-        let ended = match (delegate, waiting::patched_select(py)?) {
-            (None, None) => py.detach(|| run(home, job, DEFAULT_TIMEOUT, blocking::alarm, caller.detached())),
+        let ended = match waiting::patched_select(py)? {
+            None => py.detach(|| run(home, job, DEFAULT_TIMEOUT, blocking::alarm, caller.detached())),
             // Do not wait for another thread's session: other greenlets, and threads that want the interpreter, would
             // wait, too.
-            (None, Some(select)) => {
+            Some(select) => {
                 let wait = waiting::chained(|sources, timeout| caller.through(&select, sources, timeout));
                 run(home, job, Duration::ZERO, || None, wait)
             }
-            (Some(delegate), select) => run_delegated(py, caller, job, delegate, select.as_ref()),
         };
         let error = match ended {
             Completion::Finished(()) => None,
@@ -198,36 +187,6 @@ fn run(
     }
     let (key, job) = (job.claim().map(|claim| &claim.key[..]), Arc::clone(job));
     home.perform(key, answer_timeout, alarm, |masters, cancel| job.perform(masters, cancel), wait)
-}
-
-/// Runs a job in this thread alone, and calls its delegate between two turns.
-fn run_delegated(
-    py: Python<'_>,
-    caller: Caller<'_>,
-    job: &Arc<Job>,
-    delegate: &Arc<PyDelegate>,
-    select: Option<&Bound<'_, PyAny>>,
-) -> Completion<(), PyErr> {
-    let work = |masters: Arc<Masters>, cancel| {
-        let (job, delegate) = (Arc::clone(job), Arc::clone(delegate));
-        async move {
-            job.perform(masters.with_delegate(delegate.clone()), cancel).await;
-            // No call is made after the job has ended, so wait for those that follow its result.
-            masters.handle().sleep(Duration::ZERO).await;
-            while delegate.is_busy() {
-                masters.handle().sleep(Duration::from_nanos(1)).await;
-            }
-        }
-    };
-    let mut poll = caller.detached();
-    let wait = waiting::chained(|sources, timeout| {
-        let timeout = if delegate.run_calls(py)? { Duration::ZERO } else { timeout };
-        match select {
-            Some(select) => caller.through(select, sources, timeout),
-            None => py.detach(|| poll(sources, timeout)),
-        }
-    });
-    caller.home.run(job.claim().map(|claim| &claim.key[..]), Duration::ZERO, work, wait)
 }
 
 /// Drops what belongs to the parent process, in a child that was just forked.

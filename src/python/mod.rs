@@ -10,6 +10,7 @@ mod event_loop;
 mod lease;
 mod operation;
 mod outcome;
+mod steps;
 mod waiting;
 
 use crate::clock::{BootClock, Clock};
@@ -37,6 +38,7 @@ mod _redlock {
         arguments::{encode, milliseconds, seconds},
         counters::Counters,
         delegate::ClientCall,
+        steps::Steps,
     };
 
     /// The time now in seconds, on the clock of `LeaseState.expires_at`.

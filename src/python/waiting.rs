@@ -70,7 +70,7 @@ impl<'a> Caller<'a> {
         self.must_be_home()
     }
 
-    fn must_be_home(self) -> PyResult<()> {
+    pub(super) fn must_be_home(self) -> PyResult<()> {
         if self.home.is_here() {
             return Ok(());
         }

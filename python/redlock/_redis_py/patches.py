@@ -30,9 +30,12 @@ def is_pristine() -> bool:
     return redis_module().StrictRedis is redis.client.Redis and all(map(is_redis_py, _READERS(redis)))
 
 
-def pristine_client(item: Item) -> SupportsSetEval:
+def pristine_client(item: Item) -> Any:
     """Return the client for an item that was read before a test has replaced ``redis.StrictRedis``."""
-    return client(item, redis.client.Redis, redis.client.Redis.from_url)
+    kind, pools = redis.client.Redis, redis.connection.ConnectionPool
+    made: Any = client(item, kind, lambda url: kind(connection_pool=pools.from_url(url)))
+    made.auto_close_connection_pool = True  # as after `from_url`
+    return made
 
 
 class Patches:

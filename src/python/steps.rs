@@ -1,0 +1,73 @@
+//! `_redlock.Steps`: an operation with a delegate, in a thread. Python makes the calls between two steps.
+//!
+//! The caller's code must not run below a Rust frame: at exit, Python ends a daemon thread by unwinding its stack.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::FutureExt;
+use pyo3::prelude::*;
+use tokio::sync::oneshot;
+
+use crate::engine::Session;
+use crate::host::blocking;
+use crate::host::driver::SessionSource;
+use crate::host::pool::ProcessPool;
+use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
+use crate::python::engine::Engine;
+use crate::python::operation::Operation;
+use crate::python::waiting::{self, Caller};
+use crate::runtime::lock;
+
+/// An operation in progress, and the session that it has borrowed.
+#[pyclass(module = "redlock._redlock")]
+pub(super) struct Steps {
+    home: Arc<ProcessPool>,
+    session: Mutex<Option<Session>>,
+    outbox: Outbox,
+    cancel: Option<oneshot::Sender<()>>,
+    ended: oneshot::Receiver<()>,
+}
+
+#[pymethods]
+impl Steps {
+    #[new]
+    fn new(py: Python<'_>, engine: &Engine, operation: &Operation) -> Self {
+        let (home, job, outbox) = (Arc::clone(engine.pool.here()), Arc::clone(&operation.job), Outbox::default());
+        let session = home.lend(job.claim().map(|claim| &claim.key[..]));
+        let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
+        let ended = session.start(|masters| job.perform(masters.with_delegate(delegate), cancelled.fuse()));
+        Self { home, session: Mutex::new(Some(session)), outbox, cancel: Some(cancel), ended }
+    }
+
+    fn next(&self, py: Python<'_>) -> PyResult<Vec<ClientCall>> {
+        let (caller, select) = (Caller::here(py, &self.home)?, waiting::patched_select(py)?);
+        caller.must_be_home()?;
+        let (mut slot, mut poll) = (lock(&self.session), caller.detached());
+        while let Some(session) = slot.as_mut() {
+            blocking::drain(session);
+            let mut calls = std::mem::take(&mut *lock(&self.outbox));
+            if !calls.is_empty() {
+                calls.sort_by_key(|call| call.master);
+                return Ok(calls);
+            }
+            if !self.ended.is_empty() {
+                break;
+            }
+            blocking::wait_once(session, &mut |sources, timeout| match &select {
+                Some(select) => caller.through(select, sources, timeout),
+                None => py.detach(|| poll(sources, timeout)),
+            })?;
+        }
+        if let Some(session) = slot.take() {
+            Arc::clone(&self.home).take_back(session);
+        }
+        Ok(Vec::new())
+    }
+
+    fn cancel(&mut self) -> bool {
+        // In a forked child, or after a panic, there is nothing to go on with.
+        let goes_on = self.home.is_here() && !self.session.is_poisoned();
+        self.cancel.take_if(|_| goes_on).map(|cancel| cancel.send(()));
+        goes_on
+    }
+}
