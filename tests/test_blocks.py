@@ -246,6 +246,11 @@ def test_several_masters_in_one_url_are_refused(make, url):
     assert "secret" not in str(caught.value)
 
 
+def test_several_hosts_in_one_dict_are_refused():
+    with pytest.raises(Warning, match="expected a name or an IP address"):
+        Redlock([{"host": "a,b"}])
+
+
 def test_clients_that_send_later_are_refused(servers):
     for client in (valkey.asyncio.Valkey(), servers[0].admin.pipeline()):
         with pytest.raises(Warning, match="cannot use"):

@@ -94,11 +94,11 @@ impl SharedLease {
     /// Reads or changes the state in one step. If that makes the lease lost, the listener is told.
     pub fn with<T>(&self, work: impl FnOnce(&mut Lease) -> T) -> T {
         let mut state = lock(&self.state);
-        let (had_ended, was_lost) = (state.has_ended(), state.loss().is_some());
+        let (was_over, was_lost) = (state.has_ended(), state.loss().is_some());
         let result = work(&mut state);
         let (has_ended, loss) = (state.has_ended(), state.loss());
         drop(state);
-        if has_ended && !had_ended {
+        if has_ended && !was_over {
             self.claim.begin_release();
             self.changed.notify();
         }

@@ -90,7 +90,7 @@ impl Endpoint {
 }
 
 fn host_name(host: &str) -> PyResult<String> {
-    if host.is_empty() || host.contains('\0') {
+    if host.is_empty() || host.contains(['\0', ',', ';', ' ']) {
         return Err(PyValueError::new_err(format!("host {host:?}: expected a name or an IP address")));
     }
     Ok(host.to_owned())
