@@ -73,7 +73,7 @@ impl Call {
             return None;
         }
         let result = self.ask(masters, request, None, cancel).await;
-        if request.may_wait() && matches!(result, Some(Ok(_))) {
+        if masters.may_queue(request) && matches!(result, Some(Ok(_))) {
             queue::probe(masters, request);
         }
         result
