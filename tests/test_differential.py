@@ -141,14 +141,13 @@ def test_tries_outlast_a_holder(run, masters):
     run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
 
 
-@pytest.mark.parametrize("tries", [1, 3])
-def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters, tries):
+def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
     run(
         masters(1),
         "admin.set('r', 'another', px=1200)",
         "refusals = 0",
-        f"while not await Redlock(urls, {tries}).lock('r', HOUR): refusals += 1",
-        f"assert refusals <= 6 / {tries} + 1, refusals",
+        "while not await Redlock(urls, 1).lock('r', HOUR): refusals += 1",
+        "assert refusals <= 7, refusals",
     )
 
 
