@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from redlock._options import is_deferred, is_pipeline
-from redlock._redlock import ClientCall, Engine, Operation, Outcome, Steps, now
+from redlock._redlock import ClientCall, Engine, Operation, Outcome, Steps, now, sync_debug_log
 from redlock._types import InMemory
 
 logger = logging.getLogger("redlock")
@@ -75,6 +75,7 @@ class Delegate:
     def run(self, engine: Engine) -> Outcome:
         """Run the operation in this thread. After an exception, or if it comes too late, a grant is released."""
         operation = self._operation
+        sync_debug_log()
         try:
             self._drive(Steps(engine, operation))
             engine.write_log()

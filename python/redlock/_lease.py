@@ -18,7 +18,17 @@ from typing import Any, Generic, TypeVar
 from weakref import ref
 
 from redlock._exceptions import LockLost, loss, refusal
-from redlock._redlock import Counters, Events, LeaseState, Operation, Outcome, milliseconds, now, seconds
+from redlock._redlock import (
+    Counters,
+    Events,
+    LeaseState,
+    Operation,
+    Outcome,
+    milliseconds,
+    now,
+    seconds,
+    sync_debug_log,
+)
 from redlock._types import Milliseconds, Reason, Seconds, SupportsUnlock, digest
 
 logger = logging.getLogger("redlock")
@@ -300,6 +310,8 @@ class Registry:
             try:
                 for event in self.events.wait(MAX_WAIT):
                     self._deliver(*event)
+                with contextlib.suppress(BaseException):  # of a log handler
+                    sync_debug_log()
             finally:
                 self._running.release()
             if not self._renewed:  # after the release: a lease that was added before it has started no thread

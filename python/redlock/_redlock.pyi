@@ -489,6 +489,9 @@ class ExitGuard:
 
     def __new__(cls) -> ExitGuard: ...
 
+def sync_debug_log() -> None:
+    """Follow the level of the logger `redlock`, and write the debug records that wait."""
+
 def resume_driver() -> None:
     """Start the thread that renews leases again after a fork, in the parent process.
 

@@ -124,7 +124,10 @@ pub(super) async fn compare_and<T>(
 /// Releases the lock on one master when no caller waits for the answer. This always sends the whole script, since no
 /// caller could react to a `NOSCRIPT`.
 pub(super) async fn release_unawaited(master: Arc<Master>, claim: Arc<Claim>, index: usize) -> Result<(), Error> {
-    for_all_resources(&claim.resources, |resource| release_resource(resource, &master, &claim, index)).await?;
+    let answers =
+        for_all_resources(&claim.resources, |resource| release_resource(resource, &master, &claim, index)).await;
+    master.log_answer("release", &claim, answers.as_ref().map(|_| format_args!("done")));
+    answers?;
     claim.note_released(index);
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
+use log::debug;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -71,6 +72,7 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let deadline = request.valid_until.map_or(timeout_at, |until| until.min(timeout_at));
     let claim = masters.known(&request.claim);
     let _unfinished = masters.owed.unfinished(&claim, start);
+    debug!("extend {claim}: round begins, ttl {} ms, quorum {}", request.ttl_ms, request.quorum);
 
     let is_extended = |answer: &Extension| *answer == Extension::Extended;
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
@@ -100,7 +102,11 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
 
     let now = masters.handle().now();
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
-    let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else { return Err(answers) };
+    let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else {
+        debug!("extend {claim}: not extended after {:.1?}", now.since(start));
+        return Err(answers);
+    };
+    debug!("extend {claim}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
     claim.confirm(now, expires_at);
     Ok(Extended { validity_ms, expires_at, claim, answers })
 }
@@ -227,6 +233,7 @@ impl Attempt {
             Ok(Extension::Extended) => 2,
         };
         let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
+        master.log_answer("extend", &self.claim, answer.as_ref());
         if answer != Ok(Extension::Extended) {
             self.claim.note_unknown(index);
             return answer;

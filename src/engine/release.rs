@@ -253,6 +253,7 @@ async fn release_at(
     // A repair in another session may have released it a moment earlier. That is no sign of a loss.
     let is_absent = |all: Vec<_>| all.contains(&Release::Absent) && !claim.is_release_sent(index);
     let answer = answers.map(|all| if is_absent(all) { Release::Absent } else { Release::Released });
+    master.log_answer("release", &claim, answer.as_ref());
     unsent.set(index, 0); // what was not sent by now will not be sent
     if answer.is_ok() {
         claim.note_released(index);

@@ -237,6 +237,7 @@ async fn wait_for_loss(lease: &SharedLease, handle: &Handle) {
 
 /// Renews the lease once.
 async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
+    log::debug!("renew {}: due", lease.claim);
     let handle = masters.handle();
     if masters.is_empty() || masters.iter().any(|master| master.is_delegated()) {
         lease.listener.renew(ttl);

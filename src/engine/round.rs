@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select;
+use log::debug;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -39,6 +40,7 @@ pub(super) async fn round(
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
     let attempt = Arc::new(Attempt::new(masters, request, *highest_seen));
+    debug!("lock {}: round begins, ttl {} ms, quorum {}", attempt.claim, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
     select(pin!(round.collect_votes(first_master, start, timeout_at, stall_budget)), cancel).await;
     *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
@@ -48,10 +50,12 @@ pub(super) async fn round(
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
     let expires_at = quorum::expires_at(start, request.ttl_ms, request.drift_ms);
     let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else {
+        debug!("lock {}: not acquired after {:.1?}", attempt.claim, now.since(start));
         attempt.undo(masters, &votes).await;
         return Err(masters.explained(verdict, votes));
     };
 
+    debug!("lock {}: acquired after {:.1?}, valid for {validity_ms} ms", attempt.claim, now.since(start));
     attempt.claim.confirm(now, expires_at);
     masters.owe(attempt.missing(&votes, expires_at, token));
     let votes = masters.explained(verdict, votes);
@@ -226,8 +230,14 @@ impl Attempt {
     /// Asks one master, unless the round is decided before there is a connection to it. The vote is a grant if the
     /// master grants all resources.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
+        let vote = self.vote(&master, index).await;
+        master.log_answer("lock", &self.claim, vote.as_ref().map(|(grant, _)| grant));
+        vote
+    }
+
+    async fn vote(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let answers =
-            for_all_resources(&self.claim.resources, |resource| self.ask_for(resource, &master, index)).await?;
+            for_all_resources(&self.claim.resources, |resource| self.ask_for(resource, master, index)).await?;
         master.voted();
         let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
         if is_granted && !self.claim.granted_at(index) {

@@ -178,6 +178,8 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
             masters.owed.drain(handle.now());
         } else if may_be_sent(masters, debt).await {
             let result = try_once(masters, debt).await;
+            let operation = if debt.kind == DebtKind::Release { "repair release" } else { "repair lock" };
+            master.log_answer(operation, claim, result.as_ref().map(|()| format_args!("done")));
             let error = result.as_ref().err().filter(|error| matches!(error, Error::Reply(_)));
             gate.refuses.store(error.is_some(), Ordering::Relaxed);
             is_paid =

@@ -107,6 +107,15 @@ impl Master {
         Arc::new(Self { seed, routes, health: Arc::clone(&self.health), handle: self.handle.clone() })
     }
 
+    /// Writes its answer about a lock to the debug log.
+    pub fn log_answer(&self, operation: &str, claim: &Claim, answer: Result<impl std::fmt::Debug, &Error>) {
+        let master = self.seed.endpoint();
+        match answer {
+            Ok(answer) => log::debug!("{operation} {claim}: master {master}: {answer:?}"),
+            Err(error) => log::debug!("{operation} {claim}: master {master}: {error}"),
+        }
+    }
+
     /// Whether it answered the last time, as far as known. A master that did not is suspect.
     #[must_use]
     pub fn is_healthy(&self) -> bool {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Shared, select};
+use log::debug;
 use tokio::sync::oneshot;
 
 use crate::clock::Instant;
@@ -148,6 +149,7 @@ impl Node {
         if sentinels.master(self.endpoint.connection_wait()).boxed().await.as_ref() == Some(connection.address()) {
             return Ok(());
         }
+        debug!("master {}: no sentinel names {} now", self.endpoint, connection.address());
         connection.forget();
         Err(Error::Forgotten)
     }
@@ -222,12 +224,18 @@ impl Node {
     /// Makes a connection with one deadline for resolving, connecting, TLS and the handshake.
     async fn connect_in_time(&self) -> Result<Connection, Error> {
         let Self { endpoint, handle, health, .. } = self;
+        debug!("master {endpoint}: connecting");
         let connect = pin!(async {
             match &self.sentinels {
                 Some(sentinels) => sentinels.connect(endpoint, health).await,
                 None => connect_to(endpoint, handle, health).await,
             }
         });
-        handle.within(endpoint.connection_timeout(), connect).await.unwrap_or(Err(Error::Timeout))
+        let result = handle.within(endpoint.connection_timeout(), connect).await.unwrap_or(Err(Error::Timeout));
+        match &result {
+            Ok(connection) => debug!("master {endpoint}: connected to {}", connection.address()),
+            Err(error) => debug!("master {endpoint}: {error}"),
+        }
+        result
     }
 }

@@ -16,6 +16,7 @@ use crate::master::health::{EventLog, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
 use crate::python::counters::{Counters, Counts};
+use crate::python::debug_log;
 use crate::python::endpoint::Endpoint;
 use crate::python::lease::LeaseState;
 use crate::python::operation::{Job, Operation};
@@ -63,9 +64,15 @@ impl Engine {
     /// the validity is already over, a lock that was taken is released.
     fn run(&self, py: Python<'_>, operation: &Operation) -> PyResult<Outcome> {
         let caller = Caller::here(py, self.pool.here())?;
+        // A signal handler may raise in the logger. That must not prevent a release.
+        let mut error = debug_log::sync(py).err();
+        if let Some(error) = error.take_if(|_| operation.job.request().is_some()) {
+            return Err(error);
+        }
         loop {
+            error = waiting::last(py, error, self.perform(py, operation, caller)?);
             // Look for signals at the last moment at which an exception finds the lock in our hands.
-            let mut error = self.perform(py, operation, caller)?.or_else(|| caller.check(py).err());
+            error = error.or_else(|| caller.check(py).err());
             if error.is_none() && !operation.is_late() {
                 return self.outcome(operation);
             }
@@ -140,7 +147,7 @@ impl Engine {
 impl Engine {
     pub(super) fn write(log: &Bound<'_, PyAny>, event_log: &EventLog) -> PyResult<()> {
         let py = log.py();
-        let mut result = Ok(());
+        let mut result = debug_log::flush(py);
         for (level, message) in event_log.take() {
             match log.call1((level as i32, message)) {
                 Err(error) if error.is_instance_of::<PyException>(py) => {

@@ -18,6 +18,7 @@ use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
 use crate::host::queue::Queue;
 use crate::python::credentials;
+use crate::python::debug_log;
 use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
 use crate::python::engine::Engine;
 use crate::python::operation::{Job, Operation};
@@ -73,12 +74,13 @@ impl LoopSession {
         drop(old); // without the mutex: this may call Python
     }
 
-    fn start(&self, operation: &Operation, delegate: Option<Py<PyAny>>) -> u64 {
+    fn start(&self, py: Python<'_>, operation: &Operation, delegate: Option<Py<PyAny>>) -> PyResult<u64> {
+        debug_log::sync(py)?;
         if self.is_inherited() {
-            return 0;
+            return Ok(0);
         }
-        lock(&self.state)
-            .start(Arc::clone(&operation.job), delegate.map(|object| PyDelegate::new(object, Arc::clone(&self.outbox))))
+        let delegate = delegate.map(|object| PyDelegate::new(object, Arc::clone(&self.outbox)));
+        Ok(lock(&self.state).start(Arc::clone(&operation.job), delegate))
     }
 
     fn turn(&self) -> Report {
@@ -88,7 +90,8 @@ impl LoopSession {
         let (finished, queue, pause) = lock(&self.state).turn();
         credentials::start_greenlets();
         let finished = finished.into_iter().map(|(number, job)| (number, job.is_none())).collect();
-        (finished, std::mem::take(&mut lock(&self.outbox)), queue, pause, self.home.event_log().has_events())
+        let has_records = self.home.event_log().has_events() || debug_log::has_waited(Duration::ZERO);
+        (finished, std::mem::take(&mut lock(&self.outbox)), queue, pause, has_records)
     }
 
     fn cancel(&self, operation: u64) {

@@ -3,6 +3,7 @@
 mod arguments;
 mod counters;
 mod credentials;
+mod debug_log;
 mod delegate;
 mod endpoint;
 mod engine;
@@ -37,6 +38,7 @@ mod _redlock {
     use super::{
         arguments::{encode, milliseconds, seconds},
         counters::Counters,
+        debug_log::sync,
         delegate::ClientCall,
         steps::Steps,
     };
@@ -62,6 +64,7 @@ mod _redlock {
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         super::waiting::prepare(module.py())?;
+        super::debug_log::install(module.py())?;
         module.add("UNLOCK_SCRIPT", script::UNLOCK)?;
         module.add("EXTEND_SCRIPT", script::EXTEND)?;
         module.add("FENCING_SCRIPTS", (fence::ACQUIRE, fence::BUMP))?;

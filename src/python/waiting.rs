@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use crate::host::blocking;
 use crate::host::pool::ProcessPool;
-use crate::python::credentials;
+use crate::python::{credentials, debug_log};
 use crate::runtime::{Descriptor, Source};
 
 /// The longest wait of the thread that runs signal handlers, on Windows. There, Ctrl-C only makes a note for the
@@ -62,6 +62,7 @@ impl<'a> Caller<'a> {
     /// one: the interpreter does that when it runs a function. Fails in a forked child, too.
     pub(super) fn check(self, py: Python<'_>) -> PyResult<()> {
         if self.is_interruptible {
+            debug_log::flush_overdue(py)?;
             py.check_signals()?;
             if let Some((nothing, _)) = TOOLS.get(py) {
                 nothing.call0(py)?;
@@ -113,6 +114,7 @@ impl<'a> Caller<'a> {
     /// Waits through `select`, attached to the interpreter. Greenlets share one thread, and would mix up what the
     /// binding keeps for each attached thread.
     pub(super) fn through(self, select: &Bound<'_, PyAny>, sources: &[Arc<Source>], timeout: Duration) -> PyResult<()> {
+        debug_log::flush_overdue(select.py())?;
         credentials::start_greenlets();
         let any = one_for_all(sources);
         let (reading, writing) = match &any {

@@ -75,6 +75,15 @@ pub enum Decision {
     Withdrawn,
 }
 
+/// The first resource, for logs. The key is a secret.
+impl std::fmt::Display for Claim {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Some((first, others)) = self.resources.split_first() else { return Ok(()) };
+        write!(f, "{:?}", String::from_utf8_lossy(first.get(..200).unwrap_or(first)))?;
+        if others.is_empty() { Ok(()) } else { write!(f, " and {} more", others.len()) }
+    }
+}
+
 impl State {
     fn of(&mut self, master: usize) -> &mut AtMaster {
         if self.each.len() <= master {

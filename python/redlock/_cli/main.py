@@ -40,7 +40,11 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     parser = _parser.build()
     options, others = parser.parse_known_args(argv)
     options.others = others
-    logger, log = logging.getLogger("redlock"), _Log(Output(options))
+    logger = logging.getLogger("redlock")
+    level, log = logger.level, logging.StreamHandler() if options.verbose else _Log(Output(options))
+    if options.verbose:
+        log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        logger.setLevel(logging.DEBUG)
     logger.addHandler(logging.NullHandler())  # otherwise Python prints what is logged after the command
     logger.addHandler(log)
     try:
@@ -59,6 +63,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
         code = NOT_DONE
     finally:
         logger.removeHandler(log)
+        logger.setLevel(level)
         try:
             sys.stderr.flush()
         except OSError:

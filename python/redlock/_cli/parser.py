@@ -85,6 +85,7 @@ def build() -> Parser:
     )
     parser.add_argument("--version", action="version", version=f"redlock-rs {__version__}")
     parser.set_defaults(more_redis=None, json=False, urls_file=None, quiet=False, min_replicas=0, restart_guard=False)
+    parser.set_defaults(verbose=False)
     _add_common(parser, "redis")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     for add in (_run, _lock, _unlock, _extend, _status, _watch, _doctor, _bench, _demo, _completion):
@@ -108,6 +109,7 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
         "--urls-file", default=suppress, metavar="FILE", help="read the URLs from a file; - means standard input"
     )
     parser.add_argument("--json", action="store_true", default=suppress, help="print the result as JSON")
+    parser.add_argument("-v", "--verbose", action="store_true", default=suppress, help="print the debug log to stderr")
     parser.add_argument(
         "--quiet",
         "--quiet-conflict",

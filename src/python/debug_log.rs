@@ -1,0 +1,150 @@
+//! Passes the engine's debug records to Python's logger `redlock`.
+//!
+//! The driver never takes the GIL, so records wait in a bounded buffer until a Python thread writes them.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::Duration;
+
+use log::{LevelFilter, Log, Metadata, Record};
+use pyo3::exceptions::PyException;
+use pyo3::intern;
+use pyo3::prelude::*;
+
+use crate::clock::{BootClock, Clock, Instant};
+use crate::host::per_process::PerProcess;
+use crate::runtime::lock;
+
+/// `logging.DEBUG`.
+const DEBUG: u8 = 10;
+
+/// How many records wait for Python, at most. The oldest are dropped first.
+const CAPACITY: usize = 10_000;
+
+/// How old a record is when a call that still waits writes it. So log handlers do not slow down an ordinary round.
+const MAX_DELAY: Duration = Duration::from_millis(250);
+
+/// How long the end of a process waits for a log handler in another thread.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+static LOGGER: OnceLock<Py<PyAny>> = OnceLock::new();
+static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+static BUFFER: PerProcess<Buffer> = PerProcess::new();
+
+#[derive(Default)]
+struct Buffer {
+    /// The records, and how many were dropped before them.
+    records: Mutex<(VecDeque<(Instant, String)>, usize)>,
+    /// Keeps the order between threads, and stops the recursion of a log handler that takes a lock.
+    is_flushing: AtomicBool,
+}
+
+impl Log for PerProcess<Buffer> {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.target().starts_with("redlock") // a dependency might log what it sends
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        if self.enabled(record.metadata()) {
+            let message = record.args().to_string();
+            let (records, dropped) = &mut *lock(&self.here().records);
+            if records.len() == CAPACITY {
+                records.pop_front();
+                *dropped += 1;
+            }
+            records.push_back((BootClock.now(), message));
+        }
+    }
+
+    fn flush(&self) {}
+}
+
+pub(super) fn install(py: Python<'_>) -> PyResult<()> {
+    _ = LOGGER.set(py.import("logging")?.call_method1("getLogger", ("redlock",))?.unbind());
+    _ = log::set_logger(&BUFFER);
+    py.import("atexit")?.call_method1("register", (wrap_pyfunction!(close, py)?,)).map(drop)
+}
+
+/// Writes the last records. Later, Python ends daemon threads by unwinding their stacks, which would abort the process
+/// if a log handler ran below a Rust frame.
+#[pyfunction]
+fn close(py: Python<'_>) -> PyResult<()> {
+    let (result, end) = (flush(py), BootClock.now().after(CLOSE_TIMEOUT));
+    IS_CLOSED.store(true, Ordering::Relaxed);
+    log::set_max_level(LevelFilter::Off);
+    while BUFFER.here().is_flushing.swap(true, Ordering::Acquire) && BootClock.now() < end {
+        py.detach(|| std::thread::park_timeout(Duration::from_millis(1)));
+    }
+    result
+}
+
+/// `logger.isEnabledFor(DEBUG)`. Each call of a manager asks this, so it runs no Python code if the logger has cached
+/// the answer.
+fn is_wanted(logger: &Bound<'_, PyAny>) -> PyResult<bool> {
+    let py = logger.py();
+    if IS_CLOSED.load(Ordering::Relaxed) || logger.getattr(intern!(py, "disabled"))?.is_truthy()? {
+        return Ok(false);
+    }
+    let cached = logger.getattr(intern!(py, "_cache")).and_then(|cache| cache.get_item(DEBUG));
+    cached.or_else(|_| logger.call_method1("isEnabledFor", (DEBUG,)))?.is_truthy()
+}
+
+fn is_enabled() -> bool {
+    log::max_level() != LevelFilter::Off
+}
+
+/// Whether a record has waited for this long.
+pub(super) fn has_waited(time: Duration) -> bool {
+    is_enabled() && lock(&BUFFER.here().records).0.front().is_some_and(|(at, _)| BootClock.now().since(*at) >= time)
+}
+
+/// Follows the level of the logger, and writes the records that wait.
+#[pyfunction]
+#[pyo3(name = "sync_debug_log")]
+pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
+    let Some(logger) = LOGGER.get() else { return Ok(()) };
+    let is_wanted = is_wanted(logger.bind(py))?;
+    if is_wanted != is_enabled() {
+        *lock(&BUFFER.here().records) = Default::default();
+        log::set_max_level(if is_wanted { LevelFilter::Debug } else { LevelFilter::Off });
+    }
+    flush(py)
+}
+
+/// Writes the records that wait. An error of a log handler is raised only if it is to end the program.
+pub(super) fn flush(py: Python<'_>) -> PyResult<()> {
+    let Some(logger) = LOGGER.get().filter(|_| is_enabled()) else { return Ok(()) };
+    let (buffer, logger) = (BUFFER.here(), logger.bind(py));
+    if buffer.is_flushing.swap(true, Ordering::Acquire) {
+        return Ok(());
+    }
+    let (mut records, dropped) = std::mem::take(&mut *lock(&buffer.records));
+    if dropped > 0 {
+        records.push_front((records[0].0, format!("{dropped} debug records were dropped")));
+    }
+    let result = records.iter().try_for_each(|(at, message)| write(logger, *at, message));
+    buffer.is_flushing.store(false, Ordering::Release);
+    match result {
+        Err(error) if error.is_instance_of::<PyException>(py) => error.write_unraisable(py, Some(logger)),
+        other => other?,
+    }
+    Ok(())
+}
+
+/// Does [`flush`] for a call that still waits.
+pub(super) fn flush_overdue(py: Python<'_>) -> PyResult<()> {
+    if has_waited(MAX_DELAY) { flush(py) } else { Ok(()) }
+}
+
+/// Logs a message with the time of its event.
+fn write(logger: &Bound<'_, PyAny>, at: Instant, message: &str) -> PyResult<()> {
+    if !is_wanted(logger)? {
+        return Ok(());
+    }
+    let record = logger.call_method1("makeRecord", ("redlock", DEBUG, "engine", 0, message, (), logger.py().None()))?;
+    let created = record.getattr("created")?.extract::<f64>()? - BootClock.now().since(at).as_secs_f64();
+    record.setattr("created", created)?;
+    record.setattr("msecs", (created.fract() * 1000.0).floor())?;
+    logger.call_method1("handle", (record,)).map(drop)
+}

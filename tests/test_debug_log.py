@@ -1,0 +1,123 @@
+"""The logger `redlock` at DEBUG, and `redlock -v`, show what the engine does."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+
+import pytest
+
+from redlock import Redlock
+from redlock._redlock import sync_debug_log
+from support.command import redlock_, urls
+from support.locks import TTL
+from support.programs import run
+from support.servers import wait_until
+
+pytestmark = pytest.mark.once
+
+
+def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(face, spawn, caplog):
+    server = spawn(password="hunter2")
+    dlm = face([server])
+    assert dlm.lock("before", TTL)
+    with caplog.at_level(logging.DEBUG, "redlock"):
+        server.restart()
+        lock = dlm.lock("r\n%s", TTL)
+        assert not dlm.try_lock("r\n%s", TTL)
+        dlm.unlock(lock)
+    assert dlm.lock("later", TTL)
+    for text in ('lock "r\\n%s": round begins', "connected to", "Granted", "Refused", "not acquired", "Released"):
+        assert text in caplog.text
+    for text in ("before", "later", "hunter2", lock.key.decode()):
+        assert text not in caplog.text
+
+
+def test_renewals_and_repairs_are_logged_without_a_further_call(face, servers, caplog):
+    with face(servers).acquire("r", 3000, auto_extend=True):
+        caplog.set_level(logging.DEBUG, "redlock")
+        wait_until(lambda: 'renew "r"' in caplog.text and 'extend "r": extended' in caplog.text)
+        servers[0].admin.delete("r")
+        wait_until(lambda: f'repair lock "r": master {servers[0].host}:{servers[0].port}' in caplog.text)
+
+
+def test_a_call_that_waits_logs_its_rounds(face, masters, caplog):
+    (server,) = masters(1)
+    server.admin.set("r", "another")
+    caplog.set_level(logging.DEBUG, "redlock")
+    waiter = threading.Thread(target=lambda: face([server]).acquire("r", TTL, timeout=30).release())
+    waiter.start()
+    wait_until(lambda: "Refused" in caplog.text)
+    server.admin.delete("r")
+    waiter.join()
+
+
+def test_records_behind_a_slow_handler_are_bounded_and_keep_their_time(masters, caplog, monkeypatch):
+    dlm, names = Redlock([masters(1)[0].url]), list(range(3400))
+
+    def take_locks(_):
+        while names:
+            assert dlm.lock(f"r{names.pop()}", TTL)
+        return True
+
+    monkeypatch.setattr(caplog.handler, "filters", [take_locks])
+    caplog.set_level(logging.DEBUG, "redlock")
+    dlm.lock("first", TTL)
+    end = time.time()
+    sync_debug_log()
+    assert len(caplog.records) < 10_100
+    (dropped,) = (record for record in caplog.records if "debug records were dropped" in record.message)
+    assert dropped.created < end
+
+
+def test_a_handler_that_raises_does_not_cost_the_lock(masters, caplog, monkeypatch):
+    errors: list[object] = []
+    monkeypatch.setattr("sys.unraisablehook", errors.append)
+    monkeypatch.setattr(caplog.handler, "filters", [lambda _: 1 / 0])
+    caplog.set_level(logging.DEBUG, "redlock")
+    assert Redlock([masters(1)[0].url]).lock("r", TTL)
+    assert errors
+
+
+def test_a_forked_child_logs_only_its_own_records(masters):
+    source = """
+        import logging, os, sys, redlock
+        dlm = redlock.Redlock(sys.argv[1:])
+        def fork_during_a_flush(record):
+            if '"first": acquired' in record.msg:
+                dlm.lock("parent", 10_000)
+                if fork() == 0:
+                    dlm.lock("child", 10_000)
+                    os._exit(0)
+                os.wait()
+            return True
+        logging.basicConfig(level="DEBUG", stream=sys.stdout)
+        logging.getLogger("redlock").addFilter(fork_during_a_flush)
+        dlm.lock("first", 10_000)
+    """
+    log = run(source, masters(1)[0].url)
+    assert [log.count(f'"{name}": acquired') for name in ("first", "parent", "child")] == [1, 1, 1]
+
+
+def test_a_process_ends_while_a_daemon_thread_is_in_a_log_handler(masters):
+    source = """
+        import logging, sys, threading, time, redlock
+        class SlowEnd:
+            def __del__(self, sleep=time.sleep):
+                sleep(0.5)
+        sys.slow_end, is_logging = SlowEnd(), threading.Event()
+        logging.getLogger("redlock").setLevel("DEBUG")
+        logging.getLogger("redlock").addFilter(lambda _: is_logging.set() or time.sleep(0.2))
+        threading.Thread(target=redlock.Redlock(sys.argv[1:]).lock, args=("r", 10_000), daemon=True).start()
+        is_logging.wait()
+    """
+    run(source, masters(1)[0].url)
+
+
+def test_the_command_logs_to_stderr_with_verbose(servers):
+    code, key, log = redlock_("-v", *urls(servers), "lock", "r", "60000")
+    assert code == 0
+    assert 'DEBUG lock "r": acquired' in log
+    assert key.strip() not in log
+    assert 'DEBUG release "r"' in redlock_(*urls(servers), "unlock", "r", key.strip(), "--verbose")[2]
