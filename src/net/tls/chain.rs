@@ -82,9 +82,9 @@ impl Chain<'_> {
         }
         // The issuer may be among the trusted certificates, but be no root that is accepted: say why.
         let issuers: Vec<_> =
-            intermediates.iter().filter_map(|der| Certificate::read(der)).map(|each| each.issuer).collect();
+            intermediates.iter().filter_map(|der| Certificate::read(der)).map(|each| each.issuer().clone()).collect();
         let rejected =
-            rejected.iter().find(|(root, ..)| root.subject == leaf.issuer || issuers.contains(&root.subject));
+            rejected.iter().find(|(root, ..)| root.subject() == leaf.issuer() || issuers.contains(root.subject()));
         match (error, rejected) {
             (webpki::Error::UnknownIssuer, Some((_, why, place))) => {
                 Err(refusal(format!("UnknownIssuer: its issuer, in {place}, is not trusted: {why}")))

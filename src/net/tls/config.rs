@@ -13,6 +13,7 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DEFAULT_VERSIONS, Error, InconsistentKeys, SupportedProtocolVersion,
 };
+use x509_cert::der::Encode;
 
 use super::certificate::Certificate;
 use super::roots::{self, SystemStore, at, pem_certificates, read};
@@ -114,7 +115,9 @@ fn belong_together(own: &CertifiedKey) -> Result<(), Error> {
     let certificate = own.end_entity_cert()?;
     let certificate = Certificate::read(certificate).ok_or(CertificateError::BadEncoding)?;
     match own.key.public_key() {
-        Some(key) if key.as_ref() != certificate.key => Err(InconsistentKeys::KeyMismatch.into()),
+        Some(key) if certificate.subject_public_key_info().to_der().as_deref() != Ok(key.as_ref()) => {
+            Err(InconsistentKeys::KeyMismatch.into())
+        }
         _ => Ok(()),
     }
 }

@@ -6,12 +6,11 @@
 //! - `config`: the configuration of rustls for it
 //! - `roots`: which certificates are trusted, and where they are
 //! - `verifier`: whether a master's certificate is accepted, by `chain` and `rules`
-//! - `certificate`: what is in one certificate, read by `der`
+//! - `certificate`: what is in one certificate
 
 mod certificate;
 mod chain;
 mod config;
-mod der;
 mod roots;
 mod rules;
 mod settings;

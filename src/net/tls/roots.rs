@@ -10,8 +10,9 @@ use std::time::SystemTime;
 use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
+use x509_cert::der::{Reader, SliceReader};
 
-use super::certificate::{Certificate, first_length};
+use super::certificate::Certificate;
 use super::settings::{TlsError, TlsSettings};
 use crate::os;
 
@@ -109,12 +110,11 @@ fn data_certificates(data: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsErr
         .ok_or(TlsError::NoCertificate { place: "CA data".to_owned(), expected: "PEM or DER certificates" })
 }
 
-fn split_der(mut data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
+fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     let mut certificates = Vec::new();
-    while !data.is_empty() {
-        let (certificate, rest) = data.split_at_checked(first_length(data)?)?;
-        certificates.push(CertificateDer::from(certificate.to_vec()));
-        data = rest;
+    let mut reader = SliceReader::new(data).ok()?;
+    while !reader.is_finished() {
+        certificates.push(CertificateDer::from(reader.tlv_bytes().ok()?.to_vec()));
     }
     Some(certificates)
 }

@@ -2,8 +2,10 @@
 
 use tokio_rustls::rustls::pki_types::UnixTime;
 use webpki::VerifiedPath;
+use x509_cert::Version;
+use x509_cert::ext::pkix::KeyUsages::{CRLSign, DigitalSignature, KeyAgreement, KeyCertSign, KeyEncipherment};
 
-use super::certificate::{Certificate, usage};
+use super::certificate::Certificate;
 
 /// Python's flags of verification.
 #[derive(Debug, Clone, Copy)]
@@ -17,7 +19,7 @@ pub(super) struct Rules {
 impl Rules {
     /// Whether a server's certificate that is itself trusted is accepted. It may also belong to a CA, as most
     /// self-signed certificates do.
-    pub(super) fn accept_trusted(self, leaf: &Certificate<'_>, now: UnixTime) -> Result<(), &'static str> {
+    pub(super) fn accept_trusted(self, leaf: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         is_valid_at(leaf, now)?;
         if self.strict && leaf.is_old_ca() {
             return Err("strict: it may sign certificates, but has no basicConstraints");
@@ -29,12 +31,12 @@ impl Rules {
     }
 
     /// Whether a chain may end at this certificate, which is trusted.
-    pub(super) fn accept_root(self, root: &Certificate<'_>, now: UnixTime) -> Result<(), &'static str> {
+    pub(super) fn accept_root(self, root: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         if !self.partial_chain && !root.is_self_signed() {
             return Err("it is an intermediate, and the root that has signed it is missing");
         }
         is_valid_at(root, now)?;
-        if !root.allows(usage::SIGN_CERTIFICATES) {
+        if !root.allows(KeyCertSign) {
             return Err("its key usage does not allow it to sign certificates");
         }
         if !(root.is_ca() || root.is_old_ca() && !self.strict) {
@@ -52,9 +54,9 @@ impl Rules {
     /// Whether a chain from `leaf` to `root`, which webpki has verified, is accepted.
     pub(super) fn accept_chain(
         self,
-        leaf: &Certificate<'_>,
+        leaf: &Certificate,
         path: &VerifiedPath<'_>,
-        root: Option<&Certificate<'_>>,
+        root: Option<&Certificate>,
     ) -> Result<(), &'static str> {
         let between: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
         let between: Option<Vec<_>> = between.iter().map(|der| Certificate::read(der)).collect();
@@ -62,11 +64,10 @@ impl Rules {
             return Err("a CA's certificate above it is malformed");
         };
         is_server(leaf)?;
-        if between.iter().any(|each| !each.allows(usage::SIGN_CERTIFICATES)) {
+        if between.iter().any(|each| !each.allows(KeyCertSign)) {
             return Err("the key usage of a CA above it does not allow it to sign certificates");
         }
-        let longest = root.basic.and_then(|basic| basic.path_length);
-        if longest.is_some_and(|longest| between.len() > longest) {
+        if root.path_length().is_some_and(|longest| between.len() > longest) {
             return Err("its root allows fewer intermediates than there are");
         }
         if self.strict {
@@ -78,62 +79,63 @@ impl Rules {
     }
 }
 
-fn is_valid_at(certificate: &Certificate<'_>, now: UnixTime) -> Result<(), &'static str> {
-    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-    if now < certificate.not_before {
+fn is_valid_at(certificate: &Certificate, now: UnixTime) -> Result<(), &'static str> {
+    let (now, validity) = (now.as_secs(), certificate.validity());
+    if now < validity.not_before.to_unix_duration().as_secs() {
         return Err("it is not valid yet");
     }
-    if now > certificate.not_after { Err("it has expired") } else { Ok(()) }
+    if now > validity.not_after.to_unix_duration().as_secs() { Err("it has expired") } else { Ok(()) }
 }
 
 /// What OpenSSL requires of a TLS server's certificate, beside its extended key usage.
-fn is_server(leaf: &Certificate<'_>) -> Result<(), &'static str> {
-    if !leaf.allows(usage::SERVER) || !leaf.serves_netscape() {
+fn is_server(leaf: &Certificate) -> Result<(), &'static str> {
+    let is_allowed = [DigitalSignature, KeyEncipherment, KeyAgreement].into_iter().any(|usage| leaf.allows(usage));
+    if !is_allowed || !leaf.serves_netscape() {
         return Err("its key usage does not allow it to be a TLS server");
     }
     if leaf.has_unknown_critical() { Err("it has an unknown critical extension") } else { Ok(()) }
 }
 
 /// What OpenSSL checks only if it is strict: its `check_extensions`, after RFC 5280.
-fn conforms(certificate: &Certificate<'_>) -> Result<(), &'static str> {
-    let may = |ways| certificate.key_usage.is_some() && certificate.allows(ways);
-    let signs = may(usage::SIGN_CERTIFICATES);
+fn conforms(certificate: &Certificate) -> Result<(), &'static str> {
+    let may = |usage| certificate.key_usage.is_some() && certificate.allows(usage);
+    let signs = may(KeyCertSign);
     if certificate.is_ca() {
         if certificate.key_usage.is_none() {
             return Err("strict: a CA's certificate above it has no keyUsage: make it with \
                         `openssl req -x509 ... -addext keyUsage=critical,keyCertSign`, or set ssl_exclude_verify_flags");
         }
-        if certificate.basic.is_some_and(|basic| !basic.critical) {
+        if matches!(certificate.basic, Some((false, _))) {
             return Err("strict: the basicConstraints of a CA's certificate above it are not critical");
         }
-        if certificate.key_id().is_none() {
+        if certificate.key_id.is_none() {
             return Err("strict: a CA's certificate above it has no subjectKeyIdentifier");
         }
     } else if signs {
         return Err("strict: its keyUsage has keyCertSign, but it is no CA's");
     }
-    if certificate.basic.is_some_and(|basic| basic.path_length.is_some() && !(basic.ca && signs)) {
+    if certificate.path_length().is_some() && !(certificate.is_ca() && signs) {
         return Err("strict: it limits the length of chains, but is no CA's");
     }
     let names = certificate.alternative_names();
-    let unnamed = certificate.subject.is_empty();
-    let needs_subject = certificate.is_ca() || may(usage::SIGN_REVOCATIONS) || names.is_none();
-    if certificate.issuer.is_empty() || unnamed && needs_subject {
+    let unnamed = certificate.subject().is_empty();
+    let needs_subject = certificate.is_ca() || may(CRLSign) || names.is_none();
+    if certificate.issuer().is_empty() || unnamed && needs_subject {
         return Err("strict: it, or a CA's above it, has an empty subject or issuer");
     }
     if names.is_some_and(|(names, critical)| names.is_empty() || unnamed && !critical) {
         return Err("strict: its subjectAltName is empty, or not critical where there is no other name");
     }
-    if !certificate.one_algorithm {
+    if !certificate.has_one_algorithm() {
         return Err("strict: it, or a CA's above it, names two signature algorithms");
     }
-    if certificate.version < 3 && certificate.has_extensions() {
+    if certificate.version() != Version::V3 && certificate.extensions().is_some_and(|all| !all.is_empty()) {
         return Err("strict: it, or a CA's above it, has extensions without being X.509 version 3");
     }
     Ok(())
 }
 
-fn names_its_issuers_key(certificate: &Certificate<'_>) -> Result<(), &'static str> {
-    let is_named = certificate.authority_key_id().is_some();
+fn names_its_issuers_key(certificate: &Certificate) -> Result<(), &'static str> {
+    let is_named = certificate.authority.key_identifier.is_some();
     if is_named { Ok(()) } else { Err("strict: it, or a CA's above it, has no authorityKeyIdentifier") }
 }
