@@ -77,6 +77,7 @@ class Endpoint:
             ``tls`` applies to them as well.
         sentinel_username: the ACL user at the sentinels.
         sentinel_password: the password at the sentinels.
+        seeds: host and port of further nodes of a cluster, which are asked if the first one fails.
 
     The keys of ``tls`` correspond to redis-py's ``ssl_*`` arguments. All are optional:
 
@@ -114,6 +115,7 @@ class Endpoint:
         sentinels: Sequence[tuple[str, int]] | None = None,
         sentinel_username: str | None = None,
         sentinel_password: str | None = None,
+        seeds: Sequence[tuple[str, int]] | None = None,
     ) -> Endpoint: ...
     @staticmethod
     def delegated(name: str) -> Endpoint:

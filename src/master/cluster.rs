@@ -24,7 +24,12 @@ pub(super) struct Routes {
 impl Routes {
     /// No routes: all commands go to `seed`, the node that the caller named. Most masters have no other.
     pub(super) fn new(seed: Arc<Node>) -> Self {
-        Self { nodes: vec![seed], slots: HashMap::new() }
+        let endpoint = seed.endpoint();
+        let others =
+            endpoint.seeds.iter().map(|(host, port)| Arc::new(seed.elsewhere(endpoint.at(host.clone(), *port))));
+        let mut nodes: Vec<_> = others.collect();
+        nodes.insert(0, seed);
+        Self { nodes, slots: HashMap::new() }
     }
 
     /// The node to ask for `key`.
@@ -72,9 +77,12 @@ impl Routes {
         Some(node)
     }
 
-    /// Sends the commands that `node` got to the seed again.
+    /// Sends the commands that `node` got to the seed again. If it is the seed, the next node becomes the seed.
     pub(super) fn forget(&mut self, node: &Arc<Node>) {
         self.slots.retain(|_, known| !Arc::ptr_eq(known, node));
+        if Arc::ptr_eq(&self.nodes[0], node) {
+            self.nodes.rotate_left(1);
+        }
     }
 }
 

@@ -36,6 +36,8 @@ pub trait Credentials: Send + Sync {
 pub struct Endpoint {
     /// Where the master listens.
     pub address: Address,
+    /// Host and port of further nodes of its cluster, which are asked if that one fails.
+    pub seeds: Vec<(String, u16)>,
     /// The database.
     pub db: i64,
     /// The ACL user; `None` is the default user.
@@ -70,6 +72,7 @@ impl Endpoint {
     pub fn new(address: Address) -> Self {
         Self {
             address,
+            seeds: Vec::new(),
             db: 0,
             username: None,
             password: None,
@@ -92,6 +95,7 @@ impl Endpoint {
     pub fn is_same(&self, other: &Self) -> bool {
         let Self {
             address,
+            seeds,
             db,
             username,
             password,
@@ -115,13 +119,13 @@ impl Endpoint {
             && (sentinel_username, sentinel_password) == (&other.sentinel_username, &other.sentinel_password)
             && (client_name, resp2, keepalive) == (&other.client_name, &other.resp2, &other.keepalive)
             && (socket_timeout, connect_timeout) == (&other.socket_timeout, &other.connect_timeout)
-            && (health_check_interval, tls) == (&other.health_check_interval, &other.tls)
+            && (health_check_interval, tls, seeds) == (&other.health_check_interval, &other.tls, &other.seeds)
     }
 
     /// The same settings for a server at another address.
     #[must_use]
     pub fn at(&self, host: String, port: u16) -> Self {
-        Self { address: Address::Tcp { host, port }, ..self.clone() }
+        Self { address: Address::Tcp { host, port }, seeds: Vec::new(), ..self.clone() }
     }
 
     /// The endpoint of one of its sentinels.

@@ -296,9 +296,11 @@ impl Master {
     {
         let mut node = lock(&self.routes).node_for(resource);
         let mut result = self.ask(&node, request, start).await;
-        if matches!(result, Err(Error::Connect(_))) && !Arc::ptr_eq(&node, &self.seed) {
-            node = Arc::clone(&self.seed);
-            result = self.ask(&node, request, self.handle.now()).await;
+        if matches!(result, Err(Error::Connect(_))) {
+            let failed = std::mem::replace(&mut node, lock(&self.routes).node_for(resource));
+            if !Arc::ptr_eq(&node, &failed) {
+                result = self.ask(&node, request, self.handle.now()).await;
+            }
         }
         for _ in 0..MAX_REDIRECTIONS {
             let Ok(Err(BadReply::Refused(error))) = &result else { break };

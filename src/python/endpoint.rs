@@ -23,7 +23,7 @@ impl Endpoint {
     #[pyo3(signature = (*, host = "localhost", port = 6379, path = None, db = 0, username = None, password = None,
         credentials = None, client_name = None, protocol = None, socket_timeout = None, socket_connect_timeout = None, socket_keepalive = false,
         socket_keepalive_options = None, health_check_interval = None, tls = None, service = None, sentinels = None, sentinel_username = None,
-        sentinel_password = None))]
+        sentinel_password = None, seeds = None))]
     #[expect(clippy::too_many_arguments, reason = "redis-py's own keyword arguments")]
     fn new(
         host: &str,
@@ -45,6 +45,7 @@ impl Endpoint {
         sentinels: Option<Vec<(String, i64)>>,
         sentinel_username: Option<String>,
         sentinel_password: Option<String>,
+        seeds: Option<Vec<(String, u16)>>,
     ) -> PyResult<Self> {
         let address = match (path, service) {
             (Some(path), _) => Address::Unix(path),
@@ -57,6 +58,7 @@ impl Endpoint {
         });
         Ok(Self(Arc::new(endpoint::Endpoint {
             address,
+            seeds: seeds.unwrap_or_default(),
             db: database(db)?,
             username,
             password,
