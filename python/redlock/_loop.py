@@ -24,6 +24,8 @@ GRACE = 1.0
 MAX_WAIT = 0.5
 # Seconds after which a call of a client is cancelled. The engine has given it up long before.
 CLIENT_TIMEOUT = 10.0
+# The calls that one client gets at a time. Each takes a connection, so a hung master could use up all descriptors.
+MAX_CLIENT_CALLS = 64
 A_DAY = 86_400.0
 
 
@@ -41,6 +43,7 @@ class LoopHost:
         self._session = session
         self._calls: dict[int, _Call] = {}
         self._client_tasks: dict[object, asyncio.Task[None]] = {}  # the last one for each master and name
+        self._client_slots: WeakValueDictionary[object, asyncio.Semaphore] = WeakValueDictionary()
         self._is_turn_due = False
         self._due: float | None = None  # not the timer itself, which would keep the loop alive
         self._watched: int | None = None
@@ -98,6 +101,8 @@ class LoopHost:
             else:  # it had ended, but the task had not gone on yet
                 call.finish(None)
             await asyncio.wait((call.undone,), timeout=GRACE)
+            if call.is_loop_ending and self._client_tasks:  # `asyncio.run` waits only for the tasks that it cancels
+                await asyncio.wait(self._client_tasks.values(), timeout=GRACE)
             raise
 
     def start(self, operation: Operation, call: "_Call") -> int:
@@ -120,23 +125,31 @@ class LoopHost:
         call, words = request.delegate, request.words
         order = (request.master, words[3 if words[0] == b"EVAL" else 1]) if words[0] not in {b"KEY", b"SKIP"} else call
         before = self._client_tasks.get(order)
-
+        slots = self._client_slots.setdefault(
+            call if order is call else request.master, asyncio.Semaphore(MAX_CLIENT_CALLS)
+        )
+        # Other commands may be overtaken, so nothing waits for one that hangs.
+        order = order if words[0] == b"SET" or is_release(words) else request
         deadline = now() + CLIENT_TIMEOUT
 
         async def send() -> None:
             if before:
                 await asyncio.wait((before,))
-            request.reply(await call.delegate.call(request.master, words))
+            async with slots:
+                request.reply(await call.delegate.call(request.master, words))
 
         async def send_to_the_end() -> None:
             try:
                 await send()
             except asyncio.CancelledError:  # the end of `asyncio.run` cancels all tasks
-                if is_release(words) or now() + GRACE < deadline:
+                is_early = now() + GRACE < deadline
+                call.is_loop_ending |= is_early
+                if is_early or is_release(words):
                     await asyncio.wait_for(send(), GRACE)
 
         def end(task: asyncio.Task[None]) -> None:
             timer.cancel()
+            call.is_loop_ending |= task.cancelled()
             if self._client_tasks.get(order) is task:
                 del self._client_tasks[order]
             if task.cancelled() and is_release(words):  # before its first step
@@ -201,14 +214,16 @@ class _Call:
     Attributes:
         delegate: the operation's.
         done: done when the operation has ended.
+        is_loop_ending: whether a call of its delegate was cancelled from outside.
         undone: exists if the caller has left by an exception; done when its lock is released.
     """
 
-    __slots__ = ("_host", "_operation", "delegate", "done", "undone")
+    __slots__ = ("_host", "_operation", "delegate", "done", "is_loop_ending", "undone")
 
     def __init__(self, host: LoopHost, operation: Operation, delegate: Delegate | None) -> None:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.undone: asyncio.Future[None] | None = None
+        self.is_loop_ending = False
         self._host, self._operation, self.delegate = ref(host), operation, delegate
 
     def finish(self, error: Exception | None) -> None:

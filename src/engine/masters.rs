@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{join_all, select};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
 
 use crate::clock::Instant;
@@ -17,8 +17,8 @@ use crate::engine::owed::Owed;
 use crate::engine::request::{Cancel, Request};
 use crate::error::Error;
 use crate::key::{self, Key};
-use crate::master::Master;
 use crate::master::delegate::Delegate;
+use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::claim::{Claim, PoolId};
@@ -97,6 +97,15 @@ impl Masters {
             me: Weak::clone(&self.me),
             renewals: Semaphore::new(MAX_RENEWALS),
         })
+    }
+
+    /// Connects to the healthy masters, if others are delegated. A delegate that blocks the thread would use up the
+    /// time for their handshakes.
+    pub async fn connect_before_delegates(&self) {
+        if self.iter().any(|master| master.is_delegated()) {
+            let cold = self.iter().filter(|master| master.is_healthy() && !master.is_connected(b""));
+            join_all(cold.map(|master| master.call(Purpose::Ask, b"", |_| async { Ok(Ok(())) }, || true))).await;
+        }
     }
 
     /// Pauses until `end`, or until the caller cancels. A delegate may skip the pause, up to `latest`. Returns the time

@@ -35,7 +35,11 @@ impl Steps {
         let (home, job, outbox) = (Arc::clone(engine.pool.here()), Arc::clone(&operation.job), Outbox::default());
         let session = home.lend(job.claim().map(|claim| &claim.key[..]));
         let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
-        let ended = session.start(|masters| job.perform(masters.with_delegate(delegate), cancelled.fuse()));
+        let ended = session.start(|masters| async move {
+            let masters = masters.with_delegate(delegate);
+            masters.connect_before_delegates().await;
+            job.perform(masters, cancelled.fuse()).await;
+        });
         Self { home, session: Mutex::new(Some(session)), outbox, cancel: Some(cancel), ended }
     }
 
