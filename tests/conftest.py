@@ -11,7 +11,7 @@ import pytest
 from redlock._redlock import close_unused, finish
 from support.drivers import KINDS as MANAGERS
 from support.drivers import Driver
-from support.faces import Face, asyncio_face
+from support.faces import Face, Interface, asyncio_face
 from support.locks import manager
 from support.loop import RIG
 from support.loops import KINDS as LOOPS
@@ -141,6 +141,14 @@ def face(request: pytest.FixtureRequest) -> Iterator[Face]:
     else:
         with asyncio_face(request.param) as made:
             yield made
+
+
+@pytest.fixture(params=["threads", "asyncio"])
+def interface(request: pytest.FixtureRequest) -> Iterator[Interface]:
+    """Like `face`, for masters that are not URLs."""
+    made = Interface(is_async=request.param == "asyncio")
+    yield made
+    made.close()
 
 
 @pytest.fixture

@@ -26,6 +26,7 @@ import redis.asyncio
 import redlock
 from redlock import AsyncRedlock, CannotObtainLock, Lock, LockContended
 from redlock._redlock import close_unused
+from support.drivers import Own
 from support.locks import PROMPT, TTL, amanager, awarm, held, is_held, manager, nothing_left
 from support.loops import KINDS, Turns, new_loop, run
 from support.programs import Program
@@ -331,14 +332,10 @@ def test_tls_settings_of_an_asyncio_client_are_honoured(masters, fronts, authori
     run(main(), loop)
 
 
-class OwnSync(redis.Redis):
-    """A client subclass, which may override any method."""
-
-
 @pytest.mark.parametrize(
     "item",
     [
-        OwnSync(),
+        Own(),
         redis.Redis(redis_connect_func=print),
         mock.MagicMock(),
         7,

@@ -26,6 +26,7 @@ import redlock
 import redlock.cli
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
 from redlock._redis_py import clients as redis_py_clients
+from support.drivers import Own
 from support.locks import TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
@@ -527,10 +528,6 @@ def test_certificates_of_a_client_reach_the_engine(told, authority):
     assert told(client)["tls"].items() >= files.items()
 
 
-class Derived(redis.Redis):
-    pass
-
-
 class DerivedPool(redis.ConnectionPool):
     pass
 
@@ -542,10 +539,12 @@ class DerivedConnection(redis.Connection):
 @pytest.mark.parametrize(
     "client",
     [
-        Derived(),
+        Own(),
         redis.Redis(connection_pool=DerivedPool()),
         redis.Redis(connection_pool=redis.ConnectionPool(connection_class=DerivedConnection)),
-        redis.sentinel.Sentinel([("h", 26379)]).master_for("master"),
+        redis.Sentinel([("h", 26379)]).slave_for("master"),
+        redis.Sentinel([("h", 26379)]).master_for("master", ssl=True),
+        redis.Sentinel([("h", 26379)], min_other_sentinels=1).master_for("master"),
         redis.Redis(encoding="latin-1"),
         redis.Redis(redis_connect_func=print),
         redis.Redis(password=["p"]),

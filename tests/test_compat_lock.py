@@ -25,15 +25,12 @@ import pytest
 import redis
 
 from redlock import Lock, MultipleRedlockException, Redlock
+from support.drivers import Own
 from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
 LETTERS = set((string.ascii_letters + string.digits).encode())
-
-
-class Latin(redis.Redis):
-    """The methods of a client subclass are called, not the engine."""
 
 
 @pytest.fixture(params=["engine", "objects"])
@@ -47,7 +44,7 @@ def manage(request):
             return dlm
         clients = [server.client() for server in servers]
         for client in clients:
-            client.__class__ = Latin
+            client.__class__ = Own
         dlm = Redlock(clients, retry_count, retry_delay)
         assert not is_native(dlm)
         return dlm
@@ -198,7 +195,7 @@ def test_invalid_resource_raises_type_error_at_once_unlike_in_redlock_py(scripte
     server = scripted()
     with pytest.raises(TypeError, match="resource must be str, bytes, memoryview, int or float, not"):
         Redlock([server.url]).lock(resource, TTL)
-    for client in (redis.Redis(port=server.port, encoding="latin-1"), Latin(port=server.port)):
+    for client in (redis.Redis(port=server.port, encoding="latin-1"), Own(port=server.port)):
         with pytest.raises(TypeError, match="resource must be"):
             Redlock([client]).lock(resource, TTL)
     assert server.commands == []

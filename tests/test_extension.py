@@ -7,27 +7,16 @@ import time
 from types import SimpleNamespace
 
 import pytest
-import redis
-import redis.asyncio
 
 from redlock import AsyncRedlock, Lock, Redlock
 from redlock.testing import MemoryMasters
+from support.drivers import AsyncOwn, Own
 from support.faces import Blocking
 from support.locks import TTL, amanager, held, manager, warm
 from support.loop import LoopThread
 from support.servers import ServerKind, wait_until
 
 LONG = 600_000  # ms
-
-
-class OwnMethods(redis.Redis):
-    def eval(self, *args):
-        return super().eval(*args)
-
-
-class AsyncOwnMethods(redis.asyncio.Redis):
-    def eval(self, *args):
-        return super().eval(*args)
 
 
 @pytest.fixture(params=[Redlock, AsyncRedlock])
@@ -43,10 +32,10 @@ def setting(request, flavor, servers):
     if request.param == "memory":
         places = readers = MemoryMasters()
     elif request.param == "own methods":
-        places = [(OwnMethods if flavor is Redlock else AsyncOwnMethods).from_url(url) for url in places]
+        places = [(Own if flavor is Redlock else AsyncOwn).from_url(url) for url in places]
     yield Blocking(flavor(places), loop.run), lambda: sorted(reader.pttl("r") for reader in readers)[1]
     for client in places:
-        if isinstance(client, AsyncOwnMethods):
+        if isinstance(client, AsyncOwn):
             loop.run(client.connection_pool.disconnect())
     loop.stop()
 

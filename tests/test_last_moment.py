@@ -9,10 +9,10 @@ import sys
 import time
 
 import pytest
-import redis
 
 from redlock import CannotObtainLock, LockLost, Redlock
 from redlock._loop import _Call
+from support.drivers import Own
 from support.locks import PROMPT, TTL, amanager, awarm, manager, nothing_left, warm
 
 pytestmark = pytest.mark.once
@@ -58,10 +58,6 @@ class Failing(logging.Handler):
     def emit(self, record):
         if self._text in record.getMessage():
             raise self._error
-
-
-class Own(redis.Redis):
-    """A subclass may do anything, so its own methods are called."""
 
 
 @pytest.fixture

@@ -8,11 +8,13 @@ import time
 
 import pytest
 import redis
+import valkey.asyncio
 from redis.sentinel import Sentinel as RedisPySentinel
 
-from redlock import Lock, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
 from support.faces import asyncio_face
 from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
+from support.loops import run
 from support.proxy import Mode
 from support.scripted import NIL, OK, Act, Late
 from support.servers import Server, wait_until
@@ -653,26 +655,23 @@ def test_the_seed_is_asked_at_once_when_a_remembered_node_is_gone(scripted):
 # -- redis-py's own clients --------------------------------------------------------------------------------------------
 
 
-def test_sentinel_and_cluster_clients_of_redis_py_are_used_directly(watched, cluster, masters):
-    (server,) = masters(1)
-    clients = [
-        RedisPySentinel(watched.places).master_for(SERVICE),
-        redis.RedisCluster(host=cluster.nodes[0].host, port=cluster.nodes[0].port),
-        server.client(),
-    ]
-    try:
-        dlm = Redlock(clients)
-        assert all(mine is theirs for mine, theirs in zip(dlm.servers, clients, strict=True))
-        assert not any(is_native(Redlock([client])) for client in clients[:2])
-        for node in cluster.nodes:
-            key = cluster.key_at(node)
-            lock = dlm.lock(key, TTL)
-            assert [each.get(key) for each in (watched.master, cluster, server)] == [lock.key] * 3
-            assert manager([watched, cluster, server]).lock(key, TTL) is False
-            dlm.unlock(lock)
-            assert manager([watched, cluster, server]).lock(key, TTL)
-    finally:
-        clients[1].close()
+@pytest.mark.parametrize("library", [redis, redis.asyncio, valkey, valkey.asyncio], ids=lambda each: each.__name__)
+def test_sentinel_and_cluster_clients_get_native_connections(watched, cluster, library):
+    is_async = "asyncio" in library.__name__
+    of_cluster = (getattr(library, "RedisCluster", None) or library.ValkeyCluster).from_url(cluster.url)
+    dlm = (AsyncRedlock if is_async else Redlock)([library.Sentinel(watched.places).master_for(SERVICE), of_cluster])
+    assert is_native(dlm)
+    for key in map(cluster.key_at, cluster.nodes):
+        lock = run(dlm.lock(key, TTL)) if is_async else dlm.lock(key, TTL)
+        assert [watched.master.get(key), cluster.get(key)] == [lock.key] * 2
+    if not is_async:
+        of_cluster.close()
+
+
+def test_a_cluster_client_does_not_depend_on_its_first_node(cluster):
+    places = [("127.0.0.1", 1), (cluster.nodes[0].host, cluster.nodes[0].port)]
+    client = redis.asyncio.RedisCluster(startup_nodes=[redis.asyncio.cluster.ClusterNode(*each) for each in places])
+    assert run(AsyncRedlock([client]).try_lock("r", TTL)).lock.key == cluster.get("r")
 
 
 def test_a_redis_py_cluster_client_follows_a_moved_slot(cluster):

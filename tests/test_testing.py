@@ -88,28 +88,6 @@ def test_keys_expire_by_themselves(clients):
     assert client.set("r", "another", nx=True, px=TTL) is True
 
 
-def test_managers_work_the_same_on_memory_masters_and_real_servers(clients, manager, result):
-    mine, other = manager(clients, 1), manager(clients, 1)
-    lock = result(mine.lock("r", TTL))
-    assert TTL - 5000 < lock.validity < TTL
-    assert result(other.lock("r", TTL)) is False
-    assert result(other.try_lock("r", TTL)).reason == "contended"
-    result(other.unlock(lock._replace(key=b"another")))
-    assert result(other.locked("r"))
-    assert result(mine.extend(lock, 2 * TTL)).validity > TTL
-    assert result(mine.try_extend(lock._replace(key=b"another"), TTL)).reason == "taken over"
-    wait_until(lambda: None not in {view.holder for view in result(other.inspect("r"))})
-    result(mine.unlock(lock))
-    assert not result(mine.locked("r"))
-    assert result(mine.try_extend(lock, TTL)).reason == "expired"
-    assert result(mine.try_unlock(lock)).reason == "expired"
-    with pytest.raises(LockContended):
-        lease = result(mine.acquire(["a", "b"], TTL))
-        result(other.acquire("b", TTL, timeout=0))
-    result(lease.release())
-    assert result(other.lock("a", TTL))
-
-
 # -- time --------------------------------------------------------------------------------------------------------------
 
 

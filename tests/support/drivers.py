@@ -22,12 +22,24 @@ if TYPE_CHECKING:
 KINDS = ["engine", "clients", "async engine", "async clients"]
 
 
-class Own(redis.Redis):
-    """The methods of a client subclass may do anything, so they are called."""
+class _OwnSet:
+    def set(self, *args: Any, **options: Any) -> Any:
+        return super().set(*args, **options)  # type: ignore[misc]
 
 
-class AsyncOwn(redis.asyncio.Redis):
+class Own(_OwnSet, redis.Redis):
+    """A client that overrides a method, so the engine has to call it."""
+
+
+class AsyncOwn(_OwnSet, redis.asyncio.Redis):  # type: ignore[misc]
     """The same for asyncio."""
+
+
+def own_client(place: Place, *, is_async: bool, **options: Any) -> Any:
+    """Such a client without retries. By default, redis-py retries for many seconds."""
+    if is_async:
+        return AsyncOwn.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
+    return Own.from_url(place.url, retry=Retry(NoBackoff(), 0), **options)
 
 
 class Driver:
@@ -43,12 +55,7 @@ class Driver:
         return kind([self._item(place) for place in places], 3, 0.02, **options)
 
     def _item(self, place: Place) -> Any:
-        if not self._calls_clients:
-            return place.url
-        # By default, redis-py retries for many seconds.
-        if self.is_async:
-            return AsyncOwn.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0))
-        return Own.from_url(place.url, retry=Retry(NoBackoff(), 0))
+        return own_client(place, is_async=self.is_async) if self._calls_clients else place.url
 
     def __call__(
         self, places: Iterable[Place], calls: Callable[[Any], Generator[Any, Any, None]], **options: Any

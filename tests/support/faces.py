@@ -6,10 +6,12 @@ import contextlib
 import functools
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeAlias
+from unittest import mock
 
-from redlock import AsyncLease
+from redlock import AsyncLease, AsyncRedlock, Redlock
 from redlock.aio import AsyncLoss
 
+from .drivers import own_client
 from .locks import Place, amanager
 from .loop import LoopThread
 from .loops import LONGEST, new_loop
@@ -56,6 +58,33 @@ class Blocking:
 
     def _blocking(self, value: Any) -> Any:
         return Blocking(value, self._run) if isinstance(value, (AsyncLease, AsyncLoss)) else value
+
+
+class Interface:
+    """Makes blocking managers of any masters, and clients for them, either for threads or for asyncio."""
+
+    def __init__(self, *, is_async: bool) -> None:
+        self.is_async, self.mock = is_async, mock.AsyncMock if is_async else mock.Mock
+        self._loop = LoopThread()
+        self._loop._started()  # now: threads that call at once would each start a loop
+        self._made: list[Any] = []
+
+    def clients(self, places: Iterable[Place], **options: Any) -> list[Any]:
+        """Clients whose own methods are called."""
+        clients = [own_client(place, is_async=self.is_async, **options) for place in places]
+        self._made += clients
+        return clients
+
+    def manager(self, items: list[Any]) -> Any:
+        """A manager with the default pauses."""
+        self._made.append((AsyncRedlock if self.is_async else Redlock)(items))
+        return Blocking(self._made[-1], functools.partial(self._loop.run, timeout=LONGEST))
+
+    def close(self) -> None:
+        """Close all that was made."""
+        for each in reversed(self._made):
+            self._loop.run(each.aclose()) if self.is_async else each.close()
+        self._loop.stop()
 
 
 @contextlib.contextmanager

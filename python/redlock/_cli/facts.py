@@ -17,7 +17,7 @@ from redis.connection import SSLConnection
 from redlock import Redlock
 from redlock._cli import masters
 from redlock._cli.probes import error_text, probes
-from redlock._redis_py.clients import SentinelPool, name_of
+from redlock._redis_py.clients import name_of
 
 if TYPE_CHECKING:
     import argparse
@@ -165,7 +165,7 @@ def _allowed(question: Callable[[], T]) -> T | None:
 def _settings(client: Any) -> Facts:
     pool = client.connection_pool
     connection = pool.connection_class(**pool.connection_kwargs)  # never connected
-    by_sentinels = isinstance(pool, SentinelPool)
+    by_sentinels = hasattr(pool, "sentinel_manager")
     verified = None
     if isinstance(connection, SSLConnection):
         made: Any = connection

@@ -32,6 +32,15 @@ from redlock._types import InMemory, Item, SupportsSetEval
 S = TypeVar("S")
 T = TypeVar("T")
 
+_LIBRARIES = frozenset({"redis", "valkey"})
+# The methods that tests replace, in one client or in a class.
+PATCHABLE = ("set", "eval", "execute_command")
+# What a lock's commands go through. The engine replaces a subclass only if it overrides none of these.
+_CALLED = frozenset({
+    *PATCHABLE, "get", "pttl", "_eval", "_execute_command", "_send_command_parse_response", "parse_response",
+    "on_connect", "connection_pool", "__getattribute__",
+})  # fmt: skip
+
 # Packages that trace calls by wrappers around redis-py's methods. A wrapper that is made with `wrapt` looks like the
 # method itself, so its package does not matter.
 _TRACERS = frozenset({"ddtrace", "elasticapm", "newrelic", "opentelemetry", "sentry_sdk"})
@@ -44,7 +53,8 @@ _LOCAL_SETTINGS = frozenset({
     "decode_responses", "legacy_responses", "lib_name", "lib_version", "driver_info", "event_dispatcher",
     "maint_notifications_config", "maint_notifications_pool_handler", "maintenance_state",
     "maintenance_notification_hash", "oss_cluster_maint_notifications_handler", "orig_host_address",
-    "orig_socket_timeout", "orig_socket_connect_timeout", "himport_registry",
+    "orig_socket_timeout", "orig_socket_connect_timeout", "himport_registry", "max_connections", "response_callbacks",
+    "cache_max_size", "cache_ttl", "cache_policy", "cache_deny_list", "cache_allow_list",
 })  # fmt: skip
 
 _SENTINEL_PORT = 26379
@@ -59,14 +69,6 @@ _SEVERAL_URLS = re.compile(
 # Not typed by redis-py.
 _parse_url: Any = redis.connection.parse_url
 _sentinel: Any = redis.sentinel.Sentinel
-
-# The synchronous connection with the same settings as one for asyncio.
-_TWINS: dict[object, Any] = {
-    redis.asyncio.Connection: redis.connection.Connection,
-    redis.asyncio.SSLConnection: redis.connection.SSLConnection,
-    redis.asyncio.UnixDomainSocketConnection: redis.connection.UnixDomainSocketConnection,
-}
-_ASYNC_POOLS = (redis.asyncio.ConnectionPool, redis.asyncio.BlockingConnectionPool)
 
 
 class NotNativeError(Exception):
@@ -168,10 +170,6 @@ def _secrets_of(item: object) -> set[str]:
 # -- Sentinel ----------------------------------------------------------------------------------------------------------
 
 
-class SentinelPool(redis.sentinel.SentinelConnectionPool):
-    """The pool of a client that was made for a URL. The engine replaces such clients, but not callers' own."""
-
-
 def _is_sentinel_url(text: str) -> bool:
     return text.startswith(("redis+sentinel://", "rediss+sentinel://"))
 
@@ -200,19 +198,16 @@ def _sentinel_client(url: str) -> SupportsSetEval:
     theirs = {name: value for name, value in options.items() if name.startswith(("socket_", "ssl"))}
     theirs |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
     sentinel = _sentinel([(place.hostname, place.port or _SENTINEL_PORT) for place in places], sentinel_kwargs=theirs)
-    made: SupportsSetEval = sentinel.master_for(unquote(service), redis.StrictRedis, SentinelPool, **options)
+    made: SupportsSetEval = sentinel.master_for(unquote(service), redis.StrictRedis, **options)
     return made
 
 
 # -- asyncio -----------------------------------------------------------------------------------------------------------
 
 
-def readable_client(item: Item) -> SupportsSetEval:
+def readable_client(item: Any) -> Any:
     """Return a client for one item of an asyncio manager, from which the engine can read the settings."""
-    if _is_async(item) and not is_pipeline(item):
-        twin: SupportsSetEval = _twin(item)
-        return twin
-    return client(item)
+    return item if _is_async(item) and not is_pipeline(item) else client(item)
 
 
 def async_client(item: Item) -> Any:
@@ -242,33 +237,17 @@ def _is_async(item: object) -> bool:
     )
 
 
-def _twin(client: Any) -> Any:
-    """Return a synchronous client with the settings of an asyncio client. Neither of them ever connects.
-
-    A client that is not a plain one is returned unchanged, since the settings do not say what it does differently.
-    """
-    pool: Any = getattr(client, "connection_pool", None)
-    connection = _TWINS.get(getattr(pool, "connection_class", None))
-    if type(client) is not redis.asyncio.Redis or connection is None or type(pool) not in _ASYNC_POOLS:
-        return client
-    methods = [getattr(client, method) for method in ("set", "eval", "execute_command")]
-    if not all(map(is_redis_py, (*methods, pool.connection_class.connect))):
-        return client
-    settings = {name: value for name, value in pool.connection_kwargs.items() if name not in _LOCAL_SETTINGS}
-    return redis.Redis(connection_pool=redis.ConnectionPool(connection_class=connection, **settings))
-
-
 # -- patched methods ---------------------------------------------------------------------------------------------------
 
 
 def is_redis_py(method: object, depth: int = 4) -> bool:
-    """Whether a method is redis-py's own, or the wrapper of a tracing library around it.
+    """Whether a method is redis-py's or valkey-py's own, or the wrapper of a tracing library around it.
 
     Such a wrapper changes nothing that the servers receive, so the engine may ignore it.
     """
     package = str(getattr(method, "__globals__", {}).get("__name__", "")).partition(".")[0]
     if package not in _TRACERS:
-        return package == "redis"
+        return package in _LIBRARIES
     inner = [getattr(method, "__wrapped__", None)]
     for cell in getattr(method, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # it is empty
@@ -286,18 +265,10 @@ _HONOURED = frozenset({
     "host", "port", "path", "db", "username", "password", "credential_provider", "client_name", "protocol",
     "socket_timeout", "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options", "health_check_interval",
     "ssl_keyfile", "ssl_certfile", "ssl_cert_reqs", "ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_check_hostname",
-    "ssl_min_version", "ssl_include_verify_flags", "ssl_exclude_verify_flags",
+    "ssl_min_version", "ssl_include_verify_flags", "ssl_exclude_verify_flags", "connection_pool",
 })  # fmt: skip
 # For these settings, the engine supports only these values.
 _ONLY_AS = {"encoding": ("utf-8", "utf8", "UTF-8")}
-_POOLS = (redis.connection.ConnectionPool, redis.connection.BlockingConnectionPool, SentinelPool)
-_CONNECTIONS = (
-    redis.connection.Connection,
-    redis.connection.SSLConnection,
-    redis.connection.UnixDomainSocketConnection,
-    redis.sentinel.SentinelManagedConnection,
-    redis.sentinel.SentinelManagedSSLConnection,
-)
 _TCP_OPTIONS = {
     getattr(socket, option): option
     for option in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
@@ -321,7 +292,8 @@ def endpoint_of(server: SupportsSetEval) -> Endpoint | str:
         Warning: with these settings, no server can be reached.
     """
     try:
-        return _endpoint(server)
+        connection = _connection(server)
+        return _or_warning(functools.partial(_read, server), connection, _secrets_of(vars(connection)))
     except NotNativeError as error:
         return str(error)
 
@@ -330,41 +302,76 @@ def name_of(server: object) -> str:
     """Return a server's name for logs: its address and database if they are known, and never a login."""
     if isinstance(server, InMemory):
         return server.name
-    pool = getattr(server, "connection_pool", None)
+    pool: Any = getattr(server, "connection_pool", None)
     settings = getattr(pool, "connection_kwargs", None)
     if not isinstance(settings, Mapping):
         return type(server).__qualname__
-    if isinstance(pool, redis.sentinel.SentinelConnectionPool):
+    if hasattr(pool, "service_name"):
         return f"sentinel({pool.service_name})/{settings.get('db') or 0}"
     place = settings.get("path") or f"{settings.get('host', 'localhost')}:{settings.get('port', 6379)}"
     return f"{place}/{settings.get('db') or 0}"
 
 
-def _endpoint(server: SupportsSetEval) -> Endpoint:
-    kind = type(server)
+def _is_library(kind: object) -> bool:
+    """Whether this is a class of redis-py or valkey-py."""
+    return isinstance(kind, type) and kind.__module__.partition(".")[0] in _LIBRARIES
+
+
+def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
+    """Return the class of a client's connections, and their arguments.
+
+    Raises:
+        NotNativeError: the caller's code takes part in making connections.
+    """
+    if nodes := getattr(server, "nodes_manager", None):  # a cluster
+        if nodes.address_remap or getattr(server, "user_on_connect_func", None):
+            raise NotNativeError("its setting address_remap or redis_connect_func")
+        if _is_async(server):
+            settings = dict(server.connection_kwargs)
+            kind = settings.pop("connection_class")
+        else:
+            node = nodes.default_node
+            kind, settings = connection_settings(
+                getattr(node, "redis_connection", None) or getattr(node, "valkey_connection", None)
+            )
+        return kind, {name: value for name, value in settings.items() if not name.endswith("_connect_func")}
     pool: Any = getattr(server, "connection_pool", None)
-    if kind is not redis.client.Redis:
-        raise NotNativeError(f"it is a {kind.__module__}.{kind.__qualname__}")
-    if type(pool) not in _POOLS or pool.connection_class not in _CONNECTIONS:
-        raise NotNativeError(f"its connections are of a {type(pool).__qualname__} or a class that is not redis-py's")
-    secrets = _secrets_of(pool.connection_kwargs)
-    # A connection, which is never connected, has the defaults of this version of redis-py. It gets no local settings,
-    # since redis-py warns of some of them.
-    settings = {option: value for option, value in pool.connection_kwargs.items() if option not in _LOCAL_SETTINGS}
-    connection = _or_warning(lambda kind: kind(**settings), pool.connection_class, secrets)
-    for option, value in pool.connection_kwargs.items():
-        is_known = option in _HONOURED or option in _LOCAL_SETTINGS
-        is_honoured = value in _ONLY_AS[option] if option in _ONLY_AS else is_known or not value
-        if not (is_honoured or (option == "connection_pool" and type(pool) is SentinelPool)):
+    if not (_is_library(type(pool)) and _is_library(pool.connection_class)):
+        raise NotNativeError(f"it is a {type(server).__qualname__} with its own kind of pool or connection")
+    return pool.connection_class, pool.connection_kwargs
+
+
+def _connection(server: Any) -> Connection:
+    """Return a synchronous connection with a client's settings and its library's defaults. It never connects.
+
+    Raises:
+        NotNativeError: a command would run the caller's code, or the engine does not support a setting.
+    """
+    own, is_async = type(server), _is_async(server)
+    overridden = {name for base in own.__mro__[:-1] if not _is_library(base) for name in vars(base)} & _CALLED
+    if overridden or not any(map(_is_library, own.__mro__)):
+        raise NotNativeError(f"it is a {own.__module__}.{own.__qualname__}")
+    kind, settings = connection_settings(server)
+    # For synchronous clients, `Patches` checks this before each call.
+    if is_async and not all(map(is_redis_py, (kind.connect, *(getattr(server, name) for name in PATCHABLE)))):
+        raise NotNativeError("a method is patched")
+    # Without the local settings, since redis-py warns of some of them.
+    settings = {option: value for option, value in settings.items() if option not in _LOCAL_SETTINGS}
+    connection = _or_warning(lambda kind: kind(**settings), kind, _secrets_of(settings))
+    for option, value in settings.items():
+        if not (value in _ONLY_AS[option] if option in _ONLY_AS else option in _HONOURED or not value):
             raise NotNativeError(f"its setting {option}")
-    return _or_warning(_read, connection, secrets)
+    if not is_async:
+        return connection
+    twin = getattr(sys.modules[kind.__module__.replace(".asyncio", "")], kind.__name__)
+    return twin(**{option: settings[option] for option in settings.keys() & _HONOURED})
 
 
-def _read(connection: Connection) -> Endpoint:
+def _read(server: Any, connection: Connection) -> Endpoint:
     username, password = _text(connection.username), _text(connection.password)
     provider = getattr(connection, "credential_provider", None)
     return Endpoint(
-        **_place(connection),
+        **_place(server, connection),
         db=int(connection.db or 0),
         username=username,
         password=password or ("" if username else None),  # redis-py logs in with an empty password then
@@ -375,7 +382,7 @@ def _read(connection: Connection) -> Endpoint:
         socket_timeout=_chosen("socket_timeout", connection) or None,
         socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
         health_check_interval=connection.health_check_interval or None,
-        tls=_tls(connection) if isinstance(connection, redis.connection.SSLConnection) else None,
+        tls=_tls(connection),
     )
 
 
@@ -410,15 +417,19 @@ def _text(value: object) -> str | None:
     return value or None
 
 
-def _place(connection: Connection) -> dict[str, Any]:
-    if isinstance(connection, redis.connection.UnixDomainSocketConnection):
+def _place(server: Any, connection: Connection) -> dict[str, Any]:
+    if hasattr(connection, "path"):
         return {"path": connection.path}
     options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
     if not all(name in _TCP_OPTIONS and isinstance(value, int) for name, value in options.items()):
         raise NotNativeError("its setting socket_keepalive_options")
     where = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
-    if isinstance(connection, redis.sentinel.SentinelManagedConnection):
-        where = _service(connection.connection_pool)
+    if nodes := getattr(server, "nodes_manager", None):
+        known = (nodes.startup_nodes | nodes.nodes_cache).values()
+        first, *others = sorted((node.server_type == "replica", node.host, int(node.port)) for node in known)
+        where = {"host": first[1], "port": first[2], "seeds": [node[1:] for node in others]}
+    elif hasattr(server.connection_pool, "sentinel_manager"):
+        where = _service(server.connection_pool, connection)
     return {
         **where,
         "socket_keepalive": bool(connection.socket_keepalive),
@@ -426,18 +437,30 @@ def _place(connection: Connection) -> dict[str, Any]:
     }
 
 
-def _service(pool: Any) -> dict[str, Any]:
+def _service(pool: Any, master: Connection) -> dict[str, Any]:
     """Return the arguments of an endpoint for a master behind Sentinel."""
-    sentinels = [each.connection_pool.connection_kwargs for each in pool.sentinel_manager.sentinels]
+    manager = pool.sentinel_manager
+    if not (pool.is_master and _is_library(type(manager)) and is_redis_py(manager.discover_master)):
+        raise NotNativeError("it has its own way to find its server")
+    if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
+        raise NotNativeError("its setting min_other_sentinels or force_master_ip")
+    sentinels = [_connection(each) for each in manager.sentinels]
+    logins = {(_text(each.username), _text(each.password)) for each in sentinels}
+    # The engine has one login for all sentinels, and uses the master's TLS settings for them.
+    if len(logins) != 1 or any(each.credential_provider or _tls(each) != _tls(master) for each in sentinels):
+        raise NotNativeError("its setting sentinel_kwargs")
+    username, password = logins.pop()
     return {
         "service": pool.service_name,
-        "sentinels": [(each["host"], each["port"]) for each in sentinels],
-        "sentinel_username": sentinels[0].get("username"),
-        "sentinel_password": sentinels[0].get("password"),
+        "sentinels": [(each.host, each.port) for each in sentinels],
+        "sentinel_username": username,
+        "sentinel_password": password,
     }
 
 
-def _tls(connection: Connection) -> dict[str, object]:
+def _tls(connection: Connection) -> dict[str, object] | None:
+    if not hasattr(connection, "cert_reqs"):
+        return None
     flags = _verify_flags(connection)
     files = {name: getattr(connection, name) for name in ("ca_certs", "ca_path", "certfile", "keyfile")}
     settings = {

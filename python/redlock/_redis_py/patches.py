@@ -2,12 +2,12 @@
 
 import operator
 from collections.abc import Collection
-from typing import Any, cast
+from typing import Any
 
 import redis
 import redis.connection
 
-from redlock._redis_py.clients import client, is_redis_py, redis_module
+from redlock._redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
 from redlock._types import Item, SupportsSetEval
 
 # The functions that read a URL or a dict.
@@ -19,9 +19,7 @@ _READERS = operator.attrgetter(
     "connection.ConnectionPool.from_url",
     "connection.Connection.__init__",
 )
-# The methods of redis-py that callers may replace, in one client or in a class.
-_METHODS = ("set", "eval", "execute_command")
-_CLIENT_METHODS = operator.attrgetter(*_METHODS)
+_CLIENT_METHODS = operator.attrgetter(*PATCHABLE)
 _CONNECT = operator.attrgetter("connect")
 
 
@@ -42,9 +40,8 @@ class Patches:
     """Finds methods of redis-py that were replaced, in clients or in their classes."""
 
     def __init__(self, servers: Collection[SupportsSetEval]) -> None:
-        self._kinds = {cast("Any", each).connection_pool.connection_class for each in servers} or {
-            redis.connection.Connection
-        }
+        self._clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
+        self._connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
         # The methods of the classes that were checked last.
         self._checked: list[Any] = []
         # The live attributes of the clients. A replaced method is an additional attribute, so their number shows it.
@@ -53,9 +50,11 @@ class Patches:
 
     def are_there(self) -> bool:
         """Whether a method is replaced now. Every call checks this, so it has to be fast."""
-        found = [_CLIENT_METHODS(redis.client.Redis), *map(_CONNECT, self._kinds)]
+        found = [*map(_CONNECT, self._connections)]
+        for kind in self._clients:
+            found += _CLIENT_METHODS(kind)
         if found != self._checked:
-            if not all(map(is_redis_py, (*found[0], *found[1:]))):
+            if not all(map(is_redis_py, found)):
                 return True
             self._checked = found
         size = sum(map(len, self._namespaces))
@@ -65,6 +64,6 @@ class Patches:
                     return True
                 if "execute_command" in names and not is_redis_py(names["execute_command"]):
                     return True
-            if all(map(frozenset(_METHODS).isdisjoint, self._namespaces)):
+            if all(map(frozenset(PATCHABLE).isdisjoint, self._namespaces)):
                 self._size = size
         return False

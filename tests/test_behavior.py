@@ -1,0 +1,158 @@
+"""One behavior for all kinds of masters, in threads and in asyncio."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import FencingUnavailable, LockContended, LockLost, QuorumUnavailable
+from redlock.testing import MemoryMasters
+from support.locks import PROMPT, TTL, held, is_native
+from support.servers import wait_until
+
+SHORT = 1500  # ms
+
+
+@pytest.fixture(params=["URLs", "own methods", "mixed", "memory"])
+def how(request):
+    return request.param
+
+
+@pytest.fixture
+def stores(how, servers):
+    """A client of each master, with which the test reads and changes its keys."""
+    return MemoryMasters() if how == "memory" else [server.admin for server in servers]
+
+
+@pytest.fixture
+def dlm(how, servers, stores, interface):
+    urls, own = [server.url for server in servers], interface.clients(servers, decode_responses=how == "mixed")
+    made = interface.manager({"URLs": urls, "own methods": own, "mixed": [*urls[:2], own[2]], "memory": stores}[how])
+    assert is_native(made) == (how == "URLs")
+    return made
+
+
+@pytest.fixture
+def kill(how, servers, stores):
+    return lambda index: stores[index].fail() if how == "memory" else servers[index].kill()
+
+
+def all_have(stores, key, name="r"):
+    wait_until(lambda: set(held(stores, name)) == {key})
+
+
+def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
+    lock = dlm.lock("r", TTL)
+    all_have(stores, lock.key)
+    assert dlm.try_lock("r", TTL).reason == "contended"
+    dlm.unlock(lock._replace(key=b"another"))
+    assert dlm.locked("r")
+    assert TTL < dlm.extend(lock, 2 * TTL).validity < 2 * TTL
+    dlm.unlock(lock)
+    all_have(stores, None)
+    stats = dlm.stats()
+    assert (stats.acquired, stats.contended, stats.extended, stats.released) == (1, 1, 1, 1)
+    assert dlm.try_extend(lock, TTL).reason == dlm.try_unlock(lock).reason == "expired"
+
+
+def test_lease_has_all_of_its_resources_or_none(dlm, stores):
+    with dlm.acquire(["a", "b"], TTL) as lease:
+        all_have(stores, lease.key, "b")
+        assert {view.holder for view in dlm.inspect("b")} == {lease.holder}
+        lease.extend(2 * TTL)
+        wait_until(lambda: all(store.pttl(name) > TTL for store in stores for name in "ab"))
+        with pytest.raises(LockContended):
+            dlm.acquire(["b", "c"], TTL, timeout=0)
+    for name in "abc":
+        all_have(stores, None, name)
+
+
+@pytest.mark.parametrize("value, reason", [(None, "expired"), (b"another", "taken over")])
+def test_extension_does_not_bring_a_lost_lease_back(dlm, stores, value, reason):
+    lease = dlm.acquire("r", TTL)
+    all_have(stores, lease.key)
+    for store in stores:
+        store.set("r", value, px=TTL) if value else store.delete("r")
+    with pytest.raises(LockLost) as caught:
+        lease.extend(2 * TTL)
+    assert caught.value.reason == reason
+    assert all(store.get("r") == value and store.pttl("r") <= TTL for store in stores)
+
+
+def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
+    kill(0)
+    for _ in range(3):
+        dlm.unlock(dlm.extend(dlm.lock("r", TTL), TTL))
+    assert caplog.text.count("gives no vote") == 1
+    kill(2)
+    assert dlm.try_lock("r", TTL).reason == "unavailable"
+    with pytest.raises(QuorumUnavailable):
+        dlm.locked("r")
+    all_have(stores[1:2], None)
+    assert [master.errors > 0 for master in dlm.stats().masters] == [True, False, True]
+
+
+def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, stores):
+    with dlm.acquire("r", SHORT, auto_extend=True) as lease:
+        for store in stores:
+            store.delete("r")
+            all_have(stores, lease.key)
+    all_have(stores, None)
+
+
+def test_renewed_lease_is_lost_as_unavailable_without_a_majority(dlm, how, stores, kill):
+    lease = dlm.acquire("r", SHORT, auto_extend=True)
+    kill(0)
+    kill(2)
+    if how == "memory":
+        stores.advance(3)
+    wait_until(lambda: lease.lost)
+    assert lease.lost.reason == "unavailable"
+
+
+def test_lock_makes_the_pauses_of_redlock_py(dlm, stores):
+    all_have(stores, dlm.lock("r", TTL).key)
+    start = time.monotonic()
+    assert dlm.lock("r", TTL) is False
+    assert time.monotonic() - start >= dlm.retry_count * dlm.retry_delay
+    for store in stores:
+        store.set("r", "another", px=380)  # the last try comes after 400 ms
+    assert dlm.lock("r", TTL)
+
+
+def test_waiting_callers_hold_the_lock_one_at_a_time(dlm):
+    def work(number):
+        with dlm.acquire("r", TTL, timeout=PROMPT, retry_delay=0.02):
+            steps.append(number)
+            time.sleep(0.005)
+            steps.append(number)
+
+    steps = []
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(12)))
+    assert steps[::2] == steps[1::2]
+
+
+def test_fencing_tokens_grow_or_are_refused(dlm, how):
+    def token():
+        with dlm.acquire("r", TTL, fencing=True) as lease:
+            return lease.token
+
+    if how in {"URLs", "memory"}:
+        first = token()
+        assert token() > first
+    else:
+        with pytest.raises(FencingUnavailable):
+            token()
+
+
+def test_keys_and_unlock_script_of_the_caller_are_used(dlm, how, stores):
+    dlm._own.get_unique_id = lambda: "mine"
+    if how != "memory":
+        dlm._own.unlock_script = 'return redis.call("append", KEYS[1], " no more")'
+    with dlm.acquire("r", TTL) as lease:
+        all_have(stores, b"mine")
+        lease.extend()
+    all_have(stores, None if how == "memory" else b"mine no more")

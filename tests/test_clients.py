@@ -1,0 +1,302 @@
+"""Clients in a connection list: which of them the engine replaces, and how the others are called."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from textwrap import dedent
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import redis.asyncio
+import valkey.asyncio
+
+from redlock import AsyncRedlock, LockLost, Redlock, _sync
+from redlock.testing import MemoryMasters
+from support.drivers import AsyncOwn, Own
+from support.locks import TTL, held, is_native, manager, nothing_left, occupy
+from support.loops import run
+from support.programs import run as run_program
+from support.servers import wait_until
+
+
+@pytest.fixture(params=["redis", "valkey"])
+def subclass(request, interface):
+    """A subclass of each client class, which overrides nothing that locks need."""
+    classes = (redis.Redis, redis.asyncio.Redis) if request.param == "redis" else (valkey.Valkey, valkey.asyncio.Valkey)
+    return type("Sub", (classes[interface.is_async],), {"hget": None})
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_client_whose_settings_can_be_read_does_not_wait_for_a_minority(servers, interface, subclass, fault):
+    dlm = interface.manager([subclass(host=server.host, port=server.port) for server in servers])
+    assert is_native(dlm)
+    getattr(servers[0], fault)()
+    assert dlm.try_lock("x", 3000, timeout=1).lock
+    with dlm.acquire("r", 1500, auto_extend=True):
+        wait_until(lambda: dlm.stats().extended > 1)
+
+
+def test_tls_settings_are_read(servers, interface, subclass, fronts, authority, other_authority):
+    port = fronts(servers[0], authority.server).port
+    for trusted, reason in ((other_authority, "unavailable"), (authority, None)):
+        dlm = interface.manager([subclass(host="127.0.0.1", port=port, ssl=True, ssl_ca_certs=trusted.ca)])
+        assert is_native(dlm)
+        assert dlm.try_lock("r", TTL).reason == reason
+
+
+@pytest.mark.parametrize("method", ["set", "execute_command"])
+@pytest.mark.parametrize("where", ["library", "subclass", "instance"])
+def test_patched_method_is_called(interface, subclass, method, where):
+    client = subclass(port=1)
+    target = {"library": subclass.__base__, "subclass": subclass, "instance": client}[where]
+    with mock.patch.object(target, method, interface.mock(return_value=True)):
+        assert interface.manager([client]).lock("r", TTL)
+    assert is_native(interface.manager([client]))
+
+
+def test_client_needs_only_set_and_eval_but_cannot_inspect_then(interface):
+    client = SimpleNamespace(set=interface.mock(return_value=True), eval=interface.mock(return_value=1))
+    dlm = interface.manager([client])
+    dlm.unlock(lock := dlm.lock("r", TTL))
+    client.set.assert_called_once_with("r", lock.key, nx=True, px=TTL)
+    client.eval.assert_called_once_with(dlm.unlock_script, 1, "r", lock.key)
+    for call in (dlm.inspect, dlm.locked, dlm.force_release):
+        with pytest.raises(NotImplementedError, match="SimpleNamespace has no get"):
+            call("r")
+
+
+@pytest.mark.parametrize("error", [redis.TimeoutError, valkey.ConnectionError, ZeroDivisionError])
+def test_set_that_raises_after_it_was_carried_out_leaves_no_key(servers, interface, error):
+    def set_and_raise(*args, **options):
+        servers[0].admin.set(*args, **options)
+        raise error
+
+    clients = interface.clients(servers)
+    clients[0].set = set_and_raise
+    dlm = interface.manager(clients)
+    if error is ZeroDivisionError:
+        with pytest.raises(error):
+            dlm.lock("r", TTL)
+    else:
+        dlm.unlock(dlm.lock("r", TTL))
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("guard", [{"restart_guard": True}, {"clock_guard": True}, {"min_replicas": 1}], ids=str)
+def test_guards_are_refused_if_the_callers_methods_take_the_lock(servers, guard):
+    urls = [server.url for server in servers]
+    for flavor, items in ((Redlock, [Own()]), (AsyncRedlock, [AsyncOwn()]), (Prefixed, urls)):
+        with pytest.raises(Warning, match="restart_guard, clock_guard and min_replicas need"):
+            flavor(items, **guard).lock("r", TTL)
+    nothing_left(servers)
+
+
+# -- threads -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("what", ["doubles", "overrides"])
+def test_callers_code_runs_in_its_thread_and_in_the_order_of_the_masters(what):
+    def record(client, *_, **__):
+        calls.append((threading.current_thread(), client))
+        time.sleep(0.6 if len(calls) == 1 else 0)  # longer than the engine waits for a server
+        return len(calls) > 3  # the first try is refused
+
+    calls, double = [], type("Double", (), {"set": record, "eval": record})
+    dlm = Redlock([double(), double(), double()] if what == "doubles" else ["redis://a", "redis://b", Own()])
+    if what == "overrides":
+        dlm.lock_instance = dlm.unlock_instance = record
+    dlm.unlock(dlm.lock("r", TTL))
+    assert calls == [(threading.current_thread(), client) for client in dlm.servers] * 4
+
+
+def test_slow_client_does_not_cost_the_votes_of_native_masters(servers):
+    def slow(*_, **__):
+        time.sleep(0.7)
+        raise redis.TimeoutError
+
+    dlm = Redlock([SimpleNamespace(set=slow, eval=slow), *(f"{each.url}?socket_timeout=0.5" for each in servers[1:])])
+    with dlm.acquire("r", TTL, timeout=0) as lease:
+        lease.extend()
+    nothing_left(servers)
+
+
+def test_lease_acquired_with_patched_methods_works_without_the_patch(servers):
+    dlm = manager(servers)
+    with mock.patch.object(redis.Redis, "set", autospec=True, side_effect=redis.Redis.set):
+        lease = dlm.acquire("r", TTL)
+        other = dlm.acquire("s", TTL)
+    lease.extend(2 * TTL)
+    # This is the engine's first call. It does not wait for a master that connects after the quorum has answered.
+    assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2
+    lease.release()
+    wait_until(lambda: held(servers) == [None] * 3)
+    occupy(servers, "s")
+    with pytest.raises(LockLost):
+        other.extend()
+    for client in dlm.servers:
+        client.close()
+
+
+def test_exception_between_the_grant_and_the_lease_leaves_no_keys(servers, monkeypatch):
+    monkeypatch.setattr(_sync, "Lease", mock.Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        Prefixed([server.admin for server in servers]).acquire("r", TTL)
+    nothing_left(servers)
+
+
+class Prefixed(Redlock):
+    """A manager that stores its keys under other names."""
+
+    def lock_instance(self, server, resource, val, ttl):
+        return super().lock_instance(server, f"lock:{resource}", val, ttl)
+
+    def unlock_instance(self, server, resource, val):
+        super().unlock_instance(server, f"lock:{resource}", val)
+
+
+def test_custom_lock_instance_allows_only_acquire_and_release(servers):
+    dlm = Prefixed([server.url for server in servers])
+    with dlm.acquire("r", TTL) as lease:
+        assert held(servers, "lock:r") == [lease.key] * 3
+        with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
+            lease.extend()
+        with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
+            dlm.locked("r")
+    nothing_left(servers)
+    with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
+        dlm.acquire("r", TTL, auto_extend=True)
+    nothing_left(servers)
+
+
+# -- asyncio -----------------------------------------------------------------------------------------------------------
+
+
+class Gated:
+    """An asyncio client whose calls wait for the gate that it has when they begin."""
+
+    def __init__(self, store, latency=0):
+        self.store, self.latency, self.gate = store, latency, None
+
+    async def set(self, *args, **options):
+        await (self.gate.wait() if self.gate else asyncio.sleep(self.latency))
+        return self.store.set(*args, **options)
+
+    async def eval(self, *args):
+        await (self.gate.wait() if self.gate else asyncio.sleep(self.latency))
+        return self.store.eval(*args)
+
+
+def test_hung_client_neither_delays_a_quorum_nor_outlasts_a_timeout():
+    async def main():
+        clients = [Gated(store) for store in stores]
+        adlm, gate = AsyncRedlock(clients), asyncio.Event()
+        clients[0].gate = gate
+        async with adlm.acquire("r", 450, timeout=0) as lease:  # it would expire in a wait for that client
+            await lease.extend()
+        clients[1].gate = gate
+        assert not (await asyncio.wait_for(adlm.try_lock("r", TTL, timeout=0.2), 3)).lock
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(adlm.lock("s", TTL), 0.1)
+        clients[0].gate = clients[1].gate = None  # a release that did not wait for its `set` would overtake it now
+        await asyncio.sleep(0.01)
+        gate.set()
+        await adlm.aclose()
+
+    stores = MemoryMasters()
+    run(main())
+    assert held(stores) + held(stores, "s") == [None] * 6
+
+
+def test_hung_client_does_not_get_a_connection_for_each_lock():
+    async def main():
+        client, gate = Gated(stores[0]), asyncio.Event()
+        client.gate = mock.Mock(wraps=gate)
+        async with AsyncRedlock([client, *stores[1:]]) as adlm:
+            for name in range(150):
+                assert await adlm.lock(name, TTL)
+            assert client.gate.wait.call_count < 100  # the size of redis-py's pool
+            gate.set()
+
+    stores = MemoryMasters()
+    run(main())
+
+
+def test_one_hung_extension_does_not_block_later_calls():
+    async def main():
+        client, gate = Gated(MemoryMasters()[0]), asyncio.Event()
+        adlm = AsyncRedlock([client])
+        lock = await adlm.lock("r", TTL)
+        client.gate = gate
+        assert not await adlm.extend(lock, 1000)
+        client.gate = None
+        assert await adlm.extend(lock, 1000)
+        gate.set()
+
+    run(main())
+
+
+# The engine does not support the encoding, so redlock makes redis-py clients for these masters.
+OWN_CLIENTS = """
+import asyncio
+from redlock import AsyncRedlock
+
+masters = [{"host": "127.0.0.1", "port": int(port), "encoding": "latin-1"} for port in sys.argv[1:]]
+"""
+
+
+def test_manager_that_calls_clients_works_in_several_loops_one_after_another(servers):
+    source = """
+    adlm = AsyncRedlock(masters, 1)
+
+    async def main():
+        lock = await adlm.lock("r", 20000)
+        await adlm.unlock(lock)
+        return bool(lock)
+
+    for turn in range(3):
+        say(asyncio.run(main()))
+    say(sum(master.errors for master in adlm.stats().masters))
+    """
+    said = run_program(OWN_CLIENTS + dedent(source), *(str(server.port) for server in servers))
+    assert said.split() == ["True"] * 3 + ["0"]
+    nothing_left(servers)
+
+
+def test_release_that_has_begun_when_the_loop_ends_is_completed(servers):
+    """The end of `asyncio.run` cancels all tasks, also those that protect a release from a cancellation."""
+    source = """
+    async def main(steps):
+        adlm = AsyncRedlock(masters, 1)
+        lock = await adlm.lock(f"a{steps}", 20000)
+        leases = [await adlm.acquire(f"{kept}{steps}", 20000, auto_extend=kept) for kept in (False, True)]
+        tasks = [asyncio.ensure_future(each) for each in (adlm.unlock(lock), *(lease.release() for lease in leases))]
+        for _ in range(steps):
+            await asyncio.sleep(0)
+
+    for steps in range(1, 10):
+        asyncio.run(main(steps))
+    """
+    assert run_program(OWN_CLIENTS + dedent(source), *(str(server.port) for server in servers)) == ""
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("steps", range(10))
+def test_call_that_the_end_of_the_loop_cancels_leaves_no_key(steps):
+    async def main():
+        adlm = AsyncRedlock([Gated(store, latency=0.01) for store in stores])
+        task = asyncio.ensure_future(adlm.lock("r", TTL))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        return task
+
+    stores = MemoryMasters()
+    assert not asyncio.run(main()).cancelled() or held(stores) == [None] * 3
+
+
+@pytest.mark.parametrize("scheme", ["unix", "redis+unix"])
+def test_both_unix_socket_schemes_work_for_clients_that_are_called(scheme):
+    client = AsyncRedlock([f"{scheme}:///nowhere?encoding=latin-1"])._new_clients()[0]
+    assert client.connection_pool.connection_kwargs["path"] == "/nowhere"
