@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
+import socket
 import time
 
 import pytest
 
-from redlock import Redlock
+from redlock import QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
 from support.locks import PROMPT, TTL, held
 from support.servers import wait_until
@@ -139,6 +140,39 @@ def test_new_processes_know_of_each_failover_and_how_long_ago_it_was(spawn):
         wait_until(functools.partial(lock_in_new_process, new.url, name), what="a vote")
         assert time.monotonic() - begin > 1.5
         old, new = new, old
+
+
+def forward(server, command):
+    """Return the server's reply to a command, as a proxy that speaks RESP2."""
+    words = b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in command.words)
+    if command.name == "HELLO":
+        return b"-ERR unknown command 'HELLO'\r\n"
+    with socket.create_connection((server.host, server.port)) as link, link.makefile("rb") as replies:
+        link.sendall(b"*%d\r\n%bQUIT\r\n" % (len(command.words), words))
+        return replies.read().removesuffix(b"+OK\r\n")
+
+
+@pytest.mark.parametrize("fencing", [False, True])
+@pytest.mark.parametrize("fault", ["failover", "restart", "role", "no INFO"])
+def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn, scripted, fault, fencing):
+    server, other = spawn(), spawn()
+    server.admin.config_set("appendfsync", "always")
+    server.admin.config_set("appendonly", "yes")  # it votes at once, but restarts empty
+    proxy = scripted(lambda command: forward(server, command))
+    dlm = guarded([proxy], True)
+    assert dlm.lock("r", TTL)
+    if fault == "restart":
+        server.restart()
+    elif fault == "role":
+        replicate(other, server)
+        server.admin.replicaof("NO", "ONE")
+    else:
+        server = other
+    if fault == "no INFO":
+        proxy.script = lambda command: b"-ERR no\r\n" if command.name == "INFO" else forward(server, command)
+    with pytest.raises(QuorumUnavailable, match="INFO" if fault == "no INFO" else "not relied on"):
+        dlm.acquire("r", TTL, timeout=0, fencing=fencing)
+    assert held([server]) == [None]
 
 
 def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):

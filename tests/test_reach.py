@@ -473,6 +473,13 @@ def test_the_nodes_of_one_cluster_count_as_one_master(cluster):
     nothing_left(cluster.nodes)
 
 
+def test_restart_guard_does_not_take_a_further_node_for_a_replacement(cluster):
+    wait_until(lambda: all(node.info("uptime_in_seconds") >= 4 for node in cluster.nodes))
+    dlm = Redlock([cluster.url], 1, restart_guard=True)
+    for node in cluster.nodes:
+        assert dlm.lock(cluster.key_at(node), 2000)
+
+
 def test_idle_connections_that_nodes_have_closed_are_replaced(cluster):
     dlm, key = manager([cluster], retry_count=1), cluster.key_at(cluster.nodes[1])
     assert dlm.lock(key, TTL)

@@ -259,6 +259,9 @@ impl Attempt {
         let response = master.call(Purpose::Take, resource, exchange, still_needed).await;
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
         lock(&self.state).answered[index] = true;
+        if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
+            return Err(error); // it was found out together with this reply
+        }
         match response.reply.map_err(|reply| why_not_taken(reply, self.proposal))? {
             (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
             answer @ (Grant::Refused, _) => Ok(answer),

@@ -73,6 +73,7 @@ struct Shared {
     last_reply: Mutex<LastReply>,
     life: Arc<Life>,
     commands_sent: AtomicUsize,
+    server_ids: Mutex<[Option<String>; 2]>,
     /// The `WAIT` that is not sent yet.
     next_wait: Mutex<Option<WaitReply>>,
     /// Held while a `WAIT` has no answer.
@@ -218,6 +219,7 @@ impl Connection {
             last_reply: Mutex::new(LastReply { at: handle.now(), usual: Duration::ZERO }),
             life: Arc::default(),
             commands_sent: AtomicUsize::new(0),
+            server_ids: Mutex::default(),
             next_wait: Mutex::default(),
             wait_in_flight: AsyncMutex::default(),
         }))
@@ -373,6 +375,11 @@ impl Connection {
     /// Where the server listens.
     pub(super) fn address(&self) -> &Address {
         &self.0.address
+    }
+
+    /// The run ID and the replication ID of the server that the restart guard has last seen here.
+    pub(super) fn server_ids(&self) -> &Mutex<[Option<String>; 2]> {
+        &self.0.server_ids
     }
 
     /// How many messages have come on subscribed channels.

@@ -265,7 +265,7 @@ impl Health {
     /// Whether it is known which server this is, so that it need not be asked again.
     #[must_use]
     pub fn is_identified(&self) -> bool {
-        lock(&self.record).identified && !self.guards.restart
+        lock(&self.record).identified
     }
 
     /// Notes which server this is; `None` if the user may not ask. If another master is the same server, that is
@@ -394,8 +394,13 @@ mod tests {
     #[test]
     fn one_server_under_two_names_is_logged_once() {
         let (health, event_log, _) = health();
-        let server =
-            ServerIdentity { run_id: "run".into(), uptime: Duration::from_secs(9), is_durable: false, promotion: None };
+        let server = ServerIdentity {
+            node: None,
+            run_id: "run".into(),
+            uptime: Duration::from_secs(9),
+            is_durable: false,
+            promotion: None,
+        };
         health.identify(Some(&server), at(0));
         health.identify(Some(&server), at(1));
         assert_eq!(event_log.take(), []);
@@ -410,8 +415,13 @@ mod tests {
     fn a_master_that_was_replaced_has_no_vote_even_if_its_clock_moves() {
         let guards = Arc::new(Guards::new(true, false, 10_000));
         let health = Health::new("a:1/0".into(), Arc::default(), guards);
-        let server =
-            |run_id: &str| ServerIdentity { run_id: run_id.into(), uptime: LONG, is_durable: false, promotion: None };
+        let server = |run_id: &str| ServerIdentity {
+            node: None,
+            run_id: run_id.into(),
+            uptime: LONG,
+            is_durable: false,
+            promotion: None,
+        };
         let reading = |shown, millis| Reading { shown, sent: at(millis), received: at(millis) };
         health.identify(Some(&server("first")), at(100_000));
         health.read_clock(Some(reading(LONG, 100_000)));

@@ -1,17 +1,26 @@
 //! The questions to a server when a connection is made: which server it is, when it started, what it writes to disk,
-//! and what its clock shows.
+//! and what its clock shows. The restart guard asks the first of them again with each lock.
 
 use std::collections::HashMap;
+use std::future::{poll_fn, ready};
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{join, join4};
+use futures_util::StreamExt;
+use futures_util::future::{join, join3};
+use futures_util::stream::FuturesUnordered;
 use redis::{Value, cmd};
 
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::health::Health;
 use crate::master::quarantine::{Promotion, Reading, ServerIdentity};
-use crate::runtime::Handle;
+use crate::runtime::{Handle, lock};
+use crate::wire::script::Reply;
+
+/// The fields of replies to `INFO`.
+type Info = HashMap<String, String>;
 
 /// The key that tells new processes how long ago a failover was. Its value is the replication ID of the promoted
 /// server, and its age is what is missing from its TTL.
@@ -26,51 +35,104 @@ pub(super) async fn identify(connection: &Connection, health: &Health, handle: &
     join(ask_identity(connection, health, handle), ask_time_if_due(connection, health, handle)).await.0
 }
 
-async fn ask_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
-    if health.is_identified() {
+/// Runs an `exchange` that takes a lock, and finds out which server has answered it. An open connection proves nothing:
+/// a proxy may keep it through a failover, and a server keeps it when its role changes.
+///
+/// The question follows each command in the same round trip. If it has no answer, the reply does not count.
+pub(super) async fn identify_after<T>(
+    exchange: impl Future<Output = Result<Reply<T>, Error>>,
+    connection: &Connection,
+    health: &Health,
+    handle: &Handle,
+) -> Result<Reply<T>, Error> {
+    let (mut exchange, mut checks, mut checked) = (pin!(exchange), FuturesUnordered::new(), Vec::new());
+    let reply = poll_fn(|cx| {
+        let before = connection.commands_sent();
+        let poll = exchange.as_mut().poll(cx);
+        if connection.commands_sent() != before {
+            checks.push(check_identity(connection, health, handle));
+        }
+        while let Poll::Ready(Some(result)) = checks.poll_next_unpin(cx) {
+            checked.push(result);
+        }
+        poll
+    })
+    .await;
+    checked.extend(checks.collect::<Vec<_>>().await);
+    match (reply, checked.into_iter().find_map(Result::err)) {
+        (Ok(Ok(_)), Some(error)) => Err(error),
+        (reply, _) => reply,
+    }
+}
+
+async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+    let info = ask_ids(connection).await?;
+    if *lock(connection.server_ids()) == ids(&info) {
         return Ok(());
     }
-    let server = if health.guards().restart { ask_in_full(connection).await } else { ask_server(connection).await };
-    health.identify(server.as_ref(), handle.now());
-    if health.guards().restart && server.is_none() {
-        return Err(Error::Setup("restart_guard needs the right to INFO: allow +info".into()));
+    Box::pin(ask_in_full(ready(Ok(info)), connection, health, handle)).await
+}
+
+async fn ask_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+    if health.guards().restart {
+        return Box::pin(ask_in_full(ask_ids(connection), connection, health, handle)).await;
+    }
+    if !health.is_identified() {
+        let server = ask_info(connection, "server").await.ok().and_then(|info| identity(&info, connection));
+        health.identify(server.as_ref(), handle.now());
     }
     Ok(())
 }
 
-async fn ask_server(connection: &Connection) -> Option<ServerIdentity> {
-    let info = fields(connection.call(cmd("INFO").arg("server"), None).await.ok()?)?;
+async fn ask_ids(connection: &Connection) -> Result<Info, Error> {
+    let (server, replication) = join(ask_info(connection, "server"), ask_info(connection, "replication")).await;
+    Ok(server?.into_iter().chain(replication?).collect())
+}
+
+/// One of these changes with each restart and each promotion.
+fn ids(info: &Info) -> [Option<String>; 2] {
+    ["run_id", "master_replid"].map(|field| info.get(field).cloned())
+}
+
+fn identity(info: &Info, connection: &Connection) -> Option<ServerIdentity> {
     // The server subtracts two times in whole seconds, so it reports up to a second too much.
     let uptime = info
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
         .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
-    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, is_durable: false, promotion: None })
+    let mode = info.get("redis_mode").or_else(|| info.get("server_mode"));
+    let node = mode.is_some_and(|mode| mode == "cluster").then(|| connection.address().to_string());
+    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), node, uptime, is_durable: false, promotion: None })
 }
 
-async fn ask_in_full(connection: &Connection) -> Option<ServerIdentity> {
-    let (mut info, mut config) = (cmd("INFO"), cmd("CONFIG"));
-    let persistence = connection.call(info.arg("persistence"), None);
-    let (server, persistence, fsync, replication) = join4(
-        ask_server(connection),
-        persistence,
-        connection.call(config.arg("GET").arg("appendfsync"), None),
-        connection.call(cmd("INFO").arg("replication"), None),
-    )
-    .await;
-    let has_aof = fields(persistence.ok()?)?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
+/// Asks all that the restart guard needs beside the `info` of [`ask_ids`], and starts a quarantine if one is due.
+async fn ask_in_full(
+    info: impl Future<Output = Result<Info, Error>>,
+    connection: &Connection,
+    health: &Health,
+    handle: &Handle,
+) -> Result<(), Error> {
+    let config = cmd("CONFIG").arg("GET").arg("appendfsync").take();
+    let (info, persistence, fsync) =
+        join3(info, ask_info(connection, "persistence"), connection.call(&config, None)).await;
+    let info = info?;
+    let server = identity(&info, connection)
+        .ok_or_else(|| Error::Setup("restart_guard cannot identify the server: INFO has no run_id".into()))?;
+    let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
     // If the user may not ask, the server is assumed not to write everything to disk.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
     let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
-    let promotion = ask_promotion(connection, &fields(replication.ok()?)?).await;
-    Some(ServerIdentity { is_durable: has_aof && always, promotion, ..server? })
+    let promotion = ask_promotion(connection, &info).await;
+    health.identify(Some(&ServerIdentity { is_durable: has_aof && always, promotion, ..server }), handle.now());
+    *lock(connection.server_ids()) = ids(&info);
+    Ok(())
 }
 
 /// A master that was a replica has a second replication ID, but does not say since when. So the first client that sees
 /// it writes the marker. If clients race, or may not use the key, the promotion only seems more recent than it is.
 ///
 /// Source: "Replication ID explained" in the Redis documentation.
-async fn ask_promotion(connection: &Connection, replication: &HashMap<String, String>) -> Option<Promotion> {
+async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Promotion> {
     if replication.get("role")? != "master" || replication.get("master_replid2")?.bytes().all(|digit| digit == b'0') {
         return None;
     }
@@ -90,11 +152,15 @@ async fn ask_promotion(connection: &Connection, replication: &HashMap<String, St
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
 }
 
-/// The `name:value` lines in a reply to `INFO`.
-fn fields(reply: Value) -> Option<HashMap<String, String>> {
-    let text = redis::from_redis_value::<String>(reply).ok()?;
+/// Asks for the `name:value` lines of one section of `INFO`.
+async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error> {
+    let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
+        Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
+        Err(error) if error.is_passing() => return Err(error),
+        Err(_) => return Err(Error::Setup("restart_guard needs the right to INFO: allow +info".into())),
+    };
     let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
-    Some(text.lines().filter_map(field).collect())
+    Ok(text.lines().filter_map(field).collect())
 }
 
 async fn ask_time_if_due(connection: &Connection, health: &Health, handle: &Handle) {

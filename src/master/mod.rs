@@ -17,6 +17,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 
 use crate::clock::Instant;
@@ -342,6 +343,10 @@ impl Master {
                     if !(request.still_needed)() {
                         return Err(Error::NotSent);
                     }
+                }
+                if request.purpose == Purpose::Take && self.health.guards().restart {
+                    let exchange = (request.exchange)(connection.clone());
+                    return identity::identify_after(exchange, &connection, &self.health, &self.handle).boxed().await;
                 }
                 (request.exchange)(connection.clone()).await
             });

@@ -3,6 +3,7 @@
 //! Source: "Performance, crash recovery and fsync" in the Redis documentation. A master that has restarted must give no
 //! votes for longer than the longest TTL in use.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -83,6 +84,8 @@ fn allowance(time: Duration) -> Duration {
 pub struct ServerIdentity {
     /// The server has a new one after each start.
     pub run_id: String,
+    /// Its address, if it is a node of a cluster. It does not replace the nodes at other addresses.
+    pub node: Option<String>,
     /// The server was started at least this long ago.
     pub uptime: Duration,
     /// Whether each lock is on disk before it is granted: AOF with `appendfsync always`.
@@ -121,8 +124,8 @@ impl Quarantine {
 /// What is known about the history of one master.
 #[derive(Debug, Default)]
 pub struct MasterHistory {
-    seen: Option<(String, Instant)>,
-    promotion_id: Option<String>,
+    /// The last server that was seen as each [`ServerIdentity::node`], and when.
+    seen: BTreeMap<Option<String>, (ServerIdentity, Instant)>,
     clock: Option<Reading>,
     /// The latest quarantine of each guard, since neither may end that of the other.
     data_doubt: Option<Quarantine>,
@@ -147,10 +150,11 @@ impl MasterHistory {
 
     /// Compares a server with the one that was there before. Returns a quarantine if the master may have lost its data.
     pub fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
-        let restarted = self.check_run_id(server, now);
+        let before = self.seen.insert(server.node.clone(), (server.clone(), now));
+        let restarted = self.check_run_id(server, before.as_ref(), now);
+        let known = before.and_then(|(server, _)| server.promotion);
         match &server.promotion {
-            Some(Promotion { id, age }) if self.promotion_id.as_ref() != Some(id) => {
-                self.promotion_id = Some(id.clone());
+            Some(Promotion { id, age }) if known.is_none_or(|known| known.id != *id) => {
                 let since = Instant::from_zero(now.since_zero().saturating_sub(*age));
                 Some(self.start_quarantine(QuarantineReason::Replaced, since))
             }
@@ -158,11 +162,15 @@ impl MasterHistory {
         }
     }
 
-    fn check_run_id(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
+    fn check_run_id(
+        &mut self,
+        server: &ServerIdentity,
+        before: Option<&(ServerIdentity, Instant)>,
+        now: Instant,
+    ) -> Option<Quarantine> {
         let started = Instant::from_zero(now.since_zero().saturating_sub(server.uptime));
-        let before = self.seen.replace((server.run_id.clone(), now));
-        let is_new = before.as_ref().is_none_or(|(run_id, _)| *run_id != server.run_id);
-        let was_running = before.is_some_and(|(_, seen_at)| started < seen_at);
+        let is_new = before.is_none_or(|(seen, _)| seen.run_id != server.run_id);
+        let was_running = before.is_some_and(|(_, seen_at)| started < *seen_at);
         match (is_new, was_running) {
             (false, _) => None,
             (true, true) => Some(self.start_quarantine(QuarantineReason::Replaced, now)),
@@ -224,7 +232,13 @@ mod tests {
     }
 
     fn server(run_id: &str, uptime: u64, is_durable: bool) -> ServerIdentity {
-        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), is_durable, promotion: None }
+        ServerIdentity {
+            run_id: run_id.into(),
+            node: None,
+            uptime: Duration::from_secs(uptime),
+            is_durable,
+            promotion: None,
+        }
     }
 
     fn guards(ttl_ms: u64) -> Guards {
