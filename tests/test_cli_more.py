@@ -105,9 +105,9 @@ def test_unwritable_stderr_changes_neither_the_job_nor_the_exit_code(masters, op
         return redirected("2>/dev/full", *options, *urls(servers), *words)
 
     assert run_waiting("0") == (0, "ran\n", "")
-    _, key, _ = redlock_(*urls(servers), "lock", "r", TTL)
+    redlock_(*urls(servers), "lock", "r", TTL)
     assert run_waiting("0") == (75, "", "")
-    redlock_(*urls(servers), "extend", "r", key.strip(), "1s")
+    servers[0].admin.pexpire("r", 1000)
     assert run_waiting("60s") == (0, "ran\n", "")
 
 
