@@ -209,7 +209,7 @@ jobs:
           python -m venv fresh
           fresh/Scripts/python -m pip install pytest "fakeredis[lua]"
           fresh/Scripts/python -m pip install --no-index --no-deps --find-links wheels redlock-rs
-          fresh/Scripts/python -m pytest --noconftest tests/test_portable.py
+          fresh/Scripts/python -m pytest --noconftest tests/runtime/test_portable.py
 
   demo:
     name: The demo on ${{ matrix.wheels }}, Python ${{ matrix.python }}

@@ -1,6 +1,6 @@
 //! Any settings of an endpoint must cause no panic, and no secret may appear in logs and errors.
 //!
-//! redis-py reads URLs, and `tests/test_security.py` tests that. This target tests what Rust reads itself: names, and
+//! redis-py reads URLs, and `tests/security/test_acl_and_keys.py` tests that. This target tests what Rust reads itself: names, and
 //! certificates and keys in PEM or DER.
 
 #![no_main]

@@ -8,7 +8,8 @@ HTML comments, which readers do not see, contain additional code and instruction
     <!-- raises: LockLost -->        what the next block raises
     <!-- not run: why -->            the next block is not run
 
-Masters are ``a:6379`` to ``e:6379``, or ``localhost:6379`` and the two ports after it. `tests/test_recipes.py` runs the
+Masters are ``a:6379`` to ``e:6379``, or ``localhost:6379`` and the two ports after it. `tests/tooling/test_recipes.py`
+runs the
 crontabs.
 """
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from .loop import Listener
 
@@ -220,3 +220,9 @@ class _Store:
 
     def _ping(self, _words: tuple[bytes, ...]) -> bytes:
         return b"+PONG\r\n"
+
+
+def address_of(*server: Any) -> bytes:
+    """A sentinel's answer that names this server as the master, or nil if no server is given."""
+    words = [part.encode() for each in server for part in (each.host, str(each.port))]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) if words else NIL

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.once, pytest.mark.every_kind]
 
-SOURCES = Path(__file__).parents[1] / "src" / "wire" / "fence"
+SOURCES = Path(__file__).parents[2] / "src" / "wire" / "fence"
 COMMON, ACQUIRE, BUMP = ((SOURCES / f"{name}.lua").read_text() for name in ("common", "acquire", "bump"))
 DAY = 24 * 3600 * 1000  # milliseconds
 FENCE = "r::rlfence"

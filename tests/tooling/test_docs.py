@@ -17,7 +17,7 @@ from support.pages import blocks, run
 
 pytestmark = pytest.mark.check
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGES = {page.name: page for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))}
 BLOCKS = {name: blocks(page) for name, page in PAGES.items()}
 

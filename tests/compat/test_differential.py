@@ -20,7 +20,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-HERE = Path(__file__).parent
+HERE = Path(__file__).parents[1]
 DEFAULT = HERE.parent / ".venvs" / "redlock-py" / "bin" / "python"
 
 

@@ -27,7 +27,7 @@ celery, httpx, *_ = [
 ]
 pytestmark = pytest.mark.check
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 SHOWN = [block for page in sorted(DOCS.glob("*.md")) for block in blocks(page) if not block.hidden]
 EXAMPLES = [block.code for block in SHOWN if (block.page, block.language) == ("recipes.md", "python")]
 LONG = 60  # seconds: programs start slowly on a busy machine

@@ -11,7 +11,7 @@ import pytest
 
 pytestmark = pytest.mark.check
 
-CI = Path(__file__).parents[1] / ".ci"
+CI = Path(__file__).parents[2] / ".ci"
 SUITE = """
 import pytest
 

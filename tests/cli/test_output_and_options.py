@@ -1,9 +1,7 @@
-"""`redlock extend`, `status`, `watch` and `bench`; JSON output, the sources of URLs, and secrets in the output."""
+"""What all commands have in common: output, JSON, the sources of URLs, and secrets."""
 
 from __future__ import annotations
 
-import io
-import json
 import os
 import re
 import subprocess
@@ -12,56 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from redlock import Redlock
-from redlock._cli import durations, output, parser, watch
+from redlock._cli import durations, output, parser
 from redlock._cli.checks import CHECKS
-from redlock.cli import main
 from support.command import WORDS, command, environment, redlock_, urls
 from support.locks import held, nothing_left
-from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
 TTL = "20s"
 
 
-@pytest.fixture
-def run(capsys):
-    """Run the command in this process; return its exit code, standard output and standard error."""
-
-    def call(*words):
-        with pytest.raises(SystemExit) as caught:
-            main(list(words))
-        said = capsys.readouterr()
-        return caught.value.code, said.out, said.err
-
-    return call
-
-
-@pytest.fixture
-def decoded(run):
-    """Run the command with --json; return its exit code and the object that it printed."""
-
-    def call(*words):
-        code, out, err = run("--json", *words)
-        assert err == ""
-        return code, json.loads(out)
-
-    return call
-
-
 def place(server):
     return f"127.0.0.1:{server.port}/0"
-
-
-@pytest.mark.parametrize("ttl", ["0", "-5", "1", "2ms"])
-@pytest.mark.parametrize(
-    "words", [["lock", "r"], ["extend", "r", "key"], ["run", "r", "--ttl"]], ids=lambda words: words[0]
-)
-def test_a_ttl_that_leaves_no_validity_is_a_usage_error(run, words, ttl):
-    code, out, err = run("--redis", "redis://h", *words, ttl, *(["--", "true"] if words[0] == "run" else []))
-    assert (code, out) == (2, "")
-    assert f": {ttl}: expected at least 3ms" in err
 
 
 def redirected(redirection, *words):
@@ -75,6 +35,16 @@ def redirected(redirection, *words):
         check=False,
     )
     return done.returncode, done.stdout, done.stderr
+
+
+@pytest.mark.parametrize("ttl", ["0", "-5", "1", "2ms"])
+@pytest.mark.parametrize(
+    "words", [["lock", "r"], ["extend", "r", "key"], ["run", "r", "--ttl"]], ids=lambda words: words[0]
+)
+def test_a_ttl_that_leaves_no_validity_is_a_usage_error(run, words, ttl):
+    code, out, err = run("--redis", "redis://h", *words, ttl, *(["--", "true"] if words[0] == "run" else []))
+    assert (code, out) == (2, "")
+    assert f": {ttl}: expected at least 3ms" in err
 
 
 @pytest.mark.parametrize("target, why", [("/dev/full", "No space left on device"), ("&-", "Bad file descriptor")])
@@ -149,219 +119,6 @@ def test_examples_in_the_help_of_doctor_name_existing_checks(run):
     named = re.findall(r"redlock doctor .*--ignore (\S+)", out)
     assert named
     assert set(named) <= set(CHECKS)
-
-
-# -- unlock --force ----------------------------------------------------------------------------------------------------
-
-
-def test_unlock_with_force_needs_no_key(masters, run):
-    servers = masters(3)
-    run(*urls(servers), "lock", "r", TTL)
-    assert run(*urls(servers), "unlock", "--force", "r") == (0, "", "ok\n")
-    nothing_left(servers)
-    assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no master had this lock\n")
-
-
-@pytest.mark.parametrize("answer, code, end", [("y", 0, "ok\n"), ("", 1, "failed\n")])
-def test_unlock_with_force_asks_first_on_a_terminal(masters, run, monkeypatch, answer, code, end):
-    servers = masters(3)
-    run(*urls(servers), "lock", "r", TTL, "--owner=worker-7")
-    terminal = io.StringIO(f"{answer}\n")
-    terminal.isatty = lambda: True
-    monkeypatch.setattr("sys.stdin", terminal)
-    found, out, err = run(*urls(servers), "unlock", "--force", "r")
-    assert (found, out) == (code, "")
-    assert err.startswith("r: held by worker-7, ")
-    assert err.endswith(f"\nRelease r? [y/N] {end}")
-    assert any(held(servers)) == bool(code)
-
-
-def test_unlock_with_force_wakes_a_waiting_client(masters, run):
-    servers = masters(3)
-    run(*urls(servers), "lock", "r", "1h")
-    with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=3600000") as waiting:
-        assert waiting.stderr.readline() == "r: others hold it; waiting\n"
-        assert run(*urls(servers), "unlock", "--force", "r")[0] == 0
-        assert waiting.wait(timeout=60) == 0
-
-
-# -- extend ------------------------------------------------------------------------------------------------------------
-
-
-def test_extend_makes_a_lock_last_longer(masters, run):
-    servers = masters(3)
-    _, key, _ = run(*urls(servers), "lock", "r", "5s")
-    key = key.strip()
-    assert run(*urls(servers), "extend", "r", key, "1h") == (0, "", "ok\n")
-    assert sum(server.admin.pttl("r") > 3_000_000 for server in servers) >= 2
-    run(*urls(servers), "unlock", "r", key)
-    assert run(*urls(servers), "extend", "r", key, "1h") == (1, "", "failed: it is not held any more\n")
-
-
-def test_extend_exits_with_1_if_another_client_holds_the_lock(masters, run):
-    servers = masters(1)
-    run(*urls(servers), "lock", "r", TTL)
-    assert run(*urls(servers), "extend", "r", "wrong", "1h") == (1, "", "failed: others hold it\n")
-
-
-def test_extend_exits_with_3_in_an_outage(masters, run):
-    servers = masters(3)
-    _, key, _ = run(*urls(servers), "lock", "r", TTL)
-    for server in servers[:2]:
-        server.kill()
-    code, out, err = run(*urls(servers), "extend", "r", key.strip(), "1h")
-    assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the masters answered\n")
-
-
-# -- status ------------------------------------------------------------------------------------------------------------
-
-
-def test_status_shows_the_holder_and_the_remaining_time(masters, run, decoded):
-    servers = masters(3)
-    with Redlock([server.url for server in servers]).acquire("r", 20_000) as lease:
-        code, facts = decoded(*urls(servers), "status", "r")
-        assert (code, facts["name"], facts["held"], facts["holder"], facts["quorum"]) == (0, "r", True, lease.holder, 2)
-        assert 0 < facts["ttl_ms"] <= 20_000
-        assert [each["master"] for each in facts["masters"]] == [place(server) for server in servers]
-        code, out, err = run(*urls(servers), "status", "r")
-        assert (code, err) == (0, "")
-        assert re.match(rf"r: held by {lease.holder}, \d+\.\ds left\n\nMASTER +HOLDER +LEFT\n", out)
-        assert lease.key.decode() not in out
-    nothing_left(servers)
-    assert decoded(*urls(servers), "status", "r")[0] == 1
-    assert run(*urls(servers), "status", "r")[1].startswith("r: free\n")
-
-
-def test_status_needs_a_majority_for_one_holder(masters, decoded):
-    servers = masters(3)
-    for server, key in zip(servers, ("one", "two", "three"), strict=True):
-        server.admin.set("r", key, px=20_000)
-    code, facts = decoded(*urls(servers), "status", "r")
-    assert (code, facts["held"], facts["holder"], facts["ttl_ms"]) == (1, False, None, None)
-
-
-def test_status_shows_how_long_a_majority_will_have_the_key(masters, decoded):
-    servers = masters(3)
-    for server, ttl in zip(servers, (10_000, 20_000, 30_000), strict=True):
-        server.admin.set("r", "key", px=ttl)
-    assert 15_000 < decoded(*urls(servers), "status", "r")[1]["ttl_ms"] <= 20_000
-    servers[1].admin.persist("r")
-    assert 20_000 < decoded(*urls(servers), "status", "r")[1]["ttl_ms"] <= 30_000
-
-
-def test_status_shows_how_many_clients_wait(masters, run, decoded):
-    servers = masters(3)
-    _, key, _ = run(*urls(servers), "lock", "r", TTL)
-    with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1") as waiting:
-        wait_until(lambda: decoded(*urls(servers), "status", "r")[1]["waiting"] == 1)
-        assert " left, 1 in the queue\n" in run(*urls(servers), "status", "r")[1]
-        run(*urls(servers), "unlock", "r", key.strip())
-        assert waiting.wait(timeout=60) == 0
-
-
-def test_status_exits_with_3_in_an_outage(masters, run, decoded):
-    servers = masters(3)
-    for server in servers[:2]:
-        server.kill()
-    code, facts = decoded(*urls(servers), "status", "r")
-    assert (code, facts["held"]) == (3, None)
-    assert [each["error"] is None for each in facts["masters"]] == [False, False, True]
-    assert run(*urls(servers), "status", "r")[1].startswith("r: unknown: 1 of 3 masters answered\n")
-
-
-# -- watch and bench ---------------------------------------------------------------------------------------------------
-
-
-def test_watch_shows_masters_and_locks(masters, run, decoded):
-    servers = masters(3)
-    with Redlock([server.url for server in servers]).acquire("lock:one", 20_000, fencing=True) as lease:
-        servers[0].admin.set("lock:rest", "left behind", px=20_000)
-        servers[0].admin.set("lock:no end", "not a lock")
-        servers[0].admin.rpush("lock:list", "not a lock")
-        servers[0].admin.set("other", "not asked for", px=20_000)
-        code, facts = decoded(*urls(servers), "watch", "lock:*", "--count=1")
-        assert code == 0
-        assert [each["master"] for each in facts["masters"]] == [place(server) for server in servers]
-        assert [each["error"] for each in facts["masters"]] == [None] * 3
-        one, rest = facts["locks"]
-        assert (one["name"], one["holder"]) == ("lock:one", lease.holder)
-        assert one["masters"] >= 2
-        assert 0 < one["ttl_ms"] <= 20_000
-        assert (rest["name"], rest["holder"], rest["masters"]) == ("lock:rest", None, 1)
-        _, out, _ = run(*urls(servers), "watch", "--count=2", "--interval=10ms")
-        assert out.count("lock:one") == 2
-        assert lease.key.decode() not in out
-
-
-def test_watch_continues_if_one_master_is_down(masters, decoded):
-    servers = masters(3)
-    servers[1].kill()
-    code, facts = decoded(*urls(servers), "watch", "--count=1")
-    assert code == 0
-    assert [each["error"] is None for each in facts["masters"]] == [True, False, True]
-
-
-def test_watch_exits_with_3_without_a_majority(masters, run):
-    servers = masters(1)
-    servers[0].kill()
-    assert run(*urls(servers), "watch", "--count=1")[0] == 3
-
-
-@pytest.mark.parametrize("option", ["watch --count 0", "watch --count -1", "watch --limit 0", "doctor --samples 0"])
-def test_counts_below_1_are_usage_errors(run, option):
-    subcommand, name, number = option.split()
-    code, out, err = run("--redis", "redis://127.0.0.1:1", subcommand, name, number)
-    assert (code, out) == (2, "")
-    assert f"argument {name}: {number}: expected a number from 1" in err
-
-
-def test_watch_escapes_control_characters_in_names(masters, run):
-    (server,) = masters(1)
-    server.admin.set("\x1b[2J\nname", "key", px=20_000)
-    _, out, _ = run(*urls([server]), "watch", "--count=1")
-    assert "\x1b" not in out
-    assert "\\x1b[2J\\nname" in out
-
-
-def test_watch_shows_no_more_locks_than_its_limit(masters, run):
-    (server,) = masters(1)
-    for number in range(30):
-        server.admin.set(f"lock:{number:02}", "key", px=20_000)
-    _, out, _ = run(*urls([server]), "watch", "--count=1", "--limit=10")
-    assert len(re.findall(r"^lock:\d\d ", out, re.MULTILINE)) == 10
-    assert "... and " in out
-
-
-def test_watch_finds_each_lock_on_all_masters_if_there_are_more_than_its_limit(masters, decoded, monkeypatch):
-    monkeypatch.setattr(watch, "BATCH", 10)
-    servers = masters(3)
-    for server in servers:
-        for number in range(100):
-            server.admin.set(f"lock:{number}", "key", px=20_000)
-    _, facts = decoded(*urls(servers), "watch", "--count=1", "--limit=10")
-    assert {each["masters"] for each in facts["locks"]} == {3}
-
-
-def test_bench_measures_and_leaves_no_keys(masters, run, decoded):
-    servers = masters(3)
-    code, facts = decoded(*urls(servers), "bench", "--time=200ms")
-    assert (code, facts["failed"]) == (0, 0)
-    assert facts["rounds"] > 0
-    for step in ("lock", "extend", "unlock", "lock + unlock"):
-        figures = facts["ms"][step]
-        assert 0 < figures["p50"] <= figures["p90"] <= figures["p99"] <= figures["p100"]
-    nothing_left(servers)
-    assert "lock + unlock" in run(*urls(servers), "bench", "--time=100ms")[1]
-
-
-def test_bench_exits_with_3_in_an_outage(masters, run):
-    servers = masters(3)
-    for server in servers[:2]:
-        server.kill()
-    code, out, err = run(*urls(servers), "bench", "--time=100ms")
-    assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the masters answered\n  127.0.0.1:")
 
 
 # -- JSON, files, and options in any position --------------------------------------------------------------------------
@@ -526,7 +283,7 @@ def test_every_subcommand_has_a_help_text(run):
 
 @pytest.mark.check
 def test_every_subcommand_has_a_man_page(run, tmp_path):
-    root = Path(__file__).parents[1]
+    root = Path(__file__).parents[2]
     subprocess.run([sys.executable, root / "docs" / "man.py", tmp_path], check=True)
     for name in parser.subcommands(parser.build()):
         page = re.sub(r"\\(f.|[,/])?", "", (tmp_path / f"redlock-{name}.1").read_text())

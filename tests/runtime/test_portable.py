@@ -3,7 +3,7 @@
 `make test-windows` names real servers in `TEST_MASTERS`. Otherwise the masters are fakeredis servers in threads of this
 process, since no real server runs on Windows. This file uses no fixtures of other files::
 
-    python -m pytest --noconftest tests/test_portable.py
+    python -m pytest --noconftest tests/runtime/test_portable.py
 """
 
 import _thread
@@ -21,7 +21,6 @@ import pytest
 from fakeredis import TcpFakeServer
 
 from redlock import AsyncRedlock, LockContended, LockLost, Redlock
-from support.locks import is_native
 
 TTL = 20_000
 SHORT_TTL = 1000
@@ -65,7 +64,7 @@ def test_the_engine_takes_the_keepalive_options_of_this_system(urls):
     options = {getattr(socket, name): 9 for name in names}
     port = int(urls[0].rpartition(":")[2])
     dlm = Redlock([{"port": port, "socket_keepalive": True, "socket_keepalive_options": options}])
-    assert is_native(dlm)
+    assert not dlm._masters.delegated
     assert dlm.lock("keepalive", TTL)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 pytestmark = pytest.mark.once
 
-WORKER = Path(__file__).parents[1] / "benches" / "worker.py"
+WORKER = Path(__file__).parents[2] / "benches" / "worker.py"
 
 
 @pytest.mark.parametrize("library", ["leases", "leases-asyncio"])

@@ -18,7 +18,7 @@ import pytest
 
 from support.servers import wait_until
 
-SUITE = Path(__file__).parent / "vendor" / "redlock_py"
+SUITE = Path(__file__).parents[1] / "vendor" / "redlock_py"
 PORT = 6379
 
 RUN = """

@@ -666,7 +666,7 @@ def test_arguments_after_the_dashes_belong_to_the_command(masters):
 def crontabs():
     """The crontab lines in the output of `redlock run --help`, and those in docs/cli.md."""
     manual = subprocess.run([*WORDS, "run", "--help"], capture_output=True, text=True, check=True).stdout
-    page = (Path(__file__).parents[1] / "docs" / "cli.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "cli.md").read_text()
     return [
         re.findall(r"^ *(REDLOCK_URLS=)\"(.*)\"\n *(?:\* ){5} *(.+)$", text, re.MULTILINE) for text in (manual, page)
     ]

@@ -11,7 +11,7 @@ import pytest
 
 import redlock
 
-WHEELS = sorted((Path(__file__).parents[1] / "target" / "wheels").glob("*.whl"))
+WHEELS = sorted((Path(__file__).parents[2] / "target" / "wheels").glob("*.whl"))
 MOST = 2_500_000  # bytes, as docs/operating.md promises
 
 pytestmark = [

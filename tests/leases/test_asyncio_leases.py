@@ -1,6 +1,6 @@
 """Leases of `AsyncRedlock`: tasks, cancellation, and blocks that are cancelled when their lease is lost.
 
-`test_both_leases.py` has what `Redlock` has as well.
+`test_both_managers.py` has what `Redlock` has as well.
 """
 
 from __future__ import annotations

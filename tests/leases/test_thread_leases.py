@@ -1,4 +1,4 @@
-"""Leases of `Redlock`: threads, signals, forks and own hooks. `test_both_leases.py` has what asyncio has as well."""
+"""Leases of `Redlock`: threads, signals, forks and own hooks. `test_both_managers.py` has what asyncio has as well."""
 
 from __future__ import annotations
 

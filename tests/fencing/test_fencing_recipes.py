@@ -17,7 +17,7 @@ boto3, moto, database = [
 ]
 pytestmark = pytest.mark.check
 
-DOCUMENT = (Path(__file__).parents[1] / "docs" / "fencing.md").read_text()
+DOCUMENT = (Path(__file__).parents[2] / "docs" / "fencing.md").read_text()
 EARLIER, LATER = 1_789_000_000_000_001, 1_789_000_000_000_002
 
 

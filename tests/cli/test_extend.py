@@ -1,0 +1,40 @@
+"""`redlock extend`."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.command import urls
+
+pytestmark = pytest.mark.once
+
+TTL = "20s"
+
+
+# -- extend ------------------------------------------------------------------------------------------------------------
+
+
+def test_extend_makes_a_lock_last_longer(masters, run):
+    servers = masters(3)
+    _, key, _ = run(*urls(servers), "lock", "r", "5s")
+    key = key.strip()
+    assert run(*urls(servers), "extend", "r", key, "1h") == (0, "", "ok\n")
+    assert sum(server.admin.pttl("r") > 3_000_000 for server in servers) >= 2
+    run(*urls(servers), "unlock", "r", key)
+    assert run(*urls(servers), "extend", "r", key, "1h") == (1, "", "failed: it is not held any more\n")
+
+
+def test_extend_exits_with_1_if_another_client_holds_the_lock(masters, run):
+    servers = masters(1)
+    run(*urls(servers), "lock", "r", TTL)
+    assert run(*urls(servers), "extend", "r", "wrong", "1h") == (1, "", "failed: others hold it\n")
+
+
+def test_extend_exits_with_3_in_an_outage(masters, run):
+    servers = masters(3)
+    _, key, _ = run(*urls(servers), "lock", "r", TTL)
+    for server in servers[:2]:
+        server.kill()
+    code, out, err = run(*urls(servers), "extend", "r", key.strip(), "1h")
+    assert (code, out) == (3, "")
+    assert err.startswith("error: no majority of the masters answered\n")

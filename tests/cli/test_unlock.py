@@ -1,0 +1,48 @@
+"""`redlock unlock --force`."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+
+from support.command import command, urls
+from support.locks import held, nothing_left
+
+pytestmark = pytest.mark.once
+
+TTL = "20s"
+
+
+# -- unlock --force ----------------------------------------------------------------------------------------------------
+
+
+def test_unlock_with_force_needs_no_key(masters, run):
+    servers = masters(3)
+    run(*urls(servers), "lock", "r", TTL)
+    assert run(*urls(servers), "unlock", "--force", "r") == (0, "", "ok\n")
+    nothing_left(servers)
+    assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no master had this lock\n")
+
+
+@pytest.mark.parametrize("answer, code, end", [("y", 0, "ok\n"), ("", 1, "failed\n")])
+def test_unlock_with_force_asks_first_on_a_terminal(masters, run, monkeypatch, answer, code, end):
+    servers = masters(3)
+    run(*urls(servers), "lock", "r", TTL, "--owner=worker-7")
+    terminal = io.StringIO(f"{answer}\n")
+    terminal.isatty = lambda: True
+    monkeypatch.setattr("sys.stdin", terminal)
+    found, out, err = run(*urls(servers), "unlock", "--force", "r")
+    assert (found, out) == (code, "")
+    assert err.startswith("r: held by worker-7, ")
+    assert err.endswith(f"\nRelease r? [y/N] {end}")
+    assert any(held(servers)) == bool(code)
+
+
+def test_unlock_with_force_wakes_a_waiting_client(masters, run):
+    servers = masters(3)
+    run(*urls(servers), "lock", "r", "1h")
+    with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=3600000") as waiting:
+        assert waiting.stderr.readline() == "r: others hold it; waiting\n"
+        assert run(*urls(servers), "unlock", "--force", "r")[0] == 0
+        assert waiting.wait(timeout=60) == 0

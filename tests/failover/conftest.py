@@ -1,0 +1,67 @@
+"""Fixtures of several files."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.scripted import address_of
+from support.tls import TlsFront
+from support.topology import Cluster, Watched
+
+
+@pytest.fixture(scope="module")
+def watched_by_kind():
+    groups = {}
+    yield groups
+    for group in groups.values():
+        group.stop()
+
+
+@pytest.fixture
+def watched(watched_by_kind, kind):
+    """A healthy master, its replica and three sentinels. The next test uses them too, so leave all of them running."""
+    group = watched_by_kind.get(kind) or watched_by_kind.setdefault(kind, Watched(kind))
+    group.wait_for_calm()
+    group.master.admin.flushall()
+    return group
+
+
+@pytest.fixture(scope="module")
+def clusters_by_kind():
+    clusters = {}
+    yield clusters
+    for cluster in clusters.values():
+        cluster.stop()
+
+
+@pytest.fixture
+def cluster(clusters_by_kind, kind):
+    """A cluster of three shards. The next test uses it too, so leave all nodes running."""
+    cluster = clusters_by_kind.get(kind) or clusters_by_kind.setdefault(kind, Cluster(kind))
+    for node in cluster.nodes:
+        node.admin.flushall()
+    return cluster
+
+
+@pytest.fixture
+def encrypted(authority):
+    """Puts TLS in front of a server."""
+    fronts = []
+
+    def put(server):
+        fronts.append(TlsFront(server, authority.server))
+        return fronts[-1]
+
+    yield put
+    for front in fronts:
+        front.stop()
+
+
+@pytest.fixture
+def naming(scripted):
+    """Starts a scripted sentinel that always names this server as the master, even if it is not."""
+
+    def start(*server):
+        return scripted(lambda command: address_of(*server) if command.name == "SENTINEL" else None)
+
+    return start

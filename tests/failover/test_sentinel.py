@@ -1,0 +1,332 @@
+"""A master behind sentinels, on real servers."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+import pytest
+import redis
+from redis.sentinel import Sentinel as RedisPySentinel
+
+from redlock import Lock, Redlock
+from support.faces import asyncio_face
+from support.locks import PROMPT, TTL, held, manager
+from support.proxy import Mode
+from support.scripted import NIL, OK, Act, address_of
+from support.servers import Server, wait_until
+from support.topology import SERVICE, Sentinel, Watched
+
+pytestmark = pytest.mark.once
+
+PATIENT = {"retry_count": 400, "retry_delay": 0.05}  # longer than a failover, which takes some seconds, but bounded
+
+
+def sentinel_url(*sentinels, service=SERVICE, query=""):
+    return f"redis+sentinel://{','.join(f'{each.host}:{each.port}' for each in sentinels)}/{service}{query}"
+
+
+# -- sentinels: where the master is ------------------------------------------------------------------------------------
+
+
+def test_a_lock_is_on_the_master_that_the_sentinels_name(watched):
+    dlm = manager([watched])
+    lock = dlm.lock("r", TTL)
+    assert watched.master.get("r") == lock.key
+    assert manager([watched]).lock("r", TTL) is False
+    dlm.unlock(lock)
+    assert watched.master.get("r") is None
+
+
+def test_sentinels_are_not_contacted_before_the_first_lock(naming, masters):
+    (server,) = masters(1)
+    sentinel = naming(server)
+    dlm = Redlock([sentinel_url(sentinel)])
+    assert isinstance(dlm.servers[0], redis.Redis)
+    assert sentinel.connections == 0
+    assert dlm.lock("r", TTL)
+
+
+def test_servers_contains_a_redis_py_client_for_a_sentinel_service(watched):
+    dlm = manager([watched])
+    lock = dlm.lock("r", TTL)
+    assert dlm.servers[0].get("r") == lock.key
+
+
+@pytest.mark.every_kind
+def test_a_sentinel_is_not_asked_for_each_lock(watched, through):
+    sentinel = through(watched.sentinels[0])
+    dlm = Redlock([sentinel_url(sentinel)])
+    assert all(dlm.lock(number, TTL) for number in range(100))
+    assert sum(link.sent.count(b"SENTINEL") for link in sentinel.links) < 50
+
+
+@pytest.mark.parametrize("sentinel_can", ["announce", "not subscribe", "not speak RESP3"])
+def test_the_grant_of_a_master_that_was_replaced_meanwhile_does_not_count(scripted, masters, sentinel_can):
+    def script(command):
+        if command.name == "HELLO" and sentinel_can == "not speak RESP3":
+            return b"-ERR unknown command 'HELLO'\r\n"
+        if command.name == "SUBSCRIBE" and sentinel_can == "announce":
+            return b">3\r\n+subscribe\r\n+%b\r\n:1\r\n" % command.words[1]
+        if command.name != "SENTINEL":
+            return None
+        message = b">3\r\n+message\r\n++switch-master\r\n+main\r\n" if sentinel_can == "announce" else b""
+        return address_of(new) if old.get("r") else address_of(old) + message
+
+    old, new = masters(2)
+    lock = Redlock([sentinel_url(scripted(script))], 1).lock("r", TTL)
+    assert new.get("r") == lock.key
+
+
+def test_a_master_has_a_vote_only_while_a_sentinel_answers(watched, through):
+    first, second = map(through, watched.sentinels[:2])
+    dlm = Redlock([sentinel_url(first, second)])
+    assert dlm.lock("a", TTL)
+    first.mode = Mode.SWALLOW
+    time.sleep(0.3)
+    assert dlm.lock("b", TTL)
+    second.stop()
+    time.sleep(0.3)
+    assert dlm.lock("c", TTL) is False
+    assert watched.master.get("c") is None
+
+
+def test_a_sentinel_that_names_a_replica_is_ignored(naming, watched):
+    """A replica must not grant locks. A sentinel names one if it missed a failover or the master's demotion."""
+    behind, right = naming(watched.replica), naming(watched.master)
+    lock = Redlock([sentinel_url(behind, right)], 1).lock("r", TTL)
+    assert watched.master.get("r") == lock.key
+    assert behind.named("SENTINEL")
+
+
+def test_a_service_has_no_vote_if_all_its_sentinels_name_a_replica(naming, watched, caplog):
+    assert Redlock([sentinel_url(naming(watched.replica))], 1).lock("r", TTL) is False
+    assert "is a replica, not a master" in caplog.text
+
+
+@pytest.mark.parametrize("fault", [Act.SILENCE, Act.CLOSE, NIL, b"-ERR no\r\n", b"*1\r\n$1\r\nx\r\n", b"*0\r\n"])
+def test_the_next_sentinel_is_asked_when_one_gives_no_usable_answer(scripted, naming, masters, fault):
+    (server,) = masters(1)
+    bad = scripted(lambda command: fault if command.name == "SENTINEL" else None)
+    dlm = Redlock([sentinel_url(bad, naming(server))], 3, 0.02)
+    assert dlm.lock("r", TTL)
+    assert bad.named("SENTINEL")
+
+
+def test_the_next_sentinel_is_asked_when_one_is_dead(spawn, naming, masters):
+    (server,) = masters(1)
+    dead = spawn()
+    dead.kill()
+    assert Redlock([sentinel_url(dead, naming(server))], 1).lock("r", TTL)
+
+
+def test_hung_sentinels_delay_a_lock_only_briefly(masters, watched):
+    """All sentinels of a service share one deadline. The other masters decide without the service."""
+    servers = masters(2)
+    for sentinel in watched.sentinels:
+        sentinel.freeze()
+    try:
+        start = time.monotonic()
+        lock = manager([watched, *servers]).lock("r", TTL)
+        alone = manager([watched], retry_count=1).lock("r", TTL)
+        assert time.monotonic() - start < PROMPT
+    finally:
+        for sentinel in watched.sentinels:
+            sentinel.thaw()
+    assert isinstance(lock, Lock)
+    assert alone is False
+
+
+@pytest.mark.parametrize(
+    "answer, text",
+    [(NIL, f'knows no master called "{SERVICE}"'), (None, "does not name a master"), (OK, "names no address")],
+)
+def test_an_unusable_answer_of_a_sentinel_is_logged_with_its_address(scripted, caplog, answer, text):
+    sentinel = scripted(lambda command: answer if command.name == "SENTINEL" else None)
+    assert Redlock([sentinel_url(sentinel)], 1).lock("r", TTL) is False
+    assert f"sentinel {sentinel.host}:{sentinel.port} {text}" in caplog.text
+
+
+def test_a_sentinel_behind_a_plain_url_is_not_accepted_as_a_master(watched, caplog):
+    assert manager(watched.sentinels[:1], retry_count=1).lock("r", TTL) is False
+    assert "is a sentinel, not a Redis master" in caplog.text
+
+
+# -- sentinels: the login ----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def guarded(kind):
+    """A master with one password, and its sentinel with another."""
+    master = Server(kind, password="canary-master")
+    sentinel = None
+    try:
+        sentinel = Sentinel(kind, master, 1, "canary-sentinel")
+        yield master, sentinel
+    finally:
+        master.stop()
+        if sentinel:
+            sentinel.stop()
+
+
+@pytest.mark.every_kind
+def test_master_and_sentinels_can_have_different_passwords(guarded):
+    master, sentinel = guarded
+    place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
+    dlm = Redlock([f"redis+sentinel://:canary-master@{place}?sentinel_password=canary-sentinel"], 1)
+    lock = dlm.lock("r", TTL)
+    assert master.get("r") == lock.key
+    assert dlm.servers[0].get("r") == lock.key  # redis-py's client has both passwords, too
+
+
+@pytest.mark.parametrize(
+    "password, sentinel_password",
+    [("canary-master", "canary-wrong"), ("canary-wrong", "canary-sentinel"), ("canary-master", "")],
+)
+def test_a_wrong_master_or_sentinel_login_is_logged_without_the_password(guarded, caplog, password, sentinel_password):
+    _, sentinel = guarded
+    place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
+    dlm = Redlock([f"redis+sentinel://:{password}@{place}?sentinel_password={sentinel_password}"], 1)
+    assert dlm.lock("r", TTL) is False
+    assert [record.levelno for record in caplog.records][:1] == [logging.ERROR]
+    assert "canary" not in caplog.text + repr(dlm.servers) + repr(dlm.__dict__)
+
+
+def test_the_masters_login_is_not_sent_to_the_sentinels(naming, masters):
+    (server,) = masters(1)
+    sentinel = naming(server)
+    place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
+    Redlock([f"redis+sentinel://user:canary-master@{place}"], 1).lock("r", TTL)
+    assert sentinel.named("SENTINEL")
+    assert not any(b"canary-master" in word for command in sentinel.commands for word in command.words)
+
+
+# -- sentinels: the URL ------------------------------------------------------------------------------------------------
+
+
+def test_a_sentinel_url_accepts_the_options_of_redis_py(naming, spawn):
+    server = spawn(password="secret")
+    sentinel = naming(server)
+    query = "?client_name=locks&protocol=2&socket_timeout=0.4&socket_connect_timeout=0.4&socket_keepalive=yes"
+    url = f"redis+sentinel://default:secret@{sentinel.host}:{sentinel.port}/{SERVICE}/3{query}"
+    dlm = Redlock([url])
+    lock = dlm.lock("r", TTL)
+    assert server.client(db=3).get("r") == lock.key
+    ours = [client for client in server.connections() if client["name"] == "locks"]
+    assert [(client["db"], client.get("resp", "2")) for client in ours] == [("3", "2")]
+
+
+def test_tls_is_used_for_the_master_and_for_the_sentinels(naming, masters, encrypted, authority):
+    (server,) = masters(1)
+    master = encrypted(server)
+    sentinel = encrypted(naming(master))
+    url = f"rediss+sentinel://{sentinel.host}:{sentinel.port}/{SERVICE}"
+    lock = Redlock([f"{url}?ssl_ca_certs={authority.ca}"]).lock("r", TTL)
+    assert server.get("r") == lock.key
+    assert Redlock([url], 1).lock("other", TTL) is False  # the authority is not trusted by default
+
+
+def test_the_log_names_a_service_together_with_its_sentinels(caplog, naming, spawn):
+    server = spawn()
+    sentinel = naming(server)
+    server.kill()
+    assert Redlock([sentinel_url(sentinel, query="/2")], 1).lock("r", TTL) is False
+    assert f"master sentinel({SERVICE})@{sentinel.host}:{sentinel.port}/2 gives no vote" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis+sentinel://",
+        "redis+sentinel:///main",
+        "redis+sentinel://host:1",
+        "redis+sentinel://host:1/",
+        "redis+sentinel://host:1,/main",
+        "redis+sentinel://:1/main",
+        "redis+sentinel://host:port/main",
+        "redis+sentinel://host:99999/main",
+        "redis+sentinel://host:0/main/x",
+        "redis+sentinel://host:1/main/one",
+        "redis+sentinel://host:1/main/-1",
+        "redis+sentinel://host:1/main?no_such_option=1",
+        "redis+sentinel://host:1/main?ssl_cert_reqs=none",
+    ],
+)
+def test_an_invalid_sentinel_url_raises_a_warning(url):
+    with pytest.raises(Warning):
+        Redlock([url])
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "rediss+sentinel://:canary@host:1/main?ssl_cert_reqs=canary",
+        "redis+sentinel://user:canary@host:1/main/x",
+    ],
+)
+def test_the_warning_for_an_invalid_sentinel_url_contains_no_password(url):
+    with pytest.raises(Warning) as caught:
+        Redlock([url])
+    assert "canary" not in repr(caught.value)
+
+
+def test_listing_the_same_sentinel_service_twice_raises_a_warning():
+    url = "redis+sentinel://a:1,b:2/main"
+    with pytest.raises(Warning, match="listed twice"):
+        Redlock([url, url, "redis://localhost:1"])
+    Redlock([url, "redis+sentinel://a:1,b:2/other"])
+
+
+# -- sentinels: failover -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.every_kind
+def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, through):
+    old, deaf = watched.master, through(watched.sentinels[1])
+    with asyncio_face("asyncio") as amanager:
+        releasing = Redlock([sentinel_url(watched.sentinels[2])])
+        managers = [manager([watched], retry_count=1), amanager([watched]), Redlock([sentinel_url(deaf)])]
+        assert all(dlm.lock(number, TTL) for number, dlm in enumerate(managers))
+        before = releasing.lock("before", TTL)
+        wait_until(lambda: watched.replica.get("before"))
+        deaf.forget()
+        watched.failover()
+        time.sleep(0.25)  # the window of a client that misses the announcement
+        for number, dlm in enumerate(managers):
+            lock = dlm.lock(f"r{number}", TTL)
+            assert held([watched.master, old], f"r{number}") == [lock.key, None]
+        releasing.unlock(before)
+        assert watched.master.get("before") is None
+
+
+def test_locks_follow_a_failover_after_the_master_was_killed(kind):
+    watched = Watched(kind)
+    try:
+        old, dlm = watched.master, Redlock([watched.url], **PATIENT)
+        theirs = Redlock([RedisPySentinel(watched.places).master_for(SERVICE)], **PATIENT)
+        for each in (dlm, theirs):
+            assert each.lock(f"before-{id(each)}", TTL)
+        old.kill()
+        lock = dlm.lock("r", TTL)
+        watched.wait_for_master(next(server for server in watched.servers if server is not old))
+        assert watched.master.get("r") == lock.key
+        dlm.unlock(lock)
+        assert watched.master.get("r") is None
+        lock = theirs.lock("r", TTL)
+        assert watched.master.get("r") == lock.key
+    finally:
+        watched.stop()
+
+
+def test_a_failover_can_lose_a_lock_unless_other_masters_hold_it_too(watched, masters):
+    """Replication is asynchronous, so a promoted replica may lack the key. The test deletes it to cause this."""
+    servers = masters(2)
+    alone, amid = manager([watched]), manager([watched, *servers])
+    assert alone.lock("alone", TTL)
+    amid.unlock(amid.lock("amid", TTL))  # connects to all three masters, so that the next lock asks all three
+    assert amid.lock("amid", TTL)
+    wait_until(lambda: all(server.get("amid") for server in (*servers, watched.replica)))
+    watched.failover()
+    watched.master.admin.delete("alone", "amid")
+    assert manager([watched], retry_count=1).lock("alone", TTL)  # a second holder
+    assert manager([watched, *servers], retry_count=1).lock("amid", TTL) is False
