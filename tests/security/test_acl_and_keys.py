@@ -325,8 +325,9 @@ def expected_denials(kind, rights):
 
 
 @pytest.mark.every_kind
-def test_the_documented_rights_suffice_for_leases(masters, kind, said):
+def test_the_documented_rights_suffice_for_leases(masters, kind, caplog):
     """A client can wait, be woken, extend and look. Only Valkey's DELIFEQ, a cheaper way to release, is denied."""
+    caplog.set_level(logging.INFO)
     (rights,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", DOCUMENT)
     (server,) = masters(1)
     dlm = rights_user(server, rights)
@@ -338,7 +339,7 @@ def test_the_documented_rights_suffice_for_leases(masters, kind, said):
         assert dlm.locked("lock:a")
         lease.release()
         other.result().release()
-    assert said() == ""
+    assert caplog.text == ""
     Redlock([url_of(server)], 1, restart_guard=True, clock_guard=True).lock("lock:b", TTL)
     assert set(denied(server)) <= ({"delifeq"} if kind is ServerKind.VALKEY91 else set())
 
