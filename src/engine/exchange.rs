@@ -8,7 +8,7 @@ use redis::{Cmd, Value};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
-use crate::wire::claim::Claim;
+use crate::wire::claim::{Claim, MasterEvent};
 use crate::wire::fence;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
 
@@ -128,18 +128,18 @@ pub(super) async fn release_unawaited(master: Arc<Master>, claim: Arc<Claim>, in
         for_all_resources(&claim.resources, |resource| release_resource(resource, &master, &claim, index)).await;
     master.log_answer("release", &claim, answers.as_ref().map(|_| format_args!("done")));
     answers?;
-    claim.note_released(index);
+    claim.apply_at(index, MasterEvent::Released);
     Ok(())
 }
 
 async fn release_resource(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Result<Release, Error> {
     let exchange = |connection: Connection| {
         connection.note_release(claim);
-        claim.note_release_sent(index);
+        claim.apply_at(index, MasterEvent::ReleaseSent);
         let release = connection.capabilities().compare_command.release_in_full(&claim.script, resource, &claim.key);
         async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
     };
-    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.is_superseded()).await?.reply?)
+    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.status().is_superseded).await?.reply?)
 }
 
 #[cfg(test)]

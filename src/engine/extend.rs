@@ -20,7 +20,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::Handle;
-use crate::wire::claim::{Claim, Decision};
+use crate::wire::claim::{Claim, LockEvent, MasterEvent};
 use crate::wire::script::{self, Extension};
 
 /// A request to extend a lock.
@@ -92,7 +92,7 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let is_in_time = request.valid_until.is_none_or(|until| masters.handle().now() < until);
     let verdict = if is_in_time { fanout.verdict() } else { Verdict::Denied };
     if verdict == Verdict::Granted {
-        claim.extend_until(expires_at);
+        claim.apply(LockEvent::Extended(expires_at));
         fanout.take_all().now_or_never(); // a master that has answered is owed nothing
         masters.await_connecting(&mut fanout, request.ttl_ms).await;
     } else {
@@ -107,7 +107,7 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
         return Err(answers);
     };
     debug!("extend {claim}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
-    claim.confirm(now, expires_at);
+    claim.apply(LockEvent::Confirmed(now, expires_at));
     Ok(Extended { validity_ms, expires_at, claim, answers })
 }
 
@@ -175,10 +175,10 @@ fn close(
 fn debt(request: &Request, claim: &Arc<Claim>, master: usize, answer: &Answer) -> Option<Debt> {
     let is_lost = *answer == Ok(Extension::Absent);
     match answer {
-        Ok(Extension::Absent) => claim.lost_at(master),
-        Err(error) if *error != Error::Withdrawn => claim.note_unknown(master),
+        Ok(Extension::Absent) => claim.apply_at(master, MasterEvent::Missing),
+        Err(error) if *error != Error::Withdrawn => claim.apply_at(master, MasterEvent::Unconfirmed),
         _ => return None,
-    }
+    };
     // If the lock may have expired before, no master gets it again. A master that still has it keeps it.
     let kind = match request.valid_until {
         Some(_) => DebtKind::Lock(None),
@@ -186,7 +186,7 @@ fn debt(request: &Request, claim: &Arc<Claim>, master: usize, answer: &Answer) -
         None => DebtKind::Extension,
     };
     let drift = Duration::from_millis(request.drift_ms);
-    Some(Debt { claim: Arc::clone(claim), master, kind, is_sent: !is_lost, until: claim.until()?, drift })
+    Some(Debt { claim: Arc::clone(claim), master, kind, is_sent: !is_lost, until: claim.status().until?, drift })
 }
 
 /// One attempt to extend a lock on all masters.
@@ -204,7 +204,7 @@ struct Attempt {
 impl Attempt {
     fn new(masters: &Masters, claim: &Arc<Claim>, request: &Request, deadline: Instant) -> Self {
         let Request { ttl_ms, fixed_ttl_ms, .. } = *request;
-        let (handle, was_released) = (masters.handle().clone(), claim.has_release_begun());
+        let (handle, was_released) = (masters.handle().clone(), claim.status().is_releasing());
         Self {
             claim: Arc::clone(claim),
             ttl_ms,
@@ -220,7 +220,7 @@ impl Attempt {
     fn is_still_needed(&self) -> bool {
         self.handle.now() < self.deadline
             && !self.has_failed.load(Ordering::Relaxed)
-            && (self.was_released || !self.claim.has_release_begun())
+            && (self.was_released || !self.claim.status().is_releasing())
     }
 
     /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer.
@@ -235,12 +235,11 @@ impl Attempt {
         let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
         master.log_answer("extend", &self.claim, answer.as_ref());
         if answer != Ok(Extension::Extended) {
-            self.claim.note_unknown(index);
+            self.claim.apply_at(index, MasterEvent::Unconfirmed);
             return answer;
         }
-        self.claim.note_at(index);
         // If a release is on its way to this master, it will lose the lock.
-        if self.claim.decide(index, Decision::Counted) { answer } else { Err(Error::Withdrawn) }
+        if self.claim.apply_at(index, MasterEvent::Extended) { answer } else { Err(Error::Withdrawn) }
     }
 
     async fn ask_for(&self, resource: &[u8], master: &Master) -> Answer {
@@ -314,7 +313,7 @@ mod tests {
     fn a_master_that_did_not_extend_the_lock_is_owed_something() {
         let now = Instant::from_zero(Duration::from_secs(1));
         let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
-        claim.confirm(now, now.after(Duration::from_secs(1)));
+        claim.apply(LockEvent::Confirmed(now, now.after(Duration::from_secs(1))));
         let owed = |valid_until, answer: Answer| {
             let request = Request {
                 claim: Arc::clone(&claim),
@@ -324,9 +323,9 @@ mod tests {
                 valid_until,
                 fixed_ttl_ms: None,
             };
-            claim.note_at(1);
+            claim.apply_at(1, MasterEvent::Found);
             let debt = debt(&request, &claim, 1, &answer).map(|debt| (debt.kind, debt.is_sent));
-            (debt, claim.is_at(1))
+            (debt, claim.at(1).has_lock())
         };
         for (answer, of_known_lock, of_key) in [
             (Ok(Absent), (Some((DebtKind::Lock(None), false)), false), (None, false)),

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::master::Master;
 use crate::runtime::lock;
-use crate::wire::claim::Claim;
+use crate::wire::claim::{Claim, LockEvent, MasterEvent};
 
 /// The shortest time between two reads of the answers in sessions that no caller uses. Each read goes through all of
 /// these sessions, so all debts share it. A debt waits this long for what a read has found.
@@ -51,7 +51,7 @@ impl Debt {
     /// Until when the debt exists. A lock is owed for as long as its holder may rely on it.
     pub(super) fn until(&self) -> Instant {
         match self.kind {
-            DebtKind::Lock(_) | DebtKind::Extension => self.claim.until().unwrap_or(self.until),
+            DebtKind::Lock(_) | DebtKind::Extension => self.claim.status().until.unwrap_or(self.until),
             DebtKind::Release => self.until,
         }
     }
@@ -68,15 +68,19 @@ impl Debt {
 
     /// Whether this must be done before the process ends: it is a lock that is held, or a release that was not sent.
     fn is_pending(&self) -> bool {
-        if self.kind == DebtKind::Release { !self.is_sent } else { !self.claim.is_over() }
+        if self.kind == DebtKind::Release { !self.is_sent } else { !self.claim.status().is_over() }
     }
 
     pub(super) fn is_settled(&self, now: Instant) -> bool {
         now >= self.until()
-            || self.claim.is_superseded()
+            || self.claim.status().is_superseded
             || match self.kind {
-                DebtKind::Lock(_) | DebtKind::Extension => self.claim.is_over() || self.claim.is_at(self.master),
-                DebtKind::Release => self.claim.is_released_at(self.master) || self.claim.cannot_be_at(self.master),
+                DebtKind::Lock(_) | DebtKind::Extension => {
+                    self.claim.status().is_over() || self.claim.at(self.master).has_lock()
+                }
+                DebtKind::Release => {
+                    self.claim.at(self.master).is_released() || self.claim.at(self.master).is_untouched
+                }
             }
     }
 }
@@ -131,7 +135,8 @@ pub(super) struct Unfinished {
 impl Ledger {
     /// Removes the locks that have ended. Called now and then, since it looks at all of them.
     fn tidy(&mut self, now: Instant) {
-        let goes_on = |claim: &Claim| !claim.is_over() && claim.until().is_some_and(|until| now < until);
+        let goes_on =
+            |claim: &Claim| !claim.status().is_over() && claim.status().until.is_some_and(|until| now < until);
         self.claims.retain(|_, claims| {
             claims.retain(|(claim, count)| *count > 0 || goes_on(claim));
             !claims.is_empty()
@@ -143,7 +148,7 @@ impl Unfinished {
     /// Notes that the master has what it was owed.
     pub(super) fn stop_owing(&mut self) {
         if let Some(master) = self.gets.take() {
-            self.claim.stop_owing(master);
+            self.claim.apply_at(master, MasterEvent::RepairEnded);
         }
     }
 }
@@ -157,7 +162,7 @@ impl Drop for Unfinished {
         let Some(claims) = ledger.claims.get_mut(&self.claim.key) else { return };
         if let Some(place) = claims.iter().position(|(claim, _)| Arc::ptr_eq(claim, &self.claim)) {
             claims[place].1 -= 1;
-            if claims[place].1 == 0 && !self.claim.is_withdrawn() {
+            if claims[place].1 == 0 && !self.claim.status().has_withdrawal {
                 claims.swap_remove(place);
             }
         }
@@ -204,7 +209,9 @@ impl Owed {
     pub fn supersede(&self, another: &Claim) {
         let mut ledger = lock(&self.ledger);
         let Some(claims) = ledger.claims.get_mut(&another.key) else { return };
-        claims.extract_if(.., |(claim, _)| claim.meets(another)).for_each(|(claim, _)| claim.supersede());
+        claims
+            .extract_if(.., |(claim, _)| claim.meets(another))
+            .for_each(|(claim, _)| claim.apply(LockEvent::Superseded));
         if claims.is_empty() {
             ledger.claims.remove(&another.key);
         }
@@ -238,7 +245,9 @@ impl Owed {
     pub(super) fn add(self: &Arc<Self>, mut debts: Vec<Debt>, now: Instant) -> bool {
         // If the master is already owed this lock, one debt is enough: the master gets the lock for the time that is
         // left then.
-        debts.retain(|debt| debt.kind == DebtKind::Release || debt.claim.owe(debt.master));
+        debts.retain(|debt| {
+            debt.kind == DebtKind::Release || debt.claim.apply_at(debt.master, MasterEvent::RepairQueued)
+        });
         if debts.is_empty() {
             return false;
         }
@@ -322,13 +331,12 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::wire::claim::Decision;
 
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
 
     fn claim(key: &str) -> Arc<Claim> {
         let claim = Claim::new(vec![b"name".to_vec()], key.as_bytes().to_vec(), Arc::default());
-        claim.confirm(START, START.after(Duration::from_secs(1)));
+        claim.apply(LockEvent::Confirmed(START, START.after(Duration::from_secs(1))));
         Arc::new(claim)
     }
 
@@ -347,11 +355,11 @@ mod tests {
     fn a_lock_stays_known_while_a_release_is_on_its_way_to_a_master() {
         let (owed, claims) = (Arc::new(Owed::default()), ["released", "held"].map(claim));
         for claim in &claims {
-            assert!(claim.decide(1, Decision::Withdrawn));
+            assert!(claim.apply_at(1, MasterEvent::Withdrawn));
             drop(owed.unfinished(claim, START));
             assert!(owed.known(claim).is_some());
         }
-        claims[0].begin_release();
+        claims[0].apply(LockEvent::ReleaseBegun);
         lock(&owed.ledger).tidy(START);
         assert!(owed.known(&claims[0]).is_none() && owed.known(&claims[1]).is_some());
         lock(&owed.ledger).tidy(START.after(Duration::from_secs(2)));
@@ -422,7 +430,7 @@ mod tests {
             owed.add(debt(&claim, kind, is_sent), START);
             assert_eq!(owed.pending().len(), pending);
         }
-        claim.begin_release();
+        claim.apply(LockEvent::ReleaseBegun);
         assert_eq!(owed.pending().len(), 2);
         drop(owed.take());
         assert!(owed.pending().is_empty());
@@ -434,18 +442,22 @@ mod tests {
         let (held, gone) = (START, START.after(Duration::from_secs(2)));
         for kind in [DebtKind::Lock(None), DebtKind::Extension] {
             assert!(!at(kind).is_settled(held) && at(kind).is_settled(gone));
-            for settle in [Claim::begin_release, Claim::supersede, |claim: &Claim| claim.note_at(1)] {
+            for settle in [
+                |claim: &Claim| claim.apply(LockEvent::ReleaseBegun),
+                |claim: &Claim| claim.apply(LockEvent::Superseded),
+                |claim: &Claim| _ = claim.apply_at(1, MasterEvent::Found),
+            ] {
                 let debt = at(kind);
                 settle(&debt.claim);
                 assert!(debt.is_settled(held));
             }
         }
         let release = at(DebtKind::Release);
-        release.claim.sent_to(1);
-        release.claim.note_at(1);
-        release.claim.begin_release();
+        release.claim.apply_at(1, MasterEvent::Sent);
+        release.claim.apply_at(1, MasterEvent::Found);
+        release.claim.apply(LockEvent::ReleaseBegun);
         assert!(!release.is_settled(gone) && release.is_settled(START.after(Duration::from_secs(9))));
-        release.claim.note_released(1);
+        release.claim.apply_at(1, MasterEvent::Released);
         assert!(release.is_settled(held));
     }
 
@@ -455,8 +467,8 @@ mod tests {
         let (last, other) = (claim("key"), claim("other"));
         let _unfinished = [&last, &other].map(|claim| owed.unfinished(claim, START));
         owed.supersede(&claim("key"));
-        assert!(last.is_superseded() && owed.known(&last).is_none());
-        assert!(!other.is_superseded() && owed.known(&other).is_some());
+        assert!(last.status().is_superseded && owed.known(&last).is_none());
+        assert!(!other.status().is_superseded && owed.known(&other).is_some());
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! Releases a lock: compare and delete on every master.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -17,7 +19,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::Claim;
+use crate::wire::claim::{Claim, LockEvent, MasterEvent};
 use crate::wire::script::{self, CompareAndDelete, Release};
 
 /// What one master answered to a release.
@@ -42,12 +44,7 @@ pub enum ReleaseMode {
 /// Measured by the benchmark `distant`: without this limit, a lock and its release take 1.4 times as long.
 const NEAR_FACTOR: u32 = 8;
 
-/// The pause between two checks whether a master has confirmed a release to another session. A caller waits for it.
-const CONFIRMED_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The pause between two checks whether another session has sent a release, and how long the caller waits for that at
-/// most. The process may end right after the release.
-const SENT_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Releases `claim` on every master. Returns when a quorum has confirmed it.
@@ -75,18 +72,18 @@ pub async fn release_and_verify(masters: &Masters, claim: &Arc<Claim>, quorum: u
 
 async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl Fn(&[Answer]) -> bool) -> Vec<Answer> {
     let claim = &masters.known(claim);
-    claim.begin_release();
+    claim.apply(LockEvent::ReleaseBegun);
     let quorum = quorum::majority(masters.len());
     let (needs_suspects, awaited) = (masters.needs_suspects(quorum), masters.awaited(quorum));
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
     let elsewhere: Vec<_> =
-        (0..masters.len()).filter(|&index| claim.unanswered_at(index) > masters[index].unanswered(claim)).collect();
+        (0..masters.len()).filter(|&index| claim.at(index).unanswered > masters[index].unanswered(claim)).collect();
     owe_releases(masters, claim, elsewhere.iter().copied(), false);
-    let left = claim.until().map_or(Duration::MAX, |until| until.since(masters.handle().now()));
+    let left = claim.status().until.map_or(Duration::MAX, |until| until.since(masters.handle().now()));
     let answers = release_where(masters, claim, quorum::STALL_TIMEOUT.min(left / 2), is_decided, |index, master| {
         if elsewhere.contains(&index) && master.unanswered(claim) == 0 {
             ReleaseMode::OtherSession
-        } else if claim.cannot_be_at(index) {
+        } else if claim.at(index).is_untouched {
             ReleaseMode::Skip
         } else if !awaited[index] || (master.is_hung() && !needs_suspects) {
             // The master may be back at any moment, with the key. One refused connection costs less than a lock without
@@ -98,15 +95,24 @@ async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl F
     })
     .await;
     owe_releases(masters, claim, unconfirmed(&answers).filter(|index| !elsewhere.contains(index)), true);
-    if !elsewhere.is_empty() {
-        let sent = async {
-            while !elsewhere.iter().all(|&index| claim.is_release_sent(index)) {
-                masters.handle().sleep(SENT_CHECK_INTERVAL).await;
-            }
-        };
+    let is_sent = || elsewhere.iter().all(|&index| claim.at(index).is_release_sent);
+    if !is_sent() {
+        let sent = poll_fn(|_| if is_sent() { Poll::Ready(()) } else { Poll::Pending });
+        let sent = with_other_sessions(claim, masters.handle(), sent);
         select(pin!(sent), masters.handle().sleep(SEND_TIMEOUT)).await;
     }
     answers
+}
+
+/// Waits for `condition`, which is checked again whenever another session makes progress with the release.
+async fn with_other_sessions(claim: &Claim, handle: &Handle, condition: impl Future<Output = ()>) {
+    let progress = async {
+        loop {
+            claim.release_progress().await;
+        }
+    };
+    // `select` polls in this order, so no progress after a check is missed.
+    select(pin!(handle.woken_by_others(progress)), pin!(condition)).await;
 }
 
 /// Why a release failed. Returns `None` if a master still had the lock and a quorum no longer has it.
@@ -185,15 +191,13 @@ pub(super) async fn release_where(
         select(pin!(fanout.take_until(is_over)), handle.sleep(stall_timeout)).await;
     }
     let is_confirmed = |fanout: &Fanout<Release>| {
-        let elsewhere = elsewhere.iter().filter(|&&index| claim.is_released_at(index)).count();
+        let elsewhere = elsewhere.iter().filter(|&&index| claim.at(index).is_released()).count();
         fanout.answers.iter().flatten().count() + elsewhere >= quorum
     };
     if elsewhere.is_empty() {
         fanout.take_until(is_confirmed).await;
-    }
-    // A confirmation to another session wakes no task of this one, so look for it regularly.
-    while !is_confirmed(&fanout) && !fanout.rest.is_empty() {
-        select(pin!(fanout.take_until(is_confirmed)), handle.sleep(CONFIRMED_CHECK_INTERVAL)).await;
+    } else if !is_confirmed(&fanout) {
+        with_other_sessions(claim, handle, fanout.take_until(is_confirmed)).await;
     }
     if fanout.answers.contains(&Ok(Release::Absent)) {
         fanout.take_until(|fanout| elsewhere.is_empty() && is_decided(&fanout.answers)).await;
@@ -251,12 +255,12 @@ async fn release_at(
     let ask_for = |resource| ask_for(resource, &master, &claim, || unsent.note_sent(index));
     let answers = for_all_resources(&claim.resources, ask_for).await;
     // A repair in another session may have released it a moment earlier. That is no sign of a loss.
-    let is_absent = |all: Vec<_>| all.contains(&Release::Absent) && !claim.is_release_sent(index);
+    let is_absent = |all: Vec<_>| all.contains(&Release::Absent) && !claim.at(index).is_release_sent;
     let answer = answers.map(|all| if is_absent(all) { Release::Absent } else { Release::Released });
     master.log_answer("release", &claim, answer.as_ref());
     unsent.set(index, 0); // what was not sent by now will not be sent
     if answer.is_ok() {
-        claim.note_released(index);
+        claim.apply_at(index, MasterEvent::Released);
     }
     if answer == Err(Error::Timeout) && master.is_connecting() {
         handle.spawn(async move { _ = release_unawaited(master, claim, index).await });
@@ -287,7 +291,7 @@ async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: imp
         }
         reply
     };
-    let answer = master.call(Purpose::Release, resource, exchange, || !claim.is_superseded()).await?;
+    let answer = master.call(Purpose::Release, resource, exchange, || !claim.status().is_superseded).await?;
     script::release(answer.reply?)
 }
 

@@ -20,7 +20,7 @@ use crate::engine::extend;
 use crate::engine::release::{self, release_and_verify};
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::Claim;
+use crate::wire::claim::{Claim, LockEvent};
 
 /// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
 pub trait Listener: Send + Sync {
@@ -99,7 +99,7 @@ impl SharedLease {
         let (has_ended, loss) = (state.has_ended(), state.loss());
         drop(state);
         if has_ended && !was_over {
-            self.claim.begin_release();
+            self.claim.apply(LockEvent::ReleaseBegun);
             self.changed.notify();
         }
         if let (Some(reason), false) = (loss, was_lost) {
@@ -177,7 +177,7 @@ impl SharedLease {
     /// loop may have been blocked until the answers to its own came too late.
     fn extended_meanwhile(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
         let wanted = ttl.expires_at(start);
-        (self.claim.confirmed_at() > start && self.with(|state| state.expires_at()) >= wanted).then_some(wanted)
+        (self.claim.status().confirmed_at > start && self.with(|state| state.expires_at()) >= wanted).then_some(wanted)
     }
 
     /// Notes the result of an extension: the new end of the validity, or why the masters did not extend the lease.
@@ -312,7 +312,7 @@ mod tests {
     fn a_released_lease_is_over() {
         let (lease, _) = lease();
         assert!(lease.with(|state| state.begin_release(START)));
-        assert!(has_changed(&lease) && !has_changed(&lease) && lease.claim().has_release_begun());
+        assert!(has_changed(&lease) && !has_changed(&lease) && lease.claim().status().is_releasing());
     }
 
     #[test]
@@ -323,7 +323,7 @@ mod tests {
         assert_eq!(lease.extension_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
         lease.lose(Reason::Expired);
         assert_eq!(*lock(&losses.0), [Reason::TakenOver]);
-        assert!(lease.claim().has_release_begun());
+        assert!(lease.claim().status().is_releasing());
     }
 
     #[test]
@@ -331,7 +331,7 @@ mod tests {
         let (lease, _) = lease();
         assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));
-        lease.claim().confirm(after(110), expires_at);
+        lease.claim().apply(LockEvent::Confirmed(after(110), expires_at));
         assert_eq!(lease.extension_ended(after(110), TTL, Ok(expires_at)), Ok(()));
         assert_eq!(
             [50, 100, 101].map(|start| lease.extended_meanwhile(after(start), TTL).is_some()),

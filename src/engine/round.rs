@@ -20,7 +20,7 @@ use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Sleep, lock};
-use crate::wire::claim::Claim;
+use crate::wire::claim::{Claim, LockEvent, MasterEvent};
 use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::script::Grant;
 
@@ -56,7 +56,7 @@ pub(super) async fn round(
     };
 
     debug!("lock {}: acquired after {:.1?}, valid for {validity_ms} ms", attempt.claim, now.since(start));
-    attempt.claim.confirm(now, expires_at);
+    attempt.claim.apply(LockEvent::Confirmed(now, expires_at));
     masters.owe(attempt.missing(&votes, expires_at, token));
     let votes = masters.explained(verdict, votes);
     Ok(Held { validity_ms, expires_at, claim: Arc::clone(&attempt.claim), votes, token })
@@ -161,7 +161,7 @@ impl<'a> Round<'a> {
         let Self { masters, attempt, fanout, .. } = self;
         lock(&attempt.state).is_decided = true;
         let may_be_ours = fanout.answers.iter().enumerate().map(|(index, answer)| {
-            !attempt.claim.cannot_be_at(index) && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
+            !attempt.claim.at(index).is_untouched && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
         });
         let mut second = Fanout::new(fanout.quorum, may_be_ours.collect(), |&is_accepted| is_accepted);
         for (index, master) in masters.iter().enumerate() {
@@ -186,7 +186,7 @@ impl<'a> Round<'a> {
         let late = Arc::clone(attempt);
         masters.read_remaining(&attempt.claim, fanout.rest, move |master, answer| {
             let is_missing = !matches!(answer, Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)));
-            let until = late.claim.until().filter(|_| is_missing)?;
+            let until = late.claim.status().until.filter(|_| is_missing)?;
             Some(late.debt(master, until, token))
         });
         let votes = fanout.answers.into_iter().map(|answer| answer.map(|(grant, _)| grant)).collect();
@@ -240,7 +240,7 @@ impl Attempt {
             for_all_resources(&self.claim.resources, |resource| self.ask_for(resource, master, index)).await?;
         master.voted();
         let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
-        if is_granted && !self.claim.granted_at(index) {
+        if is_granted && !self.claim.apply_at(index, MasterEvent::Granted) {
             return Err(Error::Withdrawn);
         }
         Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
@@ -302,8 +302,8 @@ impl Attempt {
     /// Returns the debts to the masters that do not have the lock and to which no `SET` is on its way.
     fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Debt> {
         let is_missing = |&(index, vote): &(usize, &Vote)| {
-            let is_sent = *vote == Err(Error::NotAwaited) && !self.claim.cannot_be_at(index);
-            !is_sent && !self.claim.is_at(index) && !matches!(vote, Err(Error::Unfenced(_)))
+            let is_sent = *vote == Err(Error::NotAwaited) && !self.claim.at(index).is_untouched;
+            !is_sent && !self.claim.at(index).has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
         };
         votes.iter().enumerate().filter(is_missing).map(|(master, _)| self.debt(master, until, token)).collect()
     }
@@ -317,14 +317,14 @@ impl Attempt {
     /// Releases the key on every master that was asked, also on those that refused or have not answered. An answer may
     /// be wrong or late, but a release does no harm.
     async fn undo(&self, masters: &Masters, votes: &[Vote]) {
-        self.claim.begin_release();
+        self.claim.apply(LockEvent::ReleaseBegun);
         let answers = release_where(
             masters,
             &self.claim,
             Duration::ZERO,
             |_| true,
             |index, _| match &votes[index] {
-                _ if self.claim.cannot_be_at(index) => ReleaseMode::Skip,
+                _ if self.claim.at(index).is_untouched => ReleaseMode::Skip,
                 // A master that has answered for some of many resources is working, not hung.
                 Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => {
                     ReleaseMode::FireAndForget
@@ -355,7 +355,10 @@ mod tests {
             Err(Error::NotAwaited),
             Err(Error::Unfenced("no scripts".into())),
         ];
-        assert!([0, 1, 2, 4].iter().all(|&master| attempt.claim.sent_to(master)) && attempt.claim.granted_at(0));
+        assert!(
+            [0, 1, 2, 4].iter().all(|&master| attempt.claim.apply_at(master, MasterEvent::Sent))
+                && attempt.claim.apply_at(0, MasterEvent::Granted)
+        );
         let until = session.masters.handle().now();
         let owed: Vec<_> = attempt.missing(&votes, until, None).iter().map(|debt| debt.master).collect();
         assert_eq!(owed, [1, 3], "master 2 still has to answer");

@@ -19,7 +19,7 @@ use crate::master::connection::{Connection, SentClaim};
 use crate::master::{Master, Purpose};
 use crate::quorum;
 use crate::runtime::Handle;
-use crate::wire::claim::Claim;
+use crate::wire::claim::{Claim, LockEvent, MasterEvent};
 use crate::wire::script::{self, Extension, Grant};
 
 /// How many debts to one master are worked on at the same time, at most.
@@ -71,7 +71,7 @@ impl Masters {
         let (me, unfinished) = (Weak::clone(&self.me), self.owed.unfinished(claim, self.handle().now()));
         self.handle().spawn(async move {
             while let Some((index, answer)) = rest.next().await {
-                let debt = owes(index, answer).filter(|debt| !debt.claim.is_over());
+                let debt = owes(index, answer).filter(|debt| !debt.claim.status().is_over());
                 if let (Some(debt), Some(masters)) = (debt, me.upgrade()) {
                     masters.owe(vec![debt]);
                 }
@@ -144,7 +144,7 @@ async fn pay(masters: &Masters, mut debt: Debt, mut unfinished: Unfinished, gate
         unfinished.stop_owing(); // a later extension is a new debt
         watch_late_grant(masters, &debt, gate).await;
     }
-    if debt.claim.is_over() {
+    if debt.claim.status().is_over() {
         // The release left this master to us, since our connection may have carried the lock there.
         debt.kind = DebtKind::Release;
         debt.until = handle.now().after(masters.longest_ttl());
@@ -172,7 +172,7 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
         }
         // A release must not overtake what another session has sent. A lock must not be sent twice either, since the
         // second `SET` could arrive after the release. The answer may have arrived already, and only has to be read.
-        let is_early = debt.kind != DebtKind::Extension && claim.unanswered_at(debt.master) > master.unanswered(claim);
+        let is_early = debt.kind != DebtKind::Extension && claim.at(debt.master).unanswered > master.unanswered(claim);
         let mut is_paid = false;
         if is_early {
             masters.owed.drain(handle.now());
@@ -206,7 +206,7 @@ async fn try_until_paid(masters: &Masters, debt: &Debt, gate: &Gate) -> bool {
 /// Whether a master may get what it is owed now. That is always so for a release. For a lock, its vote must count, and
 /// the lock must still be held.
 async fn may_be_sent(masters: &Masters, debt: &Debt) -> bool {
-    let confirmed = masters.handle().now().since(debt.claim.confirmed_at());
+    let confirmed = masters.handle().now().since(debt.claim.status().confirmed_at);
     debt.kind == DebtKind::Release
         || masters[debt.master].quarantine().is_none()
             && (confirmed < CHECK_DELAY || is_still_held(masters, debt).await)
@@ -215,10 +215,10 @@ async fn may_be_sent(masters: &Masters, debt: &Debt) -> bool {
 /// Watches a lock that a master got late, until it is clear whether another process has released it meanwhile.
 async fn watch_late_grant(masters: &Masters, debt: &Debt, gate: &Gate) {
     let (handle, claim, mut pause) = (masters.handle(), &debt.claim, CHECK_DELAY);
-    while !claim.is_over() {
+    while !claim.status().is_over() {
         handle.sleep(pause.min(debt.until().since(handle.now()))).await;
         let _permit = gate.tries.acquire().await;
-        let is_over = handle.now() >= debt.until() || claim.is_over() || claim.is_superseded();
+        let is_over = handle.now() >= debt.until() || claim.status().is_over() || claim.status().is_superseded;
         if is_over || is_still_held(masters, debt).await {
             return;
         }
@@ -243,9 +243,9 @@ fn is_held_by(claim: &Claim, others: &[(usize, Result<bool, Error>)]) -> bool {
     let quorum = quorum::majority(masters);
     let lacking: Vec<_> = others.iter().filter(|(_, has_it)| *has_it == Ok(false)).collect();
     if !quorum::is_possible(masters, lacking.len(), quorum) {
-        claim.lose();
+        claim.apply(LockEvent::Lost);
     }
-    let has_lost = |index| claim.is_at(index) && !claim.is_withdrawn_at(index);
+    let has_lost = |index| claim.at(index).has_lock() && !claim.at(index).is_withdrawn();
     let having = 1 + others.iter().filter(|(_, has_it)| *has_it == Ok(true)).count();
     having >= quorum && !lacking.iter().any(|(index, _)| has_lost(*index))
 }
@@ -265,7 +265,7 @@ async fn try_once(masters: &Masters, debt: &Debt) -> Result<(), Error> {
     };
     match (debt.kind, has_it.iter().all(|&has_it| has_it)) {
         (_, true) if debt.until() > until => return Err(Error::NotSent), // the lock was extended meanwhile
-        (_, true) => claim.note_at(debt.master),
+        (_, true) => _ = claim.apply_at(debt.master, MasterEvent::Found),
         (DebtKind::Extension, false) => {}
         (_, false) => return Err(Error::NotSent),
     }
@@ -275,7 +275,7 @@ async fn try_once(masters: &Masters, debt: &Debt) -> Result<(), Error> {
 /// Gives a lease once to a delegated master that has lost it. The next extension tries again.
 pub(super) async fn backfill_delegated(handle: Handle, master: Arc<Master>, debt: Debt) {
     _ = for_all_resources(&debt.claim.resources, |resource| give(&handle, &master, &debt, None, resource)).await;
-    if debt.claim.is_over() {
+    if debt.claim.status().is_over() {
         _ = release_unawaited(master, debt.claim, debt.master).await; // another thread's release may have come first
     }
 }
@@ -333,7 +333,6 @@ async fn prolong(handle: &Handle, master: &Master, debt: &Debt, resource: &[u8])
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::claim::Decision;
 
     #[test]
     fn the_other_masters_know_whether_a_lock_is_still_held() {
@@ -349,17 +348,17 @@ mod tests {
             ([&no; 4], false, true),
         ] {
             let claim = Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default());
-            claim.note_at(1);
+            claim.apply_at(1, MasterEvent::Found);
             let others: Vec<_> = (1..).zip(answers.map(Clone::clone)).collect();
-            assert_eq!((is_held_by(&claim, &others), claim.is_over()), (is_held, is_lost), "{answers:?}");
+            assert_eq!((is_held_by(&claim, &others), claim.status().is_over()), (is_held, is_lost), "{answers:?}");
         }
     }
 
     #[test]
     fn a_master_that_gets_a_release_of_its_own_says_nothing_about_the_holder() {
         let claim = Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default());
-        claim.note_at(1);
-        assert!(claim.decide(1, Decision::Withdrawn));
+        claim.apply_at(1, MasterEvent::Found);
+        assert!(claim.apply_at(1, MasterEvent::Withdrawn));
         assert!(is_held_by(&claim, &[(1, Ok(false)), (2, Ok(true))]));
     }
 }

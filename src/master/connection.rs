@@ -20,7 +20,7 @@ use crate::master::invalidations::{Invalidations, KeyInvalidated};
 use crate::net::bounded::Outstanding;
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::{Claim, Decision};
+use crate::wire::claim::{Claim, MasterEvent};
 use crate::wire::fence::Form;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Reply};
 
@@ -439,7 +439,7 @@ impl Connection {
         let mut unanswered = std::mem::take(&mut *lock(&self.0.unanswered));
         unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_claim.claim, &other.sent_claim.claim));
         for Pending { sent_claim: SentClaim { claim, master }, .. } in unanswered {
-            if !claim.decide(master, Decision::Withdrawn) {
+            if !claim.apply_at(master, MasterEvent::Withdrawn) {
                 continue;
             }
             for resource in &claim.resources {
@@ -519,7 +519,7 @@ impl<'a> Unanswered<'a> {
     fn new(connection: &'a Connection, sent_claim: SentClaim) -> Option<Self> {
         // This comes first, so that a release in another thread finds the session that has sent the claim.
         lock(&connection.0.unanswered).push(Pending { sent_claim: sent_claim.clone(), is_released: false });
-        let is_sent = sent_claim.claim.sent_to(sent_claim.master);
+        let is_sent = sent_claim.claim.apply_at(sent_claim.master, MasterEvent::Sent);
         let unanswered = Self { connection, sent_claim, is_sent };
         is_sent.then_some(unanswered)
     }
@@ -536,7 +536,7 @@ impl Drop for Unanswered<'_> {
         }
         drop(unanswered);
         if self.is_sent {
-            self.sent_claim.claim.settled_at(self.sent_claim.master);
+            self.sent_claim.claim.apply_at(self.sent_claim.master, MasterEvent::Answered);
         }
     }
 }
@@ -642,7 +642,7 @@ mod tests {
     #[test]
     fn a_timeout_does_not_release_a_lock_that_an_extension_has_counted() {
         let mut asked = Asked::new();
-        assert!(asked.claim.decide(0, Decision::Counted));
+        assert!(asked.claim.apply_at(0, MasterEvent::Extended));
         asked.time.pass(100);
         assert_eq!(asked.outcome(), (Err(Error::Timeout), false, false));
     }

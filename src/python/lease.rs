@@ -157,7 +157,7 @@ impl LeaseState {
     }
 
     fn is_at(&self, master: usize) -> bool {
-        !self.is_inherited() && self.lease.claim().is_at(master)
+        !self.is_inherited() && self.lease.claim().at(master).has_lock()
     }
 
     #[getter]

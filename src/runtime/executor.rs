@@ -137,6 +137,17 @@ impl Handle {
         }
     }
 
+    /// Does the same only while `work` runs, so that a caller's session keeps no descriptors for it.
+    pub async fn woken_by_others<F: Future>(&self, work: F) -> F::Output {
+        let alarm = self.0.woken.alarm.get().is_none().then(|| self.effects().alarm(self).ok()).flatten();
+        let mut work = std::pin::pin!(work);
+        std::future::poll_fn(|cx| {
+            let waker = Waker::from(Arc::new(TaskAndHost(cx.waker().clone(), alarm.clone())));
+            work.as_mut().poll(&mut Context::from_waker(&waker))
+        })
+        .await
+    }
+
     /// Notes that the host has stopped waiting, so that the tasks that it wakes itself do not sound its alarm.
     pub fn end_wait(&self) {
         self.0.woken.is_host_waiting.store(false, Ordering::SeqCst);
@@ -227,6 +238,18 @@ impl Wake for Woken {
         if self.is_host_waiting.load(Ordering::SeqCst)
             && let Some(alarm) = self.alarm.get()
         {
+            alarm();
+        }
+    }
+}
+
+/// Wakes a task, and ends the wait of its host.
+struct TaskAndHost(Waker, Option<Alarm>);
+
+impl Wake for TaskAndHost {
+    fn wake(self: Arc<Self>) {
+        self.0.wake_by_ref();
+        if let Some(alarm) = &self.1 {
             alarm();
         }
     }

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
+use tokio::sync::Notify;
+
 use crate::clock::Instant;
 use crate::runtime::lock;
 use crate::wire::script::UnlockScript;
@@ -15,64 +17,206 @@ pub struct Claim {
     pub key: Vec<u8>,
     /// The script that releases it.
     pub script: Arc<UnlockScript>,
-    /// Whether all commands that take the lock are known, since this claim was made for the attempt that sends them.
-    knows_commands: bool,
     /// The pool of the masters that `state` is about, if that is known.
     pool: Option<PoolId>,
     state: Mutex<State>,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// The release has begun. No command that takes the lock is sent any more.
-    has_release_begun: bool,
-    /// A quorum of masters has lost it. No further master gets it.
-    is_lost: bool,
-    /// The key is in use for another lock. Nothing is done for this one any more.
-    is_superseded: bool,
-    /// When its validity ends, once it is granted.
-    until: Option<Instant>,
-    /// When a quorum last said that it has the lock.
-    confirmed_at: Instant,
-    each: Vec<AtMaster>,
+    release_progress: Notify,
 }
 
 /// Tells the masters of one pool from those of another.
 pub type PoolId = usize;
 
-/// What is known about a claim at one master.
+/// What is known about a lock as a whole.
 #[derive(Debug, Clone, Copy, Default)]
-struct AtMaster {
-    /// A command that takes the lock was sent to the master.
-    was_sent: bool,
-    /// How many of these commands have no answer yet.
-    unanswered: usize,
-    decision: Option<Decision>,
-    presence: Presence,
-    /// There is already a debt for this master to get the lock, or to keep it.
-    is_owed: bool,
-    /// The release was sent by the session that settles debts.
-    is_release_sent: bool,
+pub struct Status {
+    phase: Phase,
+    /// The key is in use for another lock. Nothing is done for this one any more.
+    pub is_superseded: bool,
+    /// A release is on its way to a master, although the holder has not begun one.
+    pub has_withdrawal: bool,
+    /// When its validity ends, if it is granted and that is known.
+    pub until: Option<Instant>,
+    /// When a quorum last said that it has the lock.
+    pub confirmed_at: Instant,
 }
 
-/// What a master's last answer says about a claim.
+/// A lock only moves down this list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    #[default]
+    Active,
+    Lost,
+    Releasing,
+}
+
+/// What changes a [`Status`].
+#[derive(Debug, Clone, Copy)]
+pub enum LockEvent {
+    /// A quorum has the lock at the first instant. It is valid at least until the second.
+    Confirmed(Instant, Instant),
+    /// It is valid at least until then.
+    Extended(Instant),
+    /// A quorum has lost it, perhaps because another process has released it.
+    Lost,
+    /// Its release begins.
+    ReleaseBegun,
+    /// Its key is about to be used for another lock: no release of this one may be sent any more.
+    Superseded,
+}
+
+/// What is known about a lock at one master.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MasterState {
+    /// The master cannot have the lock, since it was never sent there.
+    pub is_untouched: bool,
+    /// How many commands that take the lock have no answer yet, in all sessions.
+    pub unanswered: usize,
+    /// A release was sent for which no caller waits in its own session.
+    pub is_release_sent: bool,
+    presence: Presence,
+    decision: Option<Decision>,
+    is_repair_queued: bool,
+}
+
+/// What a master's last answer says about a lock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Presence {
     #[default]
     Unknown,
-    There,
+    Present,
     Released,
 }
 
-/// A connection that is given up sends the release of each claim that has no answer on it. Before that, an extension
+/// A connection that is given up sends the release of each lock that has no answer on it. Before that, an extension
 /// over another connection may find the lock at the same master, and count it for its quorum. Whichever comes first
 /// excludes the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
-    /// An extension has found the lock there. The holder relies on it, so that only the holder releases it.
+enum Decision {
     Counted,
-    /// The release is on its way. The holder cannot rely on this master any more, whatever it answers.
     Withdrawn,
+}
+
+/// What changes a [`MasterState`]. If an event is refused, the caller must not act on it.
+#[derive(Debug, Clone, Copy)]
+pub enum MasterEvent {
+    /// A command that takes the lock is about to be sent. Refused if the lock is released or lost.
+    Sent,
+    /// Such a command was answered, or will not be.
+    Answered,
+    /// The master has granted the lock. Refused after `Withdrawn`.
+    Granted,
+    /// The master has extended the lock, and the holder is to rely on that. Refused after `Withdrawn`.
+    Extended,
+    /// A release that the holder did not ask for is about to be sent. Refused after `Extended`.
+    Withdrawn,
+    /// A repair has found the lock there, or has put it there.
+    Found,
+    /// The master has not confirmed an extension.
+    Unconfirmed,
+    /// The master has lost the lock, so the holder no longer relies on it there.
+    Missing,
+    /// A repair is to make the master get or keep the lock. Refused if there is one already.
+    RepairQueued,
+    /// That repair has ended.
+    RepairEnded,
+    /// The release is sent, perhaps for a caller in another session.
+    ReleaseSent,
+    /// The master has confirmed the release.
+    Released,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    status: Status,
+    masters: Vec<MasterState>,
+    /// The state of a master before its first event.
+    initial: MasterState,
+}
+
+impl Status {
+    /// Whether the lock is released or lost, so that no further master gets it.
+    #[must_use]
+    pub fn is_over(&self) -> bool {
+        self.phase != Phase::Active
+    }
+
+    /// Whether its release has begun.
+    #[must_use]
+    pub fn is_releasing(&self) -> bool {
+        self.phase == Phase::Releasing
+    }
+
+    fn apply(&mut self, event: LockEvent) {
+        match event {
+            LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
+            LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
+            LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
+            LockEvent::ReleaseBegun => (self.phase, self.has_withdrawal) = (Phase::Releasing, false),
+            LockEvent::Superseded => self.is_superseded = true,
+        }
+    }
+}
+
+impl MasterState {
+    /// Whether the master has the lock, by its last answer.
+    #[must_use]
+    pub fn has_lock(&self) -> bool {
+        self.presence == Presence::Present
+    }
+
+    /// Whether it has confirmed the release.
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.presence == Presence::Released
+    }
+
+    /// Whether a release that the holder did not ask for is on its way there.
+    #[must_use]
+    pub fn is_withdrawn(&self) -> bool {
+        self.decision == Some(Decision::Withdrawn)
+    }
+
+    /// Whether the event can happen now. If not, the engine has a bug.
+    fn is_legal(&self, event: MasterEvent, status: &Status) -> bool {
+        match event {
+            MasterEvent::Answered => self.unanswered > 0,
+            MasterEvent::Granted => !self.is_untouched,
+            MasterEvent::RepairEnded => self.is_repair_queued,
+            MasterEvent::ReleaseSent | MasterEvent::Released => status.is_over(),
+            _ => true,
+        }
+    }
+
+    fn transition(&mut self, event: MasterEvent, status: &mut Status) -> bool {
+        debug_assert!(self.is_legal(event, status), "{event:?} in {self:?}, {status:?}");
+        match event {
+            MasterEvent::Sent if status.is_over() => return false,
+            MasterEvent::Sent => (self.is_untouched, self.unanswered) = (false, self.unanswered + 1),
+            MasterEvent::Answered => self.unanswered -= 1,
+            MasterEvent::Granted if self.is_withdrawn() => return false,
+            MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
+            MasterEvent::Extended => {
+                self.presence = Presence::Present;
+                return *self.decision.get_or_insert(Decision::Counted) == Decision::Counted;
+            }
+            MasterEvent::Withdrawn if self.decision == Some(Decision::Counted) => return false,
+            MasterEvent::Withdrawn => {
+                self.decision = Some(Decision::Withdrawn);
+                status.has_withdrawal = !status.is_releasing();
+            }
+            MasterEvent::Unconfirmed => self.presence = Presence::Unknown,
+            MasterEvent::Missing => {
+                self.presence = Presence::Unknown;
+                self.decision.take_if(|decision| *decision == Decision::Counted);
+            }
+            MasterEvent::RepairQueued if self.is_repair_queued => return false,
+            MasterEvent::RepairQueued => self.is_repair_queued = true,
+            MasterEvent::RepairEnded => self.is_repair_queued = false,
+            MasterEvent::ReleaseSent => self.is_release_sent = true,
+            MasterEvent::Released => self.presence = Presence::Released,
+        }
+        true
+    }
 }
 
 /// The first resource, for logs. The key is a secret.
@@ -84,20 +228,12 @@ impl std::fmt::Display for Claim {
     }
 }
 
-impl State {
-    fn of(&mut self, master: usize) -> &mut AtMaster {
-        if self.each.len() <= master {
-            self.each.resize(master + 1, AtMaster::default());
-        }
-        &mut self.each[master]
-    }
-}
-
 impl Claim {
     /// A claim that was not sent to any master yet.
     #[must_use]
     pub fn new(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
-        Self { resources, key, script, knows_commands: true, pool: None, state: Mutex::default() }
+        let initial = MasterState { is_untouched: true, ..MasterState::default() };
+        Self { state: Mutex::new(State { initial, ..State::default() }), ..Self::of_key(resources, key, script) }
     }
 
     /// The same claim, to be sent only to the masters of this pool.
@@ -119,7 +255,7 @@ impl Claim {
     /// A claim if only the key is known. Any master may have the lock.
     #[must_use]
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
-        Self { knows_commands: false, ..Self::new(resources, key, script) }
+        Self { resources, key, script, pool: None, state: Mutex::default(), release_progress: Notify::new() }
     }
 
     /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.
@@ -135,192 +271,40 @@ impl Claim {
         self.key == other.key && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 
-    fn at_master<T>(&self, master: usize, look: impl FnOnce(&mut AtMaster) -> T) -> T {
-        look(lock(&self.state).of(master))
-    }
-
-    /// Decides this for a master, unless something was decided before. Returns whether `decision` is what holds.
-    pub fn decide(&self, master: usize, decision: Decision) -> bool {
-        self.at_master(master, |at_master| *at_master.decision.get_or_insert(decision) == decision)
-    }
-
-    /// Whether a release that the holder did not ask for is on its way to this master.
+    /// What is known about the lock now.
     #[must_use]
-    pub fn is_withdrawn_at(&self, master: usize) -> bool {
-        self.at_master(master, |at_master| at_master.decision == Some(Decision::Withdrawn))
+    pub fn status(&self) -> Status {
+        lock(&self.state).status
     }
 
-    /// Whether this is so for any master, and the lock is not released.
+    /// What is known about it at the master with this index now.
     #[must_use]
-    pub fn is_withdrawn(&self) -> bool {
+    pub fn at(&self, master: usize) -> MasterState {
         let state = lock(&self.state);
-        !state.has_release_begun && state.each.iter().any(|at_master| at_master.decision == Some(Decision::Withdrawn))
+        *state.masters.get(master).unwrap_or(&state.initial)
     }
 
-    /// Notes that this master has lost the lock, and is about to get it again.
-    pub fn lost_at(&self, master: usize) {
-        self.at_master(master, |at_master| {
-            at_master.presence = Presence::Unknown;
-            at_master.decision = at_master.decision.filter(|&decision| decision == Decision::Withdrawn);
-        });
+    /// Applies an event of the whole lock.
+    pub fn apply(&self, event: LockEvent) {
+        lock(&self.state).status.apply(event);
     }
 
-    /// Notes that a command that takes the lock is about to be sent to this master. Returns `false` if it must not be
-    /// sent, since the release has begun.
-    pub fn sent_to(&self, master: usize) -> bool {
-        let mut state = lock(&self.state);
-        if state.has_release_begun || state.is_lost {
-            return false;
+    /// Applies an event at one master. Returns `false` if it is refused.
+    pub fn apply_at(&self, master: usize, event: MasterEvent) -> bool {
+        let is_accepted = {
+            let State { status, masters, initial } = &mut *lock(&self.state);
+            masters.resize(masters.len().max(master + 1), *initial);
+            masters[master].transition(event, status)
+        };
+        if matches!(event, MasterEvent::ReleaseSent | MasterEvent::Released) {
+            self.release_progress.notify_waiters();
         }
-        let at_master = state.of(master);
-        at_master.was_sent = true;
-        at_master.unanswered += 1;
-        true
+        is_accepted
     }
 
-    /// Notes that the release begins: from now on, no command that takes the lock is sent.
-    pub fn begin_release(&self) {
-        lock(&self.state).has_release_begun = true;
-    }
-
-    /// Notes that a quorum of masters has lost it, perhaps because another process has released it.
-    pub fn lose(&self) {
-        lock(&self.state).is_lost = true;
-    }
-
-    /// Whether it is released or lost, so that no further master gets it.
-    #[must_use]
-    pub fn is_over(&self) -> bool {
-        let state = lock(&self.state);
-        state.has_release_begun || state.is_lost
-    }
-
-    /// Whether its release has begun.
-    #[must_use]
-    pub fn has_release_begun(&self) -> bool {
-        lock(&self.state).has_release_begun
-    }
-
-    /// Notes that a quorum has the lock now, and until when it is valid at least.
-    pub fn confirm(&self, now: Instant, until: Instant) {
-        let mut state = lock(&self.state);
-        (state.confirmed_at, state.until) = (now, state.until.max(Some(until)));
-    }
-
-    /// When a quorum last said that it has the lock.
-    #[must_use]
-    pub fn confirmed_at(&self) -> Instant {
-        lock(&self.state).confirmed_at
-    }
-
-    /// Moves the end of its validity to `until`, if that is later.
-    pub fn extend_until(&self, until: Instant) {
-        let mut state = lock(&self.state);
-        state.until = state.until.max(Some(until));
-    }
-
-    /// When its validity ends, if it is granted and that is known.
-    #[must_use]
-    pub fn until(&self) -> Option<Instant> {
-        lock(&self.state).until
-    }
-
-    /// Notes that its key is about to be used for another lock: no release of this one may be sent any more.
-    pub fn supersede(&self) {
-        lock(&self.state).is_superseded = true;
-    }
-
-    /// Whether its key is in use for another lock.
-    #[must_use]
-    pub fn is_superseded(&self) -> bool {
-        lock(&self.state).is_superseded
-    }
-
-    /// Notes a debt: this master is to get the lock, or to keep it. Returns `false` if there is one already.
-    pub fn owe(&self, master: usize) -> bool {
-        self.at_master(master, |at_master| !std::mem::replace(&mut at_master.is_owed, true))
-    }
-
-    /// Notes that this debt is gone.
-    pub fn stop_owing(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.is_owed = false);
-    }
-
-    /// Notes that it is not known any more whether this master has the lock.
-    pub fn note_unknown(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.presence = Presence::Unknown);
-    }
-
-    /// Notes that this master has granted the lock. Returns `false` if that does not count: the connection was given up
-    /// before the answer was read, so the release is on its way.
-    pub fn granted_at(&self, master: usize) -> bool {
-        self.at_master(master, |at_master| {
-            let counts = at_master.decision != Some(Decision::Withdrawn);
-            if counts {
-                at_master.presence = Presence::There;
-            }
-            counts
-        })
-    }
-
-    /// Notes that this master has the lock.
-    pub fn note_at(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.presence = Presence::There);
-    }
-
-    /// Whether this master has the lock, by its last answer.
-    #[must_use]
-    pub fn is_at(&self, master: usize) -> bool {
-        self.presence(master) == Presence::There
-    }
-
-    /// Notes that this master has confirmed the release.
-    pub fn note_released(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.presence = Presence::Released);
-    }
-
-    /// Notes that the release is sent to this master now, for a caller in another session.
-    pub fn note_release_sent(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.is_release_sent = true);
-    }
-
-    /// Whether another session has sent the release to this master.
-    #[must_use]
-    pub fn is_release_sent(&self, master: usize) -> bool {
-        self.at_master(master, |at_master| at_master.is_release_sent)
-    }
-
-    /// Whether this master has confirmed the release.
-    #[must_use]
-    pub fn is_released_at(&self, master: usize) -> bool {
-        self.presence(master) == Presence::Released
-    }
-
-    fn presence(&self, master: usize) -> Presence {
-        lock(&self.state).each.get(master).map(|at_master| at_master.presence).unwrap_or_default()
-    }
-
-    /// Whether this master cannot have the lock, since it was never sent there.
-    #[must_use]
-    pub fn cannot_be_at(&self, master: usize) -> bool {
-        self.knows_commands && !lock(&self.state).each.get(master).is_some_and(|at_master| at_master.was_sent)
-    }
-
-    /// Notes that one of the commands that take the lock was answered, or will not be.
-    pub fn settled_at(&self, master: usize) {
-        self.at_master(master, |at_master| at_master.unanswered -= 1);
-    }
-
-    /// How many commands that take the lock this master has not answered yet, in all sessions.
-    #[must_use]
-    pub fn unanswered_at(&self, master: usize) -> usize {
-        lock(&self.state).each.get(master).map_or(0, |at_master| at_master.unanswered)
-    }
-
-    /// Whether there are any such commands.
-    #[must_use]
-    pub fn is_unanswered_at(&self, master: usize) -> bool {
-        self.unanswered_at(master) > 0
+    /// Waits until any session sends a release or gets a confirmation of one.
+    pub async fn release_progress(&self) {
+        self.release_progress.notified().await;
     }
 }
 
@@ -328,44 +312,63 @@ impl Claim {
 mod tests {
     use std::time::Duration;
 
+    use futures_util::FutureExt;
+
+    use super::MasterEvent::*;
     use super::*;
 
-    fn claim() -> Claim {
-        Claim::new(Vec::new(), Vec::new(), Arc::default())
+    /// A lock after these events at master 1.
+    fn after(events: &[MasterEvent]) -> Claim {
+        let claim = Claim::new(Vec::new(), Vec::new(), Arc::default());
+        assert!(events.iter().all(|&event| claim.apply_at(1, event)));
+        claim
     }
 
     #[test]
-    fn the_first_decision_holds() {
-        let claim = claim();
-        assert!(claim.decide(2, Decision::Counted));
-        assert!(!claim.decide(2, Decision::Withdrawn));
-        assert!(claim.decide(1, Decision::Withdrawn));
-        assert!(!claim.decide(1, Decision::Counted));
+    fn some_events_exclude_others_at_the_same_master() {
+        for (before, event, is_accepted) in [
+            (&[Extended][..], Withdrawn, false),
+            (&[Extended, Unconfirmed], Withdrawn, false),
+            (&[Extended, Missing], Withdrawn, true),
+            (&[Withdrawn], Extended, false),
+            (&[Withdrawn, Missing], Extended, false),
+            (&[Sent, Withdrawn], Granted, false),
+            (&[RepairQueued], RepairQueued, false),
+            (&[RepairQueued, RepairEnded], RepairQueued, true),
+        ] {
+            let claim = after(before);
+            assert_eq!(claim.apply_at(1, event), is_accepted, "{event:?} after {before:?}");
+            assert!(claim.apply_at(0, Sent) && claim.apply_at(0, event));
+        }
     }
 
     #[test]
-    fn a_lost_lock_is_decided_again_unless_its_release_is_on_its_way() {
-        let claim = claim();
-        assert!(claim.decide(0, Decision::Counted));
-        claim.lost_at(0);
-        assert!(claim.decide(0, Decision::Withdrawn));
-        claim.lost_at(0);
-        assert!(!claim.decide(0, Decision::Counted));
+    fn an_answer_needs_a_command_and_a_release_needs_the_end_of_the_lock() {
+        let claim = after(&[]);
+        for event in [Answered, Granted, RepairEnded, ReleaseSent, Released] {
+            assert!(!claim.at(1).is_legal(event, &claim.status()), "{event:?}");
+        }
+    }
+
+    #[test]
+    fn the_last_answer_says_whether_a_master_has_the_lock() {
+        for (yes, no) in [(Granted, Unconfirmed), (Found, Missing), (Extended, Missing)] {
+            assert!(after(&[Sent, no, yes]).at(1).has_lock() && !after(&[Sent, yes, no]).at(1).has_lock());
+        }
     }
 
     #[test]
     fn a_master_may_have_what_was_sent_there_or_may_have_been() {
-        let claim = claim();
-        assert!(claim.sent_to(1));
-        claim.settled_at(1);
-        assert!(claim.cannot_be_at(0) && !claim.cannot_be_at(1) && claim.cannot_be_at(2));
-        assert!(!Claim::of_key(Vec::new(), Vec::new(), Arc::default()).cannot_be_at(0));
+        let claim = after(&[Sent, Sent, Answered]);
+        let states = [0, 1, 2].map(|master| (claim.at(master).is_untouched, claim.at(master).unanswered));
+        assert_eq!(states, [(true, 0), (false, 1), (true, 0)]);
+        assert!(!Claim::of_key(Vec::new(), Vec::new(), Arc::default()).at(0).is_untouched);
     }
 
     #[test]
     fn what_was_sent_to_one_pool_says_nothing_about_the_masters_of_another() {
         let claim = Arc::new(Claim::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(1));
-        assert!(claim.seen_from(1).cannot_be_at(0) && !claim.seen_from(2).cannot_be_at(0));
+        assert!(claim.seen_from(1).at(0).is_untouched && !claim.seen_from(2).at(0).is_untouched);
         assert!(claim.seen_from(2).is(&claim));
     }
 
@@ -382,85 +385,41 @@ mod tests {
     }
 
     #[test]
-    fn a_master_with_a_release_on_its_way_does_not_count_until_the_holder_releases_as_well() {
-        let claim = claim();
-        assert!(claim.granted_at(0) && claim.decide(0, Decision::Counted) && !claim.is_withdrawn());
-        assert!(claim.decide(1, Decision::Withdrawn));
-        assert!(claim.is_withdrawn() && claim.is_withdrawn_at(1) && !claim.is_withdrawn_at(0));
-        assert!(!claim.granted_at(1) && !claim.is_at(1));
-        claim.begin_release();
-        assert!(!claim.is_withdrawn() && claim.is_withdrawn_at(1));
-    }
-
-    #[test]
     fn no_master_is_asked_for_a_lock_that_is_released_or_lost() {
-        for end in [Claim::begin_release, Claim::lose] {
-            let claim = claim();
-            assert!(!claim.is_over() && !claim.has_release_begun() && claim.sent_to(0));
-            end(&claim);
-            assert!(claim.is_over() && !claim.sent_to(0));
+        let claim = after(&[Withdrawn]);
+        for (event, is_releasing) in
+            [(LockEvent::Lost, false), (LockEvent::ReleaseBegun, true), (LockEvent::Lost, true)]
+        {
+            claim.apply(event);
+            assert!(!claim.apply_at(0, Sent));
+            assert_eq!((claim.status().is_releasing(), claim.status().has_withdrawal), (is_releasing, !is_releasing));
         }
-        let lost = claim();
-        lost.lose();
-        assert!(!lost.has_release_begun(), "its holder still has to release it");
-        lost.begin_release();
-        assert!(lost.has_release_begun());
-    }
-
-    #[test]
-    fn the_last_answer_says_whether_a_master_has_the_lock() {
-        let claim = claim();
-        assert!(!claim.is_at(0) && !claim.is_released_at(0));
-        assert!(claim.granted_at(0) && claim.is_at(0) && !claim.is_at(1));
-        claim.note_unknown(0);
-        assert!(!claim.is_at(0));
-        claim.note_at(0);
-        assert!(claim.is_at(0));
-        claim.lost_at(0);
-        assert!(!claim.is_at(0));
-        claim.note_released(0);
-        assert!(claim.is_released_at(0) && !claim.is_at(0) && !claim.is_released_at(1));
     }
 
     #[test]
     fn an_extension_never_shortens_the_validity() {
-        let (claim, at) = (claim(), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
-        assert_eq!(claim.until(), None);
-        claim.confirm(at(1), at(10));
-        assert_eq!((claim.confirmed_at(), claim.until()), (at(1), Some(at(10))));
-        claim.extend_until(at(5));
-        claim.confirm(at(2), at(5));
-        assert_eq!(claim.until(), Some(at(10)));
-        claim.extend_until(at(20));
-        assert_eq!(claim.until(), Some(at(20)));
+        let (claim, at) = (after(&[]), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
+        for (event, confirmed_at, until) in [
+            (LockEvent::Confirmed(at(1), at(10)), 1, 10),
+            (LockEvent::Extended(at(5)), 1, 10),
+            (LockEvent::Confirmed(at(2), at(5)), 2, 10),
+            (LockEvent::Extended(at(20)), 2, 20),
+        ] {
+            claim.apply(event);
+            assert_eq!((claim.status().confirmed_at, claim.status().until), (at(confirmed_at), Some(at(until))));
+        }
     }
 
     #[test]
-    fn a_master_has_one_debt_at_a_time() {
-        let claim = claim();
-        assert!(claim.owe(0) && !claim.owe(0) && claim.owe(1));
-        claim.stop_owing(0);
-        assert!(claim.owe(0) && !claim.owe(1));
-    }
-
-    #[test]
-    fn other_sessions_learn_what_was_done_with_a_lock() {
-        let claim = claim();
-        assert!(!claim.is_release_sent(1) && !claim.is_superseded());
-        claim.note_release_sent(1);
-        claim.supersede();
-        assert!(claim.is_release_sent(1) && !claim.is_release_sent(0) && claim.is_superseded());
-    }
-
-    #[test]
-    fn a_claim_is_unanswered_until_all_commands_are_settled() {
-        let claim = claim();
-        assert!(!claim.is_unanswered_at(1));
-        assert!(claim.sent_to(1));
-        assert!(claim.sent_to(1));
-        claim.settled_at(1);
-        assert!(claim.is_unanswered_at(1) && !claim.is_unanswered_at(0));
-        claim.settled_at(1);
-        assert!(!claim.is_unanswered_at(1));
+    fn other_sessions_are_woken_by_each_step_of_a_release() {
+        let claim = after(&[]);
+        claim.apply(LockEvent::ReleaseBegun);
+        for (event, is_released) in [(ReleaseSent, false), (Released, true)] {
+            let mut progress = claim.release_progress().boxed();
+            assert_eq!((&mut progress).now_or_never(), None);
+            claim.apply_at(1, event);
+            assert_eq!(progress.now_or_never(), Some(()));
+            assert_eq!((claim.at(1).is_release_sent, claim.at(1).is_released()), (true, is_released));
+        }
     }
 }

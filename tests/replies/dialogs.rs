@@ -6,6 +6,7 @@ use super::*;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::inspect::{Holder, Known, inspect};
 use redlock::engine::request::Vote;
+use redlock::wire::claim::{LockEvent, MasterEvent};
 
 /// The beginning of a command, and the reply to it: `OK`, `nil`, a number, `-ERROR`, `[a list]` or a string. In replies,
 /// `KEY` and `TICKET` are those that the engine has sent last.
@@ -232,7 +233,7 @@ fn a_master_that_gets_the_lock_late_keeps_it_if_the_others_still_have_it() {
             (0..2).for_each(|master| dialog.expect(master, &[("GET r", holder)]));
         }
         dialog.expect_silence(2000);
-        assert!(held.claim.is_at(2) && !dialog.harness.session.is_busy());
+        assert!(held.claim.at(2).has_lock() && !dialog.harness.session.is_busy());
     }
 }
 
@@ -243,14 +244,14 @@ fn a_master_that_gets_the_lock_late_loses_it_if_another_process_has_released_it(
     dialog.expect_silence(50);
     (0..2).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
     dialog.expect(2, &[("EVAL", "1")]);
-    assert!(held.claim.is_released_at(2));
+    assert!(held.claim.at(2).is_released());
 }
 
 #[test]
 fn a_late_lock_that_its_own_holder_releases_is_released_without_asking_the_others() {
     let (mut dialog, held) = Dialog::held("nil");
     dialog.expect(2, &[("SET r", "OK")]);
-    held.claim.begin_release();
+    held.claim.apply(LockEvent::ReleaseBegun);
     dialog.expect_silence(50);
     dialog.expect(2, &[("EVAL", "1")]);
     dialog.expect_silence(100);
@@ -264,15 +265,15 @@ fn a_master_is_asked_again_only_if_the_others_still_have_the_lock() {
     assert_eq!(dialog.next(2), None);
     (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
     dialog.expect(2, &[("SET r", "nil"), ("EVAL", "KEY")]);
-    assert!(held.claim.is_at(2));
+    assert!(held.claim.at(2).has_lock());
 }
 
 #[test]
 fn a_master_does_not_count_if_the_lock_was_extended_while_it_was_on_its_way() {
     let (mut dialog, held) = Dialog::held("nil");
-    held.claim.extend_until(held.expires_at.after(Duration::from_secs(1)));
+    held.claim.apply(LockEvent::Extended(held.expires_at.after(Duration::from_secs(1))));
     dialog.expect(2, &[("SET r", "OK")]);
-    assert!(!held.claim.is_at(2));
+    assert!(!held.claim.at(2).has_lock());
 }
 
 #[test]
@@ -316,7 +317,7 @@ fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
 #[test]
 fn a_release_does_not_overtake_the_set_of_another_session() {
     let (mut dialog, held) = Dialog::held("OK");
-    assert!(held.claim.sent_to(2));
+    assert!(held.claim.apply_at(2, MasterEvent::Sent));
     let claim = Arc::clone(&held.claim);
     let mut answers = dialog.harness.session.start(|masters| async move { release(&masters, &claim).await });
     dialog.harness.turn();
@@ -325,7 +326,7 @@ fn a_release_does_not_overtake_the_set_of_another_session() {
     assert!(answers.try_recv().is_err(), "the caller waits a little, since its process may end");
     dialog.expect_silence(1);
     assert!(answers.try_recv().is_ok());
-    held.claim.settled_at(2);
+    held.claim.apply_at(2, MasterEvent::Answered);
     dialog.expect_silence(50);
     dialog.expect(2, &[("EVAL", "1")]);
 }

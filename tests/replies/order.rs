@@ -5,7 +5,7 @@ use redlock::clock::Instant;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::release;
 use redlock::error::Error;
-use redlock::wire::claim::{Claim, Decision};
+use redlock::wire::claim::{Claim, LockEvent, MasterEvent};
 use redlock::wire::script::Release;
 
 const MS: Duration = Duration::from_millis(1);
@@ -67,7 +67,7 @@ fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
 fn a_connection_that_comes_before_the_last_answer_carries_the_release() {
     let mut harness = silent(2);
     let (claim, now) = (claim(), harness.session.handle().now());
-    claim.confirm(now, now.after(1000 * MS));
+    claim.apply(LockEvent::Confirmed(now, now.after(1000 * MS)));
     let mut result = harness.session.start(|masters| async move { release(&masters, &claim).await });
     harness.turn();
     harness.pass(400 * MS);
@@ -211,10 +211,10 @@ fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted(
         }
         harness.turn();
         let held = result.try_recv().unwrap().unwrap();
-        assert!(held.claim.is_unanswered_at(2) && !held.claim.is_unanswered_at(1));
-        assert!(!is_counted || held.claim.decide(2, Decision::Counted));
+        assert!(held.claim.at(2).unanswered > 0 && held.claim.at(1).unanswered == 0);
+        assert!(!is_counted || held.claim.apply_at(2, MasterEvent::Extended));
         harness.pass(2000 * MS);
-        assert!(!held.claim.is_unanswered_at(2), "the connection was closed");
+        assert!(held.claim.at(2).unanswered == 0, "the connection was closed");
         let last = harness.world.nth(2, |connection| connection.names()).pop().unwrap();
         assert_eq!(last, if is_counted { "SET" } else { "EVAL" });
     }
@@ -224,7 +224,7 @@ fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted(
 fn an_extension_does_not_count_a_master_to_which_a_release_is_on_its_way() {
     let mut harness = Harness::new(1, &[]);
     let request = extension(claim(), harness.world.now().after(1000 * MS));
-    assert!(request.claim.decide(0, Decision::Withdrawn));
+    assert!(request.claim.apply_at(0, MasterEvent::Withdrawn));
     let mut result = harness.session.start(|masters| async move { extend(&masters, &request).await });
     harness.turn();
     harness.world.open(0, |connection| connection.answer(b"$3\r\nkey\r\n"));

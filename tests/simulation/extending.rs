@@ -405,7 +405,7 @@ impl World {
         let paused = self.clients[client].paused_in_all > extension.paused_before || self.is_paused(client);
         // After a release, the extension asks no more masters. The release may also remove the lock before the
         // extension asks.
-        let goes_on = !extension.claim.has_release_begun() && !self.is_being_released(op);
+        let goes_on = !extension.claim.status().is_releasing() && !self.is_being_released(op);
         let counts = had_time && in_time && !paused && goes_on && !extension.is_renewed && self.plan.broken.is_none();
         if counts && could >= needed && !was_heard {
             let what = format!("op {op}: {could} masters had lost it, and it ends with {how}");
