@@ -127,9 +127,18 @@ pub(super) async fn release_unawaited(master: Arc<Master>, claim: Arc<Claim>, in
     let answers =
         for_all_resources(&claim.resources, |resource| release_resource(resource, &master, &claim, index)).await;
     master.log_answer("release", &claim, answers.as_ref().map(|_| format_args!("done")));
-    answers?;
+    let result = answers.map(|all| _ = record_releases(&claim, index, &all));
+    claim.apply_at(index, MasterEvent::ReleaseEnded);
+    result
+}
+
+/// Records what a master has answered to the release of each resource, and returns its answer for all of them.
+pub(super) fn record_releases(claim: &Claim, index: usize, answers: &[Release]) -> Release {
+    for _ in answers.iter().filter(|&&answer| answer == Release::Released) {
+        claim.apply_at(index, MasterEvent::Deleted);
+    }
     claim.apply_at(index, MasterEvent::Released);
-    Ok(())
+    if answers.contains(&Release::Absent) { Release::Absent } else { Release::Released }
 }
 
 async fn release_resource(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Result<Release, Error> {

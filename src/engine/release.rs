@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::future::select;
 
 use crate::engine::Masters;
-use crate::engine::exchange::{compare_and, for_all_resources, release_unawaited};
+use crate::engine::exchange::{compare_and, for_all_resources, record_releases, release_unawaited};
 use crate::engine::fanout::Fanout;
 use crate::engine::owed::{Debt, DebtKind};
 use crate::error::Error;
@@ -19,7 +19,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::{Claim, LockEvent, MasterEvent};
+use crate::wire::claim::{Claim, LockEvent};
 use crate::wire::script::{self, CompareAndDelete, Release};
 
 /// What one master answered to a release.
@@ -67,7 +67,24 @@ pub async fn release_and_verify(masters: &Masters, claim: &Arc<Claim>, quorum: u
         answers.iter().filter(|answer| **answer == Ok(Release::Released)).count() >= quorum
             || !was_held(answers, quorum)
     };
-    release_until(masters, claim, is_decided).await
+    let claim = &masters.known(claim);
+    let own = release_until(masters, claim, is_decided).await;
+    // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
+    let merged = |waits: bool| -> Vec<Answer> {
+        let merge = |(index, own): (usize, &Answer)| match (claim.at(index), own) {
+            (at, _) if at.deleted >= claim.resources.len() => Ok(Release::Released),
+            (at, Ok(Release::Absent)) if waits && at.is_release_pending => Err(Error::NotAwaited),
+            (at, _) if at.is_released() => Ok(Release::Absent),
+            _ => own.clone(),
+        };
+        own.iter().enumerate().map(merge).collect()
+    };
+    let is_known = || {
+        let answers = merged(true);
+        is_decided(&answers) || !answers.contains(&Err(Error::NotAwaited))
+    };
+    wait_for_others(claim, masters.handle(), quorum::DEFAULT_TIMEOUT, is_known).await;
+    merged(false)
 }
 
 async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl Fn(&[Answer]) -> bool) -> Vec<Answer> {
@@ -96,12 +113,16 @@ async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl F
     .await;
     owe_releases(masters, claim, unconfirmed(&answers).filter(|index| !elsewhere.contains(index)), true);
     let is_sent = || elsewhere.iter().all(|&index| claim.at(index).is_release_sent);
-    if !is_sent() {
-        let sent = poll_fn(|_| if is_sent() { Poll::Ready(()) } else { Poll::Pending });
-        let sent = with_other_sessions(claim, masters.handle(), sent);
-        select(pin!(sent), masters.handle().sleep(SEND_TIMEOUT)).await;
-    }
+    wait_for_others(claim, masters.handle(), SEND_TIMEOUT, is_sent).await;
     answers
+}
+
+/// Waits until other sessions have made `is_done` true, or for `timeout`.
+async fn wait_for_others(claim: &Claim, handle: &Handle, timeout: Duration, is_done: impl Fn() -> bool) {
+    if !is_done() {
+        let done = poll_fn(|_| if is_done() { Poll::Ready(()) } else { Poll::Pending });
+        select(pin!(with_other_sessions(claim, handle, done)), handle.sleep(timeout)).await;
+    }
 }
 
 /// Waits for `condition`, which is checked again whenever another session makes progress with the release.
@@ -254,14 +275,9 @@ async fn release_at(
 ) -> Answer {
     let ask_for = |resource| ask_for(resource, &master, &claim, || unsent.note_sent(index));
     let answers = for_all_resources(&claim.resources, ask_for).await;
-    // A repair in another session may have released it a moment earlier. That is no sign of a loss.
-    let is_absent = |all: Vec<_>| all.contains(&Release::Absent) && !claim.at(index).is_release_sent;
-    let answer = answers.map(|all| if is_absent(all) { Release::Absent } else { Release::Released });
+    let answer = answers.map(|all| record_releases(&claim, index, &all));
     master.log_answer("release", &claim, answer.as_ref());
     unsent.set(index, 0); // what was not sent by now will not be sent
-    if answer.is_ok() {
-        claim.apply_at(index, MasterEvent::Released);
-    }
     if answer == Err(Error::Timeout) && master.is_connecting() {
         handle.spawn(async move { _ = release_unawaited(master, claim, index).await });
     }

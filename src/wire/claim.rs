@@ -66,6 +66,7 @@ pub enum LockEvent {
 
 /// What is known about a lock at one master.
 #[derive(Debug, Clone, Copy, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct MasterState {
     /// The master cannot have the lock, since it was never sent there.
     pub is_untouched: bool,
@@ -73,6 +74,10 @@ pub struct MasterState {
     pub unanswered: usize,
     /// A release was sent for which no caller waits in its own session.
     pub is_release_sent: bool,
+    /// That release has no answer yet.
+    pub is_release_pending: bool,
+    /// How many resources the releases of all sessions have deleted there.
+    pub deleted: usize,
     presence: Presence,
     decision: Option<Decision>,
     is_repair_queued: bool,
@@ -121,6 +126,10 @@ pub enum MasterEvent {
     RepairEnded,
     /// The release is sent, perhaps for a caller in another session.
     ReleaseSent,
+    /// That release was answered, or will not be.
+    ReleaseEnded,
+    /// A release has found one resource there, and deleted it.
+    Deleted,
     /// The master has confirmed the release.
     Released,
 }
@@ -182,7 +191,7 @@ impl MasterState {
             MasterEvent::Answered => self.unanswered > 0,
             MasterEvent::Granted => !self.is_untouched,
             MasterEvent::RepairEnded => self.is_repair_queued,
-            MasterEvent::ReleaseSent | MasterEvent::Released => status.is_over(),
+            MasterEvent::ReleaseSent | MasterEvent::Deleted | MasterEvent::Released => status.is_over(),
             _ => true,
         }
     }
@@ -212,7 +221,9 @@ impl MasterState {
             MasterEvent::RepairQueued if self.is_repair_queued => return false,
             MasterEvent::RepairQueued => self.is_repair_queued = true,
             MasterEvent::RepairEnded => self.is_repair_queued = false,
-            MasterEvent::ReleaseSent => self.is_release_sent = true,
+            MasterEvent::ReleaseSent => (self.is_release_sent, self.is_release_pending) = (true, true),
+            MasterEvent::ReleaseEnded => self.is_release_pending = false,
+            MasterEvent::Deleted => self.deleted += 1,
             MasterEvent::Released => self.presence = Presence::Released,
         }
         true
@@ -296,7 +307,7 @@ impl Claim {
             masters.resize(masters.len().max(master + 1), *initial);
             masters[master].transition(event, status)
         };
-        if matches!(event, MasterEvent::ReleaseSent | MasterEvent::Released) {
+        if matches!(event, MasterEvent::ReleaseSent | MasterEvent::ReleaseEnded | MasterEvent::Released) {
             self.release_progress.notify_waiters();
         }
         is_accepted

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use super::*;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::inspect::{Holder, Known, inspect};
+use redlock::engine::release::{release_and_verify, was_held};
 use redlock::engine::request::Vote;
 use redlock::wire::claim::{LockEvent, MasterEvent};
 
@@ -312,6 +313,29 @@ fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
     }
     let held = |ttl_ms, waiting| Ok(Known { holder: Some(Holder { key: b"k".to_vec(), ttl_ms }), waiting });
     assert_eq!(views.try_recv().unwrap(), [held(Some(700), 4), held(None, 0), Ok(Known::default())]);
+}
+
+#[test]
+fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() {
+    use MasterEvent::{Deleted, ReleaseEnded, ReleaseSent, Released, Sent};
+    for (is_sent_twice, is_found) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut dialog, held) = Dialog::held("OK");
+        assert!(is_sent_twice || held.claim.apply_at(2, Sent));
+        let claim = Arc::clone(&held.claim);
+        let mut answers =
+            dialog.harness.session.start(|masters| async move { release_and_verify(&masters, &claim, 2).await });
+        dialog.harness.turn();
+        held.claim.apply_at(2, ReleaseSent);
+        for (master, reply) in ["1", "0"].into_iter().chain(is_sent_twice.then_some("0")).enumerate() {
+            dialog.expect(master, &[("EVAL", reply)]);
+        }
+        assert!(answers.try_recv().is_err(), "the other session has no answer yet");
+        for event in is_found.then_some(Deleted).into_iter().chain([Released, ReleaseEnded]) {
+            held.claim.apply_at(2, event);
+        }
+        dialog.harness.turn();
+        assert_eq!(was_held(&answers.try_recv().unwrap(), 2), is_found);
+    }
 }
 
 #[test]
