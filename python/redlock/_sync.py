@@ -635,12 +635,15 @@ class Redlock(BaseManager):
             self._masters = masters
             if replaced:
                 replaced.engine.close()
-        overridden = {}
-        for name, default in _OVERRIDABLE:
-            if getattr(kind, name) is not default or name in own:
-                overridden[name] = getattr(self, name)
-        if "lock_instance" in overridden or "unlock_instance" in overridden or masters.is_patched():
+        overridden: dict[str, Callable[..., Any]] = {}
+        if kind.lock_instance is not _LOCK_INSTANCE or "lock_instance" in own:
+            overridden["lock_instance"] = self.lock_instance
+        if kind.unlock_instance is not _UNLOCK_INSTANCE or "unlock_instance" in own:
+            overridden["unlock_instance"] = self.unlock_instance
+        if overridden or masters.is_patched():
             masters = masters.all_delegated(self.servers)
+        if kind.get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in own:
+            overridden["get_unique_id"] = self.get_unique_id
         return masters, overridden
 
     def _release(self, operation: Operation) -> Outcome:
@@ -682,11 +685,7 @@ class Redlock(BaseManager):
 
 
 _SERVERS: Any = Redlock.servers
-_OVERRIDABLE = (
-    ("lock_instance", Redlock.lock_instance),
-    ("unlock_instance", Redlock.unlock_instance),
-    ("get_unique_id", GET_UNIQUE_ID),
-)
+_LOCK_INSTANCE, _UNLOCK_INSTANCE = Redlock.lock_instance, Redlock.unlock_instance
 
 
 def _suspending(function: Callable[..., Any]) -> Literal["async", "a generator"] | None:

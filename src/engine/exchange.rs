@@ -25,6 +25,9 @@ pub(super) async fn for_all_resources<'a, T, F>(
 where
     F: Future<Output = Result<T, Error>>,
 {
+    if let [only] = resources {
+        return Ok(vec![ask(only).await?]);
+    }
     // Wait for every answer, even after an error. If a grant arrived after this had returned, it would not be undone.
     let mut replies = Vec::new();
     for some in resources.chunks(MAX_AT_ONCE) {

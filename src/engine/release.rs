@@ -157,8 +157,8 @@ pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`
 /// says whether it was already sent to them once.
 pub(super) fn owe_releases(masters: &Masters, claim: &Arc<Claim>, to: impl Iterator<Item = usize>, is_sent: bool) {
-    let (kind, until) = (DebtKind::Release, masters.handle().now().after(masters.longest_ttl()));
-    let debt = |master| Debt { claim: Arc::clone(claim), master, kind, is_sent, until, drift: Duration::ZERO };
+    let (kind, until) = (DebtKind::Release, || masters.handle().now().after(masters.longest_ttl()));
+    let debt = |master| Debt { claim: Arc::clone(claim), master, kind, is_sent, until: until(), drift: Duration::ZERO };
     masters.owe(to.map(debt).collect());
 }
 
@@ -234,7 +234,9 @@ pub(super) async fn release_where(
         select(pin!(fanout.take_until(are_near_done)), handle.sleep(took / 2)).await;
         fanout.take_until(|_| unsent.count() == 0).await;
     }
-    handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
+    if !fanout.rest.is_empty() {
+        handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
+    }
     for index in elsewhere {
         fanout.answers[index] = Err(Error::NotAwaited);
     }

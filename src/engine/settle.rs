@@ -50,7 +50,8 @@ impl Masters {
     /// Has these debts settled.
     pub(super) fn owe(&self, mut debts: Vec<Debt>) {
         debts.retain(|debt| !self[debt.master].is_delegated()); // only the caller can ask these
-        if self.owed.add(debts, self.handle().now())
+        if !debts.is_empty()
+            && self.owed.add(debts, self.handle().now())
             && let Some(masters) = self.me.upgrade()
         {
             self.handle().spawn(settle(masters));

@@ -31,6 +31,10 @@ const MAX_RESERVED_SESSIONS: usize = 4;
 /// A session that was unused for this long is closed when another comes back. A burst of threads leaves many.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A session that was used this recently sends without reading first. To the engine, what has arrived meanwhile is
+/// only that much longer on the network.
+const DRAIN_BYPASS: Duration = Duration::from_micros(250);
+
 /// The connections of threads at work may use one in this many of the descriptors that the process may have.
 const DESCRIPTORS_SHARE: u64 = 4;
 
@@ -343,7 +347,7 @@ impl ProcessPool {
         answer_timeout: Duration,
     ) -> (Option<Session>, Option<PendingAnswers<'a>>) {
         let mut sessions = lock(&self.sessions);
-        if let Some(key) = key {
+        if let Some(key) = key.filter(|key| sessions.owes(key)) {
             let waited = self.back.wait_timeout_while(sessions, answer_timeout, |sessions| sessions.owes(key));
             sessions = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
@@ -352,7 +356,11 @@ impl ProcessPool {
         let pending = key.filter(|key| session.awaits(Some(key))).map(|key| PendingAnswers { home: self, key });
         sessions.owed.extend(pending.iter().map(|pending| (pending.key.to_vec(), thread::current().id())));
         drop(sessions);
-        drain(&mut session);
+        if session.parked_at().is_some_and(|at| self.system.now().since(at) < DRAIN_BYPASS) {
+            session.unpark();
+        } else {
+            drain(&mut session);
+        }
         (Some(session), pending)
     }
 

@@ -349,7 +349,7 @@ impl Executor {
         let mut cx = Context::from_waker(&waker);
         loop {
             woken.any.store(false, Ordering::SeqCst);
-            self.tasks.extend(std::mem::take(&mut *lock(&self.handle.0.spawned)));
+            self.tasks.extend(lock(&self.handle.0.spawned).drain(..));
             let finished_one = matches!(self.tasks.poll_next_unpin(&mut cx), Poll::Ready(Some(())));
             let more = woken.any.load(Ordering::SeqCst) || !lock(&self.handle.0.spawned).is_empty();
             if !finished_one && !more {
@@ -365,15 +365,14 @@ impl Executor {
     /// Wakes all tasks whose timers are due. Returns whether there were any.
     fn fire_timers(&self, now: Instant) -> bool {
         let mut timers = lock(&self.handle.0.timers);
-        if timers.pending.is_empty() {
+        if timers.pending.first_key_value().is_none_or(|(&(at, _), _)| at > now) {
             return false;
         }
         let later = timers.pending.split_off(&(now, u64::MAX));
         let due = std::mem::replace(&mut timers.pending, later);
         drop(timers);
-        let any = !due.is_empty();
         due.into_values().for_each(Waker::wake);
-        any
+        true
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redis::{Cmd, ServerError, Value, cmd};
+use redis::{Cmd, ServerError, Value};
 
 use crate::error::Error;
 
@@ -98,6 +98,11 @@ pub enum Extension {
     Taken,
     /// No client holds the lock: it has expired, or the master has lost it.
     Absent,
+}
+
+/// Begins a command, with room for the usual arguments. Otherwise nearly each of them would allocate.
+fn cmd(name: &str) -> Cmd {
+    Cmd::with_capacity(8, 160).arg(name).take()
 }
 
 /// `SET resource key NX PX ttl`: takes the lock on one master. The reply is `OK`, or nil if the lock is held.
