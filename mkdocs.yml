@@ -71,6 +71,7 @@ nav:
   - Reference:
       - API: api.md
       - Performance: performance.md
+      - All measurements: measurements.md
       - Changes: changes.md
 
 markdown_extensions:

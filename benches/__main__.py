@@ -17,7 +17,7 @@ from .machine import machine
 from .measures import FULL, QUICK, Bench
 from .records import Results
 from .setting import network
-from .tables import terminal
+from .tables import plain, ratios, terminal
 
 SCENARIOS = (*measures.SCENARIOS, *waiters.SCENARIOS)
 
@@ -29,7 +29,6 @@ def _absolute(path: str) -> Path:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="benches", description="All contenders, side by side.")
-    parser.add_argument("--probe", type=_absolute, required=True, help="the compiled examples/raw_probe.rs")
     parser.add_argument("--environments", type=_absolute, default=".venvs", help="of the other libraries")
     parser.add_argument("--server", choices=[kind.label for kind in ServerKind], default=ServerKind.VALKEY91.label)
     parser.add_argument("--only", choices=[scenario.__name__ for scenario in SCENARIOS], help="one scenario")
@@ -43,7 +42,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     options = _options()
     kind = next(kind for kind in ServerKind if kind.label == options.server)
-    bench = Bench(kind, options.environments, options.probe, QUICK if options.quick else FULL)
+    bench = Bench(kind, options.environments, QUICK if options.quick else FULL)
     begin = time.perf_counter()
     with network():
         results = Results(machine(bench), [])
@@ -53,6 +52,7 @@ def main() -> None:
                 results.records += records
                 print(terminal(records), flush=True)
     results.machine["effort"] = f"{'quick' if options.quick else 'full'}, {time.perf_counter() - begin:.0f} s"
+    print(f"\n{plain(ratios(results))}")
     stamp = dt.datetime.now(dt.timezone.utc).strftime("%Y%m%dT%H%M%SZ")
     print(f"\n{results.save(options.results, stamp)}")
 

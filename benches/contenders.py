@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .meters import cpu_seconds
-from .records import OURS
+from .records import BASELINE, OURS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 WORKER = HERE / "worker.py"
-RAW = "raw sockets"  # the names of the probes, which use no library, begin with this
+RAW = "raw sockets"
 START = 60.0  # seconds in which a contender must start, together with twenty others on a busy machine
 
 
@@ -48,12 +48,6 @@ class Library(NamedTuple):
         return [str(python), "-W", "ignore", str(WORKER), self.adapter]
 
 
-def _older(adapter: str) -> list[Library]:
-    """Return an older revision of this library, if `make bench BEFORE=revision` has installed one."""
-    revision = os.environ.get("BEFORE")
-    return [Library(f"{OURS} {revision}", f"before-{revision}", adapter)] if revision else []
-
-
 REDLOCK_PY = Library("redlock-py", "redlock-py", "redlock")
 POTTERY = Library("pottery", "pottery", "pottery")
 REDIS_PY = Library("redis-py Lock", "redis-py", "redis-py", most=1)
@@ -61,7 +55,7 @@ REDIS_PY = Library("redis-py Lock", "redis-py", "redis-py", most=1)
 LIBRARIES = (
     Library(OURS, "", "redlock"),
     Library(f"{OURS} asyncio", "", "redlock-asyncio"),
-    *_older("redlock"),
+    Library(BASELINE, "baseline", "redlock"),
     REDLOCK_PY,
     POTTERY,
     REDIS_PY,
@@ -73,18 +67,18 @@ LIBRARIES = (
 WAITERS = (
     Library(OURS, "", "leases"),
     Library(f"{OURS} asyncio", "", "leases-asyncio"),
-    *_older("leases"),
+    Library(BASELINE, "baseline", "leases"),
     REDLOCK_PY,
     POTTERY,
     REDIS_PY,
     Library("python-redis-lock", "python-redis-lock", "python-redis-lock", most=1),
 )
 
-RAW_FROM_PYTHON = Library(f"{RAW}, Python", "", "raw")
+RAW_FROM_PYTHON = Library(RAW, "", "raw")
 
 
 def ours(libraries: Sequence[Library] = LIBRARIES) -> list[Library]:
-    """Return this library, also under asyncio and in an older revision."""
+    """Return this library, also under asyncio and at the baseline."""
     return [library for library in libraries if library.name.startswith(OURS)]
 
 
@@ -229,8 +223,3 @@ class Contender:
 def start(library: Library, environments: Path, urls: Sequence[str]) -> Contender:
     """Start a library in a process of its own. `Contender.greet` waits for it."""
     return Contender(library.name, [*library.command(environments), *urls])
-
-
-def start_probe(probe: Path, urls: Sequence[str]) -> Contender:
-    """Start the lower limit: sockets without a library and without an interpreter."""
-    return Contender(f"{RAW}, Rust", [str(probe), *(url.partition("//")[2].partition("?")[0] for url in urls)])

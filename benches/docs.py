@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import functools
 import textwrap
 from itertools import groupby
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from .plots import draw
 from .records import Record, Results
-from .tables import insert, markdown, summary, table, title
+from .tables import insert, markdown, ratios, summary, table, title
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -32,8 +31,7 @@ Each waiter holds the lock for 2 ms and asks again at once. "Each got" has the g
 with the most of them. Commands are counted on all masters, with those that scripts run.""",
     "leases": """\
 Each lease is renewed at every third of its TTL. The way to each master leads through a proxy in a process of its own,
-which shares the processors with what is measured. "Lost too early" are leases that were lost with more time left than
-the twentieth of the TTL that a holder has to be told. CPU is that of the process that holds the leases, for a renewal.
+which shares the processors with what is measured. CPU is that of the process that holds the leases, for a renewal.
 Of the bytes by which it grew for a lease, those beside Python's objects are the engine's and the allocators'.""",
 }
 
@@ -44,10 +42,17 @@ def readme(results: Results) -> str:
 
 
 def performance(results: Results) -> str:
-    """Return the section of docs/performance.md, with all measurements."""
+    """Return the section of docs/performance.md."""
     images = [f"![{alt}](img/{name}.svg)" for name, alt in ALT.items()]
+    facts = results.machine
+    source = f"All figures are from one run of commit {facts['commit']} on {facts['cpu']}."
+    return "\n\n".join([markdown(ratios(results)), source, *images])
+
+
+def appendix(results: Results) -> str:
+    """Return the section of docs/measurements.md, with all measurements."""
     facts = _folded("Machine and versions", markdown([("", "measured on and with"), *results.machine.items()]))
-    return "\n\n".join([*images, facts, *_sections(results.records)])
+    return "\n\n".join([facts, *_sections(results.records)])
 
 
 def _folded(heading: str, *parts: str) -> str:
@@ -89,18 +94,14 @@ def _newest() -> Path:
 def main() -> None:
     """Write the tables and the plots into the documents."""
     parser = argparse.ArgumentParser(prog="benches.docs", description="Tables and plots for the documents.")
-    parser.add_argument(
-        "results",
-        type=Path,
-        nargs="*",
-        help="a JSON of `make bench` (default: the newest), and of scenarios to replace",
-    )
-    path, *newer = parser.parse_args().results or [_newest()]
-    results = functools.reduce(Results.replaced_by, map(Results.load, newer), Results.load(path)).of_this_revision()
-    draw(results, IMAGES)
-    insert(ROOT / "README.md", readme(results))
+    parser.add_argument("results", type=Path, nargs="?", help="a JSON of a whole `make bench` (default: the newest)")
+    path = parser.parse_args().results or _newest()
+    results = Results.load(path)
+    draw(results.of_this_revision(), IMAGES)
+    insert(ROOT / "README.md", readme(results.of_this_revision()))
     insert(ROOT / "docs" / "performance.md", performance(results))
-    print(f"README.md, docs/performance.md and docs/img are now those of {path}")
+    insert(ROOT / "docs" / "measurements.md", appendix(results))
+    print(f"The tables and plots of the documents are now those of {path}")
 
 
 if __name__ == "__main__":

@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 
 
 # Short distances are measured, since the proxies that create them add a lot of time.
-MEASURED = (Condition.DELAYED, Condition.FAR, Condition.NEAR, Condition.NEARBY)
+MEASURED = (Condition.DELAYED, Condition.FROZEN)
 
 
 def machine(bench: Bench) -> dict[str, str]:
     """Describe this machine and all contenders."""
     return {
+        "commit": subprocess.getoutput("git describe --always --dirty"),  # noqa: S605, S607
         **basics(bench.kind),
         **{condition.value: far(bench.kind, condition) for condition in MEASURED},
         "system calls": what_is_counted(),

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import select
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -23,12 +21,11 @@ from .contenders import (
     ours,
     plain_environment,
     start,
-    start_probe,
 )
-from .meters import cpu_seconds, family, most_connections, resident, switches, system_calls
+from .meters import cpu_seconds, family, resident, switches, system_calls
 from .records import OURS, Record
 from .setting import Condition, setting
-from .worker import SHARED, TTL
+from .worker import TTL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -41,15 +38,6 @@ if TYPE_CHECKING:
 FREEZE = 1.0  # seconds
 TAKING = 0.05  # seconds for taking a lease, at most, on a busy machine
 PARTS = 100  # the pairs are divided into this many parts, to see whether memory grows
-MANY = 1_000_000  # pairs: only the time is limited
-SETTLING = 1.0  # seconds until all commands have arrived, in addition to some round trips
-LATER = 0.05  # seconds after a grant
-LEASES, LEASE_TTL = 4, 3  # while masters are restarted; the TTL in seconds
-BETWEEN = 0.5  # seconds between the restarts of two masters
-CYCLE = 3.0  # seconds: enough to restart all masters once
-KEPT = 1000  # leases that a process holds when it ends
-IDLE = 1.2  # seconds: after one second the engine assumes that a NAT may have forgotten a connection
-SLICE = 0.2  # seconds that a contender waits between two looks at its masters
 
 
 class Effort(NamedTuple):
@@ -63,18 +51,13 @@ class Effort(NamedTuple):
         bound: seconds without an answer after which a contender counts as hung.
         crowds: the numbers of threads.
         crowd_turns: how many turns each contender takes for each number of threads.
-        relays: for each scenario the numbers of contenders for one lock, and the seconds for each of them.
-        taking_over: how many hand-overs there are from a holder that does not use this library.
+        relay: the number of processes that hand one lock over, and the seconds.
         rivals: the numbers of threads that want one lock, and the seconds for each of them.
         idlers: the numbers of processes and of threads that wait for a lock that stays held, and the seconds.
         keeping: the numbers of leases, their TTL, and how long they are watched, in seconds.
-        freezing: the same, while a majority is frozen for a second.
         lasting: the number of pairs during which the memory must not grow.
-        starts: how often a program is started to measure how long it takes to start or to end.
-        away: how far away one master is.
-        locks: the number of locks for which the masters are counted.
-        cycles: how often each master is restarted.
-        idles: the number of unlocks after an idle time.
+        starts: how often a program is started to measure how long it takes to start.
+        outages: how often a server of another store is killed.
     """
 
     sizes: tuple[int, ...]
@@ -84,18 +67,13 @@ class Effort(NamedTuple):
     bound: float
     crowds: tuple[int, ...]
     crowd_turns: int
-    relays: dict[str, tuple[tuple[int, ...], float]]
-    taking_over: int
+    relay: tuple[int, float]
     rivals: tuple[tuple[int, float], ...]
     idlers: tuple[tuple[int, int, float], ...]
     keeping: tuple[tuple[int, int, float], ...]
-    freezing: tuple[tuple[int, int, float], ...]
     lasting: int
     starts: int
-    away: tuple[Condition, ...]
-    locks: int
-    cycles: int
-    idles: int
+    outages: int
 
     @property
     def usual(self) -> int:
@@ -109,20 +87,15 @@ FULL = Effort(
     turn=0.06,
     most=100,
     bound=TTL + 2.0,  # a library that waits until its own stale keys expire does not hang
-    crowds=(1, 4, 16, 64),
+    crowds=(1, 8, 64),
     crowd_turns=5,
-    relays={"hand-over": ((2, 20), 2.5), "queue": ((2, 20, 200), 10.0)},
-    taking_over=40,
-    rivals=((4, 5), (20, 30), (100, 5), (200, 10), (1000, 30)),
-    idlers=((4, 200, 10), (1, 1000, 10)),
-    keeping=((1000, 3, 30), (10_000, 10, 30)),
-    freezing=((1000, 3, 30), (10_000, 10, 30)),
-    lasting=100_000,
+    relay=(20, 2.5),
+    rivals=((4, 2), (20, 2), (200, 4)),
+    idlers=((4, 200, 2),),
+    keeping=((10_000, 10, 12),),
+    lasting=20_000,
     starts=12,
-    away=(Condition.DISTANT, Condition.REMOTE),
-    locks=100,
-    cycles=5,
-    idles=5,
+    outages=5,
 )
 QUICK = Effort(
     sizes=(3,),
@@ -132,18 +105,13 @@ QUICK = Effort(
     bound=2.0,
     crowds=(1, 16),
     crowd_turns=2,
-    relays={"hand-over": ((2, 8), 0.8), "queue": ((2, 8), 1.0)},
-    taking_over=5,
+    relay=(8, 0.8),
     rivals=((4, 1), (40, 1)),
     idlers=((4, 40, 1), (1, 100, 1)),
     keeping=((100, 3, 3),),
-    freezing=((100, 3, 3),),
     lasting=2000,
     starts=3,
-    away=(Condition.DISTANT,),
-    locks=10,
-    cycles=1,
-    idles=1,
+    outages=1,
 )
 
 
@@ -154,13 +122,11 @@ class Bench:
     Attributes:
         kind: the kind of the servers.
         environments: the directory with the environments of the libraries.
-        probe: the compiled examples/raw_probe.rs.
         effort: how much to measure.
     """
 
     kind: ServerKind
     environments: Path
-    probe: Path
     effort: Effort
 
     @contextlib.contextmanager
@@ -172,7 +138,6 @@ class Bench:
             started = [start(library, self.environments, urls) for library in libraries]
             if probes:
                 started.append(start(RAW_FROM_PYTHON, self.environments, urls))
-                started.append(start_probe(self.probe, urls))
             for contender in started:
                 stack.enter_context(contender)
             for contender in started:
@@ -182,22 +147,13 @@ class Bench:
 
 # ---- lock and unlock, one caller alone -------------------------------------------------------------------------------
 
-PAIRED = (
-    Condition.HEALTHY,
-    Condition.AWAKE,
-    Condition.DELAYED,
-    Condition.SLOW,
-    Condition.HUNG,
-    Condition.DEAD,
-)
-
 
 def pairs(bench: Bench) -> Iterator[list[Record]]:
-    """Measure all numbers of masters in all conditions."""
-    for condition in PAIRED:
-        for size in bench.effort.sizes:
-            if size > 1 or not condition.is_fault:
-                yield _pairs(bench, size, condition)
+    """Measure each number of healthy masters, and the largest number in the other conditions."""
+    for size in bench.effort.sizes:
+        yield _pairs(bench, size, Condition.HEALTHY)
+    for condition in (Condition.DELAYED, Condition.SLOW, Condition.HUNG, Condition.DEAD):
+        yield _pairs(bench, max(bench.effort.sizes), condition)
 
 
 def _pairs(bench: Bench, size: int, condition: Condition) -> list[Record]:
@@ -224,7 +180,7 @@ def _take_all_turns(effort: Effort, contenders: Sequence[Contender], masters: Se
     for contender in contenders:
         contender.forget()
     masters.strike()
-    uneven = masters.condition.is_uneven
+    uneven = masters.condition.is_fault
     firsts = [_first(contender, effort) if uneven else None for contender in contenders]
     _take_turns(effort, contenders, effort.turns)
     return firsts
@@ -279,8 +235,12 @@ def _calls(contender: Contender, effort: Effort) -> float | None:
 def crowd(bench: Bench) -> Iterator[list[Record]]:
     """Measure many threads, or tasks of one event loop, each with its own lock: all their pairs a second."""
     with setting(bench.kind, bench.effort.usual) as masters, bench.contenders(masters.urls) as contenders:
+        alone: dict[str, float] = {}
         for callers in bench.effort.crowds:
-            yield _crowd(bench.effort, masters, contenders, callers)
+            records = _crowd(bench.effort, masters, contenders, callers)
+            for record in records:
+                record.times = record.median and record.median / alone.setdefault(record.contender, record.median)
+            yield records
 
 
 def _crowd(effort: Effort, masters: Setting, contenders: Sequence[Contender], callers: int) -> list[Record]:
@@ -322,16 +282,12 @@ def _crowd_record(contender: Contender, rates: dict[str, list[float | None]], ma
 
 def leases(bench: Bench) -> Iterator[list[Record]]:
     """Measure what many renewed leases cost, and whether any is lost. Only ours: no other library has them."""
-    effort, size = bench.effort, bench.effort.usual
-    for condition, situations in ((Condition.FAR, effort.keeping), (Condition.FROZEN, effort.freezing)):
-        for many, ttl, seconds in situations:
-            yield [_leases(bench, library, (size, condition), (many, ttl, seconds)) for library in ours()]
+    for situation in bench.effort.keeping:
+        yield [_leases(bench, library, *situation) for library in ours()]
 
 
-def _leases(
-    bench: Bench, library: Library, masters: tuple[int, Condition], situation: tuple[int, int, float]
-) -> Record:
-    (size, condition), (many, ttl, seconds) = masters, situation
+def _leases(bench: Bench, library: Library, many: int, ttl: int, seconds: float) -> Record:
+    size, condition = bench.effort.usual, Condition.FROZEN
     record = Record("leases", condition.value, size, many, library.name, "µs", ttl=ttl)
     with setting(bench.kind, size, condition) as places, start(library, bench.environments, places.urls) as contender:
         contender.greet()
@@ -350,12 +306,11 @@ def _keep(record: Record, masters: Setting, contender: Contender, seconds: float
     masters.strike()
     commands, cpu, begin = masters.commands(), cpu_seconds(contender.pid), time.perf_counter()
     contender.send(f"watch {seconds}")
-    if masters.condition is Condition.FROZEN:
-        time.sleep(seconds / 3)
-        masters.freeze(FREEZE)
+    time.sleep(seconds / 3)
+    masters.freeze(FREEZE)
     seen = contender.receive(seconds + bound)
     took, now, full = time.perf_counter() - begin, cpu_seconds(contender.pid), resident(contender.pid)
-    record.samples, record.lost, record.early = seen["renewals"], seen["lost"], seen["early"]
+    record.samples, record.lost = seen["renewals"], seen["lost"]
     record.rate, record.objects = record.samples / took, weighed["objects"]
     if record.samples:
         record.commands = (masters.commands() - commands) / record.samples
@@ -388,56 +343,29 @@ def _memory(bench: Bench, library: Library) -> Record:
         return record
 
 
-# ---- one master that is not like the others --------------------------------------------------------------------------
-
-BESIDE = tuple(library for library in LIBRARIES if library.environment in {"", "redlock-py", "pottery"})
+# ---- beside a plain lock and unlock ----------------------------------------------------------------------------------
 
 
-def distant(bench: Bench) -> Iterator[list[Record]]:
-    """Measure pairs with one far master, beside pairs with all masters near."""
-    for condition in bench.effort.away:
-        for size in bench.effort.sizes:
-            if size > 1:
-                yield _distant(bench, size, condition)
-
-
-def _distant(bench: Bench, size: int, condition: Condition) -> list[Record]:
+def block(bench: Bench) -> Iterator[list[Record]]:
+    """Measure an empty block with ``auto_extend``, beside lock and unlock. Only ours."""
+    plain = [library for library in ours() if library.adapter == "redlock"]
     with (
-        setting(bench.kind, size, condition) as masters,
-        setting(bench.kind, size) as healthy,
-        bench.contenders(masters.urls, BESIDE) as contenders,
-        bench.contenders(healthy.urls, BESIDE) as controls,
+        setting(bench.kind, bench.effort.usual) as masters,
+        bench.contenders(masters.urls, [library._replace(adapter="block") for library in plain]) as contenders,
+        bench.contenders(masters.urls, plain) as controls,
     ):
-        records = _checked_pairs("distant", bench.effort, masters, contenders, controls)
-        for record, contender in zip(records, contenders, strict=True):
-            record.connections = _connections(contender, bench.effort, masters)
-        seconds = SETTLING + 4 * masters.round_trip
-        tell(contenders, f"rest {seconds}")
-        answers(contenders, seconds + bench.effort.bound)
-        for record, contender in zip(records, contenders, strict=True):
-            record.left = masters.left(contender.pid)
-        return records
+        yield _checked_pairs("block", bench.effort, masters, contenders, controls)
 
 
 def _checked_pairs(
     scenario: str, effort: Effort, masters: Setting, contenders: Sequence[Contender], controls: Sequence[Contender]
 ) -> list[Record]:
     """Measure contenders, each beside its control in the same turns."""
-    firsts = _take_all_turns(effort, [*contenders, *controls], masters)
+    _take_all_turns(effort, [*contenders, *controls], masters)
     records = [_pairs_record(scenario, contender, contenders[0], masters) for contender in contenders]
-    for record, contender, control, first in zip(records, contenders, controls, firsts, strict=False):
-        record.first = first
+    for record, contender, control in zip(records, contenders, controls, strict=True):
         record.check(contender.turns, control.turns)
     return records
-
-
-def _connections(contender: Contender, effort: Effort, masters: Setting) -> int | None:
-    """Count the connections to the first master, in a turn that is not timed."""
-    if contender.trouble:
-        return None
-    return most_connections(
-        contender.pid, masters.first_port, lambda: contender.take_turn(effort.bound / 4, MANY, effort.bound)
-    )
 
 
 def tell(contenders: Sequence[Contender], question: str) -> None:
@@ -465,164 +393,6 @@ def _answer(contender: Contender, bound: float) -> dict[str, Any]:
         return {}
 
 
-def first_unlock(bench: Bench) -> Iterator[list[Record]]:
-    """Measure the first unlock of a process, with a master that already hangs. Each turn takes a new process."""
-    effort, size = bench.effort, bench.effort.usual
-    with setting(bench.kind, size, Condition.HUNG_BEFORE) as masters, setting(bench.kind, size) as healthy:
-        masters.strike()
-        records = [Record("first unlock", masters.condition.value, size, 1, library.name, "ms") for library in BESIDE]
-        everyone = [(place.urls, *each) for place in (masters, healthy) for each in zip(BESIDE, records, strict=True)]
-        turns = [[_first_unlock(bench, *each) for each in everyone] for _ in range(effort.turns)]
-    unlocks = list(zip(*turns, strict=True))
-    for record, times, control in zip(records, unlocks, unlocks[len(records) :], strict=False):
-        record.fill([each for each in times if each is not None])
-        record.check(times, control)
-        if record.contender != OURS:
-            record.compare(unlocks[0], times)
-    yield records
-
-
-def _first_unlock(bench: Bench, urls: Sequence[str], library: Library, record: Record) -> float | None:
-    """Measure one unlock, in milliseconds. A library that has failed once is not tried again."""
-    if record.trouble:
-        return None
-    with start(library, bench.environments, urls) as contender:
-        contender.greet()
-        try:
-            answer = contender.ask("fresh 0 1", bench.effort.bound)
-        except Unable as error:
-            record.trouble = contender.trouble or str(error)
-            return None
-    record.trouble = ", ".join(answer["failed"])
-    unlocked: list[float] = answer["unlocked"]
-    return unlocked[0] / 1000 if unlocked else None
-
-
-# ---- whether all masters have a lock, and none after its end ---------------------------------------------------------
-
-
-def coverage(bench: Bench) -> Iterator[list[Record]]:
-    """Count the masters that have a lock soon after its grant, with one a little farther away. Only ours."""
-    for condition in (Condition.NEAR, Condition.NEARBY):
-        yield [_coverage(bench, library, condition) for library in ours()]
-
-
-def _coverage(bench: Bench, library: Library, condition: Condition) -> Record:
-    effort, holders = bench.effort, []
-    record = Record("coverage", condition.value, effort.usual, 1, library.name, "masters")
-    with setting(bench.kind, effort.usual, condition) as masters:
-        masters.strike()
-        with start(library, bench.environments, masters.urls) as contender:
-            contender.greet()
-            try:
-                for _ in range(effort.locks):
-                    contender.ask("hold", effort.bound)
-                    contender.ask(f"rest {LATER}", effort.bound)
-                    holders.append(masters.having(SHARED))
-                    contender.ask("free", effort.bound)
-            except Unable as error:
-                record.trouble = contender.trouble or str(error)
-    record.count(holders)
-    return record
-
-
-def restarts(bench: Bench) -> Iterator[list[Record]]:
-    """Count the leases that are lost while all masters are restarted with their data. Only ours."""
-    effort, size = bench.effort, bench.effort.usual
-    seconds = effort.cycles * CYCLE + LEASE_TTL
-    with setting(bench.kind, size, Condition.RESTARTED) as masters:
-        masters.strike()
-        with bench.contenders(masters.urls, ours()) as contenders:
-            tell(contenders, f"keep {LEASES} {LEASE_TTL * 1000}")
-            answers(contenders, effort.bound)
-            tell(contenders, f"watch {seconds}")
-            begin = time.perf_counter()
-            for _ in range(effort.cycles):
-                masters.restart(BETWEEN)
-            too_long = time.perf_counter() - begin + LEASE_TTL > seconds
-            seen = answers(contenders, seconds + effort.bound)
-            yield [_restarts_record(*each, masters, too_long=too_long) for each in zip(contenders, seen, strict=True)]
-
-
-def _restarts_record(contender: Contender, seen: dict[str, Any], masters: Setting, *, too_long: bool) -> Record:
-    record = Record("restarts", masters.condition.value, masters.size, LEASES, contender.name, "", ttl=LEASE_TTL)
-    record.samples = seen.get("renewals", 0)
-    record.lost, record.early = seen.get("lost"), seen.get("early")
-    record.trouble = contender.trouble or ("restarts took too long for the losses to be seen" if too_long else "")
-    return record
-
-
-def command(bench: Bench) -> Iterator[list[Record]]:
-    """Count the masters that have a lock when the command that took it has ended. Each time it is a new process."""
-    effort, times, holders = bench.effort, [], []
-    failed: Counter[str] = Counter()
-    record = Record("command", Condition.HEALTHY.value, effort.usual, 1, OURS, "ms")
-    with setting(bench.kind, effort.usual) as masters:
-        addresses = [word for url in masters.urls for word in ("--redis", url)]
-        words = [sys.executable, "-m", "redlock", "--quiet", *addresses, "lock"]
-        environment = plain_environment()
-        for number in range(effort.locks):
-            name = f"bench:command:{number}"
-            begin = time.perf_counter()
-            code = subprocess.run(
-                [*words, name, f"{TTL}s"], check=False, cwd="/", env=environment, stdout=subprocess.DEVNULL
-            ).returncode
-            times.append((time.perf_counter() - begin) * 1000)
-            holders.append(masters.having(name))
-            if code:
-                failed[f"exit code {code}"] += 1
-    record.fill(times)
-    record.count(holders)
-    record.trouble = "; ".join(f"{why} ({often} of {effort.locks})" for why, often in failed.items())
-    yield [record]
-
-
-def forgotten(bench: Bench) -> Iterator[list[Record]]:
-    """Measure an unlock over idle connections that a NAT has forgotten. Only ours."""
-    yield [_forgotten(bench, library) for library in ours()]
-
-
-def _forgotten(bench: Bench, library: Library) -> Record:
-    effort, times, gone = bench.effort, [], []
-    record = Record("forgotten", Condition.FORGOTTEN.value, effort.usual, 1, library.name, "ms")
-    with (
-        setting(bench.kind, effort.usual, Condition.FORGOTTEN) as masters,
-        start(library, bench.environments, masters.urls) as contender,
-    ):
-        contender.greet()
-        try:
-            for _ in range(effort.idles):
-                contender.ask("hold", effort.bound)
-                contender.ask(f"rest {IDLE}", IDLE + effort.bound)
-                masters.strike()
-                call = contender.ask("free", effort.bound)
-                times.append((call["done"] - call["at"]) / 1e6)
-                gone.append(_gone(contender, masters, call["done"], effort.bound))
-        except Unable as error:
-            record.trouble = contender.trouble or str(error)
-    record.fill(times)
-    record.gone = max(gone, default=None)
-    return record
-
-
-def _gone(contender: Contender, masters: Setting, since: int, bound: float) -> float:
-    """Wait until no master has the lock. Return the milliseconds since ``since``.
-
-    Raises:
-        Unable: some masters have it for longer than ``bound`` seconds.
-    """
-    end = time.perf_counter() + bound
-    while time.perf_counter() < end:
-        contender.send(f"rest {SLICE}")  # an event loop that does not run would release nothing
-        at = 0
-        while not at and not select.select([contender], [], [], 0.001)[0]:
-            at = 0 if masters.having(SHARED) else time.perf_counter_ns()
-        contender.receive(bound)
-        if at:
-            return (at - since) / 1e6
-    raise Unable(f"still on {masters.having(SHARED)} masters after {bound:g} s")
-
-
 # ---- managers that are not kept --------------------------------------------------------------------------------------
 
 
@@ -639,31 +409,7 @@ def managers(bench: Bench) -> Iterator[list[Record]]:
         yield _checked_pairs("managers", bench.effort, masters, contenders, controls)
 
 
-# ---- programs that start and end -------------------------------------------------------------------------------------
-
-HOLDER = """
-import os, sys, time
-from redlock import Redlock
-dlm = Redlock(sys.argv[2:])
-leases = [dlm.acquire(f"bench:{number}", 30_000, auto_extend=True) for number in range(int(sys.argv[1]))]
-print(time.perf_counter_ns())
-"""
-
-
-def exits(bench: Bench) -> Iterator[list[Record]]:
-    """Measure how long an interpreter takes to end while it holds leases that are renewed. Only ours."""
-    times, left = [], 0
-    record = Record("exits", Condition.HEALTHY.value, bench.effort.usual, KEPT, OURS, "ms")
-    with setting(bench.kind, bench.effort.usual) as masters:
-        command = [sys.executable, "-c", HOLDER, str(KEPT), *masters.urls]
-        for _ in range(bench.effort.starts):
-            done = subprocess.run(command, check=True, cwd="/", env=plain_environment(), stdout=subprocess.PIPE)
-            times.append((time.perf_counter_ns() - int(done.stdout)) / 1e6)
-            left = max(left, masters.keys())
-    record.fill(times)
-    record.left = left
-    yield [record]
-
+# ---- programs that start ---------------------------------------------------------------------------------------------
 
 # It prints its process id and the time, and ends with its standard input.
 STARTED = ("bash", "-c", "echo $$ $EPOCHREALTIME; read -r _")
@@ -714,7 +460,7 @@ def first_lock(bench: Bench) -> Iterator[list[Record]]:
         for _ in range(bench.effort.starts):
             for name, python in pythons.items():
                 times[name].append(_first_lock_ms(python, masters.urls))
-    records = [Record("first lock", "", 1, 1, name, "ms") for name in pythons]
+    records = [Record("first lock", Condition.HEALTHY.value, 1, 1, name, "ms") for name in pythons]
     for record in records:
         record.fill([sample for sample in times[record.contender] if sample])
         if record.contender != OURS:
@@ -743,14 +489,8 @@ SCENARIOS: tuple[Callable[[Bench], Iterator[list[Record]]], ...] = (
     crowd,
     leases,
     memory,
-    distant,
-    first_unlock,
-    coverage,
-    restarts,
-    command,
-    forgotten,
+    block,
     managers,
-    exits,
     run,
     first_lock,
 )

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import csv
-import itertools
 import json
-import re
 import statistics
 from dataclasses import asdict, dataclass, fields
 from typing import TYPE_CHECKING, NamedTuple
@@ -15,6 +13,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 OURS = "redlock-rs"
+# A fixed commit, which the Makefile installs. Beside only the step before, small losses add up unnoticed.
+BASELINE = f"{OURS} 3664e01"
 
 
 class Spread(NamedTuple):
@@ -50,7 +50,7 @@ class Record:
         worst: the largest number.
         locked: the median time until the lock was held, if the numbers are for lock and unlock together.
         first: the time of the first call after a master broke.
-        control: the median of the same contender in the same turns, with healthy masters.
+        control: the median of the same contender in the same turns, with plain pairs of one manager.
         times: the contender's median in a turn divided by that of its control: the median over all turns.
         ours: the median of `OURS` in a turn divided by this contender's: the median over all turns.
         cpu: microseconds of processor time in the contender's process, for an operation or for a second of a waiter.
@@ -58,14 +58,10 @@ class Record:
         commands: how many commands all masters together carried out for an operation.
         least: how often the process or thread with the fewest grants held the lock; ``most`` is for the one with the
             most.
-        connections: the largest number of connections to the first master. For waiters, to all masters.
-        left: how many keys are left on the first master. After an exit, on all masters.
-        whole: how many of the locks all masters had. ``fewest`` is the number of masters for the lock that had the
-            fewest.
-        gone: the longest time from the return of an unlock until no master had the key, in milliseconds.
+        connections: the number of connections of all waiters to all masters.
         ttl: the TTL of leases in seconds.
         rate: operations a second.
-        lost: how many leases were lost. ``early`` counts those that still had more time than the holder needs to stop.
+        lost: how many leases were lost.
         memory: bytes by which the process grew for an operation or a lease; ``objects`` is the share of Python's
             objects. For a program, the bytes of its largest process.
         processes: the number of processes with callers, if there are several, or of a program.
@@ -100,14 +96,9 @@ class Record:
     least: int | None = None
     most: int | None = None
     connections: int | None = None
-    left: int | None = None
-    whole: int | None = None
-    fewest: int | None = None
-    gone: float | None = None
     ttl: int = 0
     rate: float | None = None
     lost: int | None = None
-    early: int | None = None
     memory: float | None = None
     objects: float | None = None
     processes: int = 0
@@ -122,12 +113,6 @@ class Record:
             self.worst = max(sample)
         if len(sample) > 1:
             self.p99 = statistics.quantiles(sample, n=100, method="inclusive")[98]
-
-    def count(self, holders: Sequence[int]) -> None:
-        """Describe locks by the number of masters that had each of them."""
-        self.samples = len(holders)
-        if holders:
-            self.whole, self.fewest = holders.count(self.masters), min(holders)
 
     def compare(self, ours: Sequence[float | None], theirs: Sequence[float | None]) -> None:
         """Compare our results with the contender's, turn by turn."""
@@ -164,17 +149,8 @@ class Results:
         return [record for record in self.records if condition(record)]
 
     def of_this_revision(self) -> Results:
-        """Return the results without the older revision that `make bench BEFORE=revision` also measures."""
-        older = re.compile(rf"{OURS} [0-9a-f]{{7,}}")
-        machine = {name: text for name, text in self.machine.items() if not older.fullmatch(name)}
-        return Results(machine, self.where(lambda record: not older.fullmatch(record.contender)))
-
-    def replaced_by(self, newer: Results) -> Results:
-        """Return the results with those scenarios that were measured again, for example by `make bench ONLY=run`."""
-        records: list[Record] = []
-        for scenario, group in itertools.groupby(self.records, lambda record: record.scenario):
-            records += [record for record in newer.records if record.scenario == scenario] or group
-        return Results(self.machine, records)
+        """Return the results without the baseline."""
+        return Results(self.machine, self.where(lambda record: record.contender != BASELINE))
 
     def save(self, directory: Path, name: str) -> Path:
         """Write both files.

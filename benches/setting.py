@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import selectors
 import statistics
 import subprocess
 import sys
 import time
-from collections import Counter
 from contextlib import ExitStack
 from enum import Enum
 from pathlib import Path
@@ -19,8 +17,6 @@ from typing import TYPE_CHECKING
 from support.loop import RIG
 from support.proxy import Proxy
 from support.servers import Server, ServerKind
-
-from .awake import awake
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,6 +27,7 @@ if TYPE_CHECKING:
 
 # The delay in each direction, and a random part. With the time of the proxy, it is about 2 ms: `far` measures it.
 DELAY, JITTER = 0.001, 0.0005  # seconds
+FAR = 0.005  # seconds each way
 SLOW = 0.05  # seconds; well within the timeout below
 # Users who expect masters to fail set these timeouts. Some contenders have no such option.
 TIMEOUTS = "?socket_timeout=0.1&socket_connect_timeout=0.1"
@@ -40,17 +37,8 @@ class Condition(Enum):
     """The state of the masters."""
 
     HEALTHY = "healthy"
-    AWAKE = "healthy, no processor sleeps"
     DELAYED = "2 ms away"
-    FAR = "5 ms away each way"
     FROZEN = "5 ms away each way, a majority frozen for 1 s"
-    NEAR = "one 0.5 ms away"
-    NEARBY = "one 3 ms away"
-    DISTANT = "one 50 ms away"
-    REMOTE = "one 1 s away"
-    RESTARTED = "one 3 ms away, all restarted one after another"
-    HUNG_BEFORE = "one hung before the first call"
-    FORGOTTEN = "all idle connections forgotten"
     SLOW = "one slow"
     HUNG = "one hung"
     DEAD = "one dead"
@@ -59,22 +47,6 @@ class Condition(Enum):
     def is_fault(self) -> bool:
         """Whether one master fails. Then N must be more than 1, and all contenders get a timeout."""
         return self in {Condition.SLOW, Condition.HUNG, Condition.DEAD}
-
-    @property
-    def is_uneven(self) -> bool:
-        """Whether one master becomes worse than the others. The first call has to notice it."""
-        return self.is_fault or self in AWAY
-
-
-# Seconds of a round trip to the masters behind wires: to the first one, or to all of them.
-AWAY = {
-    Condition.NEAR: 0.0005,
-    Condition.NEARBY: 0.003,
-    Condition.RESTARTED: 0.003,
-    Condition.DISTANT: 0.05,
-    Condition.REMOTE: 1.0,
-}
-ALL_AWAY = {Condition.FAR: 0.01, Condition.FROZEN: 0.01}
 
 
 class Wire:
@@ -116,10 +88,10 @@ class Setting:
         self.size, self.condition = size, condition
         self._servers: list[Server] = []
         for _ in range(size):
-            self._servers.append(Server(kind, aof=condition is Condition.RESTARTED))
+            self._servers.append(Server(kind))
             stack.callback(self._servers[-1].stop)
         self._wires: list[Wire] = []
-        for server in self._behind_wires():
+        for server in self._servers if condition is Condition.FROZEN else ():
             self._wires.append(Wire(server))
             stack.callback(self._wires[-1].stop)
         self._proxies: list[Proxy] = []
@@ -130,15 +102,9 @@ class Setting:
             for proxy in self._proxies:
                 proxy.delay, proxy.jitter = DELAY, JITTER
 
-    def _behind_wires(self) -> Sequence[Server]:
-        if self.condition in ALL_AWAY:
-            return self._servers
-        return self._servers[:1] if self.condition in AWAY else []
-
     def _behind_proxies(self) -> Sequence[Server]:
         among = {
             Condition.DELAYED: self._servers,
-            Condition.FORGOTTEN: self._servers,
             Condition.SLOW: self._servers[:1],
         }
         return among.get(self.condition, [])
@@ -159,21 +125,13 @@ class Setting:
         """The port on which contenders connect to the first master."""
         return int(self._places[0].url.rpartition(":")[2])
 
-    @property
-    def round_trip(self) -> float:
-        """Seconds of a round trip to the farthest master, after `strike`."""
-        return {**AWAY, **ALL_AWAY}.get(self.condition, 0.0)
-
     def strike(self) -> None:
-        """Break the first master, move masters away, or forget connections, depending on the condition."""
+        """Break the first master or move all masters away, depending on the condition."""
         for wire in self._wires:
-            wire.delay(self.round_trip / 2)
-        if self.condition is Condition.FORGOTTEN:
-            for proxy in self._proxies:
-                proxy.forget()
-        elif self.condition is Condition.SLOW:
+            wire.delay(FAR)
+        if self.condition is Condition.SLOW:
             self._proxies[0].delay = SLOW
-        elif self.condition in {Condition.HUNG, Condition.HUNG_BEFORE}:
+        elif self.condition is Condition.HUNG:
             self._servers[0].freeze()
         elif self.condition is Condition.DEAD:
             self._servers[0].kill()
@@ -186,26 +144,6 @@ class Setting:
         time.sleep(seconds)
         for server in majority:
             server.thaw()
-
-    def restart(self, pause: float) -> None:
-        """Kill and restart one master after another, with its data. Pause for this number of seconds after each."""
-        for server in self._servers:
-            server.restart()
-            time.sleep(pause)
-
-    def having(self, resource: str) -> int:
-        """Return how many masters have the same lock."""
-        keys = Counter(key for server in self._servers if (key := server.get(resource)) is not None)
-        return max(keys.values(), default=0)
-
-    def keys(self) -> int:
-        """Return how many keys all masters have together."""
-        return sum(len(server.keys()) for server in self._servers)
-
-    def left(self, pid: int) -> int:
-        """Return how many locks of a contender the first master has."""
-        keys = self._servers[0].keys()
-        return sum(bool(re.search(rb"bench:%d\b" % pid, key)) for key in keys)
 
     def commands(self) -> int:
         """Return how many commands all masters have carried out so far."""
@@ -221,16 +159,10 @@ class Setting:
         """Count the clients' connections to all masters."""
         return sum(len(server.connections()) for server in self._servers)
 
-    def occupy(self, resource: str, seconds: float) -> int:
-        """Set a lock on all masters, like a holder that has died.
-
-        Returns:
-            When it expires, on the clock of `time.perf_counter_ns`.
-        """
-        until, expiry = time.time() + seconds, time.perf_counter_ns() + int(seconds * 1e9)
+    def occupy(self, resource: str, seconds: float) -> None:
+        """Set a lock on all masters, like a holder that has died."""
         for server in self._servers:
-            _admin(server).set(resource, "dead", pxat=int(until * 1000))
-        return expiry
+            _admin(server).set(resource, "dead", px=int(seconds * 1000))
 
     def round_trips(self) -> list[float]:
         """Measure some round trips to the first master from Python, in milliseconds."""
@@ -252,8 +184,6 @@ def _ping(client: redis.Redis) -> float:
 def setting(kind: ServerKind, size: int, condition: Condition = Condition.HEALTHY) -> Iterator[Setting]:
     """Run masters within the context."""
     with ExitStack() as stack:
-        if condition is Condition.AWAKE:
-            stack.enter_context(awake())
         yield Setting(kind, size, condition, stack)
 
 

@@ -243,7 +243,7 @@ def _holder_killed(bench: Bench, store: Store) -> str:
 
 def _outages(bench: Bench, store: Store) -> str:
     """Return the shortest and the longest of several outages. They depend on where the caller is connected."""
-    outages = [_outage(bench, store) for _ in range(bench.effort.idles)]
+    outages = [_outage(bench, store) for _ in range(bench.effort.outages)]
     return f"{duration(min(outages), 'ms')} to {duration(max(outages), 'ms')}"
 
 
@@ -270,7 +270,7 @@ def main() -> None:
     parser.add_argument("--only", default="", help="the beginning of the name of one store")
     options = parser.parse_args()
     effort, crowds, seconds = (QUICK, (4, 20), 1.0) if options.quick else (FULL, (4, 20, 80, 200), 10.0)
-    bench = Bench(ServerKind.VALKEY91, options.environments.absolute(), Path(), effort)
+    bench = Bench(ServerKind.VALKEY91, options.environments.absolute(), effort)
     stores = [store for store in _stores(bench.kind) if store.library.name.startswith(options.only)]
     if not stores:
         parser.error(f"argument --only: expected the beginning of the name of a store, got {options.only!r}")

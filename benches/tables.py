@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from .contenders import RAW
-from .records import OURS, Record, Results, contenders
+from .records import BASELINE, OURS, Record, Results, contenders
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -18,21 +18,12 @@ TITLES = {
     "pairs": "lock and unlock, one caller, {condition}, N = {masters}; microseconds",
     "crowd": "{callers} callers of one manager, N = {masters}; pairs a second",
     "hand-over": "hand-over among {callers} processes, N = {masters}; milliseconds from the unlock on",
-    "queue": "hand-over after hand-over among {callers} processes, N = {masters}; milliseconds from the unlock on",
-    "after redlock-py": "hand-over from redlock-py to one waiter, N = {masters}; milliseconds from the unlock on",
-    "after an expiry": "hand-over from a dead holder to one waiter, N = {masters}; milliseconds from the expiry on",
     "waiters": "{callers} threads of 4 processes want one lock and hold it for 2 ms each, N = {masters}",
     "waiting": "{callers} waiters (processes: {processes}) while the lock is held, N = {masters}",
     "leases": "{callers} leases with a TTL of {ttl} s are kept, {condition}, N = {masters}",
     "memory": "memory of a process in which one caller locks and unlocks, N = {masters}; MiB",
-    "distant": "lock and unlock, one caller, {condition}, N = {masters}; microseconds",
-    "first unlock": "first unlock of a new process, {condition}, N = {masters}; milliseconds",
-    "coverage": "masters that have a lock 50 ms after its grant, {condition}, N = {masters}",
-    "restarts": "{callers} leases with a TTL of {ttl} s are kept, {condition}, N = {masters}",
-    "command": "masters that have a lock when `redlock lock` has ended, N = {masters}; milliseconds",
-    "forgotten": "unlock, {condition}, N = {masters}; milliseconds",
+    "block": "an empty block with auto_extend, N = {masters}; microseconds",
     "managers": "lock and unlock, a new manager for each pair, N = {masters}; microseconds",
-    "exits": "exit of an interpreter with {callers} leases that are renewed, N = {masters}; milliseconds",
     "run": "from the start of a program that locks until its command runs, N = {masters}; milliseconds",
     "first lock": "from the start of a process until it holds its first lock, N = 1; milliseconds",
 }
@@ -75,17 +66,8 @@ FIRST_CALL: Column = ("first call", lambda record: number(record.first))
 PAIR: tuple[Column, ...] = (*MEDIAN, P99, HELD_AFTER, FIRST_CALL)
 HAND_OVERS: Column = ("hand-overs", lambda record: str(record.samples or ""))
 COMMANDS: Column = ("commands each", lambda record: number(record.commands))
-HEALTHY: tuple[Column, ...] = (
-    ("healthy", lambda record: number(record.control)),
-    ("beside healthy", beside_control),
-)
 TROUBLE: Column = ("trouble", lambda record: record.trouble)
 REST: tuple[Column, ...] = (("redlock-rs is", ratio), TROUBLE)
-HOLDERS: tuple[Column, ...] = (
-    ("locks", lambda record: str(record.samples or "")),
-    ("on all masters", lambda record: number(record.whole)),
-    ("fewest masters", lambda record: number(record.fewest)),
-)
 COLUMNS: dict[str, tuple[Column, ...]] = {
     "pairs": (
         *PAIR,
@@ -93,7 +75,7 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
         ("system calls", lambda record: number(record.calls)),
         *REST,
     ),
-    "crowd": (*MEDIAN, *REST),
+    "crowd": (*MEDIAN, ("beside one caller", beside_control), *REST),
     "hand-over": (
         *MEDIAN,
         WORST,
@@ -101,17 +83,6 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
         COMMANDS,
         TROUBLE,
     ),
-    "queue": (
-        *MEDIAN,
-        P99,
-        WORST,
-        HAND_OVERS,
-        ("each held it", lambda record: f"{record.least}-{record.most} times" if record.samples else ""),
-        COMMANDS,
-        TROUBLE,
-    ),
-    "after redlock-py": (*MEDIAN, P99, WORST, HAND_OVERS, TROUBLE),
-    "after an expiry": (*MEDIAN, P99, WORST, HAND_OVERS, TROUBLE),
     "waiters": (
         MEDIAN[0],
         ("grants/s", lambda record: number(record.rate)),
@@ -135,7 +106,6 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
     "leases": (
         MEDIAN[0],
         ("lost", lambda record: number(record.lost)),
-        ("lost too early", lambda record: number(record.early)),
         ("renewals/s", lambda record: number(record.rate)),
         ("CPU each, µs", lambda record: number(record.cpu)),
         ("commands/s", lambda record: number(record.rate and record.commands and record.rate * record.commands)),
@@ -150,35 +120,7 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
         ("bytes a pair", lambda record: number(record.memory)),
         TROUBLE,
     ),
-    "distant": (
-        *PAIR,
-        *HEALTHY,
-        ("connections", lambda record: number(record.connections)),
-        ("keys left", lambda record: number(record.left)),
-        *REST,
-    ),
-    "first unlock": (
-        *MEDIAN,
-        WORST,
-        *HEALTHY,
-        *REST,
-    ),
-    "coverage": (MEDIAN[0], *HOLDERS, TROUBLE),
-    "restarts": (
-        MEDIAN[0],
-        ("lost", lambda record: number(record.lost)),
-        ("lost too early", lambda record: number(record.early)),
-        ("renewals", lambda record: str(record.samples or "")),
-        TROUBLE,
-    ),
-    "command": (*MEDIAN, WORST, *HOLDERS, TROUBLE),
-    "forgotten": (
-        *MEDIAN,
-        WORST,
-        ("unlocks", lambda record: str(record.samples or "")),
-        ("gone after", lambda record: number(record.gone)),
-        TROUBLE,
-    ),
+    "block": (*MEDIAN, ("beside lock and unlock", beside_control), *REST),
     "managers": (
         *MEDIAN,
         P99,
@@ -186,7 +128,6 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
         ("beside kept", beside_control),
         *REST,
     ),
-    "exits": (*MEDIAN, WORST, ("keys left", lambda record: number(record.left)), TROUBLE),
     "run": (
         *MEDIAN,
         WORST,
@@ -250,6 +191,28 @@ def insert(path: Path, text: str) -> None:
     if times != 1:
         raise ValueError(f"{path}: expected {begin} and {end}, once")
     path.write_text(document)
+
+
+def ratios(results: Results) -> list[Row]:
+    """Return the ratios by which a change is judged. Scenarios that were not run are left out."""
+
+    def of(scenario: str, contender: str) -> list[Record]:
+        return results.where(lambda r: (r.scenario, r.contender, r.condition) == (scenario, contender, "healthy"))
+
+    rows: list[Row] = [("redlock-rs", "masters", "ratio")]
+    for text, records, column in (
+        *[
+            (f"time to lock and unlock, beside {name}", of("pairs", name), "ours")
+            for name in ("redlock-py", RAW, BASELINE)
+        ],
+        ("time for a block with `auto_extend`, beside lock and unlock", of("block", OURS), "times"),
+        ("time from process start to the first lock, beside redlock-py", of("first lock", "redlock-py"), "ours"),
+        ("pairs a second of {} asyncio tasks, beside one task", of("crowd", f"{OURS} asyncio")[-1:], "times"),
+    ):
+        if records:
+            cells = (" / ".join(number(getattr(each, name)) for each in records) for name in ("masters", column))
+            rows.append((text.format(records[0].callers), *cells))
+    return rows
 
 
 # ---- the one table of the README -------------------------------------------------------------------------------------

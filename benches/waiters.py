@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from .contenders import LIBRARIES, REDLOCK_PY, START, WAITERS, Contender, Library, Unable, ours
+from .contenders import LIBRARIES, START, WAITERS, Contender, Library, Unable
 from .measures import answers, tell
 from .meters import cpu_seconds, descriptors, resident
 from .records import OURS, Record
@@ -23,11 +23,9 @@ if TYPE_CHECKING:
     from .setting import Setting
 
 HOLD = (0.01, 0.15)  # seconds for which a lock is held: random, so that no polling library is in step
-BRIEF = (0.0, 0.002)  # the same for libraries that do not poll
 HELD = 0.002  # seconds that each waiter of a crowd holds the lock
 PROCESSES = 4  # for a crowd
 SETTLING = 0.5, 0.005  # seconds until a crowd is connected and waits: a base, and a part for each waiter
-EXPIRY = (0.2, 0.4)  # seconds after which the lock of a dead holder expires
 HEADROOM = 300.0  # seconds for which a lock is held longer than its waiters are watched
 
 
@@ -36,39 +34,16 @@ HEADROOM = 300.0  # seconds for which a lock is held longer than its waiters are
 
 def hand_over(bench: Bench) -> Iterator[list[Record]]:
     """Measure the time from the beginning of an unlock until another process holds the lock."""
-    for size in bench.effort.sizes[:2]:
-        yield from _relays(bench, "hand-over", size, LIBRARIES, HOLD)
-
-
-def queue(bench: Bench) -> Iterator[list[Record]]:
-    """Count how often each process gets the lock in many hand-overs. Only ours: other libraries take minutes."""
-    yield from _relays(bench, "queue", bench.effort.usual, ours(WAITERS), BRIEF)
-
-
-def _relays(
-    bench: Bench, scenario: str, size: int, libraries: Sequence[Library], hold: tuple[float, float]
-) -> Iterator[list[Record]]:
-    """Measure each number of processes. They are started once for each library."""
-    counts, seconds = bench.effort.relays[scenario]
-    by_library = []
-    for library in libraries:
-        many = max(counts) if size <= library.most else 1
+    size, (callers, seconds) = bench.effort.usual, bench.effort.relay
+    records = [Record("hand-over", Condition.HEALTHY.value, size, callers, library.name, "ms") for library in LIBRARIES]
+    for library, record in zip(LIBRARIES, records, strict=True):
+        many = callers if size <= library.most else 1
         with setting(bench.kind, size) as masters, bench.contenders(masters.urls, [library] * many) as workers:
-            records = [Record(scenario, masters.condition.value, size, count, library.name, "ms") for count in counts]
-            for record in records:
-                _relay(record, masters, workers[: record.callers], bench.effort.bound, hold, seconds)
-        by_library.append(records)
-    yield from map(list, zip(*by_library, strict=True))
+            _relay(record, masters, workers, bench.effort.bound, seconds)
+    yield records
 
 
-def _relay(
-    record: Record,
-    masters: Setting,
-    workers: Sequence[Contender],
-    bound: float,
-    hold: tuple[float, float],
-    seconds: float,
-) -> None:
+def _relay(record: Record, masters: Setting, workers: Sequence[Contender], bound: float, seconds: float) -> None:
     record.trouble = _troubles(workers)
     if record.trouble:
         return
@@ -76,13 +51,11 @@ def _relay(
     try:
         relay.begin()
         before = masters.commands()
-        relay.run(hold, seconds)
+        relay.run(HOLD, seconds)
         record.commands = (masters.commands() - before) / len(relay.times)
-        relay.end()
-    except Unable as error:  # some still wait: no more relays with these workers
-        record.trouble = workers[0].trouble = str(error)
+    except Unable as error:
+        record.trouble = str(error)
     record.fill(relay.times)
-    record.least, record.most = min(relay.held.values()), max(relay.held.values())
 
 
 class Relay:
@@ -94,12 +67,10 @@ class Relay:
 
     Attributes:
         times: milliseconds from the beginning of each unlock until the next contender held the lock.
-        held: how often each contender got the lock from another.
     """
 
     def __init__(self, workers: Sequence[Contender], bound: float) -> None:
         self.times: list[float] = []
-        self.held = dict.fromkeys(workers, 0)
         self._bound = bound
         self._holder, *self._waiting = workers
         self._random = random.Random(len(workers))  # noqa: S311 (the same pauses for all)
@@ -117,15 +88,8 @@ class Relay:
             time.sleep(self._random.uniform(*hold))
             before, took = self._holder, self._pass_on()
             self.times.append(took)
-            self.held[self._holder] += 1
             before.send("hold")
             self._waiting.append(before)
-
-    def end(self) -> None:
-        """Hand the lock over until no contender waits, and release it."""
-        while self._waiting:
-            self._pass_on()
-        self._holder.ask("free", self._bound)
 
     def _pass_on(self) -> float:
         if select.select(self._waiting, [], [], 0)[0]:
@@ -141,47 +105,6 @@ class Relay:
         return milliseconds
 
 
-def taking_over(bench: Bench) -> Iterator[list[Record]]:
-    """Measure how soon a waiter gets the lock after redlock-py released it, or after a dead holder's lock expired."""
-    by_library = [_taken_over(bench, library) for library in ours(WAITERS)]
-    yield from map(list, zip(*by_library, strict=True))
-
-
-def _taken_over(bench: Bench, library: Library) -> list[Record]:
-    effort, pauses = bench.effort, random.Random(0)  # noqa: S311 (the same for all)
-    with (
-        setting(bench.kind, effort.usual) as masters,
-        bench.contenders(masters.urls, [REDLOCK_PY, library]) as (holder, waiter),
-    ):
-
-        def released() -> int:
-            holder.ask("hold", effort.bound)
-            waiter.send("hold")
-            time.sleep(pauses.uniform(*HOLD))
-            at: int = holder.ask("free", effort.bound)["at"]
-            return at
-
-        def expired() -> int:
-            at = masters.occupy(SHARED, pauses.uniform(*EXPIRY))
-            waiter.send("hold")
-            return at
-
-        records = []
-        for scenario, free in {"after redlock-py": released, "after an expiry": expired}.items():
-            record = Record(scenario, masters.condition.value, masters.size, 1, library.name, "ms")
-            times = []
-            try:
-                for _ in range(effort.taking_over):
-                    at = free()
-                    times.append((waiter.receive(effort.bound)["at"] - at) / 1e6)
-                    waiter.ask("free", effort.bound)
-            except Unable as error:
-                record.trouble = str(error)
-            record.fill(times)
-            records.append(record)
-        return records
-
-
 # ---- a crowd ---------------------------------------------------------------------------------------------------------
 
 
@@ -189,7 +112,7 @@ def waiters(bench: Bench) -> Iterator[list[Record]]:
     """Count the grants of one lock that many threads want again and again, and how they are distributed."""
     for size in bench.effort.sizes[:2]:
         few: dict[str, float] = {}
-        for callers, seconds in bench.effort.rivals:
+        for callers, seconds in bench.effort.rivals[: 1 if size == 1 else None]:
             records = [_waiters(bench, size, library, callers, seconds) for library in WAITERS if size <= library.most]
             for record in records:
                 if record.rate:
@@ -287,4 +210,4 @@ def _total(meter: Callable[[int], float | None], workers: Sequence[Contender]) -
     return sum(meter(contender.pid) or 0 for contender in workers)
 
 
-SCENARIOS: tuple[Callable[[Bench], Iterator[list[Record]]], ...] = (hand_over, queue, taking_over, waiters, waiting)
+SCENARIOS: tuple[Callable[[Bench], Iterator[list[Record]]], ...] = (hand_over, waiters, waiting)

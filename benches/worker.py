@@ -5,11 +5,10 @@ It runs in the environment of its library, so it imports only that and the stand
     worker.py LIBRARY URL...    prints {"version": text} or {"cannot": why}, and then a line of JSON for each command:
 
     pairs SECONDS MOST     -> {"locked": [microseconds], "pairs": [microseconds], "failed": {why: times}}
-    fresh SECONDS MOST     -> the same and {"unlocked": [microseconds]}, with a new manager for each pair; "locked" and
-                              "unlocked" are the calls alone, "pairs" includes making and dropping the manager
+    fresh SECONDS MOST     -> the same; each pair includes making and dropping a manager
     crowd CALLERS SECONDS  -> {"pairs": how many, "seconds": how long, "failed": {why: times}}
     hold                   -> {"at": nanoseconds}, once the lock of all contenders is ours
-    free                   -> {"at": nanoseconds, "done": nanoseconds}, when the unlock began and when it returned
+    free                   -> {"at": nanoseconds}, when the unlock began
     weigh TTL              -> {"leases": how many, "objects": bytes for one of them in Python's own memory}
     keep LEASES TTL        -> {"leases": how many there are now}; the TTL in milliseconds
     rest SECONDS           -> {}, after that time; an event loop runs meanwhile
@@ -17,7 +16,7 @@ It runs in the environment of its library, so it imports only that and the stand
                               HOLD seconds and waits again, with a manager of its own, until the process ends
     turns                  -> {"turns": [[[nanoseconds, nanoseconds]]], "failed": {why: times}}: for each waiter, when
                               it held the lock and when it began to release it
-    watch SECONDS          -> {"renewals": how many, "lost": how many, "early": how many of these}
+    watch SECONDS          -> {"renewals": how many, "lost": how many}
 """
 
 from __future__ import annotations
@@ -126,6 +125,15 @@ def leases(urls: Sequence[str]) -> Library:
 def leases_asyncio(urls: Sequence[str]) -> Library:
     """Use the same under asyncio."""
     return by_lease(_import("redlock").AsyncRedlock(list(urls)), awaits=True)
+
+
+def block(urls: Sequence[str]) -> Library:
+    """Do what ``with manager.acquire(..., auto_extend=True)`` does."""
+    acquire = _import("redlock").Redlock(list(urls)).acquire
+    return Library(
+        lambda resource: acquire(resource, TTL * 1000, auto_extend=True).__enter__(),
+        lambda lease: lease.__exit__(None, None, None),
+    )
 
 
 def pottery(urls: Sequence[str]) -> Library:
@@ -350,7 +358,6 @@ class Worker:
         self._caller = Caller(self._library, SHARED)
         self._lock: Any = None
         self._leases: list[Any] = []
-        self._early = 0
         self._waiters: dict[Caller, asyncio.Task[None] | threading.Thread] = {}
 
     def pairs(self, seconds: float, most: float) -> dict[str, object]:
@@ -367,7 +374,6 @@ class Worker:
 
     async def _fresh(self, end: float, most: float) -> dict[str, object]:
         locked: list[float] = []
-        unlocked: list[float] = []
         pairs: list[float] = []
         failed: Counter[str] = Counter()
         while not (pairs or failed) or (time.perf_counter() < end and len(pairs) < most):
@@ -375,10 +381,9 @@ class Worker:
             lock, pair, failure = await self._pair_with_new_manager()
             took = (time.perf_counter_ns() - begin) / 1000
             locked += lock
-            unlocked += [released - held for released, held in zip(pair, lock, strict=True)]
             pairs += [took] * len(pair)
             failed.update(failure)
-        return {"locked": locked, "unlocked": unlocked, "pairs": pairs, "failed": failed}
+        return {"locked": locked, "pairs": pairs, "failed": failed}
 
     async def _pair_with_new_manager(self) -> tuple[list[float], list[float], Counter[str]]:
         """Return the counts of a `Caller`. The manager is dropped here, since that is a part of the cost."""
@@ -411,7 +416,7 @@ class Worker:
         """Release the lock of :meth:`hold`."""
         begin = time.perf_counter_ns()
         self._run(self._caller.unlock(self._lock))
-        return {"at": begin, "done": time.perf_counter_ns()}
+        return {"at": begin}
 
     def weigh(self, ttl: float) -> dict[str, float]:
         """Take some leases that are renewed, and measure the memory that Python allocates for them."""
@@ -431,13 +436,8 @@ class Worker:
     async def _take(self, leases: float, ttl: float) -> None:
         while len(self._leases) < leases:
             name = f"{self._resource}:{len(self._leases)}"
-            lease = self._library.manager.acquire(name, int(ttl), auto_extend=True, on_lost=self._on_lost)
+            lease = self._library.manager.acquire(name, int(ttl), auto_extend=True)
             self._leases.append(await lease if self._library.awaits else lease)
-
-    def _on_lost(self, lease: Any) -> None:
-        # A holder is notified a twentieth of the TTL before the end. Only a loss before that is early.
-        left = lease._state.expires_at - _import("redlock._redlock").now()  # noqa: SLF001 (`remaining` is 0 by now)
-        self._early += left * 1000 > max(lease.ttl / 20, 50)
 
     def rest(self, seconds: float) -> dict[str, int]:
         """Wait, while other threads or tasks of this process go on."""
@@ -470,7 +470,7 @@ class Worker:
         before = self._library.manager.stats()
         self.rest(seconds)
         after = self._library.manager.stats()
-        return {"renewals": after.extended - before.extended, "lost": after.lost, "early": self._early}
+        return {"renewals": after.extended - before.extended, "lost": after.lost}
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._loop.run_until_complete(work) if self._library.awaits else drive(work)
@@ -507,6 +507,7 @@ LIBRARIES = {
     "redlock-asyncio": redlock_asyncio,
     "leases": leases,
     "leases-asyncio": leases_asyncio,
+    "block": block,
     "pottery": pottery,
     "redis-py": redis_py,
     "python-redis-lock": python_redis_lock,

@@ -41,7 +41,7 @@ pub enum ReleaseMode {
 /// After a quorum has answered, a release waits a little for the other masters that usually answer within this many
 /// times what the quorum took. To wait in vain costs an event loop a millisecond, the shortest time that it sleeps.
 ///
-/// Measured by the benchmark `distant`: without this limit, a lock and its release take 1.4 times as long.
+/// Measured with one distant master: without this limit, a lock and its release take 1.4 times as long.
 const NEAR_FACTOR: u32 = 8;
 
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.

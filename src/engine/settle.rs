@@ -31,12 +31,12 @@ const MAX_TRIES: usize = 256;
 
 /// How long the caller's own session has for an answer. After that, the master is asked once more.
 ///
-/// The value is not critical: the benchmark `distant` shows no clear difference with 10 ms.
+/// The value is not critical: a measurement with one distant master showed no clear difference with 10 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How often the task looks for new debts that are not urgent.
 ///
-/// The value is not critical: the benchmark `distant` shows no difference with 1 ms.
+/// The value is not critical: a measurement with one distant master showed no difference with 1 ms.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// When to ask whether a lock is still held, after a master has got it.
