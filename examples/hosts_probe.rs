@@ -28,7 +28,7 @@ use redlock::lease::{Lease, Reason, Ttl};
 use redlock::master::endpoint::Endpoint;
 use redlock::master::quarantine::Guards;
 use redlock::quorum;
-use redlock::wire::claim::Claim;
+use redlock::wire::lock_state::LockState;
 
 const TTL: Ttl = Ttl { ms: 10_000, drift_ms: 102 };
 const SHORT_TTL: Ttl = Ttl { ms: 900, drift_ms: 11 };
@@ -70,15 +70,15 @@ impl Client {
             progress: Arc::<Progress>::default(),
         });
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-        finished(self.pool.here().acquire(&request, blocking::alarm, wait))
+        finished(self.pool.current().acquire(&request, blocking::host_waker, wait))
     }
 
-    fn release(&self, claim: &Arc<Claim>) {
-        let (key, claim) = (claim.key.clone(), Arc::clone(claim));
-        let work = |masters: Arc<Masters>, _: Cancel| async move { release(&masters, &claim).await };
+    fn release(&self, lock_state: &Arc<LockState>) {
+        let (key, lock_state) = (lock_state.key.clone(), Arc::clone(lock_state));
+        let work = |masters: Arc<Masters>, _: Cancel| async move { release(&masters, &lock_state).await };
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-        let answers = finished(self.pool.here().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
-        assert_eq!(release::why_not(&answers, self.quorum), None, "{answers:?}");
+        let answers = finished(self.pool.current().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
+        assert_eq!(release::failure_reason(&answers, self.quorum), None, "{answers:?}");
     }
 }
 
@@ -98,7 +98,7 @@ impl Listener for Holder {
         println!("the lease is lost: {reason:?}");
     }
     fn renew(&self, _: Ttl) {}
-    fn news(&self) {}
+    fn on_log_event(&self) {}
 }
 
 fn main() {
@@ -115,7 +115,7 @@ fn lock_and_unlock(client: &Client) {
     for _ in 0..PAIRS {
         let held = client.acquire("pairs", TTL, None).expect("no other client wants it");
         assert!(client.acquire("pairs", TTL, None).is_err(), "it is held");
-        client.release(&held.claim);
+        client.release(&held.lock_state);
     }
     println!("locked and unlocked {PAIRS} times, {:?} each", BootClock.now().since(start) / PAIRS);
 }
@@ -129,13 +129,13 @@ fn wait_in_turn(client: &Arc<Client>) {
         thread::spawn(move || {
             let held = client.acquire("crowd", TTL, Some(Duration::from_secs(60))).expect("its turn comes");
             got.send(BootClock.now()).unwrap();
-            client.release(&held.claim);
+            client.release(&held.lock_state);
         });
     }
     thread::sleep(Duration::from_millis(500)); // all of them wait by now
     assert!(all.try_recv().is_err(), "it is held");
     let start = BootClock.now();
-    client.release(&held.claim);
+    client.release(&held.lock_state);
     let last = (0..WAITING).map(|_| all.recv().expect("no thread has failed")).max().unwrap_or_default();
     println!("{WAITING} threads waited, {:?} each", last.since(start) / WAITING);
 }
@@ -144,17 +144,17 @@ fn wait_in_turn(client: &Arc<Client>) {
 fn renew(client: &Client) {
     let held = client.acquire("lease", SHORT_TTL, None).expect("no other client wants it");
     let state = Lease::new(BootClock.now(), SHORT_TTL, held.expires_at);
-    let lease = Arc::new(SharedLease::new(held.claim, client.quorum, state, Arc::new(Holder)));
+    let lease = Arc::new(SharedLease::new(held.lock_state, client.quorum, state, Arc::new(Holder)));
     lease.renew(BootClock.now(), None);
-    driver::renew(client.pool.here().clone(), Arc::clone(&lease)).expect("a thread");
+    driver::renew(client.pool.current().clone(), Arc::clone(&lease)).expect("a thread");
     thread::sleep(SHORT_TTL.duration() * 4);
-    assert_eq!(lease.with(|state| state.why_not(BootClock.now())), None);
+    assert_eq!(lease.with(|state| state.failure_reason(BootClock.now())), None);
     assert!(client.acquire("lease", TTL, None).is_err(), "it is held");
-    let (key, shared) = (lease.claim().key.clone(), Arc::clone(&lease));
+    let (key, shared) = (lease.lock_state().key.clone(), Arc::clone(&lease));
     let work = |masters: Arc<Masters>, _: Cancel| async move { shared.release(&masters).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-    finished(client.pool.here().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
+    finished(client.pool.current().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
     let next = client.acquire("lease", TTL, None).expect("it is free again");
-    client.release(&next.claim);
+    client.release(&next.lock_state);
     println!("renewed a lease for 4 times its TTL");
 }

@@ -10,13 +10,13 @@ use rand::{Rng, RngExt};
 /// With equal pauses, contenders try at the same time again and again. "Retry on failure" in the Redis documentation
 /// asks for a random delay.
 #[derive(Debug)]
-pub struct Pauses<R> {
+pub struct Backoff<R> {
     left: u64,
     delay: Duration,
     random: R,
 }
 
-impl<R: Rng> Pauses<R> {
+impl<R: Rng> Backoff<R> {
     /// The pauses between `tries` tries. None is longer than `delay`.
     pub const fn new(tries: u64, delay: Duration, random: R) -> Self {
         Self { left: tries.saturating_sub(1), delay, random }
@@ -38,7 +38,7 @@ impl<R: Rng> Pauses<R> {
     }
 }
 
-impl<R: Rng> Iterator for Pauses<R> {
+impl<R: Rng> Iterator for Backoff<R> {
     type Item = Duration;
 
     fn next(&mut self) -> Option<Duration> {
@@ -89,7 +89,7 @@ mod tests {
     use rand::{SeedableRng, rngs::StdRng};
 
     fn pauses(tries: u64) -> Vec<Duration> {
-        Pauses::new(tries, Duration::from_millis(200), StdRng::seed_from_u64(7)).collect()
+        Backoff::new(tries, Duration::from_millis(200), StdRng::seed_from_u64(7)).collect()
     }
 
     #[test]
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn time_may_be_spent_in_place_of_pauses() {
-        let mut pauses = Pauses::new(11, Duration::from_millis(200), StdRng::seed_from_u64(7));
+        let mut pauses = Backoff::new(11, Duration::from_millis(200), StdRng::seed_from_u64(7));
         assert_eq!(pauses.rest(), Duration::from_millis(10 * 150));
         pauses.spend(Duration::from_millis(449));
         assert_eq!(pauses.rest(), Duration::from_millis(8 * 150));
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn endless_tries_take_endless_time() {
-        let mut pauses = Pauses::new(u64::MAX, Duration::from_millis(200), StdRng::seed_from_u64(7));
+        let mut pauses = Backoff::new(u64::MAX, Duration::from_millis(200), StdRng::seed_from_u64(7));
         pauses.spend(Duration::from_secs(3600));
         assert_eq!(pauses.rest(), Duration::MAX);
     }

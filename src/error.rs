@@ -9,7 +9,7 @@ const MAX_TEXT_CHARS: usize = 300;
 
 /// The codes of errors that will pass: the server loads its data, a script keeps it busy, its cluster changes, too few
 /// replicas follow it, its disk is full.
-pub(crate) const PASSING: [&str; 8] =
+pub(crate) const TRANSIENT: [&str; 8] =
     ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "READONLY", "NOREPLICAS", "MISCONF"];
 
 /// The errors of a proxy that has lost the connection to its server. twemproxy sends the text of `errno`, or "unknown"
@@ -38,7 +38,7 @@ pub enum Error {
     /// The connection was idle and gave no answer, but a new one could be made at once: a NAT on the way had forgotten
     /// it. Or the sentinels no longer name its server.
     #[error("the connection was forgotten")]
-    Forgotten,
+    StaleConnection,
     /// The round was decided before there was a connection to the master.
     #[error("not asked")]
     NotSent,
@@ -105,9 +105,9 @@ impl Error {
 
     /// Whether the master answered with an error that will pass by itself.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         let Self::Reply(text) = self else { return false };
-        PROXY_ERRORS.contains(&&**text) || text.split(' ').next().is_some_and(|code| PASSING.contains(&code))
+        PROXY_ERRORS.contains(&&**text) || text.split(' ').next().is_some_and(|code| TRANSIENT.contains(&code))
     }
 
     /// An error of [`Error::Connect`] with the text of `error`.

@@ -169,7 +169,7 @@ impl Lease {
 
     /// Why the holder cannot rely on it, or `None` as long as it is valid.
     #[must_use]
-    pub fn why_not(&self, now: Instant) -> Option<Reason> {
+    pub fn failure_reason(&self, now: Instant) -> Option<Reason> {
         self.end.or_else(|| (now >= self.expires_at).then_some(Reason::Expired))
     }
 
@@ -234,10 +234,10 @@ impl Lease {
         self.renewal.map_or(self.expires_at, |renewal| renewal.lost_at)
     }
 
-    /// Notes that a quorum of masters keeps it until `expires_at` at least. Later renewals use `ttl`, too. `Err` if it
-    /// had ended before.
+    /// Records that a quorum of masters keeps it until `expires_at` at least. Later renewals use `ttl`, too. `Err` if
+    /// it had ended before.
     pub fn extended(&mut self, now: Instant, ttl: Ttl, expires_at: Instant) -> Result<(), Reason> {
-        if let Some(reason) = self.why_not(now) {
+        if let Some(reason) = self.failure_reason(now) {
             return Err(reason);
         }
         self.ttl = ttl;
@@ -267,7 +267,7 @@ impl Lease {
         }
     }
 
-    /// Notes that no quorum of masters has extended it. After [`Reason::Unavailable`] there is another try. Any other
+    /// Records that no quorum of masters has extended it. After [`Reason::Unavailable`] there is another try. Any other
     /// reason is final.
     pub fn extension_failed(&mut self, now: Instant, reason: Reason) {
         if reason != Reason::Unavailable {
@@ -291,14 +291,14 @@ impl Lease {
         self.end
     }
 
-    /// Notes that it is about to be released. Returns `false` if the masters have already answered a release.
+    /// Records that it is about to be released. Returns `false` if the masters have already answered a release.
     pub fn begin_release(&mut self, now: Instant) -> bool {
         self.end = self.check(now).or(Some(Reason::Released));
         self.releases = self.releases.saturating_add(1);
         !self.has_release_ended
     }
 
-    /// Notes that the masters have answered the release. If no quorum still had the lock, it was lost before, unless
+    /// Records that the masters have answered the release. If no quorum still had the lock, it was lost before, unless
     /// another release of this lease may have deleted it.
     pub fn end_release(&mut self, was_held: bool) {
         debug_assert!(self.is_released());
@@ -354,7 +354,7 @@ mod tests {
     fn a_lease_without_renewal_needs_nothing() {
         let lease = Lease::new(at(0), ttl(9000), at(9000));
         assert_eq!(lease.next(at(10_000)), Step::Over);
-        assert_eq!(lease.why_not(at(9000)), Some(Reason::Expired));
+        assert_eq!(lease.failure_reason(at(9000)), Some(Reason::Expired));
     }
 
     #[test]
@@ -432,7 +432,7 @@ mod tests {
         let mut lease = renewed(9000, None);
         lease.extension_failed(at(3000), Reason::TakenOver);
         lease.lose(Reason::Unavailable);
-        assert_eq!(lease.why_not(at(10_000)), Some(Reason::TakenOver));
+        assert_eq!(lease.failure_reason(at(10_000)), Some(Reason::TakenOver));
         assert_eq!(lease.extended(at(3000), ttl(9000), at(12_000)), Err(Reason::TakenOver));
         assert_eq!(lease.loss(), Some(Reason::TakenOver));
     }
@@ -448,7 +448,7 @@ mod tests {
             lease.end_release(was_held);
             assert!(lease.has_release_ended());
             assert!(!lease.begin_release(at(now)));
-            (lease.released_in_time().unwrap(), lease.why_not(at(now)).unwrap())
+            (lease.released_in_time().unwrap(), lease.failure_reason(at(now)).unwrap())
         };
         assert_eq!(released(8999, true), (true, Reason::Released));
         assert_eq!(released(8999, false), (false, Reason::Expired));

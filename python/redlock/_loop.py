@@ -56,9 +56,9 @@ class LoopHost:
         Raises:
             RuntimeError: no loop is running.
         """
-        loop, home = asyncio.get_running_loop(), engine.home
+        loop, pool_id = asyncio.get_running_loop(), engine.pool_id
         hosts = _HOSTS.get(loop) or _HOSTS.setdefault(loop, WeakValueDictionary())
-        return hosts.get(home) or hosts.setdefault(home, LoopHost(LoopSession(engine)))
+        return hosts.get(pool_id) or hosts.setdefault(pool_id, LoopHost(LoopSession(engine)))
 
     async def drain(self) -> None:
         """Wait for the pending work of a closed pool, for :data:`GRACE` seconds at most: the loop may end then."""
@@ -168,14 +168,14 @@ class LoopHost:
     def _turn(self) -> None:
         """Let the engine handle what has arrived and what is due."""
         self._is_turn_due = False
-        finished, requests, queue, pause, is_news = self._session.turn()
+        finished, requests, poller, pause, has_log_events = self._session.turn()
         for request in requests:
             self._call_client(request)
-        if is_news:
+        if has_log_events:
             # Not now: a log handler may raise, and `finished` must reach its callers.
             asyncio.get_running_loop().call_soon(self._session.write_log)
-        if queue is not None and queue != self._watched:
-            Context().run(self._watch, queue)
+        if poller is not None and poller != self._watched:
+            Context().run(self._watch, poller)
         if pause is None and len(self._calls) > len(finished):
             # A call waits for another thread, which cannot wake the loop if no descriptor was free for that.
             pause = MAX_WAIT
@@ -187,12 +187,12 @@ class LoopHost:
         if not self._calls:
             self.close_if_idle()
 
-    def _watch(self, queue: int) -> None:
+    def _watch(self, poller: int) -> None:
         try:
-            asyncio.get_running_loop().add_reader(queue, self._turn)
+            asyncio.get_running_loop().add_reader(poller, self._turn)
         except NotImplementedError:
-            self._thread = ref(WatchingThread(queue, self._turn))
-        self._watched = queue
+            self._thread = ref(WatchingThread(poller, self._turn))
+        self._watched = poller
 
     def _wake_in(self, pause: float) -> None:
         loop = asyncio.get_running_loop()
@@ -239,7 +239,7 @@ class _Call:
             self.done.set_result(None)
 
 
-# The hosts of each loop, by `Engine.home`: engines with the same number share a host. A forked child has other
+# The hosts of each loop, by `Engine.pool_id`: engines with the same number share a host. A forked child has other
 # numbers than its parent.
 _HOSTS: WeakKeyDictionary[asyncio.AbstractEventLoop, WeakValueDictionary[int, LoopHost]] = WeakKeyDictionary()
 

@@ -171,7 +171,7 @@ class Engine:
         """How many calls of this process wait for a lock on these masters."""
 
     @property
-    def home(self) -> int:
+    def pool_id(self) -> int:
         """Identifies the masters. Engines of the same process that share sessions have the same number."""
 
     def lease(self, operation: Operation, outcome: Outcome) -> LeaseState:

@@ -46,7 +46,7 @@ impl Call {
     /// Starts a call now.
     #[must_use]
     pub fn new(masters: &Masters, request: &Request) -> Self {
-        masters.iter().for_each(|master| master.note_ttl(request.ttl_ms));
+        masters.iter().for_each(|master| master.record_ttl(request.ttl_ms));
         Self {
             start: masters.handle().now(),
             asked_at: None,
@@ -139,7 +139,7 @@ impl Call {
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
             // A dropped connection is no answer of the master. There are new connections now, so ask again.
-            if !self.is_reconnected && !cancel.is_terminated() && was_forgotten(&votes, request) {
+            if !self.is_reconnected && !cancel.is_terminated() && was_stale(&votes, request) {
                 self.is_reconnected = true;
                 continue;
             }
@@ -155,9 +155,10 @@ impl Call {
 
 /// Whether dropped connections may be the reason that no quorum granted the lock. This is `false` for a caller's own
 /// key: what was sent on those connections, and its release, may still arrive.
-fn was_forgotten(votes: &[Vote], request: &Request) -> bool {
-    let may_grant = votes.iter().filter(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::Forgotten))).count();
-    request.key.is_none() && votes.contains(&Err(Error::Forgotten)) && may_grant >= request.quorum
+fn was_stale(votes: &[Vote], request: &Request) -> bool {
+    let may_grant =
+        votes.iter().filter(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::StaleConnection))).count();
+    request.key.is_none() && votes.contains(&Err(Error::StaleConnection)) && may_grant >= request.quorum
 }
 
 /// Whether too few masters run scripts for a fencing token. Another try would not change that.
@@ -168,7 +169,7 @@ fn lacks_fencing_quorum(votes: &[Vote], quorum: usize) -> bool {
 
 /// Why a lock was not granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AcquireFailure {
     /// Other clients hold the lock.
     Contended,
     /// A quorum answered and no master refused, but the grants came after the validity had ended.
@@ -182,16 +183,16 @@ pub enum Refusal {
 /// Why the masters did not grant the lock, given their answers. An outage takes precedence over contention: with too
 /// few masters the lock cannot be taken, whether another client holds it or not.
 #[must_use]
-pub fn why_not(votes: &[Vote], quorum: usize) -> Refusal {
+pub fn failure_reason(votes: &[Vote], quorum: usize) -> AcquireFailure {
     let failed = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_failure)).count();
     if lacks_fencing_quorum(votes, quorum) {
-        Refusal::Unfenced
+        AcquireFailure::Unfenced
     } else if !quorum::is_possible(votes.len(), failed, quorum) {
-        Refusal::Unavailable
+        AcquireFailure::Unavailable
     } else if votes.contains(&Ok(Grant::Refused)) {
-        Refusal::Contended
+        AcquireFailure::Contended
     } else {
-        Refusal::Expired
+        AcquireFailure::Expired
     }
 }
 
@@ -209,29 +210,35 @@ mod tests {
     fn a_refusal_has_one_reason() {
         let silent = || Err(Error::Timeout);
         for (votes, reason) in [
-            (vec![Ok(Refused), Ok(Refused), Ok(Granted)], Refusal::Contended),
-            (vec![Ok(Refused), Ok(Granted), silent()], Refusal::Contended),
-            (vec![Ok(Refused), silent(), silent()], Refusal::Unavailable),
-            (vec![Ok(Refused), Err(Error::NotSent), Err(Error::NotAwaited)], Refusal::Contended),
-            (vec![silent(), silent(), silent()], Refusal::Unavailable),
-            (vec![Ok(Granted), Ok(Granted), silent()], Refusal::Expired),
-            (vec![unfenced(), Ok(Refused), Ok(Granted)], Refusal::Contended),
-            (vec![unfenced(), unfenced(), Ok(Refused)], Refusal::Unfenced),
+            (vec![Ok(Refused), Ok(Refused), Ok(Granted)], AcquireFailure::Contended),
+            (vec![Ok(Refused), Ok(Granted), silent()], AcquireFailure::Contended),
+            (vec![Ok(Refused), silent(), silent()], AcquireFailure::Unavailable),
+            (vec![Ok(Refused), Err(Error::NotSent), Err(Error::NotAwaited)], AcquireFailure::Contended),
+            (vec![silent(), silent(), silent()], AcquireFailure::Unavailable),
+            (vec![Ok(Granted), Ok(Granted), silent()], AcquireFailure::Expired),
+            (vec![unfenced(), Ok(Refused), Ok(Granted)], AcquireFailure::Contended),
+            (vec![unfenced(), unfenced(), Ok(Refused)], AcquireFailure::Unfenced),
         ] {
-            assert_eq!(why_not(&votes, 2), reason, "{votes:?}");
+            assert_eq!(failure_reason(&votes, 2), reason, "{votes:?}");
         }
-        assert_eq!(why_not(&[Ok(Refused), Ok(Refused), Ok(Refused), silent(), silent()], 3), Refusal::Contended);
-        assert_eq!(why_not(&[Ok(Refused), Ok(Refused), silent(), silent(), silent()], 3), Refusal::Unavailable);
+        assert_eq!(
+            failure_reason(&[Ok(Refused), Ok(Refused), Ok(Refused), silent(), silent()], 3),
+            AcquireFailure::Contended
+        );
+        assert_eq!(
+            failure_reason(&[Ok(Refused), Ok(Refused), silent(), silent(), silent()], 3),
+            AcquireFailure::Unavailable
+        );
     }
 
     #[test]
     fn dropped_connections_count_if_they_could_have_made_a_quorum() {
-        let dropped = || Err(Error::Forgotten);
-        assert!(was_forgotten(&[dropped(), Ok(Granted), Ok(Refused)], &request()));
-        assert!(was_forgotten(&[dropped(), dropped(), dropped()], &request()));
-        assert!(!was_forgotten(&[dropped(), Ok(Refused), Ok(Refused)], &request()));
-        assert!(!was_forgotten(&[Ok(Granted), Ok(Granted), Ok(Refused)], &request()));
+        let dropped = || Err(Error::StaleConnection);
+        assert!(was_stale(&[dropped(), Ok(Granted), Ok(Refused)], &request()));
+        assert!(was_stale(&[dropped(), dropped(), dropped()], &request()));
+        assert!(!was_stale(&[dropped(), Ok(Refused), Ok(Refused)], &request()));
+        assert!(!was_stale(&[Ok(Granted), Ok(Granted), Ok(Refused)], &request()));
         let own_key = Request { key: Some(b"own".to_vec()), ..request() };
-        assert!(!was_forgotten(&[dropped(), dropped(), dropped()], &own_key));
+        assert!(!was_stale(&[dropped(), dropped(), dropped()], &own_key));
     }
 }

@@ -109,12 +109,12 @@ impl WaiterGuard {
         Arc::strong_count(&self.0) > 2 || self.0.is_remembered(now)
     }
 
-    /// Notes that others competed for the resource.
+    /// Records that others competed for the resource.
     pub fn was_contended(&self, now: Instant) {
         *lock(&self.0.0) = Some(now.after(CONTENTION_MEMORY));
     }
 
-    /// Notes that the resource was free and that no other call waited for it.
+    /// Records that the resource was free and that no other call waited for it.
     pub fn was_alone(&self) {
         *lock(&self.0.0) = None;
     }

@@ -6,13 +6,13 @@ use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
 use crate::error::Error;
-use crate::master::connection::{Connection, SentClaim};
+use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
-use crate::wire::claim::{Claim, MasterEvent};
 use crate::wire::fence;
+use crate::wire::lock_state::{LockState, MasterEvent};
 use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
 
-/// How many resources of one claim are asked for at once, at most. The rest follows only after these have answered, so
+/// How many resources of one lock are asked for at once, at most. The rest follows only after these have answered, so
 /// the deadline of a round limits how much is sent.
 const MAX_AT_ONCE: usize = 1000;
 
@@ -59,37 +59,37 @@ pub(super) type FencedGrant = (Grant, Option<fence::Reply>);
 pub(super) async fn take(
     connection: Connection,
     resource: &[u8],
-    sent_claim: SentClaim,
+    sent_lock: SentLock,
     ttl_ms: impl Fn() -> u64,
     token: Option<u64>,
     still_needed: impl Fn() -> bool,
 ) -> Result<Reply<FencedGrant>, Error> {
-    let key = &sent_claim.claim.key;
+    let key = &sent_lock.lock_state.key;
     let Some(token) = token else {
         let set = script::set(resource, key, ttl_ms());
-        return connection.ask(&set, Some(sent_claim), |reply| Ok((script::grant(reply)?, None))).await;
+        return connection.ask(&set, Some(sent_lock), |reply| Ok((script::grant(reply)?, None))).await;
     };
     let command = |form| fence::Call::acquire(resource, key, ttl_ms(), token).command(form);
-    let reply = run_fencing(connection, command, Some(&sent_claim), still_needed).await?;
+    let reply = run_fencing(connection, command, Some(&sent_lock), still_needed).await?;
     Ok(reply.map(|reply| (reply.granted.into(), Some(reply))))
 }
 
 /// The error of a master that gave no vote in reply to [`take`] with this `token`.
-pub(super) fn why_not_taken(reply: BadReply, token: Option<u64>) -> Error {
-    if token.is_some() { fence::why_not(reply) } else { reply.into() }
+pub(super) fn take_error(reply: BadReply, token: Option<u64>) -> Error {
+    if token.is_some() { fence::failure_reason(reply) } else { reply.into() }
 }
 
-/// Sends the `command` of a fencing script in the form that the master accepts. `sent_claim` is the claim that it
+/// Sends the `command` of a fencing script in the form that the master accepts. `sent_lock` is the lock that it
 /// takes, if any. `still_needed` says whether to try another form after the master has refused one.
 pub(super) async fn run_fencing(
     connection: Connection,
     command: impl Fn(fence::Form) -> Cmd,
-    sent_claim: Option<&SentClaim>,
+    sent_lock: Option<&SentLock>,
     still_needed: impl Fn() -> bool,
 ) -> Result<Reply<fence::Reply>, Error> {
     loop {
         let form = connection.capabilities().fencing_form;
-        let reply = script::read(connection.call(&command(form), sent_claim.cloned()).await?, fence::reply);
+        let reply = script::read(connection.call(&command(form), sent_lock.cloned()).await?, fence::reply);
         let fallback = match &reply {
             Err(BadReply::Refused(error)) => form.fallback(error),
             _ => None,
@@ -126,32 +126,43 @@ pub(super) async fn compare_and<T>(
 
 /// Releases the lock on one master when no caller waits for the answer. This always sends the whole script, since no
 /// caller could react to a `NOSCRIPT`.
-pub(super) async fn release_unawaited(master: Arc<Master>, claim: Arc<Claim>, index: usize) -> Result<(), Error> {
+pub(super) async fn release_unawaited(
+    master: Arc<Master>,
+    lock_state: Arc<LockState>,
+    index: usize,
+) -> Result<(), Error> {
     let answers =
-        for_all_resources(&claim.resources, |resource| release_resource(resource, &master, &claim, index)).await;
-    master.log_answer("release", &claim, answers.as_ref().map(|_| format_args!("done")));
-    let result = answers.map(|all| _ = record_releases(&claim, index, &all));
-    claim.apply_at(index, MasterEvent::ReleaseEnded);
+        for_all_resources(&lock_state.resources, |resource| release_resource(resource, &master, &lock_state, index))
+            .await;
+    master.log_answer("release", &lock_state, answers.as_ref().map(|_| format_args!("done")));
+    let result = answers.map(|all| _ = record_releases(&lock_state, index, &all));
+    lock_state.apply_at(index, MasterEvent::ReleaseEnded);
     result
 }
 
 /// Records what a master has answered to the release of each resource, and returns its answer for all of them.
-pub(super) fn record_releases(claim: &Claim, index: usize, answers: &[Release]) -> Release {
+pub(super) fn record_releases(lock_state: &LockState, index: usize, answers: &[Release]) -> Release {
     for _ in answers.iter().filter(|&&answer| answer == Release::Released) {
-        claim.apply_at(index, MasterEvent::Deleted);
+        lock_state.apply_at(index, MasterEvent::Deleted);
     }
-    claim.apply_at(index, MasterEvent::Released);
+    lock_state.apply_at(index, MasterEvent::Released);
     if answers.contains(&Release::Absent) { Release::Absent } else { Release::Released }
 }
 
-async fn release_resource(resource: &[u8], master: &Master, claim: &Claim, index: usize) -> Result<Release, Error> {
+async fn release_resource(
+    resource: &[u8],
+    master: &Master,
+    lock_state: &LockState,
+    index: usize,
+) -> Result<Release, Error> {
     let exchange = |connection: Connection| {
-        connection.note_release(claim);
-        claim.apply_at(index, MasterEvent::ReleaseSent);
-        let release = connection.capabilities().compare_command.release_in_full(&claim.script, resource, &claim.key);
+        connection.record_release(lock_state);
+        lock_state.apply_at(index, MasterEvent::ReleaseSent);
+        let release =
+            connection.capabilities().compare_command.release_in_full(&lock_state.script, resource, &lock_state.key);
         async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
     };
-    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !claim.status().is_superseded).await?.reply?)
+    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
 }
 
 #[cfg(test)]

@@ -12,22 +12,22 @@ use log::debug;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::{Debt, DebtKind};
-use crate::engine::settle::backfill_delegated;
+use crate::engine::repair::backfill_delegated;
+use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::Handle;
-use crate::wire::claim::{Claim, LockEvent, MasterEvent};
+use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::wire::script::{self, Extension};
 
 /// A request to extend a lock.
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct ExtendRequest {
     /// The lock.
-    pub claim: Arc<Claim>,
+    pub lock_state: Arc<LockState>,
     /// How long the masters keep the lock from now on at least, in milliseconds.
     pub ttl_ms: u64,
     /// How much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
@@ -53,7 +53,7 @@ pub struct Extended {
     /// When the validity ends.
     pub expires_at: Instant,
     /// The lock.
-    pub claim: Arc<Claim>,
+    pub lock_state: Arc<LockState>,
     /// What each master had answered when a quorum had extended the lock.
     pub answers: Vec<Answer>,
 }
@@ -64,22 +64,22 @@ pub struct Extended {
 ///
 /// This sets a TTL and never a key, so it cannot revive a lock that has expired or that another client holds. Source:
 /// "Making the algorithm more reliable: Extending the lock" in the Redis documentation.
-pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Vec<Answer>> {
-    masters.iter().for_each(|master| master.note_ttl(request.ttl_ms));
+pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extended, Vec<Answer>> {
+    masters.iter().for_each(|master| master.record_ttl(request.ttl_ms));
     let start = masters.handle().now();
     let expires_at = quorum::expires_at(start, request.ttl_ms, request.drift_ms);
     let timeout_at = start.after(masters.round_timeout(request.ttl_ms));
     let deadline = request.valid_until.map_or(timeout_at, |until| until.min(timeout_at));
-    let claim = masters.known(&request.claim);
-    let _unfinished = masters.owed.unfinished(&claim, start);
-    debug!("extend {claim}: round begins, ttl {} ms, quorum {}", request.ttl_ms, request.quorum);
+    let lock_state = masters.known(&request.lock_state);
+    let _in_flight = masters.repair_queue.in_flight(&lock_state, start);
+    debug!("extend {lock_state}: round begins, ttl {} ms, quorum {}", request.ttl_ms, request.quorum);
 
     let is_extended = |answer: &Extension| *answer == Extension::Extended;
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
     // A connection may be dead. So half of the validity is left for another try over a new one.
     let left = request.valid_until.map_or(Duration::MAX, |until| until.since(start));
     let stalled_at = start.after(masters.stall_timeout(&fanout, left.min(Duration::from_millis(request.ttl_ms))));
-    let attempt = Arc::new(Attempt::new(masters, &claim, request, deadline.max(stalled_at)));
+    let attempt = Arc::new(ExtendAttempt::new(masters, &lock_state, request, deadline.max(stalled_at)));
     for (index, master) in masters.iter().enumerate() {
         fanout.ask(index, Arc::clone(&attempt).ask(Arc::clone(master), index));
     }
@@ -92,29 +92,29 @@ pub async fn extend(masters: &Masters, request: &Request) -> Result<Extended, Ve
     let is_in_time = request.valid_until.is_none_or(|until| masters.handle().now() < until);
     let verdict = if is_in_time { fanout.verdict() } else { Verdict::Denied };
     if verdict == Verdict::Granted {
-        claim.apply(LockEvent::Extended(expires_at));
-        fanout.take_all().now_or_never(); // a master that has answered is owed nothing
+        lock_state.apply(LockEvent::Extended(expires_at));
+        fanout.take_all().now_or_never(); // a master that has answered needs no repair
         masters.await_connecting(&mut fanout, request.ttl_ms).await;
     } else {
         attempt.has_failed.store(true, Ordering::Relaxed);
     }
-    let answers = close(masters, request, &claim, fanout, verdict);
+    let answers = close(masters, request, &lock_state, fanout, verdict);
 
     let now = masters.handle().now();
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
     let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else {
-        debug!("extend {claim}: not extended after {:.1?}", now.since(start));
+        debug!("extend {lock_state}: not extended after {:.1?}", now.since(start));
         return Err(answers);
     };
-    debug!("extend {claim}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
-    claim.apply(LockEvent::Confirmed(now, expires_at));
-    Ok(Extended { validity_ms, expires_at, claim, answers })
+    debug!("extend {lock_state}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
+    lock_state.apply(LockEvent::Confirmed(now, expires_at));
+    Ok(Extended { validity_ms, expires_at, lock_state, answers })
 }
 
 /// Why the masters did not extend a lock. [`Reason::TakenOver`] and [`Reason::Expired`] are final: fewer masters than a
 /// quorum still have the lock. After [`Reason::Unavailable`], a quorum may still have it.
 #[must_use]
-pub fn why_not(answers: &[Answer], quorum: usize) -> Reason {
+pub fn failure_reason(answers: &[Answer], quorum: usize) -> Reason {
     let count = |kind: Extension| answers.iter().filter(|answer| **answer == Ok(kind)).count();
     let (taken, absent) = (count(Extension::Taken), count(Extension::Absent));
     match (taken, absent) {
@@ -147,51 +147,61 @@ fn is_over(fanout: &Fanout<Extension>) -> bool {
 /// again, and those that have not answered are asked once more.
 fn close(
     masters: &Masters,
-    request: &Request,
-    claim: &Arc<Claim>,
+    request: &ExtendRequest,
+    lock_state: &Arc<LockState>,
     fanout: Fanout<Extension>,
     verdict: Verdict,
 ) -> Vec<Answer> {
-    let owes = {
-        let (request, claim) = (request.clone(), Arc::clone(claim));
+    let repair_for = {
+        let (request, lock_state) = (request.clone(), Arc::clone(lock_state));
         let (handle, list) = (masters.handle().clone(), masters.to_vec());
         move |master: usize, answer: &Answer| {
-            let debt = (verdict == Verdict::Granted).then(|| debt(&request, &claim, master, answer))??;
-            if list[master].is_delegated() && !debt.is_sent {
-                handle.spawn(backfill_delegated(handle.clone(), Arc::clone(&list[master]), debt));
+            let repair = (verdict == Verdict::Granted).then(|| repair(&request, &lock_state, master, answer))??;
+            if list[master].is_delegated() && !repair.is_sent {
+                handle.spawn(backfill_delegated(handle.clone(), Arc::clone(&list[master]), repair));
                 return None;
             }
-            Some(debt)
+            Some(repair)
         }
     };
-    masters.owe(fanout.answers.iter().enumerate().filter_map(|(master, answer)| owes(master, answer)).collect());
-    masters
-        .read_remaining(claim, fanout.rest, move |master, answer| owes(master, &answer).filter(|debt| !debt.is_sent));
+    masters.enqueue_repairs(
+        fanout.answers.iter().enumerate().filter_map(|(master, answer)| repair_for(master, answer)).collect(),
+    );
+    masters.read_remaining(lock_state, fanout.rest, move |master, answer| {
+        repair_for(master, &answer).filter(|repair| !repair.is_sent)
+    });
     masters.explained(verdict, fanout.answers)
 }
 
-/// What a master is owed that has not extended a lock, although a quorum has: the lock if the master has lost it, and
+/// The repair for a master that has not extended a lock, although a quorum has: the lock if the master has lost it, and
 /// the extension if it gave no answer.
-fn debt(request: &Request, claim: &Arc<Claim>, master: usize, answer: &Answer) -> Option<Debt> {
+fn repair(request: &ExtendRequest, lock_state: &Arc<LockState>, master: usize, answer: &Answer) -> Option<Repair> {
     let is_lost = *answer == Ok(Extension::Absent);
     match answer {
-        Ok(Extension::Absent) => claim.apply_at(master, MasterEvent::Missing),
-        Err(error) if *error != Error::Withdrawn => claim.apply_at(master, MasterEvent::Unconfirmed),
+        Ok(Extension::Absent) => lock_state.apply_at(master, MasterEvent::Missing),
+        Err(error) if *error != Error::Withdrawn => lock_state.apply_at(master, MasterEvent::Unconfirmed),
         _ => return None,
     };
     // If the lock may have expired before, no master gets it again. A master that still has it keeps it.
     let kind = match request.valid_until {
-        Some(_) => DebtKind::Lock(None),
+        Some(_) => RepairKind::Lock(None),
         None if is_lost => return None,
-        None => DebtKind::Extension,
+        None => RepairKind::Extension,
     };
     let drift = Duration::from_millis(request.drift_ms);
-    Some(Debt { claim: Arc::clone(claim), master, kind, is_sent: !is_lost, until: claim.status().until?, drift })
+    Some(Repair {
+        lock_state: Arc::clone(lock_state),
+        master,
+        kind,
+        is_sent: !is_lost,
+        until: lock_state.status().until?,
+        drift,
+    })
 }
 
 /// One attempt to extend a lock on all masters.
-struct Attempt {
-    claim: Arc<Claim>,
+struct ExtendAttempt {
+    lock_state: Arc<LockState>,
     ttl_ms: u64,
     fixed_ttl_ms: Option<u64>,
     handle: Handle,
@@ -201,12 +211,12 @@ struct Attempt {
     has_failed: AtomicBool,
 }
 
-impl Attempt {
-    fn new(masters: &Masters, claim: &Arc<Claim>, request: &Request, deadline: Instant) -> Self {
-        let Request { ttl_ms, fixed_ttl_ms, .. } = *request;
-        let (handle, was_released) = (masters.handle().clone(), claim.status().is_releasing());
+impl ExtendAttempt {
+    fn new(masters: &Masters, lock_state: &Arc<LockState>, request: &ExtendRequest, deadline: Instant) -> Self {
+        let ExtendRequest { ttl_ms, fixed_ttl_ms, .. } = *request;
+        let (handle, was_released) = (masters.handle().clone(), lock_state.status().is_releasing());
         Self {
-            claim: Arc::clone(claim),
+            lock_state: Arc::clone(lock_state),
             ttl_ms,
             fixed_ttl_ms,
             handle,
@@ -220,30 +230,30 @@ impl Attempt {
     fn is_still_needed(&self) -> bool {
         self.handle.now() < self.deadline
             && !self.has_failed.load(Ordering::Relaxed)
-            && (self.was_released || !self.claim.status().is_releasing())
+            && (self.was_released || !self.lock_state.status().is_releasing())
     }
 
     /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer.
     /// Otherwise it is the first error, if there is one.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Answer {
-        let answers = join_all(self.claim.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
+        let answers = join_all(self.lock_state.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
         let rank = |answer: &Answer| match answer {
             Ok(Extension::Taken | Extension::Absent) => 0,
             Err(_) => 1,
             Ok(Extension::Extended) => 2,
         };
         let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
-        master.log_answer("extend", &self.claim, answer.as_ref());
+        master.log_answer("extend", &self.lock_state, answer.as_ref());
         if answer != Ok(Extension::Extended) {
-            self.claim.apply_at(index, MasterEvent::Unconfirmed);
+            self.lock_state.apply_at(index, MasterEvent::Unconfirmed);
             return answer;
         }
         // If a release is on its way to this master, it will lose the lock.
-        if self.claim.apply_at(index, MasterEvent::Extended) { answer } else { Err(Error::Withdrawn) }
+        if self.lock_state.apply_at(index, MasterEvent::Extended) { answer } else { Err(Error::Withdrawn) }
     }
 
     async fn ask_for(&self, resource: &[u8], master: &Master) -> Answer {
-        let (key, ttl_ms, still_needed) = (&self.claim.key, self.ttl_ms, || self.is_still_needed());
+        let (key, ttl_ms, still_needed) = (&self.lock_state.key, self.ttl_ms, || self.is_still_needed());
         let lacks_script = &AtomicBool::new(false);
         let exchange = |connection: Connection| async move {
             if !still_needed() {
@@ -285,9 +295,9 @@ mod tests {
             (vec![Ok(Taken), silent(), silent()], Reason::Unavailable),
             (vec![Ok(Absent), silent(), Ok(Extended)], Reason::Unavailable),
         ] {
-            assert_eq!(why_not(&answers, 2), reason, "{answers:?}");
+            assert_eq!(failure_reason(&answers, 2), reason, "{answers:?}");
         }
-        assert_eq!(why_not(&[Ok(Taken), Ok(Taken), Ok(Absent), silent(), silent()], 3), Reason::TakenOver);
+        assert_eq!(failure_reason(&[Ok(Taken), Ok(Taken), Ok(Absent), silent(), silent()], 3), Reason::TakenOver);
     }
 
     #[test]
@@ -310,35 +320,35 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_did_not_extend_the_lock_is_owed_something() {
+    fn a_master_that_did_not_extend_the_lock_needs_a_repair() {
         let now = Instant::from_zero(Duration::from_secs(1));
-        let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
-        claim.apply(LockEvent::Confirmed(now, now.after(Duration::from_secs(1))));
-        let owed = |valid_until, answer: Answer| {
-            let request = Request {
-                claim: Arc::clone(&claim),
+        let lock_state = Arc::new(LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
+        lock_state.apply(LockEvent::Confirmed(now, now.after(Duration::from_secs(1))));
+        let repair_for = |valid_until, answer: Answer| {
+            let request = ExtendRequest {
+                lock_state: Arc::clone(&lock_state),
                 ttl_ms: 1000,
                 drift_ms: 12,
                 quorum: 2,
                 valid_until,
                 fixed_ttl_ms: None,
             };
-            claim.apply_at(1, MasterEvent::Found);
-            let debt = debt(&request, &claim, 1, &answer).map(|debt| (debt.kind, debt.is_sent));
-            (debt, claim.at(1).has_lock())
+            lock_state.apply_at(1, MasterEvent::Found);
+            let repair = repair(&request, &lock_state, 1, &answer).map(|repair| (repair.kind, repair.is_sent));
+            (repair, lock_state.at(1).has_lock())
         };
         for (answer, of_known_lock, of_key) in [
-            (Ok(Absent), (Some((DebtKind::Lock(None), false)), false), (None, false)),
+            (Ok(Absent), (Some((RepairKind::Lock(None), false)), false), (None, false)),
             (
                 Err(Error::Timeout),
-                (Some((DebtKind::Lock(None), true)), false),
-                (Some((DebtKind::Extension, true)), false),
+                (Some((RepairKind::Lock(None), true)), false),
+                (Some((RepairKind::Extension, true)), false),
             ),
             (Err(Error::Withdrawn), (None, true), (None, true)),
             (Ok(Taken), (None, true), (None, true)),
             (Ok(Extended), (None, true), (None, true)),
         ] {
-            assert_eq!([owed(Some(now), answer.clone()), owed(None, answer)], [of_known_lock, of_key]);
+            assert_eq!([repair_for(Some(now), answer.clone()), repair_for(None, answer)], [of_known_lock, of_key]);
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
 use crate::clock::Instant;
 use crate::engine::contention::{ContentionTracker, WaiterGuard};
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::Owed;
+use crate::engine::repair_queue::RepairQueue;
 use crate::engine::request::{Cancel, Request};
 use crate::error::Error;
 use crate::key::{self, Key};
@@ -21,7 +21,7 @@ use crate::master::delegate::Delegate;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::{Claim, PoolId};
+use crate::wire::lock_state::{LockState, PoolId};
 use crate::wire::script::Grant;
 
 /// How many rounds of one call may end with a grant from the first master but without a quorum. After that, the call
@@ -52,7 +52,7 @@ pub struct Masters {
     handle: Handle,
     local_queues: Mutex<HashMap<Vec<u8>, Weak<LocalQueue>>>,
     pub(super) contention: Arc<ContentionTracker>,
-    pub(super) owed: Arc<Owed>,
+    pub(super) repair_queue: Arc<RepairQueue>,
     pub(super) me: Weak<Self>,
     renewals: Semaphore,
 }
@@ -70,7 +70,7 @@ impl Masters {
         list: Vec<Arc<Master>>,
         handle: Handle,
         contention: Arc<ContentionTracker>,
-        owed: Arc<Owed>,
+        repair_queue: Arc<RepairQueue>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
             list,
@@ -78,7 +78,7 @@ impl Masters {
             handle,
             local_queues: Mutex::default(),
             contention,
-            owed,
+            repair_queue,
             me: Weak::clone(me),
             renewals: Semaphore::new(MAX_RENEWALS),
         })
@@ -93,7 +93,7 @@ impl Masters {
             handle: self.handle.clone(),
             local_queues: Mutex::default(),
             contention: Arc::clone(&self.contention),
-            owed: Arc::clone(&self.owed),
+            repair_queue: Arc::clone(&self.repair_queue),
             me: Weak::clone(&self.me),
             renewals: Semaphore::new(MAX_RENEWALS),
         })
@@ -249,9 +249,9 @@ impl Masters {
         Arc::as_ptr(&self.contention).addr()
     }
 
-    /// Returns what is known about a lock here. The caller may know only its key, and the ledger more.
-    pub(super) fn known(&self, claim: &Arc<Claim>) -> Arc<Claim> {
-        self.owed.known(claim).unwrap_or_else(|| claim.seen_from(self.pool()))
+    /// Returns what is known about a lock here. The caller may know only its key, and the repair queue more.
+    pub(super) fn known(&self, lock_state: &Arc<LockState>) -> Arc<LockState> {
+        self.repair_queue.known(lock_state).unwrap_or_else(|| lock_state.seen_from(self.pool()))
     }
 }
 

@@ -4,7 +4,7 @@
 //! - Between two rounds, a call is `waiting`: it stands in a `queue`, and has a `watch` on the lock.
 //! - [`extend`], [`release`] and [`inspect`] are the other operations. [`renew`] extends a lease until it ends.
 //! - A `fanout` asks all [`Masters`] until a quorum decides. An `exchange` asks one of them.
-//! - Masters that were slower than the quorum are [`owed`] its decision, and [`settle`] sends it.
+//! - Masters that were slower than the quorum get its decision later: see [`repair_queue`] and [`repair`].
 
 pub mod acquire;
 pub mod contention;
@@ -13,14 +13,14 @@ pub mod extend;
 mod fanout;
 pub mod inspect;
 mod masters;
-pub mod owed;
 mod queue;
 pub mod release;
 pub mod renew;
+pub mod repair;
+pub mod repair_queue;
 pub mod request;
 mod round;
 mod session;
-pub mod settle;
 #[cfg(test)]
 mod tests;
 mod waiting;

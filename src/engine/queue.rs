@@ -53,21 +53,21 @@ const MAX_MOVED: isize = 100;
 
 /// The queue for one resource, and the master that keeps it.
 #[derive(Debug, Clone)]
-struct Queue {
+struct WaitQueue {
     master: Arc<Master>,
     list: Vec<u8>,
 }
 
 /// The place of one waiter in the queue. The waiter leaves the queue when this is dropped.
 #[derive(Debug)]
-pub(super) struct Place {
-    queue: Queue,
+pub(super) struct QueueEntry {
+    queue: WaitQueue,
     handle: Handle,
     ticket: Vec<u8>,
     /// How many waiters were ahead at the last look. Only the first two know this exactly.
     rank: usize,
     /// The ticket directly ahead of this one. The first in line has none.
-    ahead: Vec<u8>,
+    predecessor: Vec<u8>,
     watch: Option<KeyWatch>,
     /// When to refresh the ticket.
     refresh_at: Instant,
@@ -79,7 +79,7 @@ type Found = (usize, Vec<u8>);
 /// A watch of one ticket, and the first two tickets of the queue.
 type Seen = Result<(KeyWatch, Vec<Vec<u8>>), Error>;
 
-impl Queue {
+impl WaitQueue {
     /// The queue with this name; see [`queue_name`].
     fn new(master: &Arc<Master>, name: &[u8]) -> Self {
         Self { master: Arc::clone(master), list: [name, b"::rlqueue"].concat() }
@@ -158,7 +158,7 @@ impl Queue {
 
 /// How many calls wait for `resource` in the queue on this master. 0 if the master does not say.
 pub(super) async fn length(master: &Arc<Master>, resource: &[u8]) -> u64 {
-    let queue = Queue::new(master, resource);
+    let queue = WaitQueue::new(master, resource);
     queue.ask(&queue.list, cmd("LLEN").arg(&queue.list)).await.unwrap_or_default()
 }
 
@@ -171,18 +171,18 @@ pub(super) fn probe(masters: &Masters, request: &Request) {
     }
     let first = masters.first_master(&request.resources, request.quorum, 0).map(|index| &masters[index]);
     let Some(master) = first.filter(|master| master.can_queue()) else { return };
-    let (queue, name, contention) = (Queue::new(master, &name), name.into_owned(), Arc::clone(&masters.contention));
+    let (queue, name, contention) = (WaitQueue::new(master, &name), name.into_owned(), Arc::clone(&masters.contention));
     masters.handle().spawn(async move {
         // Not a command that reads, or the server could track a list that is never written.
         match queue.ask(&queue.list, cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS)).await {
             Ok(true) => contention.record_probe(name, Probe::Waiters),
-            Err(error @ Error::Reply(_)) if !error.is_passing() => contention.record_probe(name, Probe::Refused),
+            Err(error @ Error::Reply(_)) if !error.is_transient() => contention.record_probe(name, Probe::Refused),
             _ => {}
         }
     });
 }
 
-impl Place {
+impl QueueEntry {
     /// Joins the end of the queue for `resources`, which `master` keeps.
     ///
     /// # Errors
@@ -190,17 +190,17 @@ impl Place {
     /// The master did not answer, or it keeps no queue for this user.
     pub(super) async fn join(masters: &Masters, master: &Arc<Master>, resources: &[Vec<u8>]) -> Result<Self, Error> {
         let handle = masters.handle().clone();
-        let mut place = Self {
-            queue: Queue::new(master, &queue_name(resources)),
+        let mut entry = Self {
+            queue: WaitQueue::new(master, &queue_name(resources)),
             ticket: Vec::new(),
             rank: usize::MAX,
-            ahead: Vec::new(),
+            predecessor: Vec::new(),
             watch: None,
             refresh_at: handle.now(),
             handle,
         };
-        place.enlist().await?;
-        Ok(place)
+        entry.enqueue().await?;
+        Ok(entry)
     }
 
     /// The master that keeps the queue.
@@ -216,7 +216,7 @@ impl Place {
     /// How much later than the first waiter the second one asks for the lock. It asks in case the first is dead or
     /// stopped. A first one that is only far away must have enough time, or it would never get the lock.
     pub(super) fn delay(&self) -> Duration {
-        let round_trip = self.queue.master.round_trip_time().max(round_trip_of(&self.ahead));
+        let round_trip = self.queue.master.round_trip_time().max(round_trip_of(&self.predecessor));
         (round_trip * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY)
     }
 
@@ -258,7 +258,7 @@ impl Place {
     ///
     /// No ticket is used twice. Otherwise a waiter could come back behind one that still watches its ticket, and the
     /// two would wait for each other.
-    async fn enlist(&mut self) -> Result<(), Error> {
+    async fn enqueue(&mut self) -> Result<(), Error> {
         if self.queue.master.round_trip_time().is_zero() {
             self.queue.range(0, 0).await?; // the first connection shows how far away the master is
         }
@@ -285,7 +285,7 @@ impl Place {
         } else {
             self.queue.find(&self.ticket).await? // others joined at the same time
         };
-        self.stand(found.ok_or(Error::NotSent)?);
+        self.set_position(found.ok_or(Error::NotSent)?);
         Ok(())
     }
 
@@ -296,28 +296,28 @@ impl Place {
         [&name[..], b"-", round_trip.to_string().as_bytes()].concat()
     }
 
-    fn stand(&mut self, (rank, ahead): Found) {
-        (self.rank, self.ahead, self.watch) = (rank, ahead, None);
+    fn set_position(&mut self, (rank, predecessor): Found) {
+        (self.rank, self.predecessor, self.watch) = (rank, predecessor, None);
     }
 
     /// Looks at the ticket directly ahead of this one, and at the front of the queue.
     async fn look(&mut self) -> Result<(), Error> {
         let (queue, (done, seen)) = (&self.queue, oneshot::channel());
-        self.handle.spawn(queue.clone().watch(queue.key_of(&self.ahead), self.handle.clone(), done));
+        self.handle.spawn(queue.clone().watch(queue.key_of(&self.predecessor), self.handle.clone(), done));
         let (watch, mut front) = seen.await.unwrap_or(Err(Error::Closed))?;
         let rank = front.iter().position(|ticket| *ticket == self.ticket);
         match rank {
-            Some(0) => self.stand((0, Vec::new())),
+            Some(0) => self.set_position((0, Vec::new())),
             _ if watch.is_gone(self.handle.now()) => {
                 // If its owner has died, the ticket is still in the list.
-                queue.remove(&self.ahead).await?;
+                queue.remove(&self.predecessor).await?;
                 match queue.find(&self.ticket).await? {
-                    Some(found) => self.stand(found),
-                    None => self.enlist().await?,
+                    Some(found) => self.set_position(found),
+                    None => self.enqueue().await?,
                 }
             }
             _ if !watch.is_notified() => return Err(Error::Setup("it does not tell of changes".into())),
-            Some(1) if front[0] != self.ahead => self.stand((1, front.swap_remove(0))),
+            Some(1) if front[0] != self.predecessor => self.set_position((1, front.swap_remove(0))),
             _ => (self.rank, self.watch) = (rank.unwrap_or(self.rank), Some(watch)),
         }
         Ok(())
@@ -326,7 +326,7 @@ impl Place {
     async fn refresh(&mut self) -> Result<(), Error> {
         self.refresh_at = self.handle.now().after(REFRESH_INTERVAL);
         if !self.queue.keep(&self.ticket).await? {
-            self.enlist().await?; // the process was stopped for longer than the TTL of the ticket
+            self.enqueue().await?; // the process was stopped for longer than the TTL of the ticket
         }
         Ok(())
     }
@@ -338,7 +338,7 @@ fn round_trip_of(ticket: &[u8]) -> Duration {
     Duration::from_millis(millis.and_then(|millis| millis.parse().ok()).unwrap_or_default())
 }
 
-impl Drop for Place {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
         let (queue, ticket) = (self.queue.clone(), std::mem::take(&mut self.ticket));
         if !ticket.is_empty() {
@@ -363,12 +363,12 @@ mod tests {
     fn a_waiter_asks_after_the_one_ahead_of_it_had_time() {
         let (session, _) = session();
         let handle = session.masters.handle().clone();
-        let queue = Queue::new(&session.masters[0], b"r");
+        let queue = WaitQueue::new(&session.masters[0], b"r");
         let (ticket, refresh_at) = (Vec::new(), handle.now());
-        let mut place = Place { queue, handle, ticket, rank: 0, ahead: Vec::new(), watch: None, refresh_at };
-        for (ahead, millis) in [("near-0", 5), ("far-50", 200), ("farther-900", 500)] {
-            place.stand((2, ahead.into()));
-            assert_eq!((place.rank(), place.delay()), (2, Duration::from_millis(millis)));
+        let mut entry = QueueEntry { queue, handle, ticket, rank: 0, predecessor: Vec::new(), watch: None, refresh_at };
+        for (predecessor, millis) in [("near-0", 5), ("far-50", 200), ("farther-900", 500)] {
+            entry.set_position((2, predecessor.into()));
+            assert_eq!((entry.rank(), entry.delay()), (2, Duration::from_millis(millis)));
         }
     }
 }

@@ -12,14 +12,14 @@ use futures_util::future::select;
 use crate::engine::Masters;
 use crate::engine::exchange::{compare_and, for_all_resources, record_releases, release_unawaited};
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::{Debt, DebtKind};
+use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::{Claim, LockEvent};
+use crate::wire::lock_state::{LockEvent, LockState};
 use crate::wire::script::{self, CompareAndDelete, Release};
 
 /// What one master answered to a release.
@@ -47,7 +47,7 @@ const NEAR_FACTOR: u32 = 8;
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Releases `claim` on every master. Returns when a quorum has confirmed it.
+/// Releases `lock_state` on every master. Returns when a quorum has confirmed it.
 ///
 /// The other masters have half as long again for their answers. After that, this does not wait for them, since the
 /// release is on its way.
@@ -57,22 +57,22 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 ///
 /// This never fails: the answers show what each master said, or that it did not answer. Source: "Releasing the lock" in
 /// the Redis documentation.
-pub async fn release(masters: &Masters, claim: &Arc<Claim>) -> Vec<Answer> {
-    release_until(masters, claim, |_| true).await
+pub async fn release(masters: &Masters, lock_state: &Arc<LockState>) -> Vec<Answer> {
+    release_until(masters, lock_state, |_| true).await
 }
 
 /// Does [`release`], and also waits until the answers decide [`was_held`]: the first quorum of them may disagree.
-pub async fn release_and_verify(masters: &Masters, claim: &Arc<Claim>, quorum: usize) -> Vec<Answer> {
+pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Vec<Answer> {
     let is_decided = move |answers: &[Answer]| {
         answers.iter().filter(|answer| **answer == Ok(Release::Released)).count() >= quorum
             || !was_held(answers, quorum)
     };
-    let claim = &masters.known(claim);
-    let own = release_until(masters, claim, is_decided).await;
+    let lock_state = &masters.known(lock_state);
+    let own = release_until(masters, lock_state, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
     let merged = |waits: bool| -> Vec<Answer> {
-        let merge = |(index, own): (usize, &Answer)| match (claim.at(index), own) {
-            (at, _) if at.deleted >= claim.resources.len() => Ok(Release::Released),
+        let merge = |(index, own): (usize, &Answer)| match (lock_state.at(index), own) {
+            (at, _) if at.deleted >= lock_state.resources.len() => Ok(Release::Released),
             (at, Ok(Release::Absent)) if waits && at.is_release_pending => Err(Error::NotAwaited),
             (at, _) if at.is_released() => Ok(Release::Absent),
             _ => own.clone(),
@@ -83,62 +83,68 @@ pub async fn release_and_verify(masters: &Masters, claim: &Arc<Claim>, quorum: u
         let answers = merged(true);
         is_decided(&answers) || !answers.contains(&Err(Error::NotAwaited))
     };
-    wait_for_others(claim, masters.handle(), quorum::DEFAULT_TIMEOUT, is_known).await;
+    wait_for_others(lock_state, masters.handle(), quorum::DEFAULT_TIMEOUT, is_known).await;
     merged(false)
 }
 
-async fn release_until(masters: &Masters, claim: &Arc<Claim>, is_decided: impl Fn(&[Answer]) -> bool) -> Vec<Answer> {
-    let claim = &masters.known(claim);
-    claim.apply(LockEvent::ReleaseBegun);
+async fn release_until(
+    masters: &Masters,
+    lock_state: &Arc<LockState>,
+    is_decided: impl Fn(&[Answer]) -> bool,
+) -> Vec<Answer> {
+    let lock_state = &masters.known(lock_state);
+    lock_state.apply(LockEvent::ReleaseBegun);
     let quorum = quorum::majority(masters.len());
     let (needs_suspects, awaited) = (masters.needs_suspects(quorum), masters.awaited(quorum));
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
-    let elsewhere: Vec<_> =
-        (0..masters.len()).filter(|&index| claim.at(index).unanswered > masters[index].unanswered(claim)).collect();
-    owe_releases(masters, claim, elsewhere.iter().copied(), false);
-    let left = claim.status().until.map_or(Duration::MAX, |until| until.since(masters.handle().now()));
-    let answers = release_where(masters, claim, quorum::STALL_TIMEOUT.min(left / 2), is_decided, |index, master| {
-        if elsewhere.contains(&index) && master.unanswered(claim) == 0 {
-            ReleaseMode::OtherSession
-        } else if claim.at(index).is_untouched {
-            ReleaseMode::Skip
-        } else if !awaited[index] || (master.is_hung() && !needs_suspects) {
-            // The master may be back at any moment, with the key. One refused connection costs less than a lock without
-            // a holder.
-            ReleaseMode::FireAndForget
-        } else {
-            ReleaseMode::Wait
-        }
-    })
-    .await;
-    owe_releases(masters, claim, unconfirmed(&answers).filter(|index| !elsewhere.contains(index)), true);
-    let is_sent = || elsewhere.iter().all(|&index| claim.at(index).is_release_sent);
-    wait_for_others(claim, masters.handle(), SEND_TIMEOUT, is_sent).await;
+    let elsewhere: Vec<_> = (0..masters.len())
+        .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
+        .collect();
+    enqueue_releases(masters, lock_state, elsewhere.iter().copied(), false);
+    let left = lock_state.status().until.map_or(Duration::MAX, |until| until.since(masters.handle().now()));
+    let answers =
+        release_where(masters, lock_state, quorum::STALL_TIMEOUT.min(left / 2), is_decided, |index, master| {
+            if elsewhere.contains(&index) && master.unanswered(lock_state) == 0 {
+                ReleaseMode::OtherSession
+            } else if lock_state.at(index).is_untouched {
+                ReleaseMode::Skip
+            } else if !awaited[index] || (master.is_hung() && !needs_suspects) {
+                // The master may be back at any moment, with the key. One refused connection costs less than a lock without
+                // a holder.
+                ReleaseMode::FireAndForget
+            } else {
+                ReleaseMode::Wait
+            }
+        })
+        .await;
+    enqueue_releases(masters, lock_state, unconfirmed(&answers).filter(|index| !elsewhere.contains(index)), true);
+    let is_sent = || elsewhere.iter().all(|&index| lock_state.at(index).is_release_sent);
+    wait_for_others(lock_state, masters.handle(), SEND_TIMEOUT, is_sent).await;
     answers
 }
 
 /// Waits until other sessions have made `is_done` true, or for `timeout`.
-async fn wait_for_others(claim: &Claim, handle: &Handle, timeout: Duration, is_done: impl Fn() -> bool) {
+async fn wait_for_others(lock_state: &LockState, handle: &Handle, timeout: Duration, is_done: impl Fn() -> bool) {
     if !is_done() {
         let done = poll_fn(|_| if is_done() { Poll::Ready(()) } else { Poll::Pending });
-        select(pin!(with_other_sessions(claim, handle, done)), handle.sleep(timeout)).await;
+        select(pin!(with_other_sessions(lock_state, handle, done)), handle.sleep(timeout)).await;
     }
 }
 
 /// Waits for `condition`, which is checked again whenever another session makes progress with the release.
-async fn with_other_sessions(claim: &Claim, handle: &Handle, condition: impl Future<Output = ()>) {
+async fn with_other_sessions(lock_state: &LockState, handle: &Handle, condition: impl Future<Output = ()>) {
     let progress = async {
         loop {
-            claim.release_progress().await;
+            lock_state.release_progress().await;
         }
     };
     // `select` polls in this order, so no progress after a check is missed.
-    select(pin!(handle.woken_by_others(progress)), pin!(condition)).await;
+    select(pin!(handle.with_remote_wake(progress)), pin!(condition)).await;
 }
 
 /// Why a release failed. Returns `None` if a master still had the lock and a quorum no longer has it.
 #[must_use]
-pub fn why_not(answers: &[Answer], quorum: usize) -> Option<Reason> {
+pub fn failure_reason(answers: &[Answer], quorum: usize) -> Option<Reason> {
     let failed = answers.iter().filter(|answer| answer.as_ref().is_err_and(Error::is_failure)).count();
     match answers.contains(&Ok(Release::Released)) {
         _ if !quorum::is_possible(answers.len(), failed, quorum) => Some(Reason::Unavailable),
@@ -156,29 +162,41 @@ pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`
 /// says whether it was already sent to them once.
-pub(super) fn owe_releases(masters: &Masters, claim: &Arc<Claim>, to: impl Iterator<Item = usize>, is_sent: bool) {
-    let (kind, until) = (DebtKind::Release, || masters.handle().now().after(masters.longest_ttl()));
-    let debt = |master| Debt { claim: Arc::clone(claim), master, kind, is_sent, until: until(), drift: Duration::ZERO };
-    masters.owe(to.map(debt).collect());
+pub(super) fn enqueue_releases(
+    masters: &Masters,
+    lock_state: &Arc<LockState>,
+    to: impl Iterator<Item = usize>,
+    is_sent: bool,
+) {
+    let (kind, until) = (RepairKind::Release, || masters.handle().now().after(masters.longest_ttl()));
+    let repair = |master| Repair {
+        lock_state: Arc::clone(lock_state),
+        master,
+        kind,
+        is_sent,
+        until: until(),
+        drift: Duration::ZERO,
+    };
+    masters.enqueue_repairs(to.map(repair).collect());
 }
 
 /// The masters at which the release may not have arrived, or was not carried out yet.
 pub(super) fn unconfirmed(answers: &[Answer]) -> impl Iterator<Item = usize> {
-    use Error::{Closed, Connect, Forgotten, NotAwaited, Setup, Timeout};
+    use Error::{Closed, Connect, NotAwaited, Setup, StaleConnection, Timeout};
     (0..answers.len()).filter(|&index| match &answers[index] {
         Ok(_) => false,
-        Err(NotAwaited | Timeout | Closed | Forgotten | Connect(_) | Setup(_)) => true,
-        Err(error) => error.is_passing(),
+        Err(NotAwaited | Timeout | Closed | StaleConnection | Connect(_) | Setup(_)) => true,
+        Err(error) => error.is_transient(),
     })
 }
 
-/// Releases `claim`, and treats each master as `release_mode` says. Returns at the same moment as [`release`], or
+/// Releases `lock_state`, and treats each master as `release_mode` says. Returns at the same moment as [`release`], or
 /// later if the answers disagree and `is_decided` wants more of them.
 ///
 /// Silent masters have `stall_timeout` for their answers, if no quorum is free of the lock without them.
 pub(super) async fn release_where(
     masters: &Masters,
-    claim: &Arc<Claim>,
+    lock_state: &Arc<LockState>,
     stall_timeout: Duration,
     is_decided: impl Fn(&[Answer]) -> bool,
     release_mode: impl Fn(usize, &Master) -> ReleaseMode,
@@ -187,15 +205,15 @@ pub(super) async fn release_where(
     let mut fanout = Fanout::new(quorum, vec![true; masters.len()], |_| true);
     let (mut elsewhere, unsent) = (Vec::new(), Arc::new(Unsent::new(masters.len())));
     for (index, master) in masters.iter().enumerate() {
-        let (master, claim) = (Arc::clone(master), Arc::clone(claim));
+        let (master, lock_state) = (Arc::clone(master), Arc::clone(lock_state));
         match release_mode(index, &master) {
             ReleaseMode::Wait => {
-                unsent.set(index, claim.resources.len());
-                fanout.ask(index, release_at(master, claim, index, handle.clone(), Arc::clone(&unsent)));
+                unsent.set(index, lock_state.resources.len());
+                fanout.ask(index, release_at(master, lock_state, index, handle.clone(), Arc::clone(&unsent)));
             }
             ReleaseMode::FireAndForget => {
                 fanout.answers[index] = Err(Error::Timeout);
-                handle.spawn(async move { _ = release_unawaited(master, claim, index).await });
+                handle.spawn(async move { _ = release_unawaited(master, lock_state, index).await });
             }
             ReleaseMode::OtherSession => elsewhere.push(index),
             ReleaseMode::Skip => {}
@@ -212,13 +230,13 @@ pub(super) async fn release_where(
         select(pin!(fanout.take_until(is_over)), handle.sleep(stall_timeout)).await;
     }
     let is_confirmed = |fanout: &Fanout<Release>| {
-        let elsewhere = elsewhere.iter().filter(|&&index| claim.at(index).is_released()).count();
+        let elsewhere = elsewhere.iter().filter(|&&index| lock_state.at(index).is_released()).count();
         fanout.answers.iter().flatten().count() + elsewhere >= quorum
     };
     if elsewhere.is_empty() {
         fanout.take_until(is_confirmed).await;
     } else if !is_confirmed(&fanout) {
-        with_other_sessions(claim, handle, fanout.take_until(is_confirmed)).await;
+        with_other_sessions(lock_state, handle, fanout.take_until(is_confirmed)).await;
     }
     if fanout.answers.contains(&Ok(Release::Absent)) {
         fanout.take_until(|fanout| elsewhere.is_empty() && is_decided(&fanout.answers)).await;
@@ -255,8 +273,8 @@ impl Unsent {
         lock(&self.0)[master] = commands;
     }
 
-    /// Notes that one command is about to be written. A cluster may redirect it, so there may be more than expected.
-    fn note_sent(&self, master: usize) {
+    /// Records that one command is about to be written. A cluster may redirect it, so there may be more than expected.
+    fn record_sent(&self, master: usize) {
         let left = &mut lock(&self.0)[master];
         *left = left.saturating_sub(1);
     }
@@ -270,38 +288,43 @@ impl Unsent {
 /// when the connection is ready.
 async fn release_at(
     master: Arc<Master>,
-    claim: Arc<Claim>,
+    lock_state: Arc<LockState>,
     index: usize,
     handle: Handle,
     unsent: Arc<Unsent>,
 ) -> Answer {
-    let ask_for = |resource| ask_for(resource, &master, &claim, || unsent.note_sent(index));
-    let answers = for_all_resources(&claim.resources, ask_for).await;
-    let answer = answers.map(|all| record_releases(&claim, index, &all));
-    master.log_answer("release", &claim, answer.as_ref());
+    let ask_for = |resource| ask_for(resource, &master, &lock_state, || unsent.record_sent(index));
+    let answers = for_all_resources(&lock_state.resources, ask_for).await;
+    let answer = answers.map(|all| record_releases(&lock_state, index, &all));
+    master.log_answer("release", &lock_state, answer.as_ref());
     unsent.set(index, 0); // what was not sent by now will not be sent
     if answer == Err(Error::Timeout) && master.is_connecting() {
-        handle.spawn(async move { _ = release_unawaited(master, claim, index).await });
+        handle.spawn(async move { _ = release_unawaited(master, lock_state, index).await });
     }
     answer
 }
 
-async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: impl Fn() + Copy + Send + Sync) -> Answer {
+async fn ask_for(
+    resource: &[u8],
+    master: &Master,
+    lock_state: &LockState,
+    record_sent: impl Fn() + Copy + Send + Sync,
+) -> Answer {
     let exchange = |connection: Connection| async move {
-        connection.note_release(claim);
+        connection.record_release(lock_state);
         let server = connection.capabilities();
-        let compare_command = server.compare_command.for_script(&claim.script);
+        let compare_command = server.compare_command.for_script(&lock_state.script);
         // The first release on a connection sends the whole script. A `NOSCRIPT` could arrive after a quorum has
         // decided, when no task waits for it.
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
-        note_sent();
+        record_sent();
         let reply = compare_and(
             connection.clone(),
             compare_command,
             || true,
-            |compare_command| compare_command.release(&claim.script, resource, &claim.key),
-            |reply| claim.script.check(reply),
+            |compare_command| compare_command.release(&lock_state.script, resource, &lock_state.key),
+            |reply| lock_state.script.check(reply),
         )
         .await;
         if matches!(reply, Ok(Ok(_))) {
@@ -309,7 +332,7 @@ async fn ask_for(resource: &[u8], master: &Master, claim: &Claim, note_sent: imp
         }
         reply
     };
-    let answer = master.call(Purpose::Release, resource, exchange, || !claim.status().is_superseded).await?;
+    let answer = master.call(Purpose::Release, resource, exchange, || !lock_state.status().is_superseded).await?;
     script::release(answer.reply?)
 }
 
@@ -328,7 +351,7 @@ mod tests {
             (vec![Ok(Absent), Ok(Absent), silent()], Some(Reason::Expired), false),
             (vec![Ok(Released), silent(), silent()], Some(Reason::Unavailable), true),
         ] {
-            assert_eq!((why_not(&answers, 2), was_held(&answers, 2)), (reason, may_be_held), "{answers:?}");
+            assert_eq!((failure_reason(&answers, 2), was_held(&answers, 2)), (reason, may_be_held), "{answers:?}");
         }
     }
 
@@ -347,12 +370,12 @@ mod tests {
         unsent.set(0, 2);
         unsent.set(1, 1);
         assert_eq!(unsent.count(), 3);
-        unsent.note_sent(0);
+        unsent.record_sent(0);
         assert_eq!(unsent.count(), 2);
         unsent.set(0, 0);
         assert_eq!(unsent.count(), 1, "a command that was never sent is not waited for");
-        unsent.note_sent(1);
-        unsent.note_sent(1); // a cluster has redirected it
+        unsent.record_sent(1);
+        unsent.record_sent(1); // a cluster has redirected it
         assert_eq!(unsent.count(), 0);
     }
 }

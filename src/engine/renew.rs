@@ -20,7 +20,7 @@ use crate::engine::extend;
 use crate::engine::release::{self, release_and_verify};
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::{Claim, LockEvent};
+use crate::wire::lock_state::{LockEvent, LockState};
 
 /// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
 pub trait Listener: Send + Sync {
@@ -34,12 +34,12 @@ pub trait Listener: Send + Sync {
     fn renew(&self, ttl: Ttl);
 
     /// There is something to log about the masters.
-    fn news(&self);
+    fn on_log_event(&self);
 }
 
 /// A lease. Its holders and the task that renews it share it.
 pub struct SharedLease {
-    claim: Arc<Claim>,
+    lock_state: Arc<LockState>,
     quorum: usize,
     state: Mutex<Lease>,
     /// Notifies the task that renews the lease of changes to the state.
@@ -73,16 +73,16 @@ impl std::fmt::Debug for SharedLease {
 }
 
 impl SharedLease {
-    /// Makes a lease of what was taken with `claim`. `quorum` masters must agree to each extension.
+    /// Makes a lease of what was taken with `lock_state`. `quorum` masters must agree to each extension.
     #[must_use]
-    pub fn new(claim: Arc<Claim>, quorum: usize, state: Lease, listener: Arc<dyn Listener>) -> Self {
-        Self { claim, quorum, state: Mutex::new(state), changed: Change::default(), listener }
+    pub fn new(lock_state: Arc<LockState>, quorum: usize, state: Lease, listener: Arc<dyn Listener>) -> Self {
+        Self { lock_state, quorum, state: Mutex::new(state), changed: Change::default(), listener }
     }
 
     /// What is needed to extend and release the lock.
     #[must_use]
-    pub const fn claim(&self) -> &Arc<Claim> {
-        &self.claim
+    pub const fn lock_state(&self) -> &Arc<LockState> {
+        &self.lock_state
     }
 
     /// How many masters must agree to an extension.
@@ -99,7 +99,7 @@ impl SharedLease {
         let (has_ended, loss) = (state.has_ended(), state.loss());
         drop(state);
         if has_ended && !was_over {
-            self.claim.apply(LockEvent::ReleaseBegun);
+            self.lock_state.apply(LockEvent::ReleaseBegun);
             self.changed.notify();
         }
         if let (Some(reason), false) = (loss, was_lost) {
@@ -120,7 +120,7 @@ impl SharedLease {
 
     /// Tells the listener that there is something to log about the masters.
     pub fn notify_of_log(&self) {
-        self.listener.news();
+        self.listener.on_log_event();
     }
 
     /// What to do next for the lease, and when.
@@ -133,7 +133,7 @@ impl SharedLease {
         if !self.with(|state| state.begin_release(masters.handle().now())) {
             return None;
         }
-        let answers = release_and_verify(masters, &self.claim, self.quorum).await;
+        let answers = release_and_verify(masters, &self.lock_state, self.quorum).await;
         self.with(|state| state.end_release(release::was_held(&answers, self.quorum)));
         Some(answers)
     }
@@ -142,12 +142,12 @@ impl SharedLease {
     pub async fn extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), ExtendError> {
         let start = masters.handle().now();
         let state = self.with(|state| state.clone());
-        if let Some(reason) = state.why_not(start) {
+        if let Some(reason) = state.failure_reason(start) {
             return Err(ExtendError::Failed(reason));
         }
         let capped = state.capped(start, ttl);
-        let request = extend::Request {
-            claim: Arc::clone(&self.claim),
+        let request = extend::ExtendRequest {
+            lock_state: Arc::clone(&self.lock_state),
             ttl_ms: capped.ms,
             drift_ms: capped.drift_ms,
             quorum: self.quorum,
@@ -160,7 +160,7 @@ impl SharedLease {
         let needs_scripts = extended.as_ref().is_err_and(|answers| extend::needs_scripts(answers, self.quorum));
         let answers = match extended {
             Ok(extended) => Ok(extended.expires_at),
-            Err(answers) => match extend::why_not(&answers, self.quorum) {
+            Err(answers) => match extend::failure_reason(&answers, self.quorum) {
                 Reason::Unavailable => self.extended_meanwhile(start, capped).ok_or(Reason::Unavailable),
                 reason => Err(reason),
             },
@@ -177,10 +177,11 @@ impl SharedLease {
     /// loop may have been blocked until the answers to its own came too late.
     fn extended_meanwhile(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
         let wanted = ttl.expires_at(start);
-        (self.claim.status().confirmed_at > start && self.with(|state| state.expires_at()) >= wanted).then_some(wanted)
+        (self.lock_state.status().confirmed_at > start && self.with(|state| state.expires_at()) >= wanted)
+            .then_some(wanted)
     }
 
-    /// Notes the result of an extension: the new end of the validity, or why the masters did not extend the lease.
+    /// Records the result of an extension: the new end of the validity, or why the masters did not extend the lease.
     fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
         let result = self.with(|state| match (state.check(now), answers) {
             (Some(reason), _) => Err(reason),
@@ -237,7 +238,7 @@ async fn wait_for_loss(lease: &SharedLease, handle: &Handle) {
 
 /// Renews the lease once.
 async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
-    log::debug!("renew {}: due", lease.claim);
+    log::debug!("renew {}: due", lease.lock_state);
     let handle = masters.handle();
     if masters.is_empty() || masters.iter().any(|master| master.is_delegated()) {
         lease.listener.renew(ttl);
@@ -289,7 +290,7 @@ mod tests {
 
         fn renew(&self, _: Ttl) {}
 
-        fn news(&self) {}
+        fn on_log_event(&self) {}
     }
 
     fn after(millis: u64) -> Instant {
@@ -297,10 +298,10 @@ mod tests {
     }
 
     fn lease() -> (SharedLease, Arc<Losses>) {
-        let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
+        let lock_state = Arc::new(LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
         let losses = Arc::<Losses>::default();
         let listener = Arc::clone(&losses) as Arc<dyn Listener>;
-        (SharedLease::new(claim, 2, Lease::new(START, TTL, TTL.expires_at(START)), listener), losses)
+        (SharedLease::new(lock_state, 2, Lease::new(START, TTL, TTL.expires_at(START)), listener), losses)
     }
 
     /// Whether the lease has changed since the last call.
@@ -312,7 +313,7 @@ mod tests {
     fn a_released_lease_is_over() {
         let (lease, _) = lease();
         assert!(lease.with(|state| state.begin_release(START)));
-        assert!(has_changed(&lease) && !has_changed(&lease) && lease.claim().status().is_releasing());
+        assert!(has_changed(&lease) && !has_changed(&lease) && lease.lock_state().status().is_releasing());
     }
 
     #[test]
@@ -323,7 +324,7 @@ mod tests {
         assert_eq!(lease.extension_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
         lease.lose(Reason::Expired);
         assert_eq!(*lock(&losses.0), [Reason::TakenOver]);
-        assert!(lease.claim().status().is_releasing());
+        assert!(lease.lock_state().status().is_releasing());
     }
 
     #[test]
@@ -331,7 +332,7 @@ mod tests {
         let (lease, _) = lease();
         assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));
-        lease.claim().apply(LockEvent::Confirmed(after(110), expires_at));
+        lease.lock_state().apply(LockEvent::Confirmed(after(110), expires_at));
         assert_eq!(lease.extension_ended(after(110), TTL, Ok(expires_at)), Ok(()));
         assert_eq!(
             [50, 100, 101].map(|start| lease.extended_meanwhile(after(start), TTL).is_some()),

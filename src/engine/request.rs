@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 use crate::wire::script::{Grant, UnlockScript};
 
 /// A call with this many tries never ends by them.
@@ -73,7 +73,7 @@ pub struct Progress {
     /// How often the masters were asked for the lock.
     pub rounds: AtomicU64,
     /// The call's place in the queue when it joined: 1 is the first. 0 if it did not join the queue.
-    pub place: AtomicU64,
+    pub queue_position: AtomicU64,
 }
 
 /// What one master answered in a round.
@@ -87,7 +87,7 @@ pub struct Held {
     /// When the validity ends.
     pub expires_at: Instant,
     /// What is needed to release the lock.
-    pub claim: Arc<Claim>,
+    pub lock_state: Arc<LockState>,
     /// What each master had answered when a quorum had granted the lock.
     pub votes: Vec<Vote>,
     /// The fencing token, if one was asked for.

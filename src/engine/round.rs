@@ -10,18 +10,18 @@ use log::debug;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::{FencedGrant, ask_holder, for_all_resources, run_fencing, take, why_not_taken};
+use crate::engine::exchange::{FencedGrant, ask_holder, for_all_resources, run_fencing, take, take_error};
 use crate::engine::fanout::Fanout;
-use crate::engine::owed::{Debt, DebtKind};
-use crate::engine::release::{ReleaseMode, owe_releases, release_where, unconfirmed};
+use crate::engine::release::{ReleaseMode, enqueue_releases, release_where, unconfirmed};
+use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
-use crate::master::connection::{Connection, SentClaim};
+use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Sleep, lock};
-use crate::wire::claim::{Claim, LockEvent, MasterEvent};
 use crate::wire::fence::{self, Ballot, Reply};
+use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::wire::script::Grant;
 
 /// Runs one round. It asks every master at once, and the lock is held as soon as a quorum has granted it in time.
@@ -39,8 +39,8 @@ pub(super) async fn round(
     cancel: &mut Cancel,
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
-    let attempt = Arc::new(Attempt::new(masters, request, *highest_seen));
-    debug!("lock {}: round begins, ttl {} ms, quorum {}", attempt.claim, request.ttl_ms, request.quorum);
+    let attempt = Arc::new(AcquireAttempt::new(masters, request, *highest_seen));
+    debug!("lock {}: round begins, ttl {} ms, quorum {}", attempt.lock_state, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
     select(pin!(round.collect_votes(first_master, start, timeout_at, stall_budget)), cancel).await;
     *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
@@ -50,28 +50,28 @@ pub(super) async fn round(
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
     let expires_at = quorum::expires_at(start, request.ttl_ms, request.drift_ms);
     let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else {
-        debug!("lock {}: not acquired after {:.1?}", attempt.claim, now.since(start));
+        debug!("lock {}: not acquired after {:.1?}", attempt.lock_state, now.since(start));
         attempt.undo(masters, &votes).await;
         return Err(masters.explained(verdict, votes));
     };
 
-    debug!("lock {}: acquired after {:.1?}, valid for {validity_ms} ms", attempt.claim, now.since(start));
-    attempt.claim.apply(LockEvent::Confirmed(now, expires_at));
-    masters.owe(attempt.missing(&votes, expires_at, token));
+    debug!("lock {}: acquired after {:.1?}, valid for {validity_ms} ms", attempt.lock_state, now.since(start));
+    attempt.lock_state.apply(LockEvent::Confirmed(now, expires_at));
+    masters.enqueue_repairs(attempt.missing(&votes, expires_at, token));
     let votes = masters.explained(verdict, votes);
-    Ok(Held { validity_ms, expires_at, claim: Arc::clone(&attempt.claim), votes, token })
+    Ok(Held { validity_ms, expires_at, lock_state: Arc::clone(&attempt.lock_state), votes, token })
 }
 
 /// One attempt, and the answers to it as they arrive.
 struct Round<'a> {
     masters: &'a Masters,
-    attempt: &'a Arc<Attempt>,
+    attempt: &'a Arc<AcquireAttempt>,
     fanout: Fanout<FencedGrant>,
     token: Option<Token>,
 }
 
 impl<'a> Round<'a> {
-    fn new(masters: &'a Masters, attempt: &'a Arc<Attempt>, quorum: usize) -> Self {
+    fn new(masters: &'a Masters, attempt: &'a Arc<AcquireAttempt>, quorum: usize) -> Self {
         let is_granted = |(grant, _): &FencedGrant| *grant == Grant::Granted;
         Self { masters, attempt, fanout: Fanout::new(quorum, masters.awaited(quorum), is_granted), token: None }
     }
@@ -122,7 +122,7 @@ impl<'a> Round<'a> {
     /// Asks one master. If the round does not wait for it, it is asked only if there is a connection.
     fn ask(&mut self, index: usize) {
         let master = &self.masters[index];
-        let is_connected = || self.attempt.claim.resources.iter().all(|resource| master.is_connected(resource));
+        let is_connected = || self.attempt.lock_state.resources.iter().all(|resource| master.is_connected(resource));
         if self.fanout.awaits(index) || is_connected() {
             self.fanout.ask(index, Arc::clone(self.attempt).ask(Arc::clone(master), index));
         }
@@ -132,18 +132,18 @@ impl<'a> Round<'a> {
     /// for.
     async fn decide(&mut self, start: Instant) {
         self.fanout.decide().await;
-        // Take the answers that are already here: a master that has answered is owed nothing.
+        // Take the answers that are already here: a master that has answered needs no repair.
         self.fanout.take_all().now_or_never();
         if self.fanout.verdict() == Verdict::Granted && self.attempt.proposal.is_some() {
             // Wait for as long as the grants took, since a second round would take at least that long.
             let took = self.masters.handle().now().since(start);
-            self.elect(self.masters.handle().sleep(took)).await;
+            self.negotiate_token(self.masters.handle().sleep(took)).await;
         }
     }
 
     /// Gets a fencing token for a lock that was granted. If the masters do not accept the first proposal until the
     /// `timeout`, it proposes a token that is greater than all that they know.
-    async fn elect(&mut self, timeout: Sleep) {
+    async fn negotiate_token(&mut self, timeout: Sleep) {
         let attempt = self.attempt;
         let is_open = |ballot: Ballot| ballot.verdict == Verdict::Open;
         select(pin!(self.fanout.take_until(|fanout| !attempt.ballot(fanout).is_some_and(is_open))), timeout).await;
@@ -161,7 +161,8 @@ impl<'a> Round<'a> {
         let Self { masters, attempt, fanout, .. } = self;
         lock(&attempt.state).is_decided = true;
         let may_be_ours = fanout.answers.iter().enumerate().map(|(index, answer)| {
-            !attempt.claim.at(index).is_untouched && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
+            !attempt.lock_state.at(index).is_untouched
+                && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
         });
         let mut second = Fanout::new(fanout.quorum, may_be_ours.collect(), |&is_accepted| is_accepted);
         for (index, master) in masters.iter().enumerate() {
@@ -184,10 +185,10 @@ impl<'a> Round<'a> {
             }
         }
         let late = Arc::clone(attempt);
-        masters.read_remaining(&attempt.claim, fanout.rest, move |master, answer| {
+        masters.read_remaining(&attempt.lock_state, fanout.rest, move |master, answer| {
             let is_missing = !matches!(answer, Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)));
-            let until = late.claim.status().until.filter(|_| is_missing)?;
-            Some(late.debt(master, until, token))
+            let until = late.lock_state.status().until.filter(|_| is_missing)?;
+            Some(late.repair(master, until, token))
         });
         let votes = fanout.answers.into_iter().map(|answer| answer.map(|(grant, _)| grant)).collect();
         (verdict, votes, token)
@@ -195,8 +196,8 @@ impl<'a> Round<'a> {
 }
 
 /// One attempt to set one key on all masters.
-struct Attempt {
-    claim: Arc<Claim>,
+struct AcquireAttempt {
+    lock_state: Arc<LockState>,
     ttl_ms: u64,
     drift: Duration,
     /// The token to propose, if one was asked for.
@@ -211,15 +212,16 @@ struct AttemptState {
     answered: Vec<bool>,
 }
 
-impl Attempt {
+impl AcquireAttempt {
     fn new(masters: &Masters, request: &Request, highest_seen: u64) -> Self {
         let key = request.key.clone().unwrap_or_else(|| [&request.owner[..], &masters.fresh_key()].concat());
-        let claim = Claim::new(request.resources.clone(), key, Arc::clone(&request.script)).in_pool(masters.pool());
+        let lock_state =
+            LockState::new(request.resources.clone(), key, Arc::clone(&request.script)).in_pool(masters.pool());
         if request.key.is_some() {
-            masters.owed.supersede(&claim);
+            masters.repair_queue.supersede(&lock_state);
         }
         Self {
-            claim: Arc::new(claim),
+            lock_state: Arc::new(lock_state),
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
             proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
@@ -231,16 +233,16 @@ impl Attempt {
     /// master grants all resources.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
         let vote = self.vote(&master, index).await;
-        master.log_answer("lock", &self.claim, vote.as_ref().map(|(grant, _)| grant));
+        master.log_answer("lock", &self.lock_state, vote.as_ref().map(|(grant, _)| grant));
         vote
     }
 
     async fn vote(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let answers =
-            for_all_resources(&self.claim.resources, |resource| self.ask_for(resource, master, index)).await?;
+            for_all_resources(&self.lock_state.resources, |resource| self.ask_for(resource, master, index)).await?;
         master.voted();
         let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
-        if is_granted && !self.claim.apply_at(index, MasterEvent::Granted) {
+        if is_granted && !self.lock_state.apply_at(index, MasterEvent::Granted) {
             return Err(Error::Withdrawn);
         }
         Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
@@ -251,8 +253,8 @@ impl Attempt {
         let still_needed = || !lock(&self.state).is_decided && master.quarantine().is_none();
         let exchange = |connection: Connection| {
             master.watch_clock(&connection);
-            let sent_claim = SentClaim { claim: Arc::clone(&self.claim), master: index };
-            take(connection, resource, sent_claim, || self.ttl_ms, self.proposal, still_needed)
+            let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
+            take(connection, resource, sent_lock, || self.ttl_ms, self.proposal, still_needed)
         };
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
@@ -262,7 +264,7 @@ impl Attempt {
         if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
             return Err(error); // it was found out together with this reply
         }
-        match response.reply.map_err(|reply| why_not_taken(reply, self.proposal))? {
+        match response.reply.map_err(|reply| take_error(reply, self.proposal))? {
             (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
             answer @ (Grant::Refused, _) => Ok(answer),
             answer => replication.confirmed().await.map(|()| answer),
@@ -271,16 +273,17 @@ impl Attempt {
 
     /// Proposes another token to one master. Returns whether it accepts the token for all resources.
     async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
-        let (master, key, ttl_ms) = (&master, &self.claim.key, self.ttl_ms);
+        let (master, key, ttl_ms) = (&master, &self.lock_state.key, self.ttl_ms);
         let propose_for = |resource| async move {
             let call = fence::Call::bump(resource, key, ttl_ms, token);
             let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
             let replication = master.replication();
             let exchange = |connection| replication.track(connection, exchange);
-            let reply = master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::why_not)?;
+            let reply =
+                master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::failure_reason)?;
             replication.confirmed().await.map(|()| reply)
         };
-        Ok(for_all_resources(&self.claim.resources, propose_for).await?.iter().all(|reply| reply.accepted))
+        Ok(for_all_resources(&self.lock_state.resources, propose_for).await?.iter().all(|reply| reply.accepted))
     }
 
     /// What the masters have answered so far to the proposed token, if one was asked for.
@@ -294,37 +297,37 @@ impl Attempt {
     async fn is_ours(&self, resource: &[u8], master: &Master) -> Vote {
         let exchange = |connection| ask_holder(connection, resource);
         let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply;
-        let is_ours = holder.is_ok_and(|holder| holder.as_ref() == Some(&self.claim.key));
+        let is_ours = holder.is_ok_and(|holder| holder.as_ref() == Some(&self.lock_state.key));
         // Only the connection that has died could have asked whether the replicas have it.
         if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
     }
 
-    /// Returns the debts to the masters that do not have the lock and to which no `SET` is on its way.
-    fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Debt> {
+    /// Returns the repairs for the masters that do not have the lock and to which no `SET` is on its way.
+    fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Repair> {
         let is_missing = |&(index, vote): &(usize, &Vote)| {
-            let is_sent = *vote == Err(Error::NotAwaited) && !self.claim.at(index).is_untouched;
-            !is_sent && !self.claim.at(index).has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
+            let is_sent = *vote == Err(Error::NotAwaited) && !self.lock_state.at(index).is_untouched;
+            !is_sent && !self.lock_state.at(index).has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
         };
-        votes.iter().enumerate().filter(is_missing).map(|(master, _)| self.debt(master, until, token)).collect()
+        votes.iter().enumerate().filter(is_missing).map(|(master, _)| self.repair(master, until, token)).collect()
     }
 
-    /// The debt to a master that has to get the lock.
-    fn debt(&self, master: usize, until: Instant, token: Option<Token>) -> Debt {
-        let kind = DebtKind::Lock(token.map(|token| token.number));
-        Debt { claim: Arc::clone(&self.claim), master, kind, is_sent: false, until, drift: self.drift }
+    /// The repair for a master that has to get the lock.
+    fn repair(&self, master: usize, until: Instant, token: Option<Token>) -> Repair {
+        let kind = RepairKind::Lock(token.map(|token| token.number));
+        Repair { lock_state: Arc::clone(&self.lock_state), master, kind, is_sent: false, until, drift: self.drift }
     }
 
     /// Releases the key on every master that was asked, also on those that refused or have not answered. An answer may
     /// be wrong or late, but a release does no harm.
     async fn undo(&self, masters: &Masters, votes: &[Vote]) {
-        self.claim.apply(LockEvent::ReleaseBegun);
+        self.lock_state.apply(LockEvent::ReleaseBegun);
         let answers = release_where(
             masters,
-            &self.claim,
+            &self.lock_state,
             Duration::ZERO,
             |_| true,
             |index, _| match &votes[index] {
-                _ if self.claim.at(index).is_untouched => ReleaseMode::Skip,
+                _ if self.lock_state.at(index).is_untouched => ReleaseMode::Skip,
                 // A master that has answered for some of many resources is working, not hung.
                 Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => {
                     ReleaseMode::FireAndForget
@@ -334,7 +337,7 @@ impl Attempt {
         )
         .await;
         // A `SET` that is on its way still arrives.
-        owe_releases(masters, &self.claim, unconfirmed(&answers), true);
+        enqueue_releases(masters, &self.lock_state, unconfirmed(&answers), true);
     }
 }
 
@@ -345,9 +348,9 @@ mod tests {
     use Grant::{Granted, Refused};
 
     #[test]
-    fn a_master_without_the_lock_is_owed_it() {
+    fn a_master_without_the_lock_needs_a_repair() {
         let (session, _) = session();
-        let attempt = Attempt::new(&session.masters, &request(), 0);
+        let attempt = AcquireAttempt::new(&session.masters, &request(), 0);
         let votes = [
             Ok(Granted),
             Ok(Refused),
@@ -356,11 +359,11 @@ mod tests {
             Err(Error::Unfenced("no scripts".into())),
         ];
         assert!(
-            [0, 1, 2, 4].iter().all(|&master| attempt.claim.apply_at(master, MasterEvent::Sent))
-                && attempt.claim.apply_at(0, MasterEvent::Granted)
+            [0, 1, 2, 4].iter().all(|&master| attempt.lock_state.apply_at(master, MasterEvent::Sent))
+                && attempt.lock_state.apply_at(0, MasterEvent::Granted)
         );
         let until = session.masters.handle().now();
-        let owed: Vec<_> = attempt.missing(&votes, until, None).iter().map(|debt| debt.master).collect();
-        assert_eq!(owed, [1, 3], "master 2 still has to answer");
+        let missing: Vec<_> = attempt.missing(&votes, until, None).iter().map(|repair| repair.master).collect();
+        assert_eq!(missing, [1, 3], "master 2 still has to answer");
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::ContentionTracker;
-use crate::engine::owed::{DebtKind, Owed};
+use crate::engine::repair_queue::{RepairKind, RepairQueue};
 use crate::master::Master;
 use crate::master::endpoint::Endpoint;
 use crate::master::health::Health;
@@ -25,12 +25,12 @@ pub struct Session {
 
 impl Session {
     /// Makes a session without connections. `masters` are the endpoints and their health. Other sessions may share the
-    /// health, `contention` and `owed`.
+    /// health, `contention` and `repair_queue`.
     #[must_use]
     pub fn new(
         masters: &[(Arc<Endpoint>, Arc<Health>)],
         contention: Arc<ContentionTracker>,
-        owed: Arc<Owed>,
+        repair_queue: Arc<RepairQueue>,
         effects: Arc<dyn Effects>,
     ) -> Self {
         let executor = Executor::new(effects);
@@ -39,7 +39,7 @@ impl Session {
             .iter()
             .map(|(endpoint, health)| Master::new(Arc::clone(endpoint), Arc::clone(health), handle.clone()))
             .collect();
-        Self { executor, masters: Masters::new(list, handle, contention, owed) }
+        Self { executor, masters: Masters::new(list, handle, contention, repair_queue) }
     }
 
     /// The timers, the tasks and the outside world of this session.
@@ -53,16 +53,16 @@ impl Session {
     #[must_use]
     pub fn pending(&self) -> usize {
         let is_up = |master: &Master| master.quarantine().or_else(|| master.failure()).is_none_or(|why| why.is_slow());
-        self.masters.owed.pending().iter().filter(|debt| is_up(&self.masters[debt.master])).count()
+        self.masters.repair_queue.pending().iter().filter(|repair| is_up(&self.masters[repair.master])).count()
     }
 
     /// Closes the session, and leaves the locks that masters still have to get to `heir`.
     pub fn hand_over(self, heir: &Self) {
-        let mut debts = self.masters.owed.pending();
+        let mut repairs = self.masters.repair_queue.pending();
         // The caller may use its own key again, and the heir would not know that a release has become wrong.
-        debts.retain(|debt| debt.kind != DebtKind::Release);
+        repairs.retain(|repair| repair.kind != RepairKind::Release);
         drop(self);
-        heir.masters.owe(debts);
+        heir.masters.enqueue_repairs(repairs);
     }
 
     /// Starts `operation`. It makes progress in each [`Session::turn`], whether a caller waits for it or not.
@@ -89,24 +89,24 @@ impl Session {
         self.executor.run_until_stalled();
     }
 
-    /// Whether a master has not yet answered a claim: the one with this key, or any if `key` is `None`.
+    /// Whether a master has not yet answered a lock: the one with this key, or any if `key` is `None`.
     #[must_use]
     pub fn awaits(&self, key: Option<&[u8]>) -> bool {
         self.masters.iter().any(|master| master.awaits(key))
     }
 
-    /// Whether a task of this session settles debts to masters, or a master has not yet answered a claim.
+    /// Whether a task of this session runs repairs, or a master has not yet answered a lock.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.masters.owed.is_worked_on() || self.awaits(None)
+        self.masters.repair_queue.has_worker() || self.awaits(None)
     }
 
-    /// Notes that the caller is back and calls [`Session::turn`] again.
+    /// Records that the caller is back and calls [`Session::turn`] again.
     pub fn unpark(&self) {
         self.executor.unpark();
     }
 
-    /// Notes that the caller leaves. Until it is back, no task can continue.
+    /// Records that the caller leaves. Until it is back, no task can continue.
     pub fn park(&self) {
         self.executor.park();
     }
@@ -117,9 +117,9 @@ impl Session {
         self.executor.parked_at()
     }
 
-    /// Notes that the caller was away for the time `absent` without having called [`Session::park`].
-    pub fn note_stall(&self, absent: Duration) {
-        self.executor.note_stall(absent);
+    /// Records that the caller was away for the time `absent` without having called [`Session::park`].
+    pub fn record_stall(&self, absent: Duration) {
+        self.executor.record_stall(absent);
     }
 
     /// What the tasks of this session wait for.

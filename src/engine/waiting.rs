@@ -15,7 +15,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::backoff::{self, Pauses};
+use crate::backoff::{self, Backoff};
 use crate::clock::Instant;
 use crate::engine::exchange::for_all_resources;
 use crate::engine::masters::LocalQueue;
@@ -46,13 +46,13 @@ const PAUSE_ROUND_TRIPS: u32 = 3;
 pub(super) struct Waiting<'a> {
     masters: &'a Masters,
     request: &'a Request,
-    pauses: Pauses<StdRng>,
+    backoff: Backoff<StdRng>,
     pause_ends_at: Instant,
     timeout_at: Instant,
     /// How much of the pauses a delegate has skipped.
     pub(super) skipped: Duration,
     position: Position,
-    news: News,
+    wake_reason: WakeReason,
     /// The calls of this session that wait for the same lock.
     local_queue: Arc<LocalQueue>,
     /// The calls of this process that wait for the same lock.
@@ -69,14 +69,14 @@ pub(super) struct Waiting<'a> {
 #[derive(Default)]
 struct Position {
     /// Its place in the queue that all processes share. It has none if no master keeps a queue.
-    place: Option<queue::Place>,
+    entry: Option<queue::QueueEntry>,
     /// Shows that it is the first of its session. The others wait until this is dropped.
     first: Option<OwnedMutexGuard<()>>,
 }
 
 /// What is known about the lock when a wait ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum News {
+enum WakeReason {
     /// Nothing is known. This is so at first, and when no master has refused.
     Nothing,
     /// The lock may be free, and it is this waiter's turn to ask.
@@ -96,12 +96,12 @@ impl<'a> Waiting<'a> {
         Self {
             masters,
             request,
-            pauses: Pauses::new(request.tries, request.retry_delay.max(MIN_RETRY_DELAY), random),
+            backoff: Backoff::new(request.tries, request.retry_delay.max(MIN_RETRY_DELAY), random),
             pause_ends_at: start,
             timeout_at: request.timeout_at(start),
             skipped: Duration::ZERO,
             position: Position::default(),
-            news: News::Nothing,
+            wake_reason: WakeReason::Nothing,
             local_queue: masters.local_queue(&request.resources),
             contention: masters.join(&request.resources),
             is_challenged: false,
@@ -113,11 +113,11 @@ impl<'a> Waiting<'a> {
     /// The master to ask before the others, if there is one. It is the same for all contenders. If each of them asked
     /// all masters at once, they would split the votes and none would win.
     pub(super) fn asked_first(&self) -> Option<usize> {
-        let asks_one_first = match self.news {
-            News::Nothing | News::FreeElsewhere => false,
-            News::OurTurn => self.is_challenged,
-            News::Free => self.is_contended(),
-            News::Unknown => true,
+        let asks_one_first = match self.wake_reason {
+            WakeReason::Nothing | WakeReason::FreeElsewhere => false,
+            WakeReason::OurTurn => self.is_challenged,
+            WakeReason::Free => self.is_contended(),
+            WakeReason::Unknown => true,
         };
         asks_one_first.then(|| self.first_master()).flatten()
     }
@@ -147,22 +147,22 @@ impl<'a> Waiting<'a> {
         }
         let mut position = std::mem::take(&mut self.position);
         let state = Mutex::new(WaitState::NEW);
-        let news = self.wait(votes, &state, &mut position, cancel).await;
+        let wake_reason = self.wait(votes, &state, &mut position, cancel).await;
         let has_waited = votes.is_some() || lock(&state).has_waited;
         self.position = position;
-        if self.position.place.is_some() {
+        if self.position.entry.is_some() {
             // If this call found no other waiter when it came, the next call asks at once.
             let now = self.masters.handle().now();
             if has_waited { self.contention.was_contended(now) } else { self.contention.was_alone() }
         }
-        self.news = news.unwrap_or(News::Nothing);
-        news.is_some()
+        self.wake_reason = wake_reason.unwrap_or(WakeReason::Nothing);
+        wake_reason.is_some()
     }
 
     /// Only pauses. A waiter that finds no quorum must not hold up those that have one. Returns `false` if the call has
     /// ended.
     async fn pause_outside_queue(&mut self, cancel: &mut Cancel) -> bool {
-        (self.position, self.news) = (Position::default(), News::Nothing);
+        (self.position, self.wake_reason) = (Position::default(), WakeReason::Nothing);
         let handle = self.masters.handle();
         let end = self.pause_ends_at.min(self.timeout_at);
         let latest = if self.request.tries == UNLIMITED_TRIES { self.timeout_at } else { end };
@@ -177,7 +177,7 @@ impl<'a> Waiting<'a> {
         let now = self.masters.handle().now();
         let least = self.min_pause();
         now < self.pause_ends_at
-            || self.pauses.next().map(|pause| self.pause_ends_at = now.after(pause.max(least))).is_some()
+            || self.backoff.next().map(|pause| self.pause_ends_at = now.after(pause.max(least))).is_some()
     }
 
     /// How long a pause must be so that this client can join the queue and watch the lock. Without this, a client that
@@ -187,7 +187,7 @@ impl<'a> Waiting<'a> {
             return self.request.retry_delay;
         }
         let round_trip = self.masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
-        (round_trip * PAUSE_ROUND_TRIPS).min(self.pauses.rest() / 1000)
+        (round_trip * PAUSE_ROUND_TRIPS).min(self.backoff.rest() / 1000)
     }
 
     /// Learns from the last round whether others compete for the lock.
@@ -195,9 +195,9 @@ impl<'a> Waiting<'a> {
         let (is_granted, is_refused) = (votes.contains(&Ok(Grant::Granted)), votes.contains(&Ok(Grant::Refused)));
         let was_first = self.asked_first().is_some_and(|first| votes[first] == Ok(Grant::Granted));
         self.splits += usize::from(was_first && is_refused);
-        self.defeats += u32::from(is_refused && self.news == News::Free);
-        self.is_challenged = is_granted && is_refused && self.news == News::OurTurn;
-        if is_refused && (is_granted || self.news == News::Free) {
+        self.defeats += u32::from(is_refused && self.wake_reason == WakeReason::Free);
+        self.is_challenged = is_granted && is_refused && self.wake_reason == WakeReason::OurTurn;
+        if is_refused && (is_granted || self.wake_reason == WakeReason::Free) {
             self.contention.was_contended(self.masters.handle().now());
         }
     }
@@ -209,7 +209,7 @@ impl<'a> Waiting<'a> {
         state: &Mutex<WaitState>,
         position: &mut Position,
         cancel: &mut Cancel,
-    ) -> Option<News> {
+    ) -> Option<WakeReason> {
         let handle = self.masters.handle();
         let wait = Wait {
             masters: self.masters,
@@ -226,7 +226,7 @@ impl<'a> Waiting<'a> {
         loop {
             let pause = handle.sleep_until(self.pause_ends_at.min(self.timeout_at));
             let turn = match select(&mut turn, select(pause, &mut *cancel)).await {
-                Either::Left((news, _)) => Some(news),
+                Either::Left((wake_reason, _)) => Some(wake_reason),
                 Either::Right(_) => None,
             };
             if cancel.is_terminated() || handle.now() >= self.timeout_at {
@@ -238,7 +238,7 @@ impl<'a> Waiting<'a> {
             let state = *lock(state);
             if !state.will_be_notified(self.request.quorum) || !self.continue_pausing() {
                 // If others are still ahead of this waiter, it would ask in vain.
-                return (state.coverage != Behind).then_some(state.news);
+                return (state.coverage != Behind).then_some(state.wake_reason);
             }
         }
     }
@@ -266,13 +266,13 @@ enum WatchCoverage {
 struct WaitState {
     coverage: WatchCoverage,
     /// What is known about the lock if the wait ends now.
-    news: News,
+    wake_reason: WakeReason,
     /// Whether the lock was held when this waiter came, or others were ahead of it.
     has_waited: bool,
 }
 
 impl WaitState {
-    const NEW: Self = Self { coverage: Watching(0), news: News::Unknown, has_waited: false };
+    const NEW: Self = Self { coverage: Watching(0), wake_reason: WakeReason::Unknown, has_waited: false };
 
     /// Forgets what is known about the lock, since this waiter has another place now.
     fn restart(&mut self, coverage: WatchCoverage) {
@@ -295,7 +295,7 @@ impl WaitState {
     fn will_be_notified(self, quorum: usize) -> bool {
         match self.coverage {
             Behind => true,
-            Watching(masters) => masters >= quorum && self.news != News::FreeElsewhere,
+            Watching(masters) => masters >= quorum && self.wake_reason != WakeReason::FreeElsewhere,
             Broken(_) => false,
         }
     }
@@ -321,24 +321,24 @@ impl Wait<'_> {
     }
 
     /// Waits until it is this waiter's turn to ask, and the lock may be free.
-    async fn for_turn(&self, position: &mut Position) -> News {
+    async fn for_turn(&self, position: &mut Position) -> WakeReason {
         if position.first.is_none() {
             self.acquire_local_turn(position).await;
         }
         for _ in 0..MAX_JOINS {
-            if position.place.is_none() {
+            if position.entry.is_none() {
                 let Some(master) = self.queue_master() else { break };
-                match queue::Place::join(self.masters, master, &self.request.resources).await {
-                    Ok(place) => position.place = Some(self.note_place(place)),
+                match queue::QueueEntry::join(self.masters, master, &self.request.resources).await {
+                    Ok(entry) => position.entry = Some(self.record_rank(entry)),
                     Err(why) => master.cannot_queue(&why),
                 }
             }
-            if let Some(place) = &mut position.place {
-                match self.in_queue(place).await {
-                    Ok(news) => return news,
-                    Err(why) => place.master().cannot_queue(&why),
+            if let Some(entry) = &mut position.entry {
+                match self.in_queue(entry).await {
+                    Ok(wake_reason) => return wake_reason,
+                    Err(why) => entry.master().cannot_queue(&why),
                 }
-                position.place = None;
+                position.entry = None;
                 lock(self.state).restart(Watching(0));
             }
         }
@@ -351,32 +351,32 @@ impl Wait<'_> {
         master.can_queue().then_some(master)
     }
 
-    fn note_place(&self, place: queue::Place) -> queue::Place {
-        let rank = u64::try_from(place.rank()).unwrap_or(u64::MAX);
-        _ = self.request.progress.place.compare_exchange(0, rank + 1, Ordering::Relaxed, Ordering::Relaxed);
-        place
+    fn record_rank(&self, entry: queue::QueueEntry) -> queue::QueueEntry {
+        let rank = u64::try_from(entry.rank()).unwrap_or(u64::MAX);
+        _ = self.request.progress.queue_position.compare_exchange(0, rank + 1, Ordering::Relaxed, Ordering::Relaxed);
+        entry
     }
 
     /// Waits in the queue. The first in line watches the lock. The second does so, too, and asks a little later, in
     /// case the first is dead or stopped. The others wait until they are the first or the second.
-    async fn in_queue(&self, place: &mut queue::Place) -> Result<News, Error> {
+    async fn in_queue(&self, entry: &mut queue::QueueEntry) -> Result<WakeReason, Error> {
         loop {
-            let (rank, delay) = (place.rank(), place.delay());
+            let (rank, delay) = (entry.rank(), entry.delay());
             lock(self.state).restart(if rank > 1 { Behind } else { Watching(0) });
             lock(self.state).has_waited |= rank > 0;
             let free = async {
                 match rank {
-                    0 => self.until_free(News::OurTurn).await,
+                    0 => self.until_free(WakeReason::OurTurn).await,
                     1 => {
-                        let news = self.until_free(News::Free).await;
+                        let wake_reason = self.until_free(WakeReason::Free).await;
                         self.masters.handle().sleep(delay).await;
-                        news
+                        wake_reason
                     }
                     _ => pending().await,
                 }
             };
-            match select(pin!(free), pin!(place.advance())).await {
-                Either::Left((news, _)) => return Ok(news),
+            match select(pin!(free), pin!(entry.advance())).await {
+                Either::Left((wake_reason, _)) => return Ok(wake_reason),
                 Either::Right((advanced, _)) => advanced?,
             }
         }
@@ -399,20 +399,20 @@ impl Wait<'_> {
 
     /// Waits until the lock may be free, and a random moment longer. Servers notify all watchers in an order that never
     /// changes.
-    async fn among_sessions(&self) -> News {
+    async fn among_sessions(&self) -> WakeReason {
         let handle = self.masters.handle();
         let wake_jitter = handle.with_random(|random| backoff::wake_jitter(self.is_contended, self.defeats, random));
-        let news = self.until_free(News::Free).await;
-        if news == News::Free {
+        let wake_reason = self.until_free(WakeReason::Free).await;
+        if wake_reason == WakeReason::Free {
             handle.sleep(wake_jitter).await;
         }
-        news
+        wake_reason
     }
 
-    /// Waits until the lock may be free at a quorum, and returns `news` then. Otherwise this returns when notifications
-    /// cannot be relied on any longer.
-    async fn until_free(&self, news: News) -> News {
-        let asks_one_first = if news == News::OurTurn { self.is_challenged } else { self.is_contended };
+    /// Waits until the lock may be free at a quorum, and returns `wake_reason` then. Otherwise this returns when
+    /// notifications cannot be relied on any longer.
+    async fn until_free(&self, wake_reason: WakeReason) -> WakeReason {
+        let asks_one_first = if wake_reason == WakeReason::OurTurn { self.is_challenged } else { self.is_contended };
         let first = self.first_master().filter(|_| asks_one_first);
         let trust = async {
             self.masters.handle().sleep(NOTIFICATION_TIMEOUT).await;
@@ -421,8 +421,8 @@ impl Wait<'_> {
             }
         };
         match select(pin!(self.until_free_at_quorum(first)), pin!(trust)).await {
-            Either::Left(_) => news,
-            Either::Right(_) => lock(self.state).news,
+            Either::Left(_) => wake_reason,
+            Either::Right(_) => lock(self.state).wake_reason,
         }
     }
 
@@ -445,7 +445,8 @@ impl Wait<'_> {
             is_news |= waited;
             count += 1;
             let is_free_elsewhere = count >= self.request.quorum && first_is_missing && !is_news;
-            lock(self.state).news = if is_free_elsewhere { News::FreeElsewhere } else { News::Unknown };
+            lock(self.state).wake_reason =
+                if is_free_elsewhere { WakeReason::FreeElsewhere } else { WakeReason::Unknown };
             lock(self.state).has_waited |= is_news;
         }
     }
@@ -453,9 +454,9 @@ impl Wait<'_> {
     /// Whether a master may grant the lock when it becomes free. A master that answers with errors grants nothing. One
     /// without a connection cannot notify this waiter.
     fn may_grant(&self, index: usize, master: &Master) -> bool {
-        use Error::{Forgotten, NotAwaited, NotSent, Timeout};
+        use Error::{NotAwaited, NotSent, StaleConnection, Timeout};
         let vote = self.votes.map(|votes| &votes[index]);
-        let is_healthy = matches!(vote, None | Some(Ok(_) | Err(NotSent | NotAwaited | Timeout | Forgotten)));
+        let is_healthy = matches!(vote, None | Some(Ok(_) | Err(NotSent | NotAwaited | Timeout | StaleConnection)));
         let is_there = || self.request.resources.iter().all(|resource| master.is_connected(resource));
         is_healthy && (master.is_healthy() || is_there())
     }
@@ -503,26 +504,29 @@ mod tests {
             votes[first] = vote;
             votes
         };
-        let learned = |news, is_challenged, votes: Vec<Vote>| {
+        let learned = |wake_reason, is_challenged, votes: Vec<Vote>| {
             let mut waiting = Waiting::new(masters, &request, masters.handle().now());
             waiting.contention.was_alone();
-            (waiting.news, waiting.is_challenged) = (news, is_challenged);
+            (waiting.wake_reason, waiting.is_challenged) = (wake_reason, is_challenged);
             waiting.learn(&votes);
             (waiting.splits, waiting.defeats, waiting.is_challenged, waiting.is_contended())
         };
         // Nothing is learned from a lock that another client simply holds.
-        assert_eq!(learned(News::Unknown, false, vec![REFUSED; 3]), (0, 0, false, false));
-        assert_eq!(learned(News::Nothing, false, only(GRANTED, REFUSED)), (0, 0, false, true));
+        assert_eq!(learned(WakeReason::Unknown, false, vec![REFUSED; 3]), (0, 0, false, false));
+        assert_eq!(learned(WakeReason::Nothing, false, only(GRANTED, REFUSED)), (0, 0, false, true));
         // The first master has granted the lock, and others have taken it elsewhere.
-        assert_eq!(learned(News::Unknown, false, only(GRANTED, REFUSED)), (1, 0, false, true));
-        assert_eq!(learned(News::Unknown, false, only(REFUSED, GRANTED)), (0, 0, false, true));
+        assert_eq!(learned(WakeReason::Unknown, false, only(GRANTED, REFUSED)), (1, 0, false, true));
+        assert_eq!(learned(WakeReason::Unknown, false, only(REFUSED, GRANTED)), (0, 0, false, true));
         // Others were faster when the lock became free.
-        assert_eq!(learned(News::Free, false, vec![REFUSED; 3]), (0, 1, false, true));
+        assert_eq!(learned(WakeReason::Free, false, vec![REFUSED; 3]), (0, 1, false, true));
         // Others asked although it was this waiter's turn.
-        assert_eq!(learned(News::OurTurn, false, only(GRANTED, REFUSED)), (0, 0, true, true));
-        assert_eq!(learned(News::OurTurn, true, only(GRANTED, REFUSED)), (1, 0, true, true));
-        assert_eq!(learned(News::OurTurn, true, vec![REFUSED; 3]), (0, 0, false, false));
-        assert_eq!(learned(News::OurTurn, false, vec![GRANTED, GRANTED, Err(Error::Timeout)]), (0, 0, false, false));
+        assert_eq!(learned(WakeReason::OurTurn, false, only(GRANTED, REFUSED)), (0, 0, true, true));
+        assert_eq!(learned(WakeReason::OurTurn, true, only(GRANTED, REFUSED)), (1, 0, true, true));
+        assert_eq!(learned(WakeReason::OurTurn, true, vec![REFUSED; 3]), (0, 0, false, false));
+        assert_eq!(
+            learned(WakeReason::OurTurn, false, vec![GRANTED, GRANTED, Err(Error::Timeout)]),
+            (0, 0, false, false)
+        );
     }
 
     #[test]
@@ -531,16 +535,16 @@ mod tests {
         let (masters, request) = (&session.masters, request());
         let first = masters.first_master(&request.resources, request.quorum, 0);
         let mut waiting = Waiting::new(masters, &request, masters.handle().now());
-        let mut asked_first = |news, is_challenged| {
-            (waiting.news, waiting.is_challenged) = (news, is_challenged);
+        let mut asked_first = |wake_reason, is_challenged| {
+            (waiting.wake_reason, waiting.is_challenged) = (wake_reason, is_challenged);
             waiting.asked_first()
         };
-        for news in [News::Nothing, News::FreeElsewhere, News::OurTurn, News::Free] {
-            assert_eq!(asked_first(news, false), None, "{news:?}");
+        for wake_reason in [WakeReason::Nothing, WakeReason::FreeElsewhere, WakeReason::OurTurn, WakeReason::Free] {
+            assert_eq!(asked_first(wake_reason, false), None, "{wake_reason:?}");
         }
-        assert_eq!([asked_first(News::Unknown, false), asked_first(News::OurTurn, true)], [first; 2]);
+        assert_eq!([asked_first(WakeReason::Unknown, false), asked_first(WakeReason::OurTurn, true)], [first; 2]);
         masters.join(&request.resources).was_contended(masters.handle().now());
-        assert_eq!(asked_first(News::Free, false), first);
+        assert_eq!(asked_first(WakeReason::Free, false), first);
         assert!(first.is_some());
     }
 
@@ -555,7 +559,7 @@ mod tests {
         assert!(will_be_notified(2, |_| ()));
         assert!(!will_be_notified(1, |_| ()));
         assert!(!will_be_notified(2, WaitState::lose_watch));
-        assert!(!will_be_notified(2, |state| state.news = News::FreeElsewhere));
+        assert!(!will_be_notified(2, |state| state.wake_reason = WakeReason::FreeElsewhere));
         assert!(!will_be_notified(2, |state| state.restart(Watching(0))));
         assert!(will_be_notified(0, |state| state.restart(Behind)), "those ahead of it are asked");
     }

@@ -13,7 +13,7 @@ use crate::clock::{BootClock, Clock};
 use crate::engine::request::Cancel;
 use crate::engine::{Masters, Session};
 use crate::os::{self, Pid, getpid};
-use crate::runtime::{Alarm, Source};
+use crate::runtime::{HostWaker, Source};
 use crate::sync::{self, thread};
 
 /// The longest single wait. While the machine is suspended, the wait stands still, but the clock of the deadlines goes
@@ -48,14 +48,14 @@ impl<T, E> Completion<T, E> {
     }
 }
 
-/// Runs `operation` to its end, in a session that has caught up. `home` is the process that calls.
+/// Runs `operation` to its end, in a session that has caught up. `pid` is the process that calls.
 ///
 /// `wait` waits until one of the sources is ready, and notifies that source, or until the time is over. It may return
 /// early. It must fail in a forked child. If it fails, the operation is cancelled, and ends as soon as it has cleaned
 /// up.
 pub fn run<T, E, F>(
     session: &mut Session,
-    home: Pid,
+    pid: Pid,
     operation: impl FnOnce(Arc<Masters>, Cancel) -> F,
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
 ) -> Completion<T, E>
@@ -76,7 +76,7 @@ where
             (Err(TryRecvError::Closed), _) => unreachable!("an operation that started ends with its result"),
         }
         if let Err(why) = wait_once(session, &mut wait) {
-            if getpid() != home {
+            if getpid() != pid {
                 return Completion::Forked(why);
             }
             interrupted = Some(why);
@@ -133,7 +133,7 @@ pub fn attentive<E>(
 
 /// Waits with `poll(2)`. Returns whether a source became ready. A signal ends the wait with [`Errno::INTR`].
 ///
-/// If there is no source, a thread that gets no signals is parked. Its [`alarm`] wakes it.
+/// If there is no source, a thread that gets no signals is parked. Its [`host_waker`] wakes it.
 pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
     if !sources.is_empty() || os::is_signalled() {
         return poll_then(sources, timeout, || ());
@@ -148,9 +148,9 @@ pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
 /// Returns a function that ends the wait of this thread in [`poll`]. Any other thread may call it. Returns `None` for
 /// a thread that gets signals: they must end its wait as well, so it needs a descriptor.
 #[must_use]
-pub fn alarm() -> Option<Alarm> {
+pub fn host_waker() -> Option<HostWaker> {
     let thread = thread::current();
-    (!os::is_signalled()).then(|| Arc::new(move || thread.unpark()) as Alarm)
+    (!os::is_signalled()).then(|| Arc::new(move || thread.unpark()) as HostWaker)
 }
 
 /// Does the same as [`poll`], but never parks the thread. Calls `woke` when the wait is over, before it notifies the

@@ -1,6 +1,6 @@
 //! The background lane: one thread per process. It renews the leases of all managers without the interpreter.
 //!
-//! The thread exists only while there is a lease to renew or to release, a debt to settle, or a caller that waits for a
+//! The thread exists only while there is a lease to renew or to release, a repair to run, or a caller that waits for a
 //! lock. It has sessions of its own. It drives the same engine as the callers' threads, and never waits for one of
 //! them.
 
@@ -16,14 +16,14 @@ use futures_util::future::BoxFuture;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::renew::{SharedLease, keep};
-use crate::engine::settle;
+use crate::engine::repair;
 use crate::engine::{Masters, Session};
 use crate::host::per_process::PerProcess;
 use crate::host::{System, blocking};
 use crate::lease::{Reason, Step};
 use crate::master::health::EventLog;
 use crate::os;
-use crate::runtime::{Alarm, Source};
+use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Condvar, Mutex, lock};
@@ -57,7 +57,7 @@ pub trait SessionSource: Send + Sync {
 
     /// Lends the session that still waits for an answer about `key`, if there is one and no caller works on it. A
     /// release in another session could overtake the `SET` that it undoes.
-    fn lend_owing(&self, key: &[u8]) -> Option<Session>;
+    fn lend_awaiting(&self, key: &[u8]) -> Option<Session>;
 
     /// Takes back a session that is not used for now.
     fn take_back(self: Arc<Self>, session: Session);
@@ -74,28 +74,28 @@ pub trait SessionSource: Send + Sync {
 /// # Errors
 ///
 /// The thread cannot be started.
-pub fn renew(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
+pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
     let due = match lease.with(|state| state.next(now)) {
         Step::Wait(at) => at,
         Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),
     };
-    current().post(Job { home, task: Task::Renew(Renewal::new(lease)) }, due)
+    current().post(Job { pool, task: Task::Renew(Renewal::new(lease)) }, due)
 }
 
-/// Settles what calls in this process still owe to masters.
+/// Runs the repairs that calls in this process have queued.
 ///
 /// # Errors
 ///
 /// The thread cannot be started.
-pub(super) fn settle(home: Arc<dyn SessionSource>) -> io::Result<()> {
-    current().post(Job { home, task: Task::Settle }, Instant::default())
+pub(super) fn run_repairs(pool: Arc<dyn SessionSource>) -> io::Result<()> {
+    current().post(Job { pool, task: Task::Repair }, Instant::default())
 }
 
 /// Closes a session of a closed pool when its masters have answered, or at once if the thread cannot be started.
-pub(super) fn flush(home: Arc<dyn SessionSource>, session: Session) {
-    _ = current().post(Job { home, task: Task::Flush(Some(session)) }, Instant::default());
+pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
+    _ = current().post(Job { pool, task: Task::Flush(Some(session)) }, Instant::default());
 }
 
 /// Releases a lease for which no caller waits.
@@ -103,8 +103,8 @@ pub(super) fn flush(home: Arc<dyn SessionSource>, session: Session) {
 /// # Errors
 ///
 /// The thread cannot be started.
-pub fn release_later(home: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
-    current().post(Job { home, task: Task::Release(lease) }, Instant::default())
+pub fn release_later(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
+    current().post(Job { pool, task: Task::Release(lease) }, Instant::default())
 }
 
 /// Releases all leases that are renewed, and sends pending locks and releases, since the process is about to end. This
@@ -141,7 +141,7 @@ static DRIVERS: PerProcess<Arc<Driver>> = PerProcess::new();
 
 /// The driver of this process.
 pub(super) fn current() -> &'static Arc<Driver> {
-    DRIVERS.here()
+    DRIVERS.current()
 }
 
 /// What the driver of one process shares with those who give it work.
@@ -162,7 +162,7 @@ pub(super) struct Driver {
 struct Mailbox {
     jobs: VecDeque<Job>,
     /// Wakes the thread if it waits. `None` if there is no thread.
-    alarm: Option<Alarm>,
+    host_waker: Option<HostWaker>,
     /// The last thread, which may have ended by itself.
     thread: Option<JoinHandle<()>>,
     /// Whether the thread must end and leave its work behind.
@@ -175,17 +175,17 @@ struct Mailbox {
     wakes_at: Instant,
     finish: Finish,
     /// How many tasks are left, while the process is about to end.
-    at_work: usize,
+    workers: usize,
 }
 
 impl Mailbox {
     fn wake(&self) {
-        self.alarm.as_ref().inspect(|alarm| alarm());
+        self.host_waker.as_ref().inspect(|host_waker| host_waker());
     }
 
     /// Whether there is a thread, or work for the next one.
     fn is_in_use(&self) -> bool {
-        self.alarm.is_some() || self.left.is_some()
+        self.host_waker.is_some() || self.left.is_some()
     }
 }
 
@@ -201,7 +201,7 @@ enum Finish {
 }
 
 struct Job {
-    home: Arc<dyn SessionSource>,
+    pool: Arc<dyn SessionSource>,
     task: Task,
 }
 
@@ -212,7 +212,7 @@ enum Task {
     Run(Operation),
     Renew(Renewal),
     Release(Arc<SharedLease>),
-    Settle,
+    Repair,
     Flush(Option<Session>),
 }
 
@@ -243,8 +243,8 @@ impl Driver {
     /// # Errors
     ///
     /// The thread cannot be started.
-    pub(super) fn run(self: &Arc<Self>, home: Arc<dyn SessionSource>, operation: Operation) -> io::Result<()> {
-        self.post(Job { home, task: Task::Run(operation) }, Instant::default())
+    pub(super) fn run(self: &Arc<Self>, pool: Arc<dyn SessionSource>, operation: Operation) -> io::Result<()> {
+        self.post(Job { pool, task: Task::Run(operation) }, Instant::default())
     }
 
     /// Has the thread look at its sessions now, if there is a thread.
@@ -255,7 +255,7 @@ impl Driver {
     /// Gives the thread a job that is due at `due`. This does not wake the thread if it will look for jobs in time.
     fn post(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
-        if mailbox.alarm.is_none() {
+        if mailbox.host_waker.is_none() {
             self.start(&mut mailbox)?;
         }
         mailbox.jobs.push_back(job);
@@ -279,17 +279,17 @@ impl Driver {
         if self.is_refused.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let alarm = Arc::clone(&lanes.alarm);
+        let host_waker = Arc::clone(&lanes.host_waker);
         let builder = thread::Builder::new().name("redlock-driver".into()).stack_size(STACK_SIZE);
         mailbox.thread = Some(os::without_signals(|| builder.spawn(move || lanes.run()))??);
-        mailbox.alarm = Some(alarm);
+        mailbox.host_waker = Some(host_waker);
         Ok(())
     }
 
     pub(super) fn pause(&self) {
         let mut mailbox = lock(&self.mailbox);
         let Some(thread) = mailbox.thread.take() else { return };
-        mailbox.pauses = mailbox.alarm.is_some();
+        mailbox.pauses = mailbox.host_waker.is_some();
         mailbox.wake();
         drop(mailbox);
         // Also join a thread that is about to end by itself.
@@ -318,8 +318,8 @@ impl Driver {
         let end = BootClock.now().after(answer_timeout * EXIT_TIMEOUT_FACTOR);
         let mut goes_on = true;
         while goes_on {
-            let before = mailbox.at_work;
-            let waits = |mailbox: &mut Mailbox| mailbox.is_in_use() && mailbox.at_work == before;
+            let before = mailbox.workers;
+            let waits = |mailbox: &mut Mailbox| mailbox.is_in_use() && mailbox.workers == before;
             let waited =
                 self.progress.wait_timeout_while(mailbox, answer_timeout.min(end.since(BootClock.now())), waits);
             let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -341,25 +341,25 @@ impl Driver {
 /// The sessions that the thread drives.
 struct Lanes {
     driver: Arc<Driver>,
-    alarm: Alarm,
+    host_waker: HostWaker,
     wake_session: Session,
     list: Vec<Lane>,
 }
 
 /// One session, and the leases that are renewed or released in it.
 struct Lane {
-    home: Arc<dyn SessionSource>,
+    pool: Arc<dyn SessionSource>,
     session: Session,
     leases: Vec<Weak<SharedLease>>,
-    /// Each task of this session that works on a lease holds a clone of this. The task that settles debts holds one of
-    /// `settles`.
-    at_work: Arc<()>,
-    settles: Arc<()>,
+    /// Each task of this session that works on a lease holds a clone of this. The task that runs repairs holds one of
+    /// `repairs`.
+    workers: Arc<()>,
+    repairs: Arc<()>,
     /// Each operation for which a caller waits holds a clone of this.
     waits: Arc<()>,
     /// Whether the session belongs to the manager's pool, and must go back there.
     is_lent: bool,
-    /// How long the session is kept when it has nothing to do. After a lease, another one often follows. After a debt
+    /// How long the session is kept when it has nothing to do. After a lease, another one often follows. After a repair
     /// the thread does not stay, since a process that forks would be warned of it.
     lingers: Duration,
     idle_since: Option<Instant>,
@@ -369,14 +369,15 @@ struct Lane {
 impl Lanes {
     fn new(driver: &Arc<Driver>) -> io::Result<Self> {
         let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
-        let (bell, sleeper) = (wake_session.handle().effects().alarm(wake_session.handle())?, Arc::clone(driver));
-        wake_session.turn(); // otherwise the first wait would miss the bell
-        let alarm: Alarm = Arc::new(move || {
+        let (socket_waker, sleeper) =
+            (wake_session.handle().effects().host_waker(wake_session.handle())?, Arc::clone(driver));
+        wake_session.turn(); // otherwise the first wait would miss the wake-up
+        let host_waker: HostWaker = Arc::new(move || {
             if sleeper.is_asleep.swap(false, Ordering::SeqCst) {
-                bell();
+                socket_waker();
             }
         });
-        Ok(Self { driver: Arc::clone(driver), alarm, wake_session, list: Vec::new() })
+        Ok(Self { driver: Arc::clone(driver), host_waker, wake_session, list: Vec::new() })
     }
 
     /// Runs the thread until there is nothing left to do, or until the process is about to fork. The next job starts
@@ -393,7 +394,7 @@ impl Lanes {
             if mailbox.jobs.is_empty() && (mailbox.pauses || self.list.is_empty()) {
                 // Do not start a thread for idle connections after the fork: the interpreter would warn of it.
                 self.list.retain(|lane| lane.idle_since.is_none());
-                (mailbox.alarm, mailbox.pauses) = (None, false);
+                (mailbox.host_waker, mailbox.pauses) = (None, false);
                 mailbox.left = (!self.list.is_empty()).then_some(self);
                 break;
             }
@@ -430,24 +431,24 @@ impl Lanes {
         lock(&self.driver.mailbox).jobs.pop_front()
     }
 
-    fn begin(&mut self, Job { home, mut task }: Job) {
-        let owing = match &mut task {
+    fn begin(&mut self, Job { pool, mut task }: Job) {
+        let awaiting = match &mut task {
             Task::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
             Task::Renew(renewal) => {
                 renewal.is_renewed = true;
                 None
             }
-            Task::Release(lease) => home.lend_owing(&lease.claim().key),
+            Task::Release(lease) => pool.lend_awaiting(&lease.lock_state().key),
             Task::Flush(session) => session.take(),
-            Task::Run(_) | Task::Settle => None,
+            Task::Run(_) | Task::Repair => None,
         };
-        let is_lent = owing.is_some();
-        let known = self.list.iter_mut().find(|lane| !is_lent && !lane.is_lent && Arc::ptr_eq(&lane.home, &home));
+        let is_lent = awaiting.is_some();
+        let known = self.list.iter_mut().find(|lane| !is_lent && !lane.is_lent && Arc::ptr_eq(&lane.pool, &pool));
         if let Some(lane) = known {
             return lane.begin(task);
         }
-        let session = owing.unwrap_or_else(|| home.new_session());
-        let mut lane = Lane::new(home, session, is_lent, &self.alarm);
+        let session = awaiting.unwrap_or_else(|| pool.new_session());
+        let mut lane = Lane::new(pool, session, is_lent, &self.host_waker);
         lane.begin(task);
         self.list.push(lane);
     }
@@ -460,17 +461,17 @@ impl Lanes {
             if lane.goes_on(now, is_finishing) {
                 self.list.push(lane);
             } else if lane.is_lent {
-                lane.home.take_back(lane.session);
+                lane.pool.take_back(lane.session);
             }
         }
         if is_finishing {
-            lock(&self.driver.mailbox).at_work =
-                self.list.iter().map(|lane| lane.at_work() + lane.session.pending()).sum();
+            lock(&self.driver.mailbox).workers =
+                self.list.iter().map(|lane| lane.workers() + lane.session.pending()).sum();
             self.driver.progress.notify_all();
         }
     }
 
-    /// Waits until a task can continue. Only from here on, other threads that wake a task also ring the bell.
+    /// Waits until a task can continue. Only from here on, other threads that wake a task also wake the host.
     fn wait(&mut self) {
         self.driver.is_asleep.store(true, Ordering::SeqCst);
         let now = BootClock.now();
@@ -482,7 +483,7 @@ impl Lanes {
         _ = blocking::poll_then(&sources, timeout, woke);
         let late = BootClock.now().since(now.after(timeout));
         if late > STALL_THRESHOLD {
-            self.list.iter().for_each(|lane| lane.session.note_stall(late));
+            self.list.iter().for_each(|lane| lane.session.record_stall(late));
         }
         self.wake_session.turn();
     }
@@ -501,16 +502,16 @@ impl Lanes {
 }
 
 impl Lane {
-    fn new(home: Arc<dyn SessionSource>, session: Session, is_lent: bool, alarm: &Alarm) -> Self {
-        // A session keeps its alarm. If it is lent, other threads drive it later, so it gets one of its own.
-        session.handle().let_others_wake((!is_lent).then(|| Arc::clone(alarm)));
-        let (leases, at_work, settles, waits) = Default::default();
+    fn new(pool: Arc<dyn SessionSource>, session: Session, is_lent: bool, host_waker: &HostWaker) -> Self {
+        // A session keeps its waker. If it is lent, other threads drive it later, so it gets one of its own.
+        session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
+        let (leases, workers, repairs, waits) = Default::default();
         let (lingers, idle_since) = (Duration::ZERO, None);
-        Self { home, session, leases, at_work, settles, waits, is_lent, lingers, idle_since, has_notified: false }
+        Self { pool, session, leases, workers, repairs, waits, is_lent, lingers, idle_since, has_notified: false }
     }
 
     fn begin(&mut self, task: Task) {
-        let at_work = Arc::clone(&self.at_work);
+        let workers = Arc::clone(&self.workers);
         match task {
             Task::Run(operation) => {
                 let waits = Arc::clone(&self.waits);
@@ -523,19 +524,19 @@ impl Lane {
                 self.session.spawn(|masters| async move {
                     keep(masters, Arc::clone(&renewal.lease)).await;
                     renewal.is_renewed = false;
-                    drop((renewal, at_work));
+                    drop((renewal, workers));
                 });
             }
             Task::Release(lease) => self.session.spawn(|masters| async move {
                 lease.release(&masters).await;
-                drop(at_work);
+                drop(workers);
             }),
             Task::Flush(_) => {}
-            Task::Settle => {
-                let settles = Arc::clone(&self.settles);
+            Task::Repair => {
+                let repairs = Arc::clone(&self.repairs);
                 self.session.spawn(|masters| async move {
-                    settle::settle(masters).await;
-                    drop(settles);
+                    repair::run_repairs(masters).await;
+                    drop(repairs);
                 });
             }
         }
@@ -544,33 +545,33 @@ impl Lane {
     /// Returns the jobs that release all leases.
     fn finish(&mut self) -> Vec<Job> {
         let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
-        let release = |lease| Job { home: Arc::clone(&self.home), task: Task::Release(lease) };
+        let release = |lease| Job { pool: Arc::clone(&self.pool), task: Task::Release(lease) };
         leases.filter(|lease| !lease.with(|state| state.is_released())).map(release).collect()
     }
 
     fn turn(&mut self) {
         self.session.turn();
-        let has_events = self.home.event_log().has_events();
+        let has_events = self.pool.event_log().has_events();
         if has_events && !self.has_notified {
             self.leases.iter().find_map(Weak::upgrade).inspect(|lease| lease.notify_of_log());
         }
         self.has_notified = has_events;
     }
 
-    fn at_work(&self) -> usize {
-        let is_flushing = self.home.is_closed() && self.session.awaits(None);
-        Arc::strong_count(&self.at_work) - 1 + usize::from(is_flushing)
+    fn workers(&self) -> usize {
+        let is_flushing = self.pool.is_closed() && self.session.awaits(None);
+        Arc::strong_count(&self.workers) - 1 + usize::from(is_flushing)
     }
 
     /// Whether there is something to do in this session, or may be soon.
     fn goes_on(&mut self, now: Instant, is_finishing: bool) -> bool {
-        let at_work = self.at_work();
-        if self.leases.len() > 2 * at_work {
+        let workers = self.workers();
+        if self.leases.len() > 2 * workers {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
-        let is_waited_for = Arc::strong_count(&self.settles) + Arc::strong_count(&self.waits) > 2;
+        let is_waited_for = Arc::strong_count(&self.repairs) + Arc::strong_count(&self.waits) > 2;
         let is_needed = if is_finishing { self.session.pending() > 0 } else { is_waited_for };
-        if at_work > 0 || is_needed {
+        if workers > 0 || is_needed {
             self.idle_since = None;
             return true;
         }
@@ -580,7 +581,7 @@ impl Lane {
 
     /// When to look at the session again if nothing happens.
     fn closes_at(&self) -> Instant {
-        let lingers = if self.home.is_closed() { Duration::ZERO } else { self.lingers };
+        let lingers = if self.pool.is_closed() { Duration::ZERO } else { self.lingers };
         self.idle_since.map_or(Instant::from_zero(Duration::MAX), |since| since.after(lingers))
     }
 }
@@ -591,7 +592,7 @@ mod tests {
     use crate::engine::renew::Listener;
     use crate::host::pool::Pool;
     use crate::lease::{Lease, Ttl};
-    use crate::wire::claim::Claim;
+    use crate::wire::lock_state::LockState;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     const LONG: Duration = Duration::from_secs(60);
@@ -614,21 +615,21 @@ mod tests {
             (self.on_renewal)();
         }
 
-        fn news(&self) {}
+        fn on_log_event(&self) {}
     }
 
     /// A lease without masters. Its listener has to renew it, and does not do so.
     fn lease(ttl_ms: u64, on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
-        let (told, heard) = channel();
-        let claim = Claim::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
+        let (told, woken) = channel();
+        let lock_state = LockState::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
         let (now, ttl) = (BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 2 });
         let mut state = Lease::new(now, ttl, ttl.expires_at(now));
         state.renew(now, None);
-        (Arc::new(SharedLease::new(Arc::new(claim), 1, state, Arc::new(Reporter { told, on_renewal }))), heard)
+        (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { told, on_renewal }))), woken)
     }
 
-    fn home() -> Arc<dyn SessionSource> {
-        Pool::default().here().clone()
+    fn pool() -> Arc<dyn SessionSource> {
+        Pool::default().current().clone()
     }
 
     fn renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) {
@@ -637,7 +638,7 @@ mod tests {
 
     fn try_to_renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) -> io::Result<()> {
         let task = Task::Renew(Renewal::new(Arc::clone(lease)));
-        driver.post(Job { home: home(), task }, BootClock.now())
+        driver.post(Job { pool: pool(), task }, BootClock.now())
     }
 
     fn wait_for_end(driver: &Driver) {
@@ -650,21 +651,21 @@ mod tests {
     #[test]
     fn a_lease_is_renewed_and_lost_in_time() {
         let driver = Arc::default();
-        let (lease, heard) = lease(300, || ());
+        let (lease, woken) = lease(300, || ());
         renew(&driver, &lease);
-        assert_eq!(heard.recv_timeout(LONG), Ok("renew"));
-        assert_eq!(heard.recv_timeout(LONG), Ok("lost"));
-        assert_eq!(lease.with(|state| state.why_not(Instant::default())), Some(Reason::Unavailable));
+        assert_eq!(woken.recv_timeout(LONG), Ok("renew"));
+        assert_eq!(woken.recv_timeout(LONG), Ok("lost"));
+        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), Some(Reason::Unavailable));
     }
 
     #[test]
     fn a_lease_that_is_released_is_renewed_no_more_and_the_thread_ends() {
         let driver = Arc::default();
-        let (lease, heard) = lease(60_000, || ());
+        let (lease, woken) = lease(60_000, || ());
         renew(&driver, &lease);
         assert!(lease.with(|state| state.begin_release(BootClock.now())));
         drop(lease);
-        assert!(heard.recv_timeout(LONG).is_err(), "the driver lets go of it");
+        assert!(woken.recv_timeout(LONG).is_err(), "the driver lets go of it");
         wait_for_end(&driver);
     }
 
@@ -687,10 +688,10 @@ mod tests {
         let (open, gate) = channel();
         call(&driver, move || gate.recv().unwrap()); // the thread takes up the next two together
         call(&driver, || panic!("as planted"));
-        let (lease, heard) = lease(300, || ());
+        let (lease, woken) = lease(300, || ());
         renew(&driver, &lease);
         open.send(()).unwrap();
-        assert!(heard.recv_timeout(LONG).is_ok());
+        assert!(woken.recv_timeout(LONG).is_ok());
     }
 
     fn call(driver: &Arc<Driver>, work: impl FnOnce() + Send + 'static) {
@@ -698,28 +699,28 @@ mod tests {
             work();
             async {}.boxed()
         };
-        driver.run(home(), Box::new(operation)).unwrap();
+        driver.run(pool(), Box::new(operation)).unwrap();
     }
 
     #[test]
     fn a_lease_is_not_renewed_if_the_thread_cannot_be_started() {
         let driver: Arc<Driver> = Arc::default();
-        let (lease, heard) = lease(60_000, || ());
+        let (lease, woken) = lease(60_000, || ());
         driver.is_refused.store(true, Ordering::Relaxed);
         assert!(try_to_renew(&driver, &lease).is_err());
-        assert_eq!(lease.with(|state| state.why_not(Instant::default())), None, "it is valid for its TTL");
-        assert!(heard.try_recv().is_err());
+        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), None, "it is valid for its TTL");
+        assert!(woken.try_recv().is_err());
     }
 
     #[test]
     fn all_leases_are_lost_if_the_thread_cannot_be_started_again_after_a_fork() {
         let driver: Arc<Driver> = Arc::default();
-        let (lease, heard) = lease(60_000, || ());
+        let (lease, woken) = lease(60_000, || ());
         renew(&driver, &lease);
         driver.pause();
         driver.is_refused.store(true, Ordering::Relaxed);
         assert!(driver.resume().is_err());
-        assert_eq!(heard.recv_timeout(LONG), Ok("lost"));
+        assert_eq!(woken.recv_timeout(LONG), Ok("lost"));
         assert!(!lock(&driver.mailbox).is_in_use());
     }
 
@@ -740,7 +741,7 @@ mod tests {
     fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
         let mut lanes = Lanes::new(&Arc::default()).unwrap();
         let (lease, _heard) = lease(1_000_000_000, || ());
-        lanes.begin(Job { home: home(), task: Task::Renew(Renewal::new(lease)) });
+        lanes.begin(Job { pool: pool(), task: Task::Renew(Renewal::new(lease)) });
         lanes.list.iter_mut().for_each(Lane::turn);
         let now = BootClock.now();
         assert_eq!(lanes.awaited(now).1, now.after(MAX_WAIT));
@@ -749,9 +750,9 @@ mod tests {
     /// Such a session has sent something about the lock, so the release must not overtake it. Then it goes back.
     #[test]
     fn a_session_that_was_lent_wakes_the_thread_that_uses_it_later() {
-        let silent: Alarm = Arc::new(|| ());
-        let home = home();
-        let mut session = Lane::new(Arc::clone(&home), home.new_session(), true, &silent).session;
+        let silent: HostWaker = Arc::new(|| ());
+        let pool = pool();
+        let mut session = Lane::new(Arc::clone(&pool), pool.new_session(), true, &silent).session;
         let changed = Arc::new(tokio::sync::Notify::new());
         let change = Arc::clone(&changed);
         session.spawn(|_| async move { change.notified().await });
@@ -781,7 +782,7 @@ mod tests {
         for _ in 0..4 {
             all_done.recv_timeout(LONG).unwrap();
         }
-        assert!(lock(&driver.mailbox).alarm.is_some(), "it goes on when all have forked");
+        assert!(lock(&driver.mailbox).host_waker.is_some(), "it goes on when all have forked");
     }
 
     #[cfg(unix)]
@@ -795,11 +796,11 @@ mod tests {
     #[test]
     fn no_signal_is_delivered_to_the_thread() {
         let driver = Arc::default();
-        let (lease, heard) = lease(300, || assert!(is_deaf()));
+        let (lease, woken) = lease(300, || assert!(is_deaf()));
         renew(&driver, &lease);
-        assert_eq!(heard.recv_timeout(LONG), Ok("renew"));
-        assert_eq!(heard.recv_timeout(LONG), Ok("lost"));
-        assert_eq!(lease.with(|state| state.why_not(Instant::default())), Some(Reason::Unavailable));
+        assert_eq!(woken.recv_timeout(LONG), Ok("renew"));
+        assert_eq!(woken.recv_timeout(LONG), Ok("lost"));
+        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), Some(Reason::Unavailable));
         assert!(!is_deaf(), "the caller's are as before");
     }
 
@@ -810,7 +811,7 @@ mod tests {
         let (lease, _heard) = lease(600_000, || ());
         renew(&driver, &lease);
         while lock(&driver.mailbox).wakes_at < BootClock.now() {
-            thread::yield_now(); // the first alarm of all must wake it
+            thread::yield_now(); // the first wake-up of all must wake it
         }
         driver.finish(LONG);
         wait_for_end(&driver);

@@ -16,7 +16,7 @@ use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
-use crate::runtime::{Alarm, Source};
+use crate::runtime::{HostWaker, Source};
 
 type Acquired = Result<Held, Vec<Vote>>;
 
@@ -27,26 +27,26 @@ const TRIES: usize = 2;
 impl ProcessPool {
     /// Takes a lock. This thread asks for it, and if others hold the lock, the driver waits for it.
     ///
-    /// Another thread ends the `wait` of this one by what `alarm` returns. If that is `None`, a descriptor ends the
-    /// wait.
+    /// Another thread ends the `wait` of this one by what `host_waker` returns. If that is `None`, a descriptor ends
+    /// the wait.
     pub fn acquire<E>(
         self: &Arc<Self>,
         request: &Arc<Request>,
-        alarm: fn() -> Option<Alarm>,
+        host_waker: fn() -> Option<HostWaker>,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<Acquired, E> {
         let ask = {
             let request = Arc::clone(request);
             move |masters, cancel| begin(masters, request, cancel)
         };
-        let call = match self.perform(None, Duration::ZERO, alarm, ask, &mut wait) {
+        let call = match self.perform(None, Duration::ZERO, host_waker, ask, &mut wait) {
             Completion::Finished(Err(call)) => call,
             // After an interruption, only a lock that the call holds is of interest.
             ended => return ended.map(|result| result.unwrap_or(Err(Vec::new()))),
         };
         let request = Arc::clone(request);
         let go_on = |masters: Arc<Masters>, cancel| async move { call.wait(&masters, &request, cancel).await };
-        match self.delegate(driver::current(), alarm, go_on.clone(), &mut wait) {
+        match self.delegate(driver::current(), host_waker, go_on.clone(), &mut wait) {
             Some(ended) => ended,
             None => self.run(None, Duration::ZERO, go_on, wait),
         }
@@ -58,7 +58,7 @@ impl ProcessPool {
         self: &Arc<Self>,
         key: Option<&[u8]>,
         answer_timeout: Duration,
-        alarm: fn() -> Option<Alarm>,
+        host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
@@ -67,7 +67,7 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         if !self.has_room()
-            && let Some(ended) = self.delegate(driver::current(), alarm, operation.clone(), &mut wait)
+            && let Some(ended) = self.delegate(driver::current(), host_waker, operation.clone(), &mut wait)
         {
             return ended;
         }
@@ -78,7 +78,7 @@ impl ProcessPool {
     pub(super) fn delegate<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        alarm: fn() -> Option<Alarm>,
+        host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Option<Completion<T, E>>
@@ -87,13 +87,13 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         let mut tries = iter::repeat_n(operation, TRIES);
-        tries.find_map(|operation| self.delegate_once(driver, alarm, operation, &mut wait))
+        tries.find_map(|operation| self.delegate_once(driver, host_waker, operation, &mut wait))
     }
 
     fn delegate_once<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        alarm: fn() -> Option<Alarm>,
+        host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Send + 'static,
         wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Option<Completion<T, E>>
@@ -114,7 +114,7 @@ impl ProcessPool {
             }
         };
         let mut wake_session = self.wake_session();
-        wake_session.handle().let_others_wake(alarm());
+        wake_session.handle().enable_remote_wake(host_waker());
         match blocking::run(&mut wake_session, self.pid, await_result, wait) {
             Completion::Finished(result) => result.ok().map(Completion::Finished),
             Completion::Interrupted(Ok(value), why) => Some(Completion::Interrupted(value, why)),
@@ -142,7 +142,7 @@ mod tests {
             assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "as planted");
         };
         let wait = |sources: &[Arc<Source>], timeout| blocking::poll(sources, timeout).map(drop);
-        let ended = Pool::default().here().delegate(&Arc::default(), blocking::alarm, operation, wait);
+        let ended = Pool::default().current().delegate(&Arc::default(), blocking::host_waker, operation, wait);
         assert!(matches!(ended, Some(Completion::Finished(()))));
     }
 }

@@ -4,18 +4,18 @@ pub mod blocking;
 pub mod driver;
 mod lanes;
 pub(crate) mod per_process;
-pub mod pool;
 #[cfg(unix)]
-pub mod queue;
+pub mod poller;
 #[cfg(any(windows, test))]
-pub mod queue_thread;
+pub mod poller_thread;
+pub mod pool;
 mod resolve;
 #[cfg(all(test, feature = "schedules"))]
 mod schedules;
 pub mod shared;
 
 #[cfg(windows)]
-pub use queue_thread as queue;
+pub use poller_thread as poller;
 
 use std::io;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use rand::rngs::SysRng;
 use crate::address::{Address, Keepalive};
 use crate::clock::{self, BootClock, Clock, Instant};
 use crate::net::socket::{self, Unreached};
-use crate::runtime::{self, Alarm, Effects, Handle, Stream};
+use crate::runtime::{self, Effects, Handle, HostWaker, Stream};
 
 /// The real world: the machine's clock, its random numbers and its sockets. Clones share what they know about
 /// addresses.
@@ -58,10 +58,10 @@ impl Effects for System {
         clock::since_epoch()
     }
 
-    fn alarm(&self, handle: &Handle) -> io::Result<Alarm> {
-        let (bell, rung) = runtime::bell(handle)?;
-        handle.spawn(rung.listen());
-        Ok(Arc::new(move || bell.ring()))
+    fn host_waker(&self, handle: &Handle) -> io::Result<HostWaker> {
+        let (socket_waker, receiver) = runtime::socket_waker(handle)?;
+        handle.spawn(receiver.listen());
+        Ok(Arc::new(move || socket_waker.wake()))
     }
 
     fn connect(

@@ -33,7 +33,7 @@ impl<T> PerProcess<T> {
     }
 
     /// The value of this process. The first call makes it.
-    pub(crate) fn here(&self) -> &T
+    pub(crate) fn current(&self) -> &T
     where
         T: Default,
     {

@@ -8,7 +8,7 @@ use tokio::sync::SetOnce;
 
 use crate::clock::{Clock, Instant};
 use crate::engine::contention::ContentionTracker;
-use crate::engine::owed::{Background, Owed};
+use crate::engine::repair_queue::{Background, RepairQueue};
 use crate::engine::request::Cancel;
 use crate::engine::{Masters, Session};
 use crate::host::System;
@@ -54,13 +54,13 @@ pub struct ProcessPool {
     event_log: Arc<EventLog>,
     masters: Vec<(Arc<Endpoint>, Arc<Health>)>,
     contention: Arc<ContentionTracker>,
-    owed: Arc<Owed>,
+    repair_queue: Arc<RepairQueue>,
     system: System,
     sessions: Mutex<Sessions>,
     /// Set when idle connections are no longer kept.
     closed: Arc<SetOnce<()>>,
     /// Each thread at work holds a clone.
-    at_work: Arc<()>,
+    workers: Arc<()>,
     /// Signals that a session is back that was lent while it waited for answers.
     back: Condvar,
     child: OnceLock<Arc<ProcessPool>>,
@@ -71,7 +71,7 @@ struct Sessions {
     idle: Vec<Session>,
     /// The locks about which sessions at work still waited for answers when they were lent. Each entry has the key, and
     /// the thread that works on the session.
-    owed: Vec<(Vec<u8>, ThreadId)>,
+    awaited: Vec<(Vec<u8>, ThreadId)>,
 }
 
 /// A pool without masters, for leases that only the clients' own methods can extend.
@@ -92,15 +92,15 @@ impl Pool {
 
     /// Whether the pool is for these masters, with the same settings.
     #[must_use]
-    pub fn is_of(&self, endpoints: &[Arc<Endpoint>], guards: &Guards) -> bool {
-        self.guards.are_as(guards)
+    pub fn matches(&self, endpoints: &[Arc<Endpoint>], guards: &Guards) -> bool {
+        self.guards.matches(guards)
             && self.endpoints.len() == endpoints.len()
             && self.endpoints.iter().zip(endpoints).all(|(mine, other)| mine.is_same(other))
     }
 
     /// Returns the sessions of the current process. The process can only change when the caller's own code forks.
     #[must_use]
-    pub fn here(&self) -> &Arc<ProcessPool> {
+    pub fn current(&self) -> &Arc<ProcessPool> {
         let pid = getpid();
         let mut link = &self.first;
         while link.pid != pid {
@@ -145,8 +145,8 @@ impl Idle for Vec<Session> {
 /// four sessions on, the one that has waited longest is used all the same. If one of its locks is released
 /// meanwhile, that master gets the release after its answer.
 pub fn choose(idle: &mut impl Idle, key: Option<&[u8]>) -> Option<usize> {
-    let owing = key.and_then(|key| (0..idle.count()).find(|&index| idle.awaits(index, Some(key))));
-    owing
+    let awaiting = key.and_then(|key| (0..idle.count()).find(|&index| idle.awaits(index, Some(key))));
+    awaiting
         .or_else(|| (0..idle.count()).rev().find(|&index| is_free(idle, index)))
         .or_else(|| (idle.count() >= MAX_RESERVED_SESSIONS).then_some(0))
 }
@@ -170,8 +170,8 @@ impl Sessions {
     ///
     /// This thread does not count, since it would wait for itself. It may work on such a session in another greenlet,
     /// or below a signal handler.
-    fn owes(&self, key: &[u8]) -> bool {
-        self.owed.iter().any(|(one, worker)| one == key && *worker != thread::current().id())
+    fn awaits(&self, key: &[u8]) -> bool {
+        self.awaited.iter().any(|(one, worker)| one == key && *worker != thread::current().id())
     }
 
     /// Takes out the session that was used longest ago, if that was too long ago or if there are too many sessions. A
@@ -185,36 +185,36 @@ impl Sessions {
 
 /// Marks a lock about which a session at work still waits for answers.
 struct PendingAnswers<'a> {
-    home: &'a ProcessPool,
+    pool: &'a ProcessPool,
     key: &'a [u8],
 }
 
 impl Drop for PendingAnswers<'_> {
     fn drop(&mut self) {
-        if !self.home.is_here() {
+        if !self.pool.is_current() {
             return; // in a forked child, the mutex may stay locked
         }
-        let mut sessions = lock(&self.home.sessions);
-        let here = thread::current().id();
-        if let Some(index) = sessions.owed.iter().position(|(key, worker)| key == self.key && *worker == here) {
-            sessions.owed.swap_remove(index);
+        let mut sessions = lock(&self.pool.sessions);
+        let current = thread::current().id();
+        if let Some(index) = sessions.awaited.iter().position(|(key, worker)| key == self.key && *worker == current) {
+            sessions.awaited.swap_remove(index);
         }
         drop(sessions);
-        self.home.back.notify_all();
+        self.pool.back.notify_all();
     }
 }
 
-/// Refers to the sessions without keeping them alive, since [`Owed`] belongs to them.
-struct Home(Weak<ProcessPool>);
+/// Refers to the sessions without keeping them alive, since [`RepairQueue`] belongs to them.
+struct WeakPool(Weak<ProcessPool>);
 
-impl Background for Home {
-    fn settle(&self) -> bool {
-        self.0.upgrade().is_some_and(|home| driver::settle(home).is_ok())
+impl Background for WeakPool {
+    fn run_repairs(&self) -> bool {
+        self.0.upgrade().is_some_and(|pool| driver::run_repairs(pool).is_ok())
     }
 
     fn drain(&self) {
-        if let Some(home) = self.0.upgrade() {
-            let idle = &mut lock(&home.sessions).idle;
+        if let Some(pool) = self.0.upgrade() {
+            let idle = &mut lock(&pool.sessions).idle;
             (0..idle.count()).for_each(|index| idle.drain_session(index));
         }
     }
@@ -228,20 +228,20 @@ impl ProcessPool {
         };
         let masters = endpoints.iter().map(|endpoint| (Arc::clone(endpoint), health(endpoint))).collect();
         let (contention, system, sessions) = (Arc::default(), System::default(), Mutex::default());
-        let at_work = Arc::default();
+        let workers = Arc::default();
         let (back, child) = (Condvar::new(), OnceLock::new());
         Arc::new_cyclic(|me: &Weak<Self>| {
-            let owed = Arc::new(Owed::new(Box::new(Home(Weak::clone(me)))));
+            let repair_queue = Arc::new(RepairQueue::new(Box::new(WeakPool(Weak::clone(me)))));
             Self {
                 pid: getpid(),
                 event_log,
                 masters,
                 contention,
-                owed,
+                repair_queue,
                 system,
                 sessions,
                 closed: Arc::default(),
-                at_work,
+                workers,
                 back,
                 child,
             }
@@ -250,7 +250,7 @@ impl ProcessPool {
 
     /// Whether this is the process of these sessions, and not a child that was forked meanwhile.
     #[must_use]
-    pub fn is_here(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         getpid() == self.pid
     }
 
@@ -258,7 +258,7 @@ impl ProcessPool {
     pub(super) fn has_room(&self) -> bool {
         let needs = |sessions: usize| (sessions * self.masters.len()) as u64;
         let allowed = || os::max_descriptors() / DESCRIPTORS_SHARE;
-        !lock(&self.sessions).idle.is_empty() || needs(Arc::strong_count(&self.at_work)) <= allowed()
+        !lock(&self.sessions).idle.is_empty() || needs(Arc::strong_count(&self.workers)) <= allowed()
     }
 
     /// Runs an operation with [`blocking::run`].
@@ -279,7 +279,7 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let _at_work = Arc::clone(&self.at_work);
+        let _worker = Arc::clone(&self.workers);
         let (session, pending) = self.take(key, answer_timeout);
         let mut session = session.unwrap_or_else(|| self.new_session());
         let ended = blocking::run(&mut session, self.pid, operation, wait);
@@ -298,8 +298,8 @@ impl ProcessPool {
         if let Ok(sessions) = self.sessions.try_lock() {
             self.trim(sessions, self.system.now());
         } else {
-            let home = Arc::clone(self);
-            let trim = async move { home.trim(lock(&home.sessions), home.system.now()) };
+            let pool = Arc::clone(self);
+            let trim = async move { pool.trim(lock(&pool.sessions), pool.system.now()) };
             _ = driver::current().run(self.clone(), Box::new(|_| Box::pin(trim)));
         }
         driver::current().wake();
@@ -347,14 +347,14 @@ impl ProcessPool {
         answer_timeout: Duration,
     ) -> (Option<Session>, Option<PendingAnswers<'a>>) {
         let mut sessions = lock(&self.sessions);
-        if let Some(key) = key.filter(|key| sessions.owes(key)) {
-            let waited = self.back.wait_timeout_while(sessions, answer_timeout, |sessions| sessions.owes(key));
+        if let Some(key) = key.filter(|key| sessions.awaits(key)) {
+            let waited = self.back.wait_timeout_while(sessions, answer_timeout, |sessions| sessions.awaits(key));
             sessions = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         let Some(index) = choose(&mut sessions.idle, key) else { return (None, None) };
         let mut session = sessions.idle.remove(index);
-        let pending = key.filter(|key| session.awaits(Some(key))).map(|key| PendingAnswers { home: self, key });
-        sessions.owed.extend(pending.iter().map(|pending| (pending.key.to_vec(), thread::current().id())));
+        let pending = key.filter(|key| session.awaits(Some(key))).map(|key| PendingAnswers { pool: self, key });
+        sessions.awaited.extend(pending.iter().map(|pending| (pending.key.to_vec(), thread::current().id())));
         drop(sessions);
         if session.parked_at().is_some_and(|at| self.system.now().since(at) < DRAIN_BYPASS) {
             session.unpark();
@@ -369,26 +369,26 @@ impl ProcessPool {
         Session::new(&[], Arc::default(), Arc::default(), Arc::new(self.system.clone()))
     }
 
-    /// Makes a session for an event loop, which settles its own debts. It wakes the loop when this pool is closed.
+    /// Makes a session for an event loop, which runs its own repairs. It wakes the loop when this pool is closed.
     #[must_use]
     pub fn loop_session(&self) -> Session {
         let (session, closed) = (self.session(Arc::default()), Arc::clone(&self.closed));
         session.spawn(|masters| async move {
-            masters.handle().let_others_wake(None);
+            masters.handle().enable_remote_wake(None);
             closed.wait().await;
         });
         session
     }
 
-    fn session(&self, owed: Arc<Owed>) -> Session {
-        Session::new(&self.masters, Arc::clone(&self.contention), owed, Arc::new(self.system.clone()))
+    fn session(&self, repair_queue: Arc<RepairQueue>) -> Session {
+        Session::new(&self.masters, Arc::clone(&self.contention), repair_queue, Arc::new(self.system.clone()))
     }
 
     /// Makes the sessions of a forked child. This closes those that came with the fork, without sending a byte to the
     /// servers, since the parent goes on using the connections.
     fn inherit(&self, endpoints: &[Arc<Endpoint>], guards: &Arc<Guards>) -> Arc<Self> {
         // A thread that does not exist in the child may have locked either of them.
-        if let (Ok(mut sessions), true) = (self.sessions.try_lock(), self.owed.is_free()) {
+        if let (Ok(mut sessions), true) = (self.sessions.try_lock(), self.repair_queue.is_free()) {
             sessions.idle.clear();
         }
         let child = Self::new(endpoints, guards);
@@ -401,10 +401,10 @@ impl ProcessPool {
 
 impl SessionSource for ProcessPool {
     fn new_session(&self) -> Session {
-        self.session(Arc::clone(&self.owed))
+        self.session(Arc::clone(&self.repair_queue))
     }
 
-    fn lend_owing(&self, key: &[u8]) -> Option<Session> {
+    fn lend_awaiting(&self, key: &[u8]) -> Option<Session> {
         let mut sessions = lock(&self.sessions);
         let index = sessions.idle.iter().position(|session| session.awaits(Some(key)))?;
         let mut session = sessions.idle.remove(index);
@@ -436,37 +436,37 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(3600);
 
-    fn owing(key: &[u8], worker: ThreadId) -> Arc<ProcessPool> {
-        let home = ProcessPool::new(&[], &Arc::default());
-        lock(&home.sessions).owed.push((key.to_vec(), worker));
-        home
+    fn awaiting(key: &[u8], worker: ThreadId) -> Arc<ProcessPool> {
+        let pool = ProcessPool::new(&[], &Arc::default());
+        lock(&pool.sessions).awaited.push((key.to_vec(), worker));
+        pool
     }
 
     #[test]
     fn a_session_at_work_in_another_thread_is_waited_for_until_it_is_back() {
-        let home = owing(b"key", thread::current().id());
+        let pool = awaiting(b"key", thread::current().id());
         thread::scope(|scope| {
-            let taker = scope.spawn(|| home.take(Some(b"key"), LONG).0.is_none());
+            let taker = scope.spawn(|| pool.take(Some(b"key"), LONG).0.is_none());
             assert!(!taker.is_finished());
-            drop(PendingAnswers { home: &home, key: b"key" });
+            drop(PendingAnswers { pool: &pool, key: b"key" });
             assert!(taker.join().unwrap());
         });
-        assert_eq!(lock(&home.sessions).owed, []);
+        assert_eq!(lock(&pool.sessions).awaited, []);
     }
 
     #[test]
     fn a_thread_does_not_wait_for_a_session_that_it_works_on_itself() {
-        let home = owing(b"key", thread::current().id());
-        assert!(home.take(Some(b"key"), LONG).0.is_none());
+        let pool = awaiting(b"key", thread::current().id());
+        assert!(pool.take(Some(b"key"), LONG).0.is_none());
     }
 
     #[test]
     fn a_session_that_no_caller_has_used_for_long_is_closed() {
-        let home = ProcessPool::new(&[], &Arc::default());
-        let (one, other) = (home.new_session(), home.new_session());
-        Arc::clone(&home).take_back(one);
-        Arc::clone(&home).take_back(other);
-        let mut sessions = lock(&home.sessions);
+        let pool = ProcessPool::new(&[], &Arc::default());
+        let (one, other) = (pool.new_session(), pool.new_session());
+        Arc::clone(&pool).take_back(one);
+        Arc::clone(&pool).take_back(other);
+        let mut sessions = lock(&pool.sessions);
         let parked_at = sessions.idle[0].parked_at().unwrap();
         assert!(sessions.take_old(parked_at.after(IDLE_TIMEOUT)).is_none());
         let old = sessions.take_old(parked_at.after(IDLE_TIMEOUT + Duration::from_nanos(1))).unwrap();
@@ -476,18 +476,18 @@ mod tests {
 
     #[test]
     fn of_too_many_sessions_those_that_were_used_first_are_closed() {
-        let home = ProcessPool::new(&[], &Arc::default());
-        let sessions: Vec<_> = (0..MAX_IDLE_SESSIONS + 3).map(|_| home.new_session()).collect();
-        lock(&home.sessions).idle.extend(sessions);
-        Arc::clone(&home).take_back(home.new_session());
-        assert_eq!(lock(&home.sessions).idle.len(), MAX_IDLE_SESSIONS);
-        assert!(lock(&home.sessions).idle.last().unwrap().parked_at().is_some(), "the one that came last");
+        let pool = ProcessPool::new(&[], &Arc::default());
+        let sessions: Vec<_> = (0..MAX_IDLE_SESSIONS + 3).map(|_| pool.new_session()).collect();
+        lock(&pool.sessions).idle.extend(sessions);
+        Arc::clone(&pool).take_back(pool.new_session());
+        assert_eq!(lock(&pool.sessions).idle.len(), MAX_IDLE_SESSIONS);
+        assert!(lock(&pool.sessions).idle.last().unwrap().parked_at().is_some(), "the one that came last");
     }
 
     #[test]
     fn a_caller_with_a_zero_timeout_does_not_wait_for_a_session() {
         let other = thread::spawn(|| thread::current().id()).join().unwrap();
-        let home = owing(b"key", other);
-        assert!(home.take(Some(b"key"), Duration::ZERO).0.is_none());
+        let pool = awaiting(b"key", other);
+        assert!(pool.take(Some(b"key"), Duration::ZERO).0.is_none());
     }
 }

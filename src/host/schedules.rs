@@ -10,11 +10,11 @@ use tokio::sync::oneshot;
 
 use crate::engine::Masters;
 use crate::engine::request::Cancel;
-use crate::host::blocking::{self, Completion, alarm, poll};
+use crate::host::blocking::{self, Completion, host_waker, poll};
 use crate::host::driver::Driver;
 use crate::host::pool::{Pool, ProcessPool};
 use crate::os::getpid;
-use crate::runtime::{Alarm, Source};
+use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::thread;
 
@@ -39,8 +39,8 @@ fn explore(work: impl Fn() + Send + Sync + 'static) {
     }
 }
 
-fn home() -> Arc<ProcessPool> {
-    Arc::clone(Pool::default().here())
+fn pool() -> Arc<ProcessPool> {
+    Arc::clone(Pool::default().current())
 }
 
 fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Errno> {
@@ -48,17 +48,17 @@ fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Er
 }
 
 /// Has the driver run an operation, and parks this thread meanwhile.
-fn call(driver: &Arc<Driver>, home: &Arc<ProcessPool>, number: u32) {
+fn call(driver: &Arc<Driver>, pool: &Arc<ProcessPool>, number: u32) {
     let operation = move |_: Arc<Masters>, _: Cancel| async move { number };
-    let ended = home.delegate(driver, alarm, operation, wait);
+    let ended = pool.delegate(driver, host_waker, operation, wait);
     assert!(matches!(ended, Some(Completion::Finished(result)) if result == number));
 }
 
-/// Waits in this thread until another thread has sent a value. That thread calls `alarm`.
-fn receive(alarm: Option<Alarm>, wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), rustix::io::Errno>) {
+/// Waits in this thread until another thread has sent a value. That thread calls `host_waker`.
+fn receive(host_waker: Option<HostWaker>, wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), rustix::io::Errno>) {
     let (send, receiver) = oneshot::channel();
-    let mut session = home().wake_session();
-    session.handle().let_others_wake(alarm);
+    let mut session = pool().wake_session();
+    session.handle().enable_remote_wake(host_waker);
     let other = thread::spawn(move || send.send(()));
     let ended = blocking::run(&mut session, getpid(), |_, _| receiver, wait);
     assert!(matches!(ended, Completion::Finished(Ok(()))));
@@ -67,7 +67,7 @@ fn receive(alarm: Option<Alarm>, wait: impl FnMut(&[Arc<Source>], Duration) -> R
 
 #[test]
 fn a_parked_thread_is_woken() {
-    explore(|| receive(alarm(), wait));
+    explore(|| receive(host_waker(), wait));
 }
 
 /// The thread notes that it waits only when it is about to do so. A wake-up that comes before that is lost.
@@ -76,7 +76,7 @@ fn a_parked_thread_is_woken() {
 fn a_lost_wake_up_is_found() {
     explore(|| {
         let waits = Arc::new(AtomicBool::new(false));
-        let (is_waiting, wake) = (Arc::clone(&waits), alarm().unwrap());
+        let (is_waiting, wake) = (Arc::clone(&waits), host_waker().unwrap());
         let careless = move || {
             if is_waiting.load(Ordering::SeqCst) {
                 wake();
@@ -92,10 +92,10 @@ fn a_lost_wake_up_is_found() {
 #[test]
 fn each_caller_gets_its_result_from_the_driver() {
     explore(|| {
-        let (driver, home) = (Arc::default(), home());
+        let (driver, pool) = (Arc::default(), pool());
         let work = |number| {
-            let (driver, home) = (Arc::clone(&driver), Arc::clone(&home));
-            thread::spawn(move || call(&driver, &home, number))
+            let (driver, pool) = (Arc::clone(&driver), Arc::clone(&pool));
+            thread::spawn(move || call(&driver, &pool, number))
         };
         let callers: Vec<_> = (0..3).map(work).collect();
         for caller in callers {
@@ -108,7 +108,7 @@ fn each_caller_gets_its_result_from_the_driver() {
 #[test]
 fn the_driver_ends_and_starts_again_while_threads_fork_and_call() {
     explore(|| {
-        let (driver, home) = (Arc::<Driver>::default(), home());
+        let (driver, pool) = (Arc::<Driver>::default(), pool());
         let fork = || {
             let driver = Arc::clone(&driver);
             thread::spawn(move || {
@@ -117,12 +117,12 @@ fn the_driver_ends_and_starts_again_while_threads_fork_and_call() {
             })
         };
         let forks = [fork(), fork()];
-        call(&driver, &home, 1);
+        call(&driver, &pool, 1);
         driver.finish(LONG);
         for fork in forks {
             fork.join().unwrap();
         }
-        call(&driver, &home, 2);
+        call(&driver, &pool, 2);
         driver.finish(LONG);
     });
 }
@@ -130,15 +130,15 @@ fn the_driver_ends_and_starts_again_while_threads_fork_and_call() {
 #[test]
 fn the_driver_starts_again_for_a_call_during_a_fork() {
     explore(|| {
-        let (driver, home) = (Arc::<Driver>::default(), home());
-        call(&driver, &home, 1);
+        let (driver, pool) = (Arc::<Driver>::default(), pool());
+        call(&driver, &pool, 1);
         driver.finish(LONG);
         let forking = Arc::clone(&driver);
         let fork = thread::spawn(move || {
             forking.pause();
             forking.resume().unwrap();
         });
-        call(&driver, &home, 2);
+        call(&driver, &pool, 2);
         driver.finish(LONG);
         fork.join().unwrap();
     });

@@ -23,7 +23,7 @@ struct OpenPool(Arc<Pool>);
 
 impl Drop for OpenPool {
     fn drop(&mut self) {
-        self.0.here().close();
+        self.0.current().close();
     }
 }
 
@@ -34,7 +34,7 @@ struct Cache(Mutex<Vec<Arc<OpenPool>>>);
 impl Cache {
     fn get(&self, endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Arc<OpenPool> {
         let mut list = lock(&self.0);
-        let known = list.extract_if(.., |open| open.0.is_of(&endpoints, &guards)).next();
+        let known = list.extract_if(.., |open| open.0.matches(&endpoints, &guards)).next();
         let open = known.unwrap_or_else(|| Arc::new(OpenPool(Arc::new(Pool::new(endpoints, guards)))));
         list.insert(0, Arc::clone(&open));
         open
@@ -69,7 +69,7 @@ impl SharedPool {
         if endpoints.iter().any(|endpoint| endpoint.credentials.is_some()) {
             return Self::alone(endpoints, guards);
         }
-        Self::new(CACHE.here().get(endpoints, guards))
+        Self::new(CACHE.current().get(endpoints, guards))
     }
 
     /// Makes a pool that no other manager uses.
@@ -85,7 +85,7 @@ impl SharedPool {
     /// Closes the pool, unless another manager uses it. A closed pool still works, but keeps no idle connection.
     pub fn close(&self) {
         self.leave();
-        CACHE.here().evict(|pool| Arc::ptr_eq(pool, &self.pool));
+        CACHE.current().evict(|pool| Arc::ptr_eq(pool, &self.pool));
     }
 
     fn leave(&self) {
@@ -105,13 +105,13 @@ impl Deref for SharedPool {
 impl Drop for SharedPool {
     fn drop(&mut self) {
         self.leave();
-        CACHE.here().trim(MAX_UNUSED);
+        CACHE.current().trim(MAX_UNUSED);
     }
 }
 
 /// Closes all pools that no manager uses. Otherwise a forked child would keep their connections open.
 pub fn close_all_unused() {
-    CACHE.here().trim(0);
+    CACHE.current().trim(0);
 }
 
 /// Drops the pools of the parent process, in a child that was just forked. Its managers keep the pools that they use.
@@ -122,7 +122,7 @@ pub fn forget_parents() {
 
 /// Has managers that are made from now on share nothing with the present ones.
 pub fn forget_all() {
-    let all = std::mem::take(&mut *lock(&CACHE.here().0));
+    let all = std::mem::take(&mut *lock(&CACHE.current().0));
     drop(all); // this closes connections, and may call Python
 }
 
@@ -168,7 +168,7 @@ mod tests {
         let used = take(&cache, endpoint(9));
         let unused = [1, 2, 3, 1].map(|port| Arc::clone(&take(&cache, endpoint(port)).0));
         cache.trim(2);
-        assert_eq!(unused.map(|pool| pool.here().is_closed()), [false, true, false, false]);
-        assert!(!used.0.here().is_closed());
+        assert_eq!(unused.map(|pool| pool.current().is_closed()), [false, true, false, false]);
+        assert!(!used.0.current().is_closed());
     }
 }

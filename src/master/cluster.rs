@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::ServerError;
 
 use crate::master::node::Node;
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 
 /// How many nodes are remembered: a server could invent any number of redirections. The cluster specification
 /// recommends no more nodes.
@@ -39,14 +39,14 @@ impl Routes {
         Arc::clone(node)
     }
 
-    /// Whether a node has not answered a claim yet: the one with this key, or any.
+    /// Whether a node has not answered a lock yet: the one with this key, or any.
     pub(super) fn awaits(&self, key: Option<&[u8]>) -> bool {
         self.nodes.iter().any(|node| node.awaits(key))
     }
 
-    /// How many commands that take this claim have no answer yet, in all nodes.
-    pub(super) fn unanswered(&self, claim: &Claim) -> usize {
-        self.nodes.iter().map(|node| node.unanswered(claim)).sum()
+    /// How many commands that take this lock have no answer yet, in all nodes.
+    pub(super) fn unanswered(&self, lock_state: &LockState) -> usize {
+        self.nodes.iter().map(|node| node.unanswered(lock_state)).sum()
     }
 
     /// How long the quickest node usually takes to answer.

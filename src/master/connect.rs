@@ -8,7 +8,7 @@ use futures_util::future::join4;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, Value, cmd};
 
-use crate::error::{Error, PASSING};
+use crate::error::{Error, TRANSIENT};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -19,7 +19,7 @@ use crate::net::tls;
 use crate::runtime::{Handle, Stream};
 use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, unexpected};
 
-/// How many commands can be queued on one connection. There must be room for the releases of all claims when it is
+/// How many commands can be queued on one connection. There must be room for the releases of all locks when it is
 /// given up.
 const MAX_QUEUED: usize = 1 << 20;
 
@@ -36,7 +36,7 @@ enum Handshake {
 }
 
 /// Why a login has failed.
-enum Refusal {
+enum LoginError {
     /// No other handshake would succeed.
     Final(Error),
     /// The server does not speak RESP3. Servers have several errors for that.
@@ -56,9 +56,9 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
         let stream = open(endpoint, handle).await.map_err(|error| setup_error(&error))?;
         match connect_over(stream, handshake, endpoint, handle, health).await {
             Ok(connection) => return Ok(connection),
-            Err(Refusal::Final(error)) => return Err(error),
-            Err(Refusal::Resp3) => handshake = Handshake::Resp2,
-            Err(Refusal::HungUp(error)) => {
+            Err(LoginError::Final(error)) => return Err(error),
+            Err(LoginError::Resp3) => handshake = Handshake::Resp2,
+            Err(LoginError::HungUp(error)) => {
                 let is_again = hung_up.is_some();
                 let first = hung_up.get_or_insert(error);
                 if is_again && health.guards().are_on() {
@@ -86,13 +86,13 @@ async fn connect_over(
     endpoint: &Endpoint,
     handle: &Handle,
     health: &Health,
-) -> Result<Connection, Refusal> {
+) -> Result<Connection, LoginError> {
     let protocol = if handshake == Handshake::Resp3 { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
     let connection = log_in_over(stream, endpoint, handle, protocol).await.map_err(|error| match error.code() {
-        None if error.is_io_error() => Refusal::HungUp(setup_error(&error)),
-        Some(code) if handshake == Handshake::Resp3 && !is_final(code, error.detail()) => Refusal::Resp3,
-        _ if error.kind() == ErrorKind::RESP3NotSupported => Refusal::Resp3,
-        _ => Refusal::Final(setup_error(&error)),
+        None if error.is_io_error() => LoginError::HungUp(setup_error(&error)),
+        Some(code) if handshake == Handshake::Resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
+        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
+        _ => LoginError::Final(setup_error(&error)),
     })?;
     let greeted = match handshake {
         Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await,
@@ -101,9 +101,9 @@ async fn connect_over(
     match greeted {
         Ok(()) => Ok(connection),
         Err(Error::Closed) => {
-            Err(Refusal::HungUp(Error::connect(&"the server closed the connection during the login")))
+            Err(LoginError::HungUp(Error::connect(&"the server closed the connection during the login")))
         }
-        Err(error) => Err(Refusal::Final(error)),
+        Err(error) => Err(LoginError::Final(error)),
     }
 }
 
@@ -278,14 +278,14 @@ pub(super) fn setup_error(error: &RedisError) -> Error {
 fn is_final(code: &str, details: Option<&str>) -> bool {
     match code {
         "NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" => true,
-        code if PASSING.contains(&code) => true,
+        code if TRANSIENT.contains(&code) => true,
         _ => details.is_some_and(|details| details.starts_with("max number of clients")),
     }
 }
 
 fn refused(error: &RedisError) -> Error {
     match (error.code(), error.kind()) {
-        (Some(code), _) if PASSING.contains(&code) => Error::from(error.clone()),
+        (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
         (None, ErrorKind::Parse) => Error::connect(&"not a Redis server: its answer is not RESP"),
         _ => Error::Setup(format!("refused the login: {}", crate::error::server_text(error)).into()),
     }

@@ -20,8 +20,8 @@ use crate::master::invalidations::{Invalidations, KeyInvalidated};
 use crate::net::bounded::Outstanding;
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::{Claim, MasterEvent};
 use crate::wire::fence::Form;
+use crate::wire::lock_state::{LockState, MasterEvent};
 use crate::wire::script::{self, BadReply, CompareAndDelete, Reply};
 
 /// After this time without an answer, a NAT on the way may have forgotten the connection.
@@ -105,18 +105,18 @@ enum Tracking {
     Refused,
 }
 
-/// The claim that a command takes, and the master to which it is sent.
+/// The lock that a command takes, and the master to which it is sent.
 #[derive(Debug, Clone)]
-pub struct SentClaim {
-    /// The claim.
-    pub claim: Arc<Claim>,
+pub struct SentLock {
+    /// The lock.
+    pub lock_state: Arc<LockState>,
     /// The index of the master.
     pub master: usize,
 }
 
-/// A command that takes a claim and has no answer yet.
+/// A command that takes a lock and has no answer yet.
 struct Pending {
-    sent_claim: SentClaim,
+    sent_lock: SentLock,
     /// The release was sent after it, on the same connection.
     is_released: bool,
 }
@@ -129,10 +129,10 @@ struct LastReply {
 }
 
 impl LastReply {
-    /// Notes an answer that was read `elapsed` after the command was sent, and for `driven` of that time the executor
+    /// Records an answer that was read `elapsed` after the command was sent, and for `driven` of that time the executor
     /// was driven. It may have arrived long before it was read, so it took something between the two. Then the
     /// connection counts as idle since it arrived.
-    fn note(&mut self, sent: Instant, driven: Duration, elapsed: Duration) {
+    fn record(&mut self, sent: Instant, driven: Duration, elapsed: Duration) {
         self.at = self.at.max(sent.after(driven));
         self.usual = match self.usual {
             Duration::ZERO => driven,
@@ -151,7 +151,7 @@ enum State {
     /// This client has closed it, since an answer was late or wrong.
     Aborted,
     /// This client has closed it, since a NAT has forgotten it.
-    Forgotten,
+    Stale,
 }
 
 /// Whether a connection is open, and what closes it.
@@ -271,7 +271,7 @@ impl Connection {
 
     /// Gives the connection up because a NAT has forgotten it, or because its server was replaced.
     pub fn forget(&self) {
-        self.0.life.enter(State::Forgotten);
+        self.0.life.enter(State::Stale);
         self.abort();
     }
 
@@ -306,10 +306,10 @@ impl Connection {
     /// Sends `command` and waits for its answer. If the master does not answer in time, the connection is given up: a
     /// late answer is useless, and commands must not pile up there and be carried out minutes later.
     ///
-    /// `sent_claim` is the claim that the command takes. If the connection is given up before the answer, the release
-    /// of the claim is sent first.
-    pub async fn call(&self, command: &Cmd, sent_claim: Option<SentClaim>) -> Result<Value, Error> {
-        self.call_and(command, sent_claim, |reply| reply).await
+    /// `sent_lock` is the lock that the command takes. If the connection is given up before the answer, the release
+    /// of the lock is sent first.
+    pub async fn call(&self, command: &Cmd, sent_lock: Option<SentLock>) -> Result<Value, Error> {
+        self.call_and(command, sent_lock, |reply| reply).await
     }
 
     /// The same for a command whose answer `read` understands. A reply of the wrong type belongs to another command.
@@ -317,7 +317,7 @@ impl Connection {
     pub async fn ask<T>(
         &self,
         command: &Cmd,
-        sent_claim: Option<SentClaim>,
+        sent_lock: Option<SentLock>,
         read: impl FnOnce(Value) -> Result<T, Error>,
     ) -> Result<Reply<T>, Error> {
         let read = |reply| {
@@ -327,22 +327,22 @@ impl Connection {
             }
             reply
         };
-        self.call_and(command, sent_claim, read).await
+        self.call_and(command, sent_lock, read).await
     }
 
-    /// Sends `command` and passes its reply to `read`, while the claim still counts as unanswered. So if `read` gives
-    /// up the connection, the release of the claim follows it.
+    /// Sends `command` and passes its reply to `read`, while the lock still counts as unanswered. So if `read` gives
+    /// up the connection, the release of the lock follows it.
     async fn call_and<T>(
         &self,
         command: &Cmd,
-        sent_claim: Option<SentClaim>,
+        sent_lock: Option<SentLock>,
         read: impl FnOnce(Value) -> T,
     ) -> Result<T, Error> {
-        if let Some(error) = self.0.life.why_aborted() {
+        if let Some(error) = self.0.life.abort_reason() {
             // The driver would still send the command before it closes the connection, but no release could follow.
             return Err(error);
         }
-        let _unanswered = match sent_claim.map(|sent_claim| Unanswered::new(self, sent_claim)) {
+        let _unanswered = match sent_lock.map(|sent_lock| Unanswered::new(self, sent_lock)) {
             Some(None) => return Err(Error::NotSent),
             // A delegate keeps the order itself, so no release has to find this connection.
             unanswered => unanswered.flatten().filter(|_| matches!(self.0.transport, Transport::Socket(_))),
@@ -361,10 +361,10 @@ impl Connection {
             Either::Left((Ok(value), _)) => {
                 let absent = self.0.handle.unattended().saturating_sub(absent);
                 let elapsed = self.0.handle.now().since(sent);
-                lock(&self.0.last_reply).note(sent, elapsed.saturating_sub(absent), elapsed);
+                lock(&self.0.last_reply).record(sent, elapsed.saturating_sub(absent), elapsed);
                 Ok(read(value))
             }
-            Either::Left((Err(error), _)) => Err(self.0.life.why_aborted().unwrap_or(error)),
+            Either::Left((Err(error), _)) => Err(self.0.life.abort_reason().unwrap_or(error)),
             Either::Right(_) => {
                 self.abort();
                 Err(Error::Timeout)
@@ -408,43 +408,44 @@ impl Connection {
         lock(&self.0.next_wait).get_or_insert_with(start).clone()
     }
 
-    /// Whether the master has not answered a claim yet: the one with this key, or any. A claim does not count if its
+    /// Whether the master has not answered a lock yet: the one with this key, or any. A lock does not count if its
     /// release was sent after it.
     #[must_use]
     pub fn awaits(&self, key: Option<&[u8]>) -> bool {
         let waits =
-            |pending: &Pending| !pending.is_released && key.is_none_or(|key| pending.sent_claim.claim.key == key);
+            |pending: &Pending| !pending.is_released && key.is_none_or(|key| pending.sent_lock.lock_state.key == key);
         self.is_open() && lock(&self.0.unanswered).iter().any(waits)
     }
 
-    /// How many commands that take this claim have no answer yet.
+    /// How many commands that take this lock have no answer yet.
     #[must_use]
-    pub fn unanswered(&self, claim: &Claim) -> usize {
-        lock(&self.0.unanswered).iter().filter(|pending| pending.sent_claim.claim.is(claim)).count()
+    pub fn unanswered(&self, lock_state: &LockState) -> usize {
+        lock(&self.0.unanswered).iter().filter(|pending| pending.sent_lock.lock_state.is(lock_state)).count()
     }
 
-    /// Notes that the release of `claim` is about to be sent on this connection, where it cannot overtake the `SET`.
-    pub fn note_release(&self, claim: &Claim) {
+    /// Records that the release of `lock_state` is about to be sent on this connection, where it cannot overtake the
+    /// `SET`.
+    pub fn record_release(&self, lock_state: &LockState) {
         let mut unanswered = lock(&self.0.unanswered);
-        let of_claim = |pending: &&mut Pending| pending.sent_claim.claim.is(claim);
-        unanswered.iter_mut().filter(of_claim).for_each(|pending| pending.is_released = true);
+        let of_lock = |pending: &&mut Pending| pending.sent_lock.lock_state.is(lock_state);
+        unanswered.iter_mut().filter(of_lock).for_each(|pending| pending.is_released = true);
     }
 
     /// Closes the connection. What was sent may still be in the socket buffer of the master, which carries it out
-    /// later. So each claim without an answer is followed by its release, on the same connection, where it cannot
+    /// later. So each lock without an answer is followed by its release, on the same connection, where it cannot
     /// overtake the `SET`. There is one exception: if an extension has found the lock at this master, the `SET` was
     /// carried out, and the holder relies on it.
     pub fn abort(&self) {
         let Transport::Socket(socket) = &self.0.transport else { return };
         let mut unanswered = std::mem::take(&mut *lock(&self.0.unanswered));
-        unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_claim.claim, &other.sent_claim.claim));
-        for Pending { sent_claim: SentClaim { claim, master }, .. } in unanswered {
-            if !claim.apply_at(master, MasterEvent::Withdrawn) {
+        unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_lock.lock_state, &other.sent_lock.lock_state));
+        for Pending { sent_lock: SentLock { lock_state, master }, .. } in unanswered {
+            if !lock_state.apply_at(master, MasterEvent::Withdrawn) {
                 continue;
             }
-            for resource in &claim.resources {
+            for resource in &lock_state.resources {
                 let mut release =
-                    self.capabilities().compare_command.release_in_full(&claim.script, resource, &claim.key);
+                    self.capabilities().compare_command.release_in_full(&lock_state.script, resource, &lock_state.key);
                 release.set_no_response(true);
                 let mut connection = socket.clone();
                 let last_release = async move { _ = connection.send_packed_command(&release).await };
@@ -469,11 +470,11 @@ impl Life {
     }
 
     /// The error of all commands without an answer, if this client has closed the connection.
-    fn why_aborted(&self) -> Option<Error> {
+    fn abort_reason(&self) -> Option<Error> {
         match *lock(&self.state) {
             State::Open | State::Closed => None,
             State::Aborted => Some(Error::Timeout),
-            State::Forgotten => Some(Error::Forgotten),
+            State::Stale => Some(Error::StaleConnection),
         }
     }
 
@@ -494,7 +495,7 @@ async fn drive(driver: impl Future<Output = ()> + Send, life: Arc<Life>) {
         // The driver's queue is bounded: go on as long as it makes room for the last releases.
         loop {
             let ended = driver.as_mut().poll(cx).is_ready();
-            if !ended && life.why_aborted().is_none() {
+            if !ended && life.abort_reason().is_none() {
                 return Poll::Pending;
             }
             if ended || life.is_stuck(cx) {
@@ -507,20 +508,20 @@ async fn drive(driver: impl Future<Output = ()> + Send, life: Arc<Life>) {
     lock(&life.last_releases).clear();
 }
 
-/// Counts a command that takes a claim, until it is dropped.
+/// Counts a command that takes a lock, until it is dropped.
 struct Unanswered<'a> {
     connection: &'a Connection,
-    sent_claim: SentClaim,
+    sent_lock: SentLock,
     is_sent: bool,
 }
 
 impl<'a> Unanswered<'a> {
-    /// `None` if the release of the claim has begun: then it must not be taken any more.
-    fn new(connection: &'a Connection, sent_claim: SentClaim) -> Option<Self> {
-        // This comes first, so that a release in another thread finds the session that has sent the claim.
-        lock(&connection.0.unanswered).push(Pending { sent_claim: sent_claim.clone(), is_released: false });
-        let is_sent = sent_claim.claim.apply_at(sent_claim.master, MasterEvent::Sent);
-        let unanswered = Self { connection, sent_claim, is_sent };
+    /// `None` if the release of the lock has begun: then it must not be taken any more.
+    fn new(connection: &'a Connection, sent_lock: SentLock) -> Option<Self> {
+        // This comes first, so that a release in another thread finds the session that has sent the lock.
+        lock(&connection.0.unanswered).push(Pending { sent_lock: sent_lock.clone(), is_released: false });
+        let is_sent = sent_lock.lock_state.apply_at(sent_lock.master, MasterEvent::Sent);
+        let unanswered = Self { connection, sent_lock, is_sent };
         is_sent.then_some(unanswered)
     }
 }
@@ -530,13 +531,13 @@ impl Drop for Unanswered<'_> {
         // This removes one resource. The answers for the others may still be to come.
         let mut unanswered = lock(&self.connection.0.unanswered);
         if let Some(index) =
-            unanswered.iter().position(|other| Arc::ptr_eq(&other.sent_claim.claim, &self.sent_claim.claim))
+            unanswered.iter().position(|other| Arc::ptr_eq(&other.sent_lock.lock_state, &self.sent_lock.lock_state))
         {
             unanswered.remove(index);
         }
         drop(unanswered);
         if self.is_sent {
-            self.sent_claim.claim.apply_at(self.sent_claim.master, MasterEvent::Answered);
+            self.sent_lock.lock_state.apply_at(self.sent_lock.master, MasterEvent::Answered);
         }
     }
 }
@@ -558,7 +559,7 @@ mod tests {
     fn usual_after(answers: &[(u64, u64)]) -> Duration {
         let mut last_reply = LastReply { at: Instant::default(), usual: Duration::ZERO };
         for &(driven, elapsed) in answers {
-            last_reply.note(Instant::default(), ms(driven), ms(elapsed));
+            last_reply.record(Instant::default(), ms(driven), ms(elapsed));
         }
         last_reply.usual
     }
@@ -581,7 +582,7 @@ mod tests {
         time: Arc<VirtualTime>,
         connection: Connection,
         peer: DuplexStream,
-        claim: Arc<Claim>,
+        lock_state: Arc<LockState>,
         result: oneshot::Receiver<Result<Grant, Error>>,
     }
 
@@ -601,12 +602,12 @@ mod tests {
                 None,
                 Outstanding::default(),
             );
-            let claim = Arc::new(Claim::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
-            let (asking, sent_claim) = (connection.clone(), Some(SentClaim { claim: Arc::clone(&claim), master: 0 }));
-            let set =
-                async move { Ok(asking.ask(&script::set(b"r", b"key", 1000), sent_claim, script::grant).await??) };
+            let lock_state = Arc::new(LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
+            let (asking, sent_lock) =
+                (connection.clone(), Some(SentLock { lock_state: Arc::clone(&lock_state), master: 0 }));
+            let set = async move { Ok(asking.ask(&script::set(b"r", b"key", 1000), sent_lock, script::grant).await??) };
             let result = start(&mut executor, set);
-            Self { executor, time, connection, peer, claim, result }
+            Self { executor, time, connection, peer, lock_state, result }
         }
 
         fn reply(&mut self, bytes: &[u8]) {
@@ -618,13 +619,13 @@ mod tests {
             self.executor.run_until_stalled();
             let mut sent = Vec::new();
             self.peer.read_to_end(&mut sent).now_or_never();
-            let release = CompareAndDelete::Eval.release(&self.claim.script, b"r", b"key").get_packed_command();
+            let release = CompareAndDelete::Eval.release(&self.lock_state.script, b"r", b"key").get_packed_command();
             (self.result.try_recv().unwrap(), sent.ends_with(&release), self.connection.is_open())
         }
     }
 
     #[test]
-    fn a_claim_is_awaited_until_its_answer_arrives() {
+    fn a_lock_is_awaited_until_its_answer_arrives() {
         let mut asked = Asked::new();
         assert!(asked.connection.awaits(Some(b"key")) && !asked.connection.awaits(Some(b"other")));
         asked.reply(b"+OK\r\n");
@@ -642,7 +643,7 @@ mod tests {
     #[test]
     fn a_timeout_does_not_release_a_lock_that_an_extension_has_counted() {
         let mut asked = Asked::new();
-        assert!(asked.claim.apply_at(0, MasterEvent::Extended));
+        assert!(asked.lock_state.apply_at(0, MasterEvent::Extended));
         asked.time.pass(100);
         assert_eq!(asked.outcome(), (Err(Error::Timeout), false, false));
     }
@@ -658,6 +659,6 @@ mod tests {
     fn a_command_on_a_replaced_connection_has_an_error_of_its_own() {
         let mut asked = Asked::new();
         asked.connection.forget();
-        assert_eq!(asked.outcome(), (Err(Error::Forgotten), true, false));
+        assert_eq!(asked.outcome(), (Err(Error::StaleConnection), true, false));
     }
 }

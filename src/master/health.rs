@@ -18,8 +18,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The least time between two readings of a master's clock, with and without the clock guard.
-const GUARDED_CLOCK_INTERVAL: Duration = Duration::from_secs(1);
-const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+const GUARDED_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a master that has refused to keep a queue is not asked for one.
 const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -49,7 +49,7 @@ impl EventLog {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Notes which server a master is. Two masters that are one server do not make a lock safer, so that is logged.
+    /// Records which server a master is. Two masters that are one server do not make a lock safer, so that is logged.
     fn register(&self, run_id: String, name: &str) {
         let mut servers = lock(&self.servers);
         let names = servers.entry(run_id).or_default();
@@ -138,7 +138,7 @@ impl Health {
         self.is_new.load(Ordering::Relaxed)
     }
 
-    /// Notes that it has.
+    /// Records that it has.
     pub fn mark_used(&self) {
         self.is_new.store(false, Ordering::Relaxed);
     }
@@ -180,7 +180,8 @@ impl Health {
         record.failures > 0 && record.slow
     }
 
-    /// Notes that it has answered. If it answered a `SET` with an error before, that error stays until it votes again.
+    /// Records that it has answered. If it answered a `SET` with an error before, that error stays until it votes
+    /// again.
     pub fn answered(&self) {
         let mut record = lock(&self.record);
         record.failures = 0;
@@ -189,7 +190,7 @@ impl Health {
         }
     }
 
-    /// Notes that it has granted or refused a lock, so that no error is left.
+    /// Records that it has granted or refused a lock, so that no error is left.
     pub fn voted(&self) {
         let mut record = lock(&self.record);
         if record.reported.take().is_some() {
@@ -197,7 +198,7 @@ impl Health {
         }
     }
 
-    /// Notes that it has answered with an error. That is no vote, but no caller has to wait for this master.
+    /// Records that it has answered with an error. That is no vote, but no caller has to wait for this master.
     pub fn answered_with(&self, error: &Error) {
         let mut record = lock(&self.record);
         record.failures = 0;
@@ -205,8 +206,8 @@ impl Health {
         self.report(&mut record, error);
     }
 
-    /// Notes that it did not answer a question from `since`, or that there was no connection. This is logged once, and
-    /// not for each call.
+    /// Records that it did not answer a question from `since`, or that there was no connection. This is logged once,
+    /// and not for each call.
     ///
     /// Calls that have waited for the same answer count as one failure: a question that was sent before the last
     /// failure was known says nothing new.
@@ -231,7 +232,7 @@ impl Health {
         }
     }
 
-    /// Notes that it does not notify waiters of a release. This is logged once.
+    /// Records that it does not notify waiters of a release. This is logged once.
     pub fn cannot_be_watched(&self, why: &Error) {
         if !std::mem::replace(&mut lock(&self.record).unwatchable, true) {
             let message =
@@ -240,7 +241,7 @@ impl Health {
         }
     }
 
-    /// Notes that it keeps no queue of the callers that wait for a lock. This is logged once.
+    /// Records that it keeps no queue of the callers that wait for a lock. This is logged once.
     pub fn cannot_queue(&self, why: &Error, now: Instant) {
         if lock(&self.record).queue_refused_at.replace(now).is_none() {
             let message =
@@ -268,7 +269,7 @@ impl Health {
         lock(&self.record).identified
     }
 
-    /// Notes which server this is; `None` if the user may not ask. If another master is the same server, that is
+    /// Records which server this is; `None` if the user may not ask. If another master is the same server, that is
     /// logged.
     pub fn identify(&self, server: Option<&ServerIdentity>, now: Instant) {
         lock(&self.record).identified = true;
@@ -278,7 +279,7 @@ impl Health {
         self.publish(quarantine, now);
     }
 
-    /// Notes a reason not to count its vote.
+    /// Records a reason not to count its vote.
     pub fn start_quarantine(&self, reason: QuarantineReason, now: Instant) {
         let quarantine = lock(&self.history).start_quarantine(reason, now);
         self.publish(Some(quarantine), now);
@@ -310,12 +311,13 @@ impl Health {
         let mut record = lock(&self.record);
         let is_due = now >= record.clock_due;
         if is_due {
-            record.clock_due = now.after(if self.guards.clock { GUARDED_CLOCK_INTERVAL } else { CLOCK_INTERVAL });
+            record.clock_due =
+                now.after(if self.guards.clock { GUARDED_CLOCK_CHECK_INTERVAL } else { CLOCK_CHECK_INTERVAL });
         }
         is_due
     }
 
-    /// Notes what its clock has shown; `None` if the user may not ask.
+    /// Records what its clock has shown; `None` if the user may not ask.
     pub fn read_clock(&self, reading: Option<Reading>) {
         let Some(reading) = reading else {
             lock(&self.record).clock_due = Instant::from_zero(Duration::MAX);

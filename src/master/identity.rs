@@ -156,7 +156,7 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
 async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error> {
     let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
-        Err(error) if error.is_passing() => return Err(error),
+        Err(error) if error.is_transient() => return Err(error),
         Err(_) => return Err(Error::Setup("restart_guard needs the right to INFO: allow +info".into())),
     };
     let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));

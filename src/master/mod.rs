@@ -24,7 +24,7 @@ use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason, is_read_only};
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 use crate::wire::script::{BadReply, Reply};
 use cluster::Routes;
 use connection::Connection;
@@ -50,7 +50,7 @@ pub struct Master {
 }
 
 /// An exchange with a master, whether it is still wanted, and its purpose.
-struct Request<E, W> {
+struct MasterCall<E, W> {
     exchange: E,
     still_needed: W,
     purpose: Purpose,
@@ -62,8 +62,8 @@ pub enum Purpose {
     /// It asks or changes something that can be repeated.
     Ask,
     /// It takes a lock. If a NAT has forgotten the connection, the exchange is not repeated, and the error is
-    /// [`Error::Forgotten`]. The `SET` is followed by its release on the old connection. If both arrive after all, the
-    /// key must not be in use again.
+    /// [`Error::StaleConnection`]. The `SET` is followed by its release on the old connection. If both arrive after
+    /// all, the key must not be in use again.
     Take,
     /// It releases a lock. It is sent at once, without a `PING` before it.
     Release,
@@ -109,11 +109,11 @@ impl Master {
     }
 
     /// Writes its answer about a lock to the debug log.
-    pub fn log_answer(&self, operation: &str, claim: &Claim, answer: Result<impl std::fmt::Debug, &Error>) {
+    pub fn log_answer(&self, operation: &str, lock_state: &LockState, answer: Result<impl std::fmt::Debug, &Error>) {
         let master = self.seed.endpoint();
         match answer {
-            Ok(answer) => log::debug!("{operation} {claim}: master {master}: {answer:?}"),
-            Err(error) => log::debug!("{operation} {claim}: master {master}: {error}"),
+            Ok(answer) => log::debug!("{operation} {lock_state}: master {master}: {answer:?}"),
+            Err(error) => log::debug!("{operation} {lock_state}: master {master}: {error}"),
         }
     }
 
@@ -137,20 +137,20 @@ impl Master {
         self.health.yield_probe(self.handle.now());
     }
 
-    /// Notes that it has granted or refused a lock, so that no error is left.
+    /// Records that it has granted or refused a lock, so that no error is left.
     pub fn voted(&self) {
         self.health.voted();
     }
 
-    /// Notes that it does not notify waiters of a release, so that they have to ask.
+    /// Records that it does not notify waiters of a release, so that they have to ask.
     pub fn cannot_be_watched(&self, why: &Error) {
         self.health.cannot_be_watched(why);
     }
 
-    /// Notes that it gave a caller no place in its queue. If it has answered with an error that will not pass, it keeps
-    /// no queue.
+    /// Records that it gave a caller no place in its queue. If it has answered with an error that will not pass, it
+    /// keeps no queue.
     pub fn cannot_queue(&self, why: &Error) {
-        if matches!(why, Error::Reply(_) | Error::Setup(_)) && !why.is_passing() {
+        if matches!(why, Error::Reply(_) | Error::Setup(_)) && !why.is_transient() {
             self.health.cannot_queue(why, self.handle.now());
         }
     }
@@ -161,9 +161,9 @@ impl Master {
         self.health.can_queue(self.handle.now())
     }
 
-    /// Notes the TTL of a lock that is about to be taken.
-    pub fn note_ttl(&self, ttl_ms: u64) {
-        self.health.guards().note_ttl(ttl_ms);
+    /// Records the TTL of a lock that is about to be taken.
+    pub fn record_ttl(&self, ttl_ms: u64) {
+        self.health.guards().record_ttl(ttl_ms);
     }
 
     /// The longest TTL of any lock, as far as known.
@@ -234,16 +234,16 @@ impl Master {
         lock(&self.routes).is_connecting()
     }
 
-    /// Whether it has not answered a claim yet: the one with this key, or any.
+    /// Whether it has not answered a lock yet: the one with this key, or any.
     #[must_use]
     pub fn awaits(&self, key: Option<&[u8]>) -> bool {
         lock(&self.routes).awaits(key)
     }
 
-    /// How many commands that take this claim it has not answered yet in this session.
+    /// How many commands that take this lock it has not answered yet in this session.
     #[must_use]
-    pub fn unanswered(&self, claim: &Claim) -> usize {
-        lock(&self.routes).unanswered(claim)
+    pub fn unanswered(&self, lock_state: &LockState) -> usize {
+        lock(&self.routes).unanswered(lock_state)
     }
 
     /// Whether there is a connection on which a command about `resource` could be sent at once.
@@ -268,17 +268,17 @@ impl Master {
         F: Future<Output = Result<Reply<T>, Error>> + Send,
         T: Send,
     {
-        let request = Request { exchange, still_needed, purpose };
+        let request = MasterCall { exchange, still_needed, purpose };
         let start = self.handle.now();
         let first = self.call_once(resource, &request, start).await;
         let is_over = match first {
             Err(Error::Closed) => true,
-            Err(Error::Forgotten) => request.purpose != Purpose::Take,
+            Err(Error::StaleConnection) => request.purpose != Purpose::Take,
             _ => false,
         };
         let repeated = is_over && (request.still_needed)();
         let result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
-        self.note(&result, start);
+        self.record(&result, start);
         result.map(|reply| Response { reply, repeated })
     }
 
@@ -286,7 +286,7 @@ impl Master {
     async fn call_once<T, F, E, W>(
         &self,
         resource: &[u8],
-        request: &Request<E, W>,
+        request: &MasterCall<E, W>,
         start: Instant,
     ) -> Result<Reply<T>, Error>
     where
@@ -317,7 +317,12 @@ impl Master {
     }
 
     /// Asks one node. If it fails, its keys are asked for at the seed again: the cluster may have replaced the node.
-    async fn ask<T, F, E, W>(&self, node: &Arc<Node>, request: &Request<E, W>, now: Instant) -> Result<Reply<T>, Error>
+    async fn ask<T, F, E, W>(
+        &self,
+        node: &Arc<Node>,
+        request: &MasterCall<E, W>,
+        now: Instant,
+    ) -> Result<Reply<T>, Error>
     where
         E: Fn(Connection) -> F + Send + Sync,
         W: Fn() -> bool + Send + Sync,
@@ -361,7 +366,7 @@ impl Master {
             Ok(reply)
         }
         .await;
-        if matches!(&result, Err(error) if !matches!(error, Error::NotSent | Error::Forgotten)) {
+        if matches!(&result, Err(error) if !matches!(error, Error::NotSent | Error::StaleConnection)) {
             lock(&self.routes).forget(node);
         }
         result
@@ -385,14 +390,14 @@ impl Master {
         exchange.await
     }
 
-    /// Notes the result of an exchange that began at `start` in the health of the master.
-    fn note<T>(&self, result: &Result<Reply<T>, Error>, start: Instant) {
+    /// Records the result of an exchange that began at `start` in the health of the master.
+    fn record<T>(&self, result: &Result<Reply<T>, Error>, start: Instant) {
         match result {
             Ok(Err(BadReply::Refused(error))) if !is_expected(error.code()) => {
                 self.health.answered_with(&error.clone().into());
             }
             Ok(_) => self.health.answered(),
-            Err(Error::NotSent | Error::NotAwaited | Error::Forgotten) => self.yield_probe(),
+            Err(Error::NotSent | Error::NotAwaited | Error::StaleConnection) => self.yield_probe(),
             Err(error) => self.handle.with_random(|random| self.health.failed(error, start, self.handle.now(), random)),
         }
     }

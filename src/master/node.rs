@@ -18,7 +18,7 @@ use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
 use crate::master::sentinel::Sentinels;
 use crate::runtime::{Handle, lock};
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 
 /// A server with at most one connection, so that commands are carried out in the order in which they were sent.
 #[derive(Debug)]
@@ -84,15 +84,15 @@ impl Node {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.is_open())
     }
 
-    /// Whether the server has not answered a claim yet: the one with this key, or any.
+    /// Whether the server has not answered a lock yet: the one with this key, or any.
     pub(super) fn awaits(&self, key: Option<&[u8]>) -> bool {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.awaits(key))
     }
 
-    /// How many commands that take this claim have no answer yet on the present connection.
-    pub(super) fn unanswered(&self, claim: &Claim) -> usize {
+    /// How many commands that take this lock have no answer yet on the present connection.
+    pub(super) fn unanswered(&self, lock_state: &LockState) -> usize {
         match &*lock(&self.state) {
-            State::Connected(connection) => connection.unanswered(claim),
+            State::Connected(connection) => connection.unanswered(lock_state),
             _ => 0,
         }
     }
@@ -151,7 +151,7 @@ impl Node {
         }
         debug!("master {}: no sentinel names {} now", self.endpoint, connection.address());
         connection.forget();
-        Err(Error::Forgotten)
+        Err(Error::StaleConnection)
     }
 
     fn start_connecting(self: &Arc<Self>) -> Shared<oneshot::Receiver<Result<Connection, Error>>> {
@@ -161,7 +161,7 @@ impl Node {
         self.handle.spawn(async move {
             let result = node.connect().await;
             if matches!(*lock(&node.state), State::Connecting { is_late: true, .. }) {
-                node.note_late(&result, start);
+                node.on_late_connect(&result, start);
             }
             *lock(&node.state) = result.clone().map_or_else(|_| State::Disconnected, State::Connected);
             _ = done.send(result);
@@ -201,7 +201,7 @@ impl Node {
 
     /// Corrects the health of the master: a caller that had waited for this connection noted that the master did not
     /// answer.
-    fn note_late(&self, result: &Result<Connection, Error>, start: Instant) {
+    fn on_late_connect(&self, result: &Result<Connection, Error>, start: Instant) {
         match result {
             Ok(_) => self.health.answered(),
             Err(Error::Timeout) => {}

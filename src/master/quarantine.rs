@@ -49,13 +49,13 @@ impl Guards {
 
     /// Whether the caller chose the same guards.
     #[must_use]
-    pub fn are_as(&self, other: &Self) -> bool {
+    pub fn matches(&self, other: &Self) -> bool {
         (self.restart, self.clock, self.others_ttl_ms) == (other.restart, other.clock, other.others_ttl_ms)
             && self.min_replicas == other.min_replicas
     }
 
-    /// Notes the TTL of a lock that is about to be taken.
-    pub fn note_ttl(&self, ttl_ms: u64) {
+    /// Records the TTL of a lock that is about to be taken.
+    pub fn record_ttl(&self, ttl_ms: u64) {
         if ttl_ms > self.longest_ttl_ms.load(Ordering::Relaxed) {
             self.longest_ttl_ms.fetch_max(ttl_ms, Ordering::Relaxed);
         }
@@ -268,7 +268,7 @@ mod tests {
         let (guards, mut history) = (guards(1000), MasterHistory::default());
         let quarantine = history.check_server(&server("a", 2, false), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards, at(1000)));
-        guards.note_ttl(60_000);
+        guards.record_ttl(60_000);
         assert!(quarantine.is_active(&guards, at(1058)));
     }
 

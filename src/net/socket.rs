@@ -41,9 +41,9 @@ impl Unreached {
         sorted.into_iter().map(|(_, _, address)| address).collect()
     }
 
-    /// Notes whether an attempt succeeded. The mutex is never waited for: a forked child drops the attempts of its
+    /// Records whether an attempt succeeded. The mutex is never waited for: a forked child drops the attempts of its
     /// parent, and the thread that held the mutex may be missing there.
-    fn note(&self, address: SocketAddr, is_reached: bool) {
+    fn record(&self, address: SocketAddr, is_reached: bool) {
         let Ok(mut unreached) = self.0.try_lock() else { return };
         if is_reached {
             unreached.remove(&address);
@@ -54,15 +54,15 @@ impl Unreached {
 }
 
 /// An attempt to connect to one address. Its result is noted when it is dropped, even if it was stopped.
-struct Attempt<'a> {
+struct ConnectAttempt<'a> {
     address: SocketAddr,
     unreached: &'a Unreached,
     is_reached: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for ConnectAttempt<'_> {
     fn drop(&mut self) {
-        self.unreached.note(self.address, self.is_reached);
+        self.unreached.record(self.address, self.is_reached);
     }
 }
 
@@ -75,7 +75,7 @@ pub async fn connect_any(
     handle: &Handle,
 ) -> io::Result<Socket> {
     let connect = |address| async move {
-        let mut attempt = Attempt { address, unreached, is_reached: false };
+        let mut attempt = ConnectAttempt { address, unreached, is_reached: false };
         let socket = connect_tcp(address, keepalive, handle).await?;
         attempt.is_reached = true;
         Ok(socket)
@@ -96,7 +96,8 @@ async fn connect_tcp(address: SocketAddr, keepalive: &Keepalive, handle: &Handle
     // A command is one small packet. It must not wait for the acknowledgement of the one before.
     socket.source().socket().set_nodelay(true)?;
     match set_keepalive(&socket, keepalive) {
-        // redis-py tunes keep-alive by default, and no lock depends on it. A system without these options keeps its own.
+        // redis-py tunes keep-alive by default, and no lock depends on it. A system without these options keeps its
+        // own.
         Ok(()) | Err(rustix::io::Errno::NOPROTOOPT) => Ok(socket),
         Err(error) => Err(error.into()),
     }
@@ -151,7 +152,7 @@ mod tests {
     fn the_end_of_an_attempt_waits_for_no_other_thread() {
         let (unreached, all) = (Unreached::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1"]));
         let held = lock(&unreached.0);
-        drop(Attempt { address: all[0], unreached: &unreached, is_reached: false });
+        drop(ConnectAttempt { address: all[0], unreached: &unreached, is_reached: false });
         drop(held);
         assert_eq!(unreached.sorted(&all), all);
     }
@@ -160,7 +161,7 @@ mod tests {
     fn an_address_that_failed_is_tried_last_until_it_connects() {
         let (unreached, all) = (Unreached::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]));
         let attempt =
-            |index: usize, is_reached| drop(Attempt { address: all[index], unreached: &unreached, is_reached });
+            |index: usize, is_reached| drop(ConnectAttempt { address: all[index], unreached: &unreached, is_reached });
         attempt(0, false);
         attempt(1, true);
         assert_eq!(unreached.sorted(&all), [all[1], all[2], all[0]]);

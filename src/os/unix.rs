@@ -29,8 +29,8 @@ pub fn getpid() -> Pid {
     identify(std::process::id(), LAST_FORKED.load(Ordering::Relaxed))
 }
 
-/// Notes that this process is about to fork.
-pub fn note_fork() {
+/// Records that this process is about to fork.
+pub fn on_fork() {
     LAST_FORKED.store(getpid(), Ordering::Relaxed);
 }
 
@@ -47,10 +47,10 @@ fn identify(number: u32, last_forked: Pid) -> Pid {
 #[must_use]
 pub fn since_boot() -> Duration {
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    const CLOCK_INTERVAL: ClockId = ClockId::Boottime;
+    const CLOCK: ClockId = ClockId::Boottime;
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    const CLOCK_INTERVAL: ClockId = ClockId::Monotonic;
-    let now = clock_gettime(CLOCK_INTERVAL);
+    const CLOCK: ClockId = ClockId::Monotonic;
+    let now = clock_gettime(CLOCK);
     let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
     Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or_default())
 }

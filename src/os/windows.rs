@@ -19,7 +19,7 @@ pub fn getpid() -> Pid {
 }
 
 /// Does nothing, since no process forks.
-pub const fn note_fork() {}
+pub const fn on_fork() {}
 
 /// What the clock shows when it is first read. The standard library does not say how long the machine has been running.
 /// But servers may have started long before this process, and their start must not come before the zero of the clock.

@@ -12,7 +12,7 @@ use pyo3::types::{PyCFunction, PyModule};
 
 use crate::host::per_process::PerProcess;
 use crate::master::endpoint::{Credentials, Login};
-use crate::runtime::{Bell, Handle, bell, lock};
+use crate::runtime::{Handle, SocketWaker, lock, socket_waker};
 
 type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 
@@ -31,7 +31,7 @@ pub(super) struct CredentialProvider(Arc<Py<PyAny>>);
 struct Question {
     ask: Arc<Py<PyAny>>,
     answer: LoginSlot,
-    done: Arc<Bell>,
+    done: Arc<SocketWaker>,
 }
 
 /// Whether gevent or eventlet had patched `select` at the last call.
@@ -43,17 +43,17 @@ static QUESTIONS: PerProcess<Mutex<Vec<Question>>> = PerProcess::new();
 impl Credentials for CredentialProvider {
     fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
         let answer = Arc::new(Mutex::new(unanswered()));
-        let begun = bell(handle).and_then(|(done, rung)| {
+        let begun = socket_waker(handle).and_then(|(done, receiver)| {
             let question = Question { ask: Arc::clone(&self.0), answer: Arc::clone(&answer), done: Arc::new(done) };
             if HAS_GREENLETS.load(Ordering::Relaxed) {
-                lock(QUESTIONS.here()).push(question);
+                lock(QUESTIONS.current()).push(question);
             } else {
                 thread::Builder::new().name("redlock-login".into()).spawn(|| question.put())?;
             }
-            Ok(rung)
+            Ok(receiver)
         });
         async move {
-            begun?.heard().await;
+            begun?.woken().await;
             mem::replace(&mut *lock(&answer), unanswered())
         }
         .boxed()
@@ -69,7 +69,7 @@ impl CredentialProvider {
 /// Asks the providers, in greenlets of this thread.
 pub(super) fn start_greenlets() {
     if HAS_GREENLETS.load(Ordering::Relaxed) {
-        let questions = mem::take(&mut *lock(QUESTIONS.here()));
+        let questions = mem::take(&mut *lock(QUESTIONS.current()));
         questions.into_iter().for_each(Question::put);
     }
 }
@@ -84,7 +84,7 @@ impl Question {
         };
         let why = format!("can't start a thread for the credential provider: {why}");
         *lock(&self.answer) = Err(io::Error::other(why));
-        self.done.ring();
+        self.done.wake();
     }
 
     fn start_thread(&self, py: Python<'_>) -> PyResult<()> {
@@ -96,7 +96,7 @@ impl Question {
                 None => Ok(Login { username, password }),
                 Some(failure) => Err(io::Error::other(failure)),
             };
-            done.ring();
+            done.wake();
             Ok(())
         })?;
         threads(py)?.getattr("start_new_thread")?.call1((&*self.ask, (callback,))).map(drop)

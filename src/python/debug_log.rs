@@ -48,7 +48,7 @@ impl Log for PerProcess<Buffer> {
     fn log(&self, record: &Record<'_>) {
         if self.enabled(record.metadata()) {
             let message = record.args().to_string();
-            let (records, dropped) = &mut *lock(&self.here().records);
+            let (records, dropped) = &mut *lock(&self.current().records);
             if records.len() == CAPACITY {
                 records.pop_front();
                 *dropped += 1;
@@ -73,7 +73,7 @@ fn close(py: Python<'_>) -> PyResult<()> {
     let (result, end) = (flush(py), BootClock.now().after(CLOSE_TIMEOUT));
     IS_CLOSED.store(true, Ordering::Relaxed);
     log::set_max_level(LevelFilter::Off);
-    while BUFFER.here().is_flushing.swap(true, Ordering::Acquire) && BootClock.now() < end {
+    while BUFFER.current().is_flushing.swap(true, Ordering::Acquire) && BootClock.now() < end {
         py.detach(|| std::thread::park_timeout(Duration::from_millis(1)));
     }
     result
@@ -96,7 +96,7 @@ fn is_enabled() -> bool {
 
 /// Whether a record has waited for this long.
 pub(super) fn has_waited(time: Duration) -> bool {
-    is_enabled() && lock(&BUFFER.here().records).0.front().is_some_and(|(at, _)| BootClock.now().since(*at) >= time)
+    is_enabled() && lock(&BUFFER.current().records).0.front().is_some_and(|(at, _)| BootClock.now().since(*at) >= time)
 }
 
 /// Follows the level of the logger, and writes the records that wait.
@@ -106,7 +106,7 @@ pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
     let Some(logger) = LOGGER.get() else { return Ok(()) };
     let is_wanted = is_wanted(logger.bind(py))?;
     if is_wanted != is_enabled() {
-        *lock(&BUFFER.here().records) = Default::default();
+        *lock(&BUFFER.current().records) = Default::default();
         log::set_max_level(if is_wanted { LevelFilter::Debug } else { LevelFilter::Off });
     }
     flush(py)
@@ -115,7 +115,7 @@ pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
 /// Writes the records that wait. An error of a log handler is raised only if it is to end the program.
 pub(super) fn flush(py: Python<'_>) -> PyResult<()> {
     let Some(logger) = LOGGER.get().filter(|_| is_enabled()) else { return Ok(()) };
-    let (buffer, logger) = (BUFFER.here(), logger.bind(py));
+    let (buffer, logger) = (BUFFER.current(), logger.bind(py));
     if buffer.is_flushing.swap(true, Ordering::Acquire) {
         return Ok(());
     }

@@ -23,7 +23,7 @@ use crate::python::operation::{Job, Operation};
 use crate::python::outcome::Outcome;
 use crate::python::waiting::{self, Caller};
 use crate::quorum::DEFAULT_TIMEOUT;
-use crate::runtime::{Alarm, Source};
+use crate::runtime::{HostWaker, Source};
 
 /// Sessions to N masters, and the operations over them.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -56,14 +56,14 @@ impl Engine {
         waiting::patched_select(py)?; // notes for event loops whether there are greenlets
         let endpoints = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.0)).collect();
         let pool = if shares { SharedPool::of(endpoints, guards) } else { SharedPool::alone(endpoints, guards) };
-        let before = (getpid(), pool.here().summaries());
+        let before = (getpid(), pool.current().summaries());
         Ok(Self { pool, before, names, counts: Arc::clone(&counters.0), log })
     }
 
     /// Runs an operation in this thread, and logs what was noticed about the masters. If an exception is raised, or if
     /// the validity is already over, a lock that was taken is released.
     fn run(&self, py: Python<'_>, operation: &Operation) -> PyResult<Outcome> {
-        let caller = Caller::here(py, self.pool.here())?;
+        let caller = Caller::current(py, self.pool.current())?;
         // A signal handler may raise in the logger. That must not prevent a release.
         let mut error = debug_log::sync(py).err();
         if let Some(error) = error.take_if(|_| operation.job.request().is_some()) {
@@ -76,7 +76,7 @@ impl Engine {
             if error.is_none() && !operation.is_late() {
                 return self.outcome(operation);
             }
-            if caller.home.is_here()
+            if caller.pool.is_current()
                 && let Some(release) = operation.undo(py)
             {
                 error = waiting::last(py, error, self.perform(py, &release, caller)?);
@@ -100,12 +100,12 @@ impl Engine {
             let (errors, timeouts) = counts(index);
             (summary.failure.map(|error| error.to_string()), summary.errors - errors, summary.timeouts - timeouts)
         };
-        self.pool.here().summaries().into_iter().enumerate().map(facts).collect()
+        self.pool.current().summaries().into_iter().enumerate().map(facts).collect()
     }
 
     #[getter]
     fn waiting(&self) -> usize {
-        self.pool.here().waiting()
+        self.pool.current().waiting()
     }
 
     /// Keeps no idle connections from now on, unless another engine shares them. Operations still work.
@@ -115,20 +115,21 @@ impl Engine {
 
     /// Identifies the masters. Engines of the same process that share sessions have the same number.
     #[getter]
-    fn home(&self) -> usize {
-        Arc::as_ptr(self.pool.here()).addr()
+    fn pool_id(&self) -> usize {
+        Arc::as_ptr(self.pool.current()).addr()
     }
 
     /// Makes a lease of a lock that this engine has acquired.
     fn lease(&self, operation: &Operation, outcome: &Outcome) -> PyResult<LeaseState> {
-        let (Some(request), Some(claim), Some(end)) = (operation.job.request(), &outcome.claim, outcome.expires_at)
+        let (Some(request), Some(lock_state), Some(end)) =
+            (operation.job.request(), &outcome.lock_state, outcome.expires_at)
         else {
             return Err(PyValueError::new_err("expected the outcome of a grant"));
         };
         self.counts.wait.record(operation.job.elapsed());
         let ttl = Ttl { ms: request.ttl_ms, drift_ms: request.drift_ms };
         Ok(LeaseState::of(
-            Arc::clone(claim),
+            Arc::clone(lock_state),
             request.quorum,
             ttl,
             end,
@@ -140,7 +141,7 @@ impl Engine {
     /// Logs what was noticed about the masters since the last call. An error in a log handler must not cost a caller
     /// its lock, so it is not raised. An exception that is to end the program is raised after everything is logged.
     fn write_log(&self, py: Python<'_>) -> PyResult<()> {
-        Self::write(self.log.bind(py), self.pool.here().event_log())
+        Self::write(self.log.bind(py), self.pool.current().event_log())
     }
 }
 
@@ -162,14 +163,14 @@ impl Engine {
 
     /// Runs an operation to its end. Returns the exception to raise, if there is one. `Err` in a forked child.
     fn perform(&self, py: Python<'_>, operation: &Operation, caller: Caller<'_>) -> PyResult<Option<PyErr>> {
-        let (home, job) = (caller.home, &operation.job);
+        let (pool, job) = (caller.pool, &operation.job);
         let ended = match waiting::patched_select(py)? {
-            None => py.detach(|| run(home, job, DEFAULT_TIMEOUT, blocking::alarm, caller.detached())),
+            None => py.detach(|| run(pool, job, DEFAULT_TIMEOUT, blocking::host_waker, caller.detached())),
             // Do not wait for another thread's session: other greenlets, and threads that want the interpreter, would
             // wait, too.
             Some(select) => {
                 let wait = waiting::chained(|sources, timeout| caller.through(&select, sources, timeout));
-                run(home, job, Duration::ZERO, || None, wait)
+                run(pool, job, Duration::ZERO, || None, wait)
             }
         };
         let error = match ended {
@@ -177,23 +178,25 @@ impl Engine {
             Completion::Interrupted((), error) => Some(error),
             Completion::Forked(error) => return Err(error),
         };
-        Ok(waiting::last(py, error, Self::write(self.log.bind(py), home.event_log()).err()))
+        Ok(waiting::last(py, error, Self::write(self.log.bind(py), pool.event_log()).err()))
     }
 }
 
 /// Runs a job in this thread, or in the driver while it waits for a lock. See [`ProcessPool::perform`].
 fn run(
-    home: &Arc<ProcessPool>,
+    pool: &Arc<ProcessPool>,
     job: &Arc<Job>,
     answer_timeout: Duration,
-    alarm: fn() -> Option<Alarm>,
+    host_waker: fn() -> Option<HostWaker>,
     wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> Completion<(), PyErr> {
     if let Some(request) = job.rest() {
-        return home.acquire(&request, alarm, wait).map(|result| job.finish(Outcome::acquired(result, job.quorum)));
+        return pool
+            .acquire(&request, host_waker, wait)
+            .map(|result| job.finish(Outcome::acquired(result, job.quorum)));
     }
-    let (key, job) = (job.claim().map(|claim| &claim.key[..]), Arc::clone(job));
-    home.perform(key, answer_timeout, alarm, |masters, cancel| job.perform(masters, cancel), wait)
+    let (key, job) = (job.lock_state().map(|lock_state| &lock_state.key[..]), Arc::clone(job));
+    pool.perform(key, answer_timeout, host_waker, |masters, cancel| job.perform(masters, cancel), wait)
 }
 
 /// Drops what belongs to the parent process, in a child that was just forked.

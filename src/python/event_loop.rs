@@ -15,8 +15,8 @@ use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Session;
 use crate::engine::release::release;
 use crate::host::driver::SessionSource;
+use crate::host::poller::Poller;
 use crate::host::pool::ProcessPool;
-use crate::host::queue::Queue;
 use crate::python::credentials;
 use crate::python::debug_log;
 use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
@@ -31,7 +31,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct LoopSession {
     log: Py<PyAny>,
-    home: Arc<ProcessPool>,
+    pool: Arc<ProcessPool>,
     state: Mutex<State>,
     outbox: Outbox,
 }
@@ -44,7 +44,7 @@ struct State {
     last_turn: Instant,
     due: Option<Instant>,
     /// It is made with the first connection, if there are descriptors left.
-    queue: Option<Queue>,
+    poller: Option<Poller>,
 }
 
 /// The operations that have ended. `None` if the operation has panicked.
@@ -58,17 +58,17 @@ type Report = (Vec<(u64, bool)>, Vec<ClientCall>, Option<RawFd>, Option<f64>, bo
 impl LoopSession {
     #[new]
     fn new(py: Python<'_>, engine: &Engine) -> Self {
-        let home = Arc::clone(engine.pool.here());
-        Self { log: engine.log.clone_ref(py), state: Mutex::new(State::new(&home)), outbox: Outbox::default(), home }
+        let pool = Arc::clone(engine.pool.current());
+        Self { log: engine.log.clone_ref(py), state: Mutex::new(State::new(&pool)), outbox: Outbox::default(), pool }
     }
 
     fn is_closed(&self) -> bool {
-        self.home.is_closed() && !self.is_inherited()
+        self.pool.is_closed() && !self.is_inherited()
     }
 
     fn disconnect(&self) {
         let mut state = lock(&self.state);
-        let new = State { last_operation: state.last_operation, ..State::new(&self.home) };
+        let new = State { last_operation: state.last_operation, ..State::new(&self.pool) };
         let old = std::mem::replace(&mut *state, new);
         drop(state);
         drop(old); // without the mutex: this may call Python
@@ -87,11 +87,11 @@ impl LoopSession {
         if self.is_inherited() {
             return Report::default();
         }
-        let (finished, queue, pause) = lock(&self.state).turn();
+        let (finished, poller, pause) = lock(&self.state).turn();
         credentials::start_greenlets();
         let finished = finished.into_iter().map(|(number, job)| (number, job.is_none())).collect();
-        let has_records = self.home.event_log().has_events() || debug_log::has_waited(Duration::ZERO);
-        (finished, std::mem::take(&mut lock(&self.outbox)), queue, pause, has_records)
+        let has_records = self.pool.event_log().has_events() || debug_log::has_waited(Duration::ZERO);
+        (finished, std::mem::take(&mut lock(&self.outbox)), poller, pause, has_records)
     }
 
     fn cancel(&self, operation: u64) {
@@ -105,7 +105,7 @@ impl LoopSession {
     }
 
     fn write_log(&self, py: Python<'_>) -> PyResult<()> {
-        Engine::write(self.log.bind(py), self.home.event_log())
+        Engine::write(self.log.bind(py), self.pool.event_log())
     }
 }
 
@@ -113,7 +113,7 @@ impl LoopSession {
     /// Whether this is a forked child. It must not send anything on the connections of its parent. If it leaves the
     /// parent's loop by an exception, the loop runs once more, to end its tasks.
     fn is_inherited(&self) -> bool {
-        !self.home.is_here()
+        !self.pool.is_current()
     }
 }
 
@@ -124,21 +124,21 @@ impl Drop for LoopSession {
         if !self.is_inherited() {
             let mut state = lock(&self.state);
             state.abandon();
-            std::mem::replace(&mut state.session, self.home.new_session()).hand_over(&state.session);
+            std::mem::replace(&mut state.session, self.pool.new_session()).hand_over(&state.session);
         }
     }
 }
 
 impl State {
-    fn new(home: &ProcessPool) -> Self {
+    fn new(pool: &ProcessPool) -> Self {
         Self {
-            session: home.loop_session(),
+            session: pool.loop_session(),
             finished: Arc::default(),
             cancels: HashMap::new(),
             last_operation: 0,
             last_turn: BootClock.now(),
             due: None,
-            queue: None,
+            poller: None,
         }
     }
 
@@ -167,10 +167,10 @@ impl State {
     /// answer that is there comes before its deadline.
     fn turn(&mut self) -> (Finished, Option<RawFd>, Option<f64>) {
         self.session.handle().end_wait();
-        let anything = self.queue.as_mut().is_some_and(Queue::read_events);
+        let anything = self.poller.as_mut().is_some_and(Poller::read_events);
         let now = BootClock.now();
         if anything && self.due.is_some_and(|due| now.since(due) > STALL_THRESHOLD) {
-            self.session.note_stall(now.since(self.last_turn));
+            self.session.record_stall(now.since(self.last_turn));
         }
         self.last_turn = now;
         self.session.turn();
@@ -185,20 +185,20 @@ impl State {
     }
 
     fn watch(&mut self, sources: &[Arc<Source>]) -> Option<RawFd> {
-        if self.queue.is_none() && !sources.is_empty() {
+        if self.poller.is_none() && !sources.is_empty() {
             // If it cannot be made, the next turn tries again.
-            self.queue = Queue::new().ok();
+            self.poller = Poller::new().ok();
         }
-        let queue = self.queue.as_mut()?;
-        queue.watch(sources);
-        Some(queue.descriptor().as_raw_fd())
+        let poller = self.poller.as_mut()?;
+        poller.watch(sources);
+        Some(poller.descriptor().as_raw_fd())
     }
 
     fn abandon(&mut self) {
         self.cancels.drain().for_each(|(_, cancel)| _ = cancel.send(()));
         self.session.turn();
-        for claim in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.grant()) {
-            self.session.spawn(|masters| async move { drop(release(&masters, &claim).await) });
+        for lock_state in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.grant()) {
+            self.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });
         }
         self.session.turn();
     }

@@ -24,7 +24,7 @@ use crate::python::counters::Counts;
 use crate::python::outcome::word;
 use crate::python::waiting::{self, Caller};
 use crate::runtime::lock;
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 
 /// What a Python thread has to do for a lease that is renewed: "lost", "renew" or "log".
 type Event = &'static str;
@@ -33,7 +33,7 @@ type Event = &'static str;
 #[derive(Default)]
 struct Inbox {
     events: Mutex<Vec<(u64, Event)>>,
-    news: Notify,
+    next_event: Notify,
 }
 
 /// Notifies the Python thread about one lease, from the thread of the driver.
@@ -46,7 +46,7 @@ impl Notifier {
     fn notify(&self, event: Event) {
         if let Some((inbox, number)) = &*lock(&self.inbox) {
             lock(&inbox.events).push((*number, event));
-            inbox.news.notify_one();
+            inbox.next_event.notify_one();
         }
     }
 }
@@ -65,7 +65,7 @@ impl Listener for Notifier {
         self.notify("renew");
     }
 
-    fn news(&self) {
+    fn on_log_event(&self) {
         self.notify("log");
     }
 }
@@ -86,20 +86,20 @@ impl Events {
     }
 
     fn wait(&self, py: Python<'_>, seconds: f64) -> PyResult<Vec<(u64, Event)>> {
-        let caller = Caller::here(py, self.pool.here())?;
+        let caller = Caller::current(py, self.pool.current())?;
         let longest = Duration::try_from_secs_f64(seconds).unwrap_or_default();
         let inbox = Arc::clone(&self.inbox);
-        let news = |masters: Arc<Masters>, cancel: Cancel| async move {
-            masters.handle().let_others_wake(None);
+        let next_event = |masters: Arc<Masters>, cancel: Cancel| async move {
+            masters.handle().enable_remote_wake(None);
             let pause = masters.handle().sleep(longest);
-            let news = pin!(inbox.news.notified());
-            select(select(news, cancel), pause).await;
+            let next_event = pin!(inbox.next_event.notified());
+            select(select(next_event, cancel), pause).await;
         };
         let ended = match waiting::patched_select(py)? {
-            None => py.detach(|| caller.home.run(None, Duration::ZERO, news, caller.detached())),
+            None => py.detach(|| caller.pool.run(None, Duration::ZERO, next_event, caller.detached())),
             Some(select) => {
                 let wait = |sources: &[_], timeout| caller.through(&select, sources, timeout);
-                caller.home.run(None, Duration::ZERO, news, wait)
+                caller.pool.run(None, Duration::ZERO, next_event, wait)
             }
         };
         if let Completion::Interrupted((), reason) | Completion::Forked(reason) = ended {
@@ -157,7 +157,7 @@ impl LeaseState {
     }
 
     fn is_at(&self, master: usize) -> bool {
-        !self.is_inherited() && self.lease.claim().at(master).has_lock()
+        !self.is_inherited() && self.lease.lock_state().at(master).has_lock()
     }
 
     #[getter]
@@ -176,7 +176,7 @@ impl LeaseState {
         *lock(&self.notifier.inbox) = Some((Arc::clone(&events.inbox), number));
         self.lease.renew(BootClock.now(), longest);
         self.is_renewed.store(true, Ordering::Relaxed);
-        driver::renew(self.pool.here().clone(), Arc::clone(&self.lease)).map_err(|error| {
+        driver::renew(self.pool.current().clone(), Arc::clone(&self.lease)).map_err(|error| {
             self.is_renewed.store(false, Ordering::Relaxed);
             cannot_renew(&error)
         })
@@ -191,14 +191,14 @@ impl LeaseState {
     fn release_later(&self) {
         if self.read(|state| state.begin_release(BootClock.now())) == Some(true) {
             // If no thread can be started, the lock expires by itself.
-            _ = driver::release_later(self.pool.here().clone(), Arc::clone(&self.lease));
+            _ = driver::release_later(self.pool.current().clone(), Arc::clone(&self.lease));
         }
     }
 }
 
 impl LeaseState {
     pub(super) fn of(
-        claim: Arc<Claim>,
+        lock_state: Arc<LockState>,
         quorum: usize,
         ttl: Ttl,
         expires_at: Instant,
@@ -208,7 +208,7 @@ impl LeaseState {
         let notifier = Arc::new(Notifier { counts, inbox: Mutex::default() });
         let state = Lease::new(BootClock.now(), ttl, expires_at);
         let listener = Arc::<Notifier>::clone(&notifier);
-        let lease = Arc::new(SharedLease::new(claim, quorum, state, listener));
+        let lease = Arc::new(SharedLease::new(lock_state, quorum, state, listener));
         Self { lease, notifier, pool, pid: getpid(), is_renewed: AtomicBool::new(false) }
     }
 
@@ -259,10 +259,10 @@ pub(super) fn finish(py: Python<'_>, seconds: f64) {
     py.detach(|| driver::finish(Duration::try_from_secs_f64(seconds).unwrap_or_default()));
 }
 
-/// Notes that the process is about to fork. With `pause`, the thread of the driver ends until [`resume_driver`].
+/// Records that the process is about to fork. With `pause`, the thread of the driver ends until [`resume_driver`].
 #[pyfunction]
 pub(super) fn prepare_fork(py: Python<'_>, pause: bool) {
-    crate::os::note_fork();
+    crate::os::on_fork();
     if pause {
         py.detach(driver::pause);
     }

@@ -23,7 +23,7 @@ use crate::python::counters::Counts;
 use crate::python::lease::LeaseState;
 use crate::python::outcome::Outcome;
 use crate::runtime::lock;
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 
 /// One call. It keeps its outcome, so that a grant can be undone whenever an exception comes.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -54,8 +54,8 @@ struct State {
 
 pub(super) enum Kind {
     Acquire(Arc<Request>),
-    Release(Arc<Claim>),
-    Extend(extend::Request),
+    Release(Arc<LockState>),
+    Extend(extend::ExtendRequest),
     ReleaseLease(Arc<SharedLease>),
     ExtendLease(Arc<SharedLease>, Ttl),
     Inspect(Vec<Vec<u8>>),
@@ -105,7 +105,7 @@ impl Operation {
     #[staticmethod]
     fn release(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
         let resources = vec![resource];
-        let kind = Kind::Release(claim(manager, &resources, &key)?);
+        let kind = Kind::Release(lock_state(manager, &resources, &key)?);
         Ok(Self::new(Settings(manager).quorum()?, kind, resources, Some(key.unbind())))
     }
 
@@ -118,8 +118,9 @@ impl Operation {
     ) -> PyResult<Self> {
         let Ttl { ms: ttl_ms, drift_ms } = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
         let (resources, quorum) = (vec![resource], Settings(manager).quorum()?);
-        let claim = claim(manager, &resources, &key)?;
-        let request = extend::Request { claim, ttl_ms, drift_ms, quorum, valid_until: None, fixed_ttl_ms: None };
+        let lock_state = lock_state(manager, &resources, &key)?;
+        let request =
+            extend::ExtendRequest { lock_state, ttl_ms, drift_ms, quorum, valid_until: None, fixed_ttl_ms: None };
         Ok(Self::new(quorum, Kind::Extend(request), resources, Some(key.unbind())))
     }
 
@@ -161,7 +162,7 @@ impl Operation {
         match &self.job.kind {
             Kind::Acquire(request) => &request.resources,
             Kind::Inspect(names) => names,
-            _ => self.job.claim().map_or(&[], |claim| &claim.resources),
+            _ => self.job.lock_state().map_or(&[], |lock_state| &lock_state.resources),
         }
     }
 
@@ -183,7 +184,7 @@ impl Operation {
     #[getter]
     fn key(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         let own = lock(&self.key).as_ref().map(|key| key.clone_ref(py));
-        own.or_else(|| self.job.grant().map(|claim| PyBytes::new(py, &claim.key).into_any().unbind()))
+        own.or_else(|| self.job.grant().map(|lock_state| PyBytes::new(py, &lock_state.key).into_any().unbind()))
     }
 
     fn use_key(&self, key: Py<PyAny>) {
@@ -194,7 +195,7 @@ impl Operation {
     fn progress(&self) -> (u64, u64) {
         let progress = self.job.request().map(|request| &request.progress);
         progress.map_or((0, 0), |progress| {
-            (progress.rounds.load(Ordering::Relaxed), progress.place.load(Ordering::Relaxed))
+            (progress.rounds.load(Ordering::Relaxed), progress.queue_position.load(Ordering::Relaxed))
         })
     }
 
@@ -205,14 +206,14 @@ impl Operation {
     /// Takes back the grant, if there is one, and returns its release.
     pub(super) fn undo(&self, py: Python<'_>) -> Option<Self> {
         let key = self.key(py);
-        let claim = lock(&self.job.state).outcome.claim.take()?;
+        let lock_state = lock(&self.job.state).outcome.lock_state.take()?;
         let resources = self.resources.iter().map(|resource| resource.clone_ref(py)).collect();
-        let release = Self::new(self.job.quorum, Kind::Release(claim), resources, key);
+        let release = Self::new(self.job.quorum, Kind::Release(lock_state), resources, key);
         lock(&release.job.state).is_counted = true;
         Some(release)
     }
 
-    /// Notes that the grant has expired before the caller got it. Returns whether a try and time are left.
+    /// Records that the grant has expired before the caller got it. Returns whether a try and time are left.
     pub(super) fn retry(&self) -> bool {
         lock(&self.job.state).late_grants += 1;
         self.job.rest().is_some()
@@ -231,18 +232,18 @@ impl Job {
     }
 
     /// The lock, if this is about one that was taken before.
-    pub(super) fn claim(&self) -> Option<&Claim> {
+    pub(super) fn lock_state(&self) -> Option<&LockState> {
         match &self.kind {
-            Kind::Release(claim) => Some(claim),
-            Kind::Extend(request) => Some(&request.claim),
-            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, _) => Some(lease.claim()),
+            Kind::Release(lock_state) => Some(lock_state),
+            Kind::Extend(request) => Some(&request.lock_state),
+            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, _) => Some(lease.lock_state()),
             Kind::Acquire(_) | Kind::Inspect(_) => None,
         }
     }
 
     /// The lock that was granted.
-    pub(super) fn grant(&self) -> Option<Arc<Claim>> {
-        lock(&self.state).outcome.claim.clone()
+    pub(super) fn grant(&self) -> Option<Arc<LockState>> {
+        lock(&self.state).outcome.lock_state.clone()
     }
 
     /// The time since it was first run.
@@ -274,7 +275,7 @@ impl Job {
             (Kind::Acquire(_), Some(request)) => {
                 Outcome::acquired(Box::pin(acquire(&masters, &request, cancel)).await, quorum)
             }
-            (Kind::Release(claim), _) => Outcome::released(release(&masters, claim).await, quorum),
+            (Kind::Release(lock_state), _) => Outcome::released(release(&masters, lock_state).await, quorum),
             (Kind::Extend(request), _) => Outcome::extended(extend(&masters, request).await, quorum),
             (Kind::Inspect(names), _) => Outcome::inspected(Box::pin(inspect(&masters, &names[0])).await, quorum),
             (Kind::ReleaseLease(lease), _) => match lease.release(&masters).await {
@@ -372,7 +373,7 @@ fn request(
     })
 }
 
-fn claim(manager: Object<'_, '_>, resources: &[Py<PyAny>], key: Object<'_, '_>) -> PyResult<Arc<Claim>> {
+fn lock_state(manager: Object<'_, '_>, resources: &[Py<PyAny>], key: Object<'_, '_>) -> PyResult<Arc<LockState>> {
     let settings = Settings(manager);
-    Ok(Arc::new(Claim::of_key(settings.names(resources)?, settings.encode("key", key)?, settings.script()?)))
+    Ok(Arc::new(LockState::of_key(settings.names(resources)?, settings.encode("key", key)?, settings.script()?)))
 }

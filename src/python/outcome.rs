@@ -6,14 +6,14 @@ use pyo3::prelude::*;
 use pyo3::types::{PyString, PyTuple};
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::acquire::{self, Refusal};
+use crate::engine::acquire::{self, AcquireFailure};
 use crate::engine::extend::{self, Extended};
 use crate::engine::inspect::MasterView;
 use crate::engine::release;
 use crate::engine::request::{Held, Token, Vote};
 use crate::error::Error;
 use crate::lease::Reason;
-use crate::wire::claim::Claim;
+use crate::wire::lock_state::LockState;
 use crate::wire::script::{Extension, Grant, Release};
 
 /// The holder's key, the milliseconds until it expires, and how many calls wait.
@@ -34,7 +34,7 @@ pub(super) struct Outcome {
     pub(super) names: Arc<[String]>,
     pub(super) answers: Vec<Result<&'static str, Error>>,
     /// The lock that was granted.
-    pub(super) claim: Option<Arc<Claim>>,
+    pub(super) lock_state: Option<Arc<LockState>>,
     /// When the validity of a grant or an extension ends.
     pub(super) expires_at: Option<Instant>,
     pub(super) token: Option<Token>,
@@ -94,15 +94,18 @@ impl Outcome {
     pub(super) fn acquired(result: Result<Held, Vec<Vote>>, quorum: usize) -> Self {
         let word = |grant| if grant == Grant::Granted { "granted" } else { "refused" };
         match result {
-            Ok(Held { expires_at, claim, votes, token, .. }) => {
-                Self { claim: Some(claim), expires_at: Some(expires_at), token, ..Self::of(votes, None, word) }
-            }
+            Ok(Held { expires_at, lock_state, votes, token, .. }) => Self {
+                lock_state: Some(lock_state),
+                expires_at: Some(expires_at),
+                token,
+                ..Self::of(votes, None, word)
+            },
             Err(votes) => {
-                let reason = match acquire::why_not(&votes, quorum) {
-                    Refusal::Contended => "contended",
-                    Refusal::Expired => "expired",
-                    Refusal::Unavailable => "unavailable",
-                    Refusal::Unfenced => "unfenced",
+                let reason = match acquire::failure_reason(&votes, quorum) {
+                    AcquireFailure::Contended => "contended",
+                    AcquireFailure::Expired => "expired",
+                    AcquireFailure::Unavailable => "unavailable",
+                    AcquireFailure::Unfenced => "unfenced",
                 };
                 Self::of(votes, Some(reason), word)
             }
@@ -112,7 +115,7 @@ impl Outcome {
     pub(super) fn extended(result: Result<Extended, Vec<extend::Answer>>, quorum: usize) -> Self {
         let (reason, expires_at, answers) = match result {
             Ok(extended) => (None, Some(extended.expires_at), extended.answers),
-            Err(answers) => (Some(word(extend::why_not(&answers, quorum))), None, answers),
+            Err(answers) => (Some(word(extend::failure_reason(&answers, quorum))), None, answers),
         };
         let word = |answer| match answer {
             Extension::Extended => "extended",
@@ -123,7 +126,7 @@ impl Outcome {
     }
 
     pub(super) fn released(answers: Vec<release::Answer>, quorum: usize) -> Self {
-        let reason = release::why_not(&answers, quorum).map(word);
+        let reason = release::failure_reason(&answers, quorum).map(word);
         Self::of(answers, reason, |answer| if answer == Release::Released { "released" } else { "absent" })
     }
 

@@ -21,7 +21,7 @@ use crate::runtime::lock;
 /// An operation in progress, and the session that it has borrowed.
 #[pyclass(module = "redlock._redlock")]
 pub(super) struct Steps {
-    home: Arc<ProcessPool>,
+    pool: Arc<ProcessPool>,
     session: Mutex<Option<Session>>,
     outbox: Outbox,
     cancel: Option<oneshot::Sender<()>>,
@@ -32,20 +32,20 @@ pub(super) struct Steps {
 impl Steps {
     #[new]
     fn new(py: Python<'_>, engine: &Engine, operation: &Operation) -> Self {
-        let (home, job, outbox) = (Arc::clone(engine.pool.here()), Arc::clone(&operation.job), Outbox::default());
-        let session = home.lend(job.claim().map(|claim| &claim.key[..]));
+        let (pool, job, outbox) = (Arc::clone(engine.pool.current()), Arc::clone(&operation.job), Outbox::default());
+        let session = pool.lend(job.lock_state().map(|lock_state| &lock_state.key[..]));
         let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
         let ended = session.start(|masters| async move {
             let masters = masters.with_delegate(delegate);
             masters.connect_before_delegates().await;
             job.perform(masters, cancelled.fuse()).await;
         });
-        Self { home, session: Mutex::new(Some(session)), outbox, cancel: Some(cancel), ended }
+        Self { pool, session: Mutex::new(Some(session)), outbox, cancel: Some(cancel), ended }
     }
 
     fn next(&self, py: Python<'_>) -> PyResult<Vec<ClientCall>> {
-        let (caller, select) = (Caller::here(py, &self.home)?, waiting::patched_select(py)?);
-        caller.must_be_home()?;
+        let (caller, select) = (Caller::current(py, &self.pool)?, waiting::patched_select(py)?);
+        caller.check_not_forked()?;
         let (mut slot, mut poll) = (lock(&self.session), caller.detached());
         while let Some(session) = slot.as_mut() {
             blocking::drain(session);
@@ -63,14 +63,14 @@ impl Steps {
             })?;
         }
         if let Some(session) = slot.take() {
-            Arc::clone(&self.home).take_back(session);
+            Arc::clone(&self.pool).take_back(session);
         }
         Ok(Vec::new())
     }
 
     fn cancel(&mut self) -> bool {
         // In a forked child, or after a panic, there is nothing to go on with.
-        let goes_on = self.home.is_here() && !self.session.is_poisoned();
+        let goes_on = self.pool.is_current() && !self.session.is_poisoned();
         self.cancel.take_if(|_| goes_on).map(|cancel| cancel.send(()));
         goes_on
     }

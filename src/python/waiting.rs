@@ -28,7 +28,7 @@ static IMPORTER: OnceLock<ThreadId> = OnceLock::new();
 #[derive(Clone, Copy)]
 pub(super) struct Caller<'a> {
     /// The pool of the process that called.
-    pub(super) home: &'a Arc<ProcessPool>,
+    pub(super) pool: &'a Arc<ProcessPool>,
     /// Whether signal handlers and exceptions are looked for. They are not while the interpreter shuts down and runs
     /// destructors: nothing else could raise an exception then, and it is impossible to return to an interpreter that
     /// is about to end.
@@ -49,13 +49,13 @@ pub(super) fn prepare(py: Python<'_>) -> PyResult<()> {
 }
 
 impl<'a> Caller<'a> {
-    /// Returns the current caller, in the process of `home`.
-    pub(super) fn here(py: Python<'_>, home: &'a Arc<ProcessPool>) -> PyResult<Self> {
+    /// Returns the current caller, in the process of `pool`.
+    pub(super) fn current(py: Python<'_>, pool: &'a Arc<ProcessPool>) -> PyResult<Self> {
         let is_finalizing = match TOOLS.get(py) {
             Some((_, is_finalizing)) => is_finalizing.call0(py)?.is_truthy(py)?,
             None => true,
         };
-        Ok(Self { home, is_interruptible: !is_finalizing })
+        Ok(Self { pool, is_interruptible: !is_finalizing })
     }
 
     /// Runs signal handlers, and raises what they raise. Also raises an exception that another thread has set for this
@@ -68,11 +68,11 @@ impl<'a> Caller<'a> {
                 nothing.call0(py)?;
             }
         }
-        self.must_be_home()
+        self.check_not_forked()
     }
 
-    pub(super) fn must_be_home(self) -> PyResult<()> {
-        if self.home.is_here() {
+    pub(super) fn check_not_forked(self) -> PyResult<()> {
+        if self.pool.is_current() {
             return Ok(());
         }
         Err(PyRuntimeError::new_err("forked in the middle of a call, which goes on in the parent process alone"))
@@ -121,7 +121,8 @@ impl<'a> Caller<'a> {
             Some(any) => (vec![any.as_raw_fd()], vec![]),
             None => (numbers(sources, Source::wants_read), numbers(sources, Source::wants_write)),
         };
-        // gevent's `select` refuses descriptors from 1024 on, so use its `poll`. eventlet has no such limit, and no `poll`.
+        // gevent's `select` refuses descriptors from 1024 on, so use its `poll`. eventlet has no such limit, and no
+        // `poll`.
         if let Some(poll) = select.getattr_opt("poll")?.filter(|poll| !poll.is_instance_of::<PyCFunction>()) {
             let poller = poll.call0()?;
             for fd in reading.iter().chain(&writing) {
@@ -133,7 +134,7 @@ impl<'a> Caller<'a> {
         } else {
             select.call_method1("select", (reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
         }
-        self.must_be_home()?; // another greenlet may have forked
+        self.check_not_forked()?; // another greenlet may have forked
         blocking::poll(sources, Duration::ZERO).map_err(std::io::Error::from)?;
         Ok(())
     }

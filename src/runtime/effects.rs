@@ -19,7 +19,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 
 /// A function that ends the wait of a host.
-pub type Alarm = Arc<dyn Fn() + Send + Sync>;
+pub type HostWaker = Arc<dyn Fn() + Send + Sync>;
 
 /// Time, randomness and connections.
 pub trait Effects: Clock + Send + Sync {
@@ -34,7 +34,7 @@ pub trait Effects: Clock + Send + Sync {
     /// # Errors
     ///
     /// There is no such function. Then the host notices only when its wait is over.
-    fn alarm(&self, handle: &Handle) -> io::Result<Alarm>;
+    fn host_waker(&self, handle: &Handle) -> io::Result<HostWaker>;
 
     /// Opens a byte stream to `address`, without TLS, handshake or deadline.
     fn connect(

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use crate::clock::Instant;
 use crate::runtime::deferrals::Deferrals;
 use crate::runtime::source::Source;
-use crate::runtime::{Alarm, Effects};
+use crate::runtime::{Effects, HostWaker};
 use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// Does the same as [`crate::sync::lock`], for the engine's mutexes: these are always those of the standard library.
@@ -126,29 +126,30 @@ impl Handle {
         lock(&self.0.attention).unattended
     }
 
-    /// From now on, when another thread wakes a task, that also ends the wait of the host. This uses `alarm`, or the
-    /// alarm of the outside world if that is `None`.
-    pub fn let_others_wake(&self, alarm: Option<Alarm>) {
+    /// From now on, when another thread wakes a task, that also ends the wait of the host. This uses `host_waker`, or
+    /// the waker of the outside world if that is `None`.
+    pub fn enable_remote_wake(&self, host_waker: Option<HostWaker>) {
         let woken = &self.0.woken;
-        if woken.alarm.get().is_none()
-            && let Some(alarm) = alarm.or_else(|| self.effects().alarm(self).ok())
+        if woken.host_waker.get().is_none()
+            && let Some(host_waker) = host_waker.or_else(|| self.effects().host_waker(self).ok())
         {
-            _ = woken.alarm.set(alarm);
+            _ = woken.host_waker.set(host_waker);
         }
     }
 
     /// Does the same only while `work` runs, so that a caller's session keeps no descriptors for it.
-    pub async fn woken_by_others<F: Future>(&self, work: F) -> F::Output {
-        let alarm = self.0.woken.alarm.get().is_none().then(|| self.effects().alarm(self).ok()).flatten();
+    pub async fn with_remote_wake<F: Future>(&self, work: F) -> F::Output {
+        let host_waker =
+            self.0.woken.host_waker.get().is_none().then(|| self.effects().host_waker(self).ok()).flatten();
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|cx| {
-            let waker = Waker::from(Arc::new(TaskAndHost(cx.waker().clone(), alarm.clone())));
+            let waker = Waker::from(Arc::new(TaskAndHost(cx.waker().clone(), host_waker.clone())));
             work.as_mut().poll(&mut Context::from_waker(&waker))
         })
         .await
     }
 
-    /// Notes that the host has stopped waiting, so that the tasks that it wakes itself do not sound its alarm.
+    /// Records that the host has stopped waiting, so that the tasks that it wakes itself do not call its waker.
     pub fn end_wait(&self) {
         self.0.woken.is_host_waiting.store(false, Ordering::SeqCst);
     }
@@ -224,7 +225,7 @@ impl std::fmt::Debug for Executor {
 struct Woken {
     any: AtomicBool,
     is_host_waiting: AtomicBool,
-    alarm: OnceLock<Alarm>,
+    host_waker: OnceLock<HostWaker>,
 }
 
 impl Wake for Woken {
@@ -236,21 +237,21 @@ impl Wake for Woken {
     fn wake_by_ref(self: &Arc<Self>) {
         self.any.store(true, Ordering::SeqCst);
         if self.is_host_waiting.load(Ordering::SeqCst)
-            && let Some(alarm) = self.alarm.get()
+            && let Some(host_waker) = self.host_waker.get()
         {
-            alarm();
+            host_waker();
         }
     }
 }
 
 /// Wakes a task, and ends the wait of its host.
-struct TaskAndHost(Waker, Option<Alarm>);
+struct TaskAndHost(Waker, Option<HostWaker>);
 
 impl Wake for TaskAndHost {
     fn wake(self: Arc<Self>) {
         self.0.wake_by_ref();
-        if let Some(alarm) = &self.1 {
-            alarm();
+        if let Some(host_waker) = &self.1 {
+            host_waker();
         }
     }
 }
@@ -283,7 +284,7 @@ impl Executor {
             woken: Arc::new(Woken {
                 any: AtomicBool::new(true),
                 is_host_waiting: AtomicBool::new(false),
-                alarm: OnceLock::new(),
+                host_waker: OnceLock::new(),
             }),
         };
         Self { handle: Handle(Arc::new(shared)), tasks: FuturesUnordered::new() }
@@ -308,7 +309,7 @@ impl Executor {
         }
     }
 
-    /// Notes that the executor is driven again.
+    /// Records that the executor is driven again.
     pub fn unpark(&self) {
         let mut attention = lock(&self.handle.0.attention);
         if let Some(parked_at) = attention.parked_at.take() {
@@ -316,7 +317,7 @@ impl Executor {
         }
     }
 
-    /// Notes that the executor is not driven until [`Executor::unpark`].
+    /// Records that the executor is not driven until [`Executor::unpark`].
     pub fn park(&self) {
         lock(&self.handle.0.attention).parked_at = Some(self.handle.now());
     }
@@ -327,8 +328,8 @@ impl Executor {
         lock(&self.handle.0.attention).parked_at
     }
 
-    /// Notes that the executor was not driven for `absent`, although [`Executor::park`] was not called.
-    pub fn note_stall(&self, absent: Duration) {
+    /// Records that the executor was not driven for `absent`, although [`Executor::park`] was not called.
+    pub fn record_stall(&self, absent: Duration) {
         lock(&self.handle.0.attention).unattended += absent;
     }
 

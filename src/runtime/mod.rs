@@ -3,21 +3,21 @@
 //! Nothing here blocks. A host runs the [`Executor`] until it stalls, asks it what to [`Wait`] for, waits, notes in
 //! each [`Source`] what it is ready for, and runs the executor again.
 
-mod bell;
 mod deferrals;
 mod descriptor;
 mod effects;
 mod executor;
 mod race;
+mod socket_waker;
 mod source;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use bell::{Bell, Rung, bell};
 pub use deferrals::{Deferral, Deferrals};
 pub use descriptor::Descriptor;
-pub use effects::{Alarm, Effects, Stream};
+pub use effects::{Effects, HostWaker, Stream};
 pub(crate) use executor::lock;
 pub use executor::{Executor, Handle, Sleep, Wait};
 pub(crate) use race::race;
+pub use socket_waker::{SocketWaker, WakeReceiver, socket_waker};
 pub use source::{Socket, Source};

@@ -98,7 +98,7 @@ impl Source {
         Poll::Pending
     }
 
-    /// Notes that all bytes were read. The end of the connection may be left.
+    /// Records that all bytes were read. The end of the connection may be left.
     fn emptied(&self) {
         let mut state = lock(&self.state);
         state.readable = state.ended;

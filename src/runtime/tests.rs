@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending};
 use tokio::sync::oneshot;
 
-use super::{Alarm, Effects, Executor, Handle, Stream, lock};
+use super::{Effects, Executor, Handle, HostWaker, Stream, lock};
 use crate::address::{Address, Keepalive};
 use crate::clock::{Clock, Instant};
 
@@ -37,7 +37,7 @@ impl Effects for VirtualTime {
         self.now().since_zero()
     }
 
-    fn alarm(&self, _: &Handle) -> io::Result<Alarm> {
+    fn host_waker(&self, _: &Handle) -> io::Result<HostWaker> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

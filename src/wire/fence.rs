@@ -118,7 +118,7 @@ pub fn reply(reply: Value) -> Result<Reply, Error> {
 
 /// Why a master has not answered one of the scripts.
 #[must_use]
-pub fn why_not(reply: BadReply) -> Error {
+pub fn failure_reason(reply: BadReply) -> Error {
     match reply {
         BadReply::Refused(error) if runs_no_scripts(&error) => Error::Unfenced(Error::from(error).to_string().into()),
         other => other.into(),
@@ -245,7 +245,7 @@ mod tests {
     use crate::error::server_error;
 
     fn answer(line: &[u8]) -> Result<Reply, Error> {
-        crate::wire::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(why_not)
+        crate::wire::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(failure_reason)
     }
 
     #[test]

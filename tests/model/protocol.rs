@@ -159,7 +159,7 @@ impl State {
         self.masters.iter_mut().for_each(|master| master.heard[usize::from(attempt)] = Heard::Nothing);
     }
 
-    /// Notes an answer. Only the first one counts.
+    /// Records an answer. Only the first one counts.
     fn hear(&mut self, attempt: u8, master: usize, during: Phase, answer: Heard) {
         let heard = &mut self.masters[master].heard[usize::from(attempt)];
         if *heard == Heard::Nothing && self.attempts[usize::from(attempt)].phase == during {

@@ -114,8 +114,8 @@ impl Waiter {
         self.runs() && matches!(self.phase, Phase::Announce | Phase::First | Phase::Second)
     }
 
-    fn hears(&self, news: News) -> bool {
-        let is_news = if news == News::Pushes { self.is_told } else { self.has_timer };
+    fn hears(&self, wake_reason: WakeReason) -> bool {
+        let is_news = if wake_reason == WakeReason::Pushes { self.is_told } else { self.has_timer };
         is_news && self.runs() && matches!(self.phase, Phase::Second | Phase::Waiting)
     }
 }
@@ -162,7 +162,7 @@ pub enum Action {
 
 /// How a waiter learns that it must look again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum News {
+enum WakeReason {
     /// All notifications arrive, and no timer is needed.
     Pushes,
     /// No notification arrives.
@@ -406,16 +406,16 @@ impl Queue {
     }
 
     /// Lets all waiters do all that they can, while nothing more goes wrong. Returns whether one takes the lock.
-    fn go_on(&self, state: &mut State, news: News, is_free: bool) -> bool {
+    fn go_on(&self, state: &mut State, wake_reason: WakeReason, is_free: bool) -> bool {
         for _ in 0..ROUNDS {
             for index in 0..self.waiters {
                 if !state.waiters[index].runs() {
                     continue;
                 }
-                if news == News::Timers && state.waiters[index].rests() {
+                if wake_reason == WakeReason::Timers && state.waiters[index].rests() {
                     self.refresh(state, index);
                 }
-                if state.waiters[index].hears(news) {
+                if state.waiters[index].hears(wake_reason) {
                     self.wake(state, index);
                 }
                 while self.command(state, index) {}
@@ -423,7 +423,7 @@ impl Queue {
                     return true;
                 }
             }
-            if news == News::Timers {
+            if wake_reason == WakeReason::Timers {
                 state.expire_all();
             }
         }
@@ -434,7 +434,7 @@ impl Queue {
     fn sets_off(&self, state: &State, index: usize) -> bool {
         let mut next = state.clone();
         self.refresh(&mut next, index);
-        let woken = (0..self.waiters).filter(|&other| next.waiters[other].hears(News::Pushes));
+        let woken = (0..self.waiters).filter(|&other| next.waiters[other].hears(WakeReason::Pushes));
         for other in woken.collect::<Vec<_>>() {
             self.wake(&mut next, other);
             while self.command(&mut next, other) {}
@@ -472,9 +472,9 @@ impl Model for Queue {
                 self.join(&mut state, index);
             }
             Action::Command(index) if waiter(index).runs() => self.command(&mut state, index).then_some(())?,
-            Action::Hear(index) if waiter(index).hears(News::Pushes) => self.wake(&mut state, index),
+            Action::Hear(index) if waiter(index).hears(WakeReason::Pushes) => self.wake(&mut state, index),
             Action::Miss(index) if waiter(index).is_told => state.waiters[index].is_told = false,
-            Action::Timer(index) if waiter(index).hears(News::Timers) => self.wake(&mut state, index),
+            Action::Timer(index) if waiter(index).hears(WakeReason::Timers) => self.wake(&mut state, index),
             Action::Refresh(index) if waiter(index).rests() => self.refresh(&mut state, index),
             Action::Ask(index) if waiter(index).asks() => _ = self.ask(&mut state, index),
             Action::GiveUp(index) if waiter(index).rests() => self.park(&mut state, index),
@@ -499,15 +499,15 @@ impl Model for Queue {
             Property::always(BEFORE, |_, state: &State| state.waiters.iter().all(|waiter| state.looks_ahead(waiter))),
             Property::always(WOKEN, |queue: &Self, state: &State| {
                 let can_take = |waiter: &Waiter| waiter.health == Health::Well && waiter.is_queued();
-                !state.waiters.iter().any(can_take) || queue.go_on(&mut state.clone(), News::Timers, true)
+                !state.waiters.iter().any(can_take) || queue.go_on(&mut state.clone(), WakeReason::Timers, true)
             }),
             Property::always(AT_ONCE, |queue: &Self, state: &State| {
                 let is_waiting = state.waiters.iter().any(Waiter::is_queued);
-                state.mishaps > 0 || !is_waiting || queue.go_on(&mut state.clone(), News::Pushes, true)
+                state.mishaps > 0 || !is_waiting || queue.go_on(&mut state.clone(), WakeReason::Pushes, true)
             }),
             Property::always(IN_ORDER, |queue: &Self, state: &State| {
                 let mut end = state.clone();
-                queue.go_on(&mut end, News::Timers, false);
+                queue.go_on(&mut end, WakeReason::Timers, false);
                 end.is_in_order()
             }),
             Property::always(CALM, |queue: &Self, state: &State| {

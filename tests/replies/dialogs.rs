@@ -7,10 +7,10 @@ use redlock::engine::extend::{self, extend};
 use redlock::engine::inspect::{Holder, Known, inspect};
 use redlock::engine::release::{release_and_verify, was_held};
 use redlock::engine::request::Vote;
-use redlock::wire::claim::{LockEvent, MasterEvent};
+use redlock::wire::lock_state::{LockEvent, MasterEvent};
 
-/// The beginning of a command, and the reply to it: `OK`, `nil`, a number, `-ERROR`, `[a list]` or a string. In replies,
-/// `KEY` and `TICKET` are those that the engine has sent last.
+/// The beginning of a command, and the reply to it: `OK`, `nil`, a number, `-ERROR`, `[a list]` or a string. In
+/// replies, `KEY` and `TICKET` are those that the engine has sent last.
 type Line<'a> = (&'a str, &'a str);
 
 const REFUSAL: [Line; 2] = [("SET r", "nil"), ("EVAL", "0")];
@@ -120,7 +120,7 @@ impl Dialog {
     }
 
     fn place(&self) -> u64 {
-        self.request.progress.place.load(Ordering::Relaxed)
+        self.request.progress.queue_position.load(Ordering::Relaxed)
     }
 }
 
@@ -234,7 +234,7 @@ fn a_master_that_gets_the_lock_late_keeps_it_if_the_others_still_have_it() {
             (0..2).for_each(|master| dialog.expect(master, &[("GET r", holder)]));
         }
         dialog.expect_silence(2000);
-        assert!(held.claim.at(2).has_lock() && !dialog.harness.session.is_busy());
+        assert!(held.lock_state.at(2).has_lock() && !dialog.harness.session.is_busy());
     }
 }
 
@@ -245,14 +245,14 @@ fn a_master_that_gets_the_lock_late_loses_it_if_another_process_has_released_it(
     dialog.expect_silence(50);
     (0..2).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
     dialog.expect(2, &[("EVAL", "1")]);
-    assert!(held.claim.at(2).is_released());
+    assert!(held.lock_state.at(2).is_released());
 }
 
 #[test]
 fn a_late_lock_that_its_own_holder_releases_is_released_without_asking_the_others() {
     let (mut dialog, held) = Dialog::held("nil");
     dialog.expect(2, &[("SET r", "OK")]);
-    held.claim.apply(LockEvent::ReleaseBegun);
+    held.lock_state.apply(LockEvent::ReleaseBegun);
     dialog.expect_silence(50);
     dialog.expect(2, &[("EVAL", "1")]);
     dialog.expect_silence(100);
@@ -266,23 +266,23 @@ fn a_master_is_asked_again_only_if_the_others_still_have_the_lock() {
     assert_eq!(dialog.next(2), None);
     (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
     dialog.expect(2, &[("SET r", "nil"), ("EVAL", "KEY")]);
-    assert!(held.claim.at(2).has_lock());
+    assert!(held.lock_state.at(2).has_lock());
 }
 
 #[test]
 fn a_master_does_not_count_if_the_lock_was_extended_while_it_was_on_its_way() {
     let (mut dialog, held) = Dialog::held("nil");
-    held.claim.apply(LockEvent::Extended(held.expires_at.after(Duration::from_secs(1))));
+    held.lock_state.apply(LockEvent::Extended(held.expires_at.after(Duration::from_secs(1))));
     dialog.expect(2, &[("SET r", "OK")]);
-    assert!(!held.claim.at(2).has_lock());
+    assert!(!held.lock_state.at(2).has_lock());
 }
 
 #[test]
 fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answers() {
     for order in [[2, 0, 1], [0, 1, 2]] {
-        let (mut dialog, Held { claim, expires_at, .. }) = Dialog::held("OK");
-        let request = extend::Request {
-            claim,
+        let (mut dialog, Held { lock_state, expires_at, .. }) = Dialog::held("OK");
+        let request = extend::ExtendRequest {
+            lock_state,
             ttl_ms: TTL_MS,
             drift_ms: DRIFT_MS,
             quorum: 2,
@@ -320,18 +320,18 @@ fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() 
     use MasterEvent::{Deleted, ReleaseEnded, ReleaseSent, Released, Sent};
     for (is_sent_twice, is_found) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut dialog, held) = Dialog::held("OK");
-        assert!(is_sent_twice || held.claim.apply_at(2, Sent));
-        let claim = Arc::clone(&held.claim);
+        assert!(is_sent_twice || held.lock_state.apply_at(2, Sent));
+        let lock_state = Arc::clone(&held.lock_state);
         let mut answers =
-            dialog.harness.session.start(|masters| async move { release_and_verify(&masters, &claim, 2).await });
+            dialog.harness.session.start(|masters| async move { release_and_verify(&masters, &lock_state, 2).await });
         dialog.harness.turn();
-        held.claim.apply_at(2, ReleaseSent);
+        held.lock_state.apply_at(2, ReleaseSent);
         for (master, reply) in ["1", "0"].into_iter().chain(is_sent_twice.then_some("0")).enumerate() {
             dialog.expect(master, &[("EVAL", reply)]);
         }
         assert!(answers.try_recv().is_err(), "the other session has no answer yet");
         for event in is_found.then_some(Deleted).into_iter().chain([Released, ReleaseEnded]) {
-            held.claim.apply_at(2, event);
+            held.lock_state.apply_at(2, event);
         }
         dialog.harness.turn();
         assert_eq!(was_held(&answers.try_recv().unwrap(), 2), is_found);
@@ -341,16 +341,16 @@ fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() 
 #[test]
 fn a_release_does_not_overtake_the_set_of_another_session() {
     let (mut dialog, held) = Dialog::held("OK");
-    assert!(held.claim.apply_at(2, MasterEvent::Sent));
-    let claim = Arc::clone(&held.claim);
-    let mut answers = dialog.harness.session.start(|masters| async move { release(&masters, &claim).await });
+    assert!(held.lock_state.apply_at(2, MasterEvent::Sent));
+    let lock_state = Arc::clone(&held.lock_state);
+    let mut answers = dialog.harness.session.start(|masters| async move { release(&masters, &lock_state).await });
     dialog.harness.turn();
     (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "1")]));
     dialog.expect_silence(99);
     assert!(answers.try_recv().is_err(), "the caller waits a little, since its process may end");
     dialog.expect_silence(1);
     assert!(answers.try_recv().is_ok());
-    held.claim.apply_at(2, MasterEvent::Answered);
+    held.lock_state.apply_at(2, MasterEvent::Answered);
     dialog.expect_silence(50);
     dialog.expect(2, &[("EVAL", "1")]);
 }

@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use redlock::clock::Clock;
 use redlock::engine::acquire::acquire;
-use redlock::engine::owed::{Background, Owed};
 use redlock::engine::release::release;
+use redlock::engine::repair_queue::{Background, RepairQueue};
 use redlock::engine::request::{Held, Request};
 use redlock::engine::{Masters, Session};
 use redlock::master::endpoint::{Address, Endpoint};
@@ -96,11 +96,11 @@ struct Harness<'a> {
     holds_handshake: Vec<bool>,
 }
 
-/// It settles nothing.
+/// It runs no repairs.
 struct Absent;
 
 impl Background for Absent {
-    fn settle(&self) -> bool {
+    fn run_repairs(&self) -> bool {
         true
     }
 
@@ -109,15 +109,15 @@ impl Background for Absent {
 
 impl<'a> Harness<'a> {
     fn new(masters: usize, steps: &'a [Step]) -> Self {
-        Self::owing(masters, steps, Arc::default())
+        Self::awaiting(masters, steps, Arc::default())
     }
 
     /// Nothing more is done for the masters after a call has its result.
     fn unfinished(masters: usize) -> Self {
-        Self::owing(masters, &[], Arc::new(Owed::new(Box::new(Absent))))
+        Self::awaiting(masters, &[], Arc::new(RepairQueue::new(Box::new(Absent))))
     }
 
-    fn owing(masters: usize, steps: &'a [Step], owed: Arc<Owed>) -> Self {
+    fn awaiting(masters: usize, steps: &'a [Step], repair_queue: Arc<RepairQueue>) -> Self {
         let world = World::new(7);
         let event_log = Arc::new(EventLog::default());
         let endpoints: Vec<_> = (0..masters)
@@ -128,7 +128,7 @@ impl<'a> Harness<'a> {
                 (endpoint, health)
             })
             .collect();
-        let session = Session::new(&endpoints, Arc::default(), owed, Arc::new(world.clone()));
+        let session = Session::new(&endpoints, Arc::default(), repair_queue, Arc::new(world.clone()));
         Self { world, session, masters, steps: steps.iter(), holds_handshake: vec![false; masters] }
     }
 
@@ -156,7 +156,7 @@ impl<'a> Harness<'a> {
         let outcome = self.call(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
         let Ok(held) = outcome else { return false };
         self.check_grant(&held);
-        self.call(|masters| async move { release(&masters, &held.claim).await });
+        self.call(|masters| async move { release(&masters, &held.lock_state).await });
         true
     }
 
@@ -231,12 +231,13 @@ impl<'a> Harness<'a> {
 
     /// Checks that a quorum granted exactly this key, and that the validity is true.
     fn check_grant(&self, held: &Held) {
-        let granted: Vec<bool> = (0..self.masters).map(|master| self.world.granted(master, &held.claim.key)).collect();
+        let granted: Vec<bool> =
+            (0..self.masters).map(|master| self.world.granted(master, &held.lock_state.key)).collect();
         let believed: Vec<bool> = held.votes.iter().map(|vote| *vote == Ok(Grant::Granted)).collect();
         assert!(believed.iter().zip(&granted).all(|(believed, is)| *is || !believed), "{believed:?}, but {granted:?}");
         assert!(believed.into_iter().filter(|&vote| vote).count() >= majority(self.masters), "no quorum: {granted:?}");
         let left = Duration::from_millis(TTL_MS - DRIFT_MS)
-            .saturating_sub(self.world.asked_since(&held.claim.key))
+            .saturating_sub(self.world.asked_since(&held.lock_state.key))
             .as_millis();
         assert!(held.validity_ms > 0 && u128::from(held.validity_ms) <= left, "{} of {left} ms", held.validity_ms);
     }

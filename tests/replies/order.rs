@@ -5,13 +5,13 @@ use redlock::clock::Instant;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::release;
 use redlock::error::Error;
-use redlock::wire::claim::{Claim, LockEvent, MasterEvent};
+use redlock::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use redlock::wire::script::Release;
 
 const MS: Duration = Duration::from_millis(1);
 
-fn claim() -> Arc<Claim> {
-    Arc::new(Claim::of_key(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()))
+fn lock_state() -> Arc<LockState> {
+    Arc::new(LockState::of_key(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()))
 }
 
 /// The masters do not answer the greeting by themselves.
@@ -39,7 +39,7 @@ impl Harness<'_> {
 fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
     let mut harness = silent(1);
     let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
-    let inspected = harness.session.start(|masters| async move { release(&masters, &claim()).await });
+    let inspected = harness.session.start(|masters| async move { release(&masters, &lock_state()).await });
     harness.turn();
     harness.greet_all(0);
     harness.world.nth(0, |connection| answer_all(connection, Says::Yes));
@@ -66,9 +66,9 @@ fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
 #[test]
 fn a_connection_that_comes_before_the_last_answer_carries_the_release() {
     let mut harness = silent(2);
-    let (claim, now) = (claim(), harness.session.handle().now());
-    claim.apply(LockEvent::Confirmed(now, now.after(1000 * MS)));
-    let mut result = harness.session.start(|masters| async move { release(&masters, &claim).await });
+    let (lock_state, now) = (lock_state(), harness.session.handle().now());
+    lock_state.apply(LockEvent::Confirmed(now, now.after(1000 * MS)));
+    let mut result = harness.session.start(|masters| async move { release(&masters, &lock_state).await });
     harness.turn();
     harness.pass(400 * MS);
     harness.greet_all(1);
@@ -96,8 +96,8 @@ impl Harness<'_> {
         let mut result = self.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
         self.turn();
         self.answer(masters.iter().copied());
-        let claim = result.try_recv().unwrap().unwrap().claim;
-        let result = self.session.start(|masters| async move { release(&masters, &claim).await });
+        let lock_state = result.try_recv().unwrap().unwrap().lock_state;
+        let result = self.session.start(|masters| async move { release(&masters, &lock_state).await });
         self.turn();
         self.pass(2 * MS);
         self.answer(masters.iter().copied());
@@ -131,12 +131,12 @@ fn the_first_release_of_a_connection_brings_the_script() {
     assert_eq!(sent[sent.len() - 2..], ["SET", "EVAL"], "there is no later answer to wait for");
 }
 
-/// Notes whether there was something to settle.
+/// Records whether there was something to repair.
 #[derive(Clone, Default)]
 struct Noted(Arc<AtomicBool>);
 
 impl Background for Noted {
-    fn settle(&self) -> bool {
+    fn run_repairs(&self) -> bool {
         self.0.store(true, Ordering::Relaxed);
         true
     }
@@ -145,9 +145,9 @@ impl Background for Noted {
 }
 
 #[test]
-fn nothing_is_owed_for_a_lock_that_others_hold() {
+fn nothing_is_queued_for_a_lock_that_others_hold() {
     let noted = Noted::default();
-    let mut harness = Harness::owing(3, &[], Arc::new(Owed::new(Box::new(noted.clone()))));
+    let mut harness = Harness::awaiting(3, &[], Arc::new(RepairQueue::new(Box::new(noted.clone()))));
     let request = Request { tries: 1, ..harness.request() };
     let (_keep, cancel) = oneshot::channel();
     let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
@@ -187,9 +187,9 @@ fn only_the_first_lock_waits_for_a_master_that_is_connecting() {
 }
 
 /// An extension on one master.
-fn extension(claim: Arc<Claim>, valid_until: Instant) -> extend::Request {
-    extend::Request {
-        claim,
+fn extension(lock_state: Arc<LockState>, valid_until: Instant) -> extend::ExtendRequest {
+    extend::ExtendRequest {
+        lock_state,
         ttl_ms: TTL_MS,
         drift_ms: DRIFT_MS,
         quorum: 1,
@@ -211,10 +211,10 @@ fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted(
         }
         harness.turn();
         let held = result.try_recv().unwrap().unwrap();
-        assert!(held.claim.at(2).unanswered > 0 && held.claim.at(1).unanswered == 0);
-        assert!(!is_counted || held.claim.apply_at(2, MasterEvent::Extended));
+        assert!(held.lock_state.at(2).unanswered > 0 && held.lock_state.at(1).unanswered == 0);
+        assert!(!is_counted || held.lock_state.apply_at(2, MasterEvent::Extended));
         harness.pass(2000 * MS);
-        assert!(held.claim.at(2).unanswered == 0, "the connection was closed");
+        assert!(held.lock_state.at(2).unanswered == 0, "the connection was closed");
         let last = harness.world.nth(2, |connection| connection.names()).pop().unwrap();
         assert_eq!(last, if is_counted { "SET" } else { "EVAL" });
     }
@@ -223,8 +223,8 @@ fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted(
 #[test]
 fn an_extension_does_not_count_a_master_to_which_a_release_is_on_its_way() {
     let mut harness = Harness::new(1, &[]);
-    let request = extension(claim(), harness.world.now().after(1000 * MS));
-    assert!(request.claim.apply_at(0, MasterEvent::Withdrawn));
+    let request = extension(lock_state(), harness.world.now().after(1000 * MS));
+    assert!(request.lock_state.apply_at(0, MasterEvent::Withdrawn));
     let mut result = harness.session.start(|masters| async move { extend(&masters, &request).await });
     harness.turn();
     harness.world.open(0, |connection| connection.answer(b"$3\r\nkey\r\n"));
@@ -235,7 +235,7 @@ fn an_extension_does_not_count_a_master_to_which_a_release_is_on_its_way() {
 #[test]
 fn an_extension_that_is_over_is_sent_to_no_master() {
     let mut harness = silent(1);
-    let request = extension(claim(), harness.world.now().after(100 * MS));
+    let request = extension(lock_state(), harness.world.now().after(100 * MS));
     let mut result = harness.session.start(|masters| async move { extend(&masters, &request).await });
     harness.turn();
     harness.pass(100 * MS);
@@ -253,7 +253,7 @@ fn an_extension_that_is_over_is_sent_to_no_master() {
 fn an_answer_that_lay_there_while_the_connection_was_idle_does_not_make_it_one_in_use() {
     let mut harness = silent(1);
     let tell =
-        |harness: &Harness<'_>| harness.session.start(|masters| async move { release(&masters, &claim()).await });
+        |harness: &Harness<'_>| harness.session.start(|masters| async move { release(&masters, &lock_state()).await });
     let first = tell(&harness);
     harness.turn();
     harness.greet_all(0);

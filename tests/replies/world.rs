@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redlock::address::{Address, Keepalive};
 use redlock::clock::{Clock, Instant};
-use redlock::runtime::{Alarm, Effects, Handle, Stream};
+use redlock::runtime::{Effects, Handle, HostWaker, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frames;
@@ -118,7 +118,7 @@ impl Effects for World {
         self.state().now.since_zero()
     }
 
-    fn alarm(&self, _: &Handle) -> io::Result<Alarm> {
+    fn host_waker(&self, _: &Handle) -> io::Result<HostWaker> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::future::poll_immediate;
 use rand::RngExt;
 use redlock::clock::Instant;
-use redlock::engine::extend::{Answer, Extended, Request, extend};
+use redlock::engine::extend::{Answer, ExtendRequest, Extended, extend};
 use redlock::engine::renew::{ExtendError, SharedLease};
 use redlock::engine::request::Held;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
-use redlock::wire::claim::Claim;
+use redlock::wire::lock_state::LockState;
 use redlock::wire::script::Extension as Said;
 use tokio::sync::oneshot;
 
@@ -43,7 +43,7 @@ pub struct Extension {
     pub op: usize,
     ttl: Ttl,
     session: usize,
-    claim: Arc<Claim>,
+    lock_state: Arc<LockState>,
     is_renewed: bool,
     pub valid_until: Option<Instant>,
     /// For how long its caller reads no answer, while the driver goes on.
@@ -74,8 +74,8 @@ impl World {
         let until = self.clients[self.workers[worker].client].clock.steady() + held.validity_ms * MS;
         let mut at = self.end_of_work(worker, until);
         if keeps {
-            let least = if self.plan.blocks > 0.0 { 2 * self.plan.ttl_ms } else { 1 };
-            at = self.now() + log_uniform(&mut self.random, least, 3 * self.plan.ttl_ms) * MS;
+            let shortest = if self.plan.blocks > 0.0 { 2 * self.plan.ttl_ms } else { 1 };
+            at = self.now() + log_uniform(&mut self.random, shortest, 3 * self.plan.ttl_ms) * MS;
             if let Some(after) =
                 self.renew(op).or_else(|| (self.plan.blocks > 0.0).then_some(self.plan.ttl_ms * MS / 4))
             {
@@ -158,11 +158,11 @@ impl World {
     pub fn finish(&mut self, worker: usize, mut hold: Hold) {
         self.check_slept(worker, &hold);
         let own = self.clients[self.workers[worker].client].plan.sharing == Sharing::Own;
-        let owes = |session: usize| self.slots[session].session.awaits(Some(&hold.lease.claim().key));
+        let awaits = |session: usize| self.slots[session].session.awaits(Some(&hold.lease.lock_state().key));
         let mut under_way = self.extensions.iter().filter(|extension| extension.op == hold.op).peekable();
         let is_extending = under_way.peek().is_some();
         let waits = |extension: &Extension| hold.is_plain && extension.valid_until.is_some();
-        if under_way.any(|extension| own || extension.blocked > 0 || waits(extension) || owes(extension.session)) {
+        if under_way.any(|extension| own || extension.blocked > 0 || waits(extension) || awaits(extension.session)) {
             hold.leaving = true;
             self.workers[worker].activity = Activity::Holding(hold);
             return;
@@ -191,16 +191,17 @@ impl World {
     }
 
     fn begin_extension(&mut self, worker: usize, hold: &mut Hold) {
-        let (lease, claim) = (Arc::clone(&hold.lease), Arc::clone(hold.lease.claim()));
-        let session = self.take_session(worker, Some(&claim.key));
+        let (lease, lock_state) = (Arc::clone(&hold.lease), Arc::clone(hold.lease.lock_state()));
+        let session = self.take_session(worker, Some(&lock_state.key));
         let client = self.workers[worker].client;
         let ttl = self.draw_ttl(&lease);
         hold.is_plain = !hold.keeps && self.random.random_bool(0.5);
-        let by_key = || Claim::of_key(claim.resources.clone(), claim.key.clone(), Arc::clone(&claim.script));
-        let claim = if hold.is_plain { Arc::new(by_key()) } else { Arc::clone(&claim) };
+        let by_key =
+            || LockState::of_key(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script));
+        let lock_state = if hold.is_plain { Arc::new(by_key()) } else { Arc::clone(&lock_state) };
         self.log(|| format!("worker {worker} extends, op {}", hold.op));
-        self.note_change(hold.op);
-        self.note_ttl(hold.op, ttl);
+        self.record_change(hold.op);
+        self.record_ttl(hold.op, ttl);
         let now = self.shown(client);
         let knows = !hold.is_plain || self.knows_deadline();
         let valid_until = knows.then(|| lease.with(|state| state.expires_at()));
@@ -212,24 +213,30 @@ impl World {
             op: hold.op,
             ttl,
             session,
-            claim: Arc::clone(&claim),
+            lock_state: Arc::clone(&lock_state),
             is_renewed: hold.keeps,
             valid_until,
             began_local: self.clients[client].clock.steady(),
             began_shown: now,
             paused_before: self.clients[client].paused_in_all,
             late_before: self.late_in_all(client),
-            held_at_start: self.masters_with(&claim.resources, &claim.key),
-            set_at_start: self.masters_set(hold.op, &claim.key),
+            held_at_start: self.masters_with(&lock_state.resources, &lock_state.key),
+            set_at_start: self.masters_set(hold.op, &lock_state.key),
             began: self.now(),
-            lost_at: self.masters_that_lost(client, &claim),
+            lost_at: self.masters_that_lost(client, &lock_state),
             result: oneshot::channel().1,
         };
         let slot = &self.slots[session].session;
         extension.result = if hold.is_plain {
             let quorum = quorum::majority(self.nodes.len());
-            let request =
-                Request { claim, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until, fixed_ttl_ms: None };
+            let request = ExtendRequest {
+                lock_state,
+                ttl_ms: ttl.ms,
+                drift_ms: ttl.drift_ms,
+                quorum,
+                valid_until,
+                fixed_ttl_ms: None,
+            };
             slot.start(move |masters| async move { Ended::Plain(extend(&masters, &request).await) })
         } else {
             slot.start(move |masters| async move {
@@ -307,7 +314,7 @@ impl World {
     fn go_on(&mut self, extension: &Extension, mut hold: Hold, ended: Ended) {
         if let Ended::Plain(Ok(extended)) = ended {
             self.remember(&(hold.op, extended.validity_ms));
-            self.note_extended(extension, &hold, &extended);
+            self.record_extended(extension, &hold, &extended);
         }
         if hold.leaving {
             return self.begin_unlock(extension.worker, &hold);
@@ -324,12 +331,12 @@ impl World {
     }
 
     /// A lock was extended, so its holder relies on it for longer.
-    fn note_extended(&mut self, extension: &Extension, hold: &Hold, extended: &Extended) {
+    fn record_extended(&mut self, extension: &Extension, hold: &Hold, extended: &Extended) {
         let op = extension.op;
         self.log(|| format!("op {op}: EXTENDED for {} ms", extended.validity_ms));
         self.oracle.extensions += 1;
         self.check_held(extension);
-        self.end_belief(&extension.claim.key);
+        self.end_belief(&extension.lock_state.key);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
         // An extension of a plain lock, even a late one, begins a new lease. The old validity still holds.
         let now = self.shown(self.workers[extension.worker].client);
@@ -346,17 +353,17 @@ impl World {
     pub fn is_just_extended(&self, op: usize, client: usize) -> bool {
         let (now, quorum) = (self.shown(client), quorum::majority(self.nodes.len()));
         self.extensions.iter().filter(|extension| extension.op == op).any(|extension| {
-            let (claim, began) = (&extension.claim, extension.began_shown);
+            let (lock_state, began) = (&extension.lock_state, extension.began_shown);
             extension.valid_until.is_some_and(|until| began < until)
                 && now < extension.ttl.expires_at(began)
-                && self.masters_with(&claim.resources, &claim.key) >= quorum
+                && self.masters_with(&lock_state.resources, &lock_state.key) >= quorum
         })
     }
 
     /// Checks that a quorum had the lock before it was extended.
     fn check_held(&mut self, extension: &Extension) {
         let Extension { op, held_at_start, .. } = *extension;
-        let is_set = self.masters_set(op, &extension.claim.key);
+        let is_set = self.masters_set(op, &extension.lock_state.key);
         let arrived = extension.set_at_start.iter().zip(is_set).filter(|&(&before, now)| now && !before).count();
         let is_revived = held_at_start + arrived < quorum::majority(self.nodes.len());
         if is_revived && !extension.is_renewed && self.plan.broken.is_none() {
@@ -366,7 +373,7 @@ impl World {
 
     fn check_answers(&mut self, extension: &Extension, answers: &[Answer]) {
         for (master, answer) in answers.iter().enumerate() {
-            let facts = self.facts_of(extension.op, &extension.claim.key, master);
+            let facts = self.facts_of(extension.op, &extension.lock_state.key, master);
             let is_true = match answer {
                 Ok(Said::Extended) => facts.iter().all(|facts| facts.extended),
                 Ok(Said::Taken) => facts.iter().any(|facts| facts.taken),
@@ -382,9 +389,10 @@ impl World {
 
     /// The masters that have another key for this lock, or none, and can say so. They are well, and the client knows
     /// this.
-    fn masters_that_lost(&self, client: usize, claim: &Claim) -> Vec<usize> {
-        let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.holder(resource) == Some(&*claim.key);
-        let lost = |&master: &usize| !claim.resources.iter().all(|resource| has(master, resource));
+    fn masters_that_lost(&self, client: usize, lock_state: &LockState) -> Vec<usize> {
+        let has =
+            |master: usize, resource: &Vec<u8>| self.nodes[master].master.holder(resource) == Some(&*lock_state.key);
+        let lost = |&master: &usize| !lock_state.resources.iter().all(|resource| has(master, resource));
         let is_known = |master: usize| self.clients[client].healths[master].1.is_healthy();
         let reached = |&master: &usize| is_known(master) && self.was_within_reach(client, master, self.now());
         (0..self.nodes.len()).filter(lost).filter(reached).collect()
@@ -405,7 +413,7 @@ impl World {
         let paused = self.clients[client].paused_in_all > extension.paused_before || self.is_paused(client);
         // After a release, the extension asks no more masters. The release may also remove the lock before the
         // extension asks.
-        let goes_on = !extension.claim.status().is_releasing() && !self.is_being_released(op);
+        let goes_on = !extension.lock_state.status().is_releasing() && !self.is_being_released(op);
         let counts = had_time && in_time && !paused && goes_on && !extension.is_renewed && self.plan.broken.is_none();
         if counts && could >= needed && !was_heard {
             let what = format!("op {op}: {could} masters had lost it, and it ends with {how}");

@@ -11,8 +11,8 @@ use rand::{RngExt, SeedableRng};
 use redlock::clock::Instant;
 use redlock::engine::release::Answer;
 use redlock::engine::renew::{Listener, SharedLease, keep};
+use redlock::engine::repair::run_repairs;
 use redlock::engine::request::Held;
-use redlock::engine::settle::settle;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
 use tokio::sync::oneshot;
@@ -62,7 +62,7 @@ impl Listener for Recorder {
         unreachable!("there are masters");
     }
 
-    fn news(&self) {}
+    fn on_log_event(&self) {}
 }
 
 /// How holders and drivers behave in a world. They have their own random stream, so that the rest of a seed stays the
@@ -98,7 +98,7 @@ enum Task {
     Keep,
     Release,
     /// This belongs to no operation.
-    Settle,
+    Repair,
 }
 
 /// What the simulator knows of a lease.
@@ -176,9 +176,9 @@ impl World {
             op,
             inbox: Arc::clone(&self.leases.inbox),
         };
-        let (claim, quorum) = (Arc::clone(&held.claim), quorum::majority(self.nodes.len()));
+        let (lock_state, quorum) = (Arc::clone(&held.lock_state), quorum::majority(self.nodes.len()));
         let state = Lease::new(now, ttl, held.expires_at);
-        let lease = Arc::new(SharedLease::new(claim, quorum, state, Arc::new(listener)));
+        let lease = Arc::new(SharedLease::new(lock_state, quorum, state, Arc::new(listener)));
         let book = Book {
             lease: Arc::clone(&lease),
             worker,
@@ -190,7 +190,7 @@ impl World {
             is_released_late: false,
         };
         self.leases.books.insert(op, book);
-        self.leases.ops.insert(held.claim.key.clone(), op);
+        self.leases.ops.insert(held.lock_state.key.clone(), op);
         self.leases.held.push(op);
         lease
     }
@@ -219,13 +219,13 @@ impl World {
     pub fn drops(&mut self, hold: &Hold) -> bool {
         let taken_on = &self.slots[self.oracle.ops[hold.op].session];
         let is_loop = self.clients[taken_on.client].plan.sharing == Sharing::Loop;
-        let owes = is_loop && taken_on.session.awaits(Some(&hold.lease.claim().key));
+        let awaits = is_loop && taken_on.session.awaits(Some(&hold.lease.lock_state().key));
         let Leases { habits, random, .. } = &mut self.leases;
-        random.random_bool(habits.abandons) && !owes
+        random.random_bool(habits.abandons) && !awaits
     }
 
     /// A holder asks for an extension by this TTL.
-    pub fn note_ttl(&mut self, op: usize, ttl: Ttl) {
+    pub fn record_ttl(&mut self, op: usize, ttl: Ttl) {
         let shortest = &mut self.leases.books.get_mut(&op).unwrap().shortest_ttl;
         *shortest = std::cmp::min_by_key(*shortest, ttl, |ttl| ttl.ms);
     }
@@ -244,15 +244,15 @@ impl World {
     pub fn abandon(&mut self, worker: usize, hold: &Hold) {
         let (op, client) = (hold.op, self.workers[worker].client);
         self.log(|| format!("worker {worker} abandons, op {op}"));
-        self.end_belief(&hold.lease.claim().key);
+        self.end_belief(&hold.lease.lock_state().key);
         let is_held = hold.lease.with(|state| state.begin_release(self.shown(client)));
         self.restart_operation(op, self.lease_bound() + self.lateness());
         if !is_held {
-            return self.note_unlocked(op, &hold.lease.claim().key, &[]);
+            return self.record_unlocked(op, &hold.lease.lock_state().key, &[]);
         }
         let now = self.shown(client);
         self.leases.books.get_mut(&op).unwrap().abandoned_at = Some(now);
-        self.leave_owing_session(worker, &hold.lease.claim().key);
+        self.leave_awaiting_session(worker, &hold.lease.lock_state().key);
         let delay = if self.leases.habits.is_late > 0.0 { self.draw_lateness() } else { 0 };
         self.post(client, op, Task::Release, delay);
     }
@@ -310,7 +310,7 @@ impl World {
         let absent = std::mem::take(&mut self.leases.drivers[client].left_alone);
         if absent > LATE {
             let lanes = self.slots.iter().filter(|slot| slot.is_lane && slot.client == client);
-            lanes.for_each(|slot| slot.session.note_stall(Duration::from_nanos(absent)));
+            lanes.for_each(|slot| slot.session.record_stall(Duration::from_nanos(absent)));
         }
         let jobs = std::mem::take(&mut self.leases.drivers[client].jobs);
         let begun: Vec<usize> = jobs.into_iter().filter_map(|(op, task)| self.begin_job(client, op, task)).collect();
@@ -321,8 +321,8 @@ impl World {
             .for_each(|session| self.turn(session));
     }
 
-    /// Tells the drivers to settle what masters are owed, and lets idle sessions read what has arrived.
-    pub fn begin_to_settle(&mut self) {
+    /// Tells the drivers to run repairs, and lets idle sessions read what has arrived.
+    pub fn start_repairs(&mut self) {
         let looking = std::mem::take(&mut open(&self.actions).looking);
         for client in looking {
             for session in 0..self.slots.len() {
@@ -332,18 +332,18 @@ impl World {
                 }
             }
         }
-        let owing = std::mem::take(&mut open(&self.actions).owing);
-        for client in owing {
+        let awaiting = std::mem::take(&mut open(&self.actions).awaiting);
+        for client in awaiting {
             let delay = if self.leases.habits.is_late > 0.0 { self.draw_lateness() } else { 0 };
-            self.post(client, usize::MAX, Task::Settle, delay);
+            self.post(client, usize::MAX, Task::Repair, delay);
         }
     }
 
     /// Begins a job. Returns its session if that must take a turn.
     fn begin_job(&mut self, client: usize, op: usize, task: Task) -> Option<usize> {
-        if task == Task::Settle {
+        if task == Task::Repair {
             let session = self.driver_session(client);
-            self.slots[session].session.spawn(settle);
+            self.slots[session].session.spawn(run_repairs);
             return None;
         }
         let lease = Arc::clone(&self.leases.books[&op].lease);
@@ -365,8 +365,8 @@ impl World {
             return session;
         }
         let random = StdRng::from_rng(&mut self.leases.random);
-        let owed = Arc::clone(&self.clients[client].owed);
-        let session = self.add_session(client, owed, random);
+        let repair_queue = Arc::clone(&self.clients[client].repair_queue);
+        let session = self.add_session(client, repair_queue, random);
         self.attend_as_driver(session);
         self.leases.drivers[client].session = Some(session);
         session
@@ -376,10 +376,10 @@ impl World {
     /// own.
     fn lend_to_driver(&mut self, client: usize, op: usize) -> usize {
         let Book { lease, worker, .. } = &self.leases.books[&op];
-        let (key, worker) = (lease.claim().key.clone(), *worker);
-        self.leave_owing_session(worker, &key);
-        let owes = |session: &usize| self.slots[*session].session.awaits(Some(&key));
-        let Some(index) = self.clients[client].idle.iter().position(owes) else {
+        let (key, worker) = (lease.lock_state().key.clone(), *worker);
+        self.leave_awaiting_session(worker, &key);
+        let awaits = |session: &usize| self.slots[*session].session.awaits(Some(&key));
+        let Some(index) = self.clients[client].idle.iter().position(awaits) else {
             return self.driver_session(client);
         };
         let session = self.clients[client].idle.remove(index);
@@ -388,12 +388,12 @@ impl World {
     }
 
     /// Gives a worker's own session to the driver if it still waits for an answer about this lock.
-    fn leave_owing_session(&mut self, worker: usize, key: &[u8]) {
+    fn leave_awaiting_session(&mut self, worker: usize, key: &[u8]) {
         let Worker { client, session, .. } = self.workers[worker];
         let is_own = self.clients[client].plan.sharing == Sharing::Own;
-        let is_owing =
+        let is_awaiting =
             |&session: &usize| !self.slots[session].attended && self.slots[session].session.awaits(Some(key));
-        if is_own && let Some(session) = session.filter(is_owing) {
+        if is_own && let Some(session) = session.filter(is_awaiting) {
             self.workers[worker].session = None;
             self.clients[client].idle.push(session);
         }
@@ -404,7 +404,7 @@ impl World {
         self.attend(session);
         let slot = &mut self.slots[session];
         slot.is_lane = true;
-        slot.session.handle().let_others_wake(Some(super::wire::alarm(session, &self.actions)));
+        slot.session.handle().enable_remote_wake(Some(super::wire::host_waker(session, &self.actions)));
     }
 
     /// Until when the thread of a client's driver, or the whole client, did not run.
@@ -423,9 +423,9 @@ impl World {
     pub fn end_turn_of_leases(&mut self, session: usize) {
         let inbox = std::mem::take(&mut *open(&self.leases.inbox));
         for (op, told) in inbox {
-            self.note_lease_event(op, &told);
+            self.record_lease_event(op, &told);
         }
-        self.note_released();
+        self.record_released();
         let client = self.slots[session].client;
         self.end_releases(session);
         let Leases { habits, random, .. } = &mut self.leases;
@@ -440,7 +440,7 @@ impl World {
         }
     }
 
-    fn note_lease_event(&mut self, op: usize, told: &LeaseEvent) {
+    fn record_lease_event(&mut self, op: usize, told: &LeaseEvent) {
         let book = self.leases.books.get_mut(&op).unwrap();
         let client = self.workers[book.worker].client;
         match *told {
@@ -469,8 +469,8 @@ impl World {
     /// Checks that an extension that began at this time, and failed, had a reason.
     fn check_failed_extension(&mut self, op: usize, client: usize, began: Instant) {
         let lease = Arc::clone(&self.leases.books[&op].lease);
-        let (ttl, lost_at, claim) =
-            (lease.with(|state| state.ttl()), lease.with(|state| state.lost_at()), lease.claim());
+        let (ttl, lost_at, lock_state) =
+            (lease.with(|state| state.ttl()), lease.with(|state| state.lost_at()), lease.lock_state());
         let enough = 16 * self.plan.longest_delay();
         let asked = lease.with(|state| state.capped(began, self.leases.books[&op].shortest_ttl));
         let had_time = asked.ms * MS / 2 > enough && began.after(Duration::from_nanos(enough)) < lost_at;
@@ -478,8 +478,8 @@ impl World {
         let is_late = self.lateness() > 0 || self.plan.late_per_mille > 0 || self.plan.blocks > 0.0;
         let since = self.now().saturating_sub(ttl.ms * MS);
         let has_it = |master: &usize| {
-            let has = |resource: &Vec<u8>| self.nodes[*master].master.holder(resource) == Some(&claim.key);
-            claim.resources.iter().all(has) && self.was_within_reach(client, *master, since)
+            let has = |resource: &Vec<u8>| self.nodes[*master].master.holder(resource) == Some(&lock_state.key);
+            lock_state.resources.iter().all(has) && self.was_within_reach(client, *master, since)
         };
         let having = (0..self.nodes.len()).filter(has_it).count();
         let is_healthy = having >= quorum::majority(self.nodes.len()) && self.plan.broken.is_none();
@@ -511,7 +511,7 @@ impl World {
         self.leases.books.get(&op).is_none_or(|book| !book.is_renewed || book.lease.with(|state| state.has_ended()))
     }
 
-    fn note_released(&mut self) {
+    fn record_released(&mut self) {
         let now = self.now();
         for op in std::mem::take(&mut self.leases.held) {
             let book = &self.leases.books[&op];
@@ -525,7 +525,7 @@ impl World {
     }
 
     /// The release of a plain lock begins.
-    pub fn note_plain_release(&mut self, op: usize) {
+    pub fn record_plain_release(&mut self, op: usize) {
         let (book, now) = (&self.leases.books[&op], self.now());
         let shown = self.shown(self.workers[book.worker].client);
         self.leases.books.get_mut(&op).unwrap().released_at.get_or_insert((shown, now));
@@ -546,7 +546,7 @@ impl World {
             let is_late = self.late_in_all(client) > late_before;
             let book = self.leases.books.get_mut(&op).unwrap();
             book.is_released_late = is_late;
-            let key = book.lease.claim().key.clone();
+            let key = book.lease.lock_state().key.clone();
             if book.abandoned_at.is_some() {
                 self.end_lease(op, &key, &answers.unwrap_or_default(), late_before);
             }
@@ -557,16 +557,16 @@ impl World {
     pub fn end_lease(&mut self, op: usize, key: &[u8], answers: &[Answer], late_before: Nanos) {
         let late = self.late_in_all(self.oracle.ops[op].client) - late_before;
         self.oracle.allow(op, late);
-        self.note_unlocked(op, key, answers);
+        self.record_unlocked(op, key, answers);
     }
 
     /// The engine wrote a request to extend a lock.
-    pub fn note_extending(&mut self, conn: usize, key: &[u8]) {
+    pub fn record_extending(&mut self, conn: usize, key: &[u8]) {
         let Some(&op) = self.leases.ops.get(key) else { return };
         let is_over = self.is_given_up(op);
         let book = self.leases.books.get_mut(&op).unwrap();
         if !std::mem::replace(&mut book.is_extending, true) {
-            self.note_change(op);
+            self.record_change(op);
         }
         if is_over && !self.is_held_back(conn) {
             self.violation(Rule::GoesOn, &format!("op {op} is extended on connection {conn} after its release"));
@@ -599,14 +599,14 @@ impl World {
         let Book { lease, worker, .. } = &self.leases.books[&op];
         let client = self.workers[*worker].client;
         let paused = self.clients[client].paused_in_all > 0 || self.clients[client].paused_at > 0;
-        // The thread that settles debts does not know yet of an extension that begins at the same moment.
+        // The thread that runs repairs does not know yet of an extension that begins at the same moment.
         let is_late = paused || self.lateness() > 0 || self.plan.late_per_mille > 0 || self.begins_to_extend(op);
         if self.is_just_extended(op, client) || is_late {
             return u64::MAX;
         }
         let left = lease.with(|state| state.expires_at().since(self.shown(client)));
-        // The lock may have been owed since before an extension to a shorter TTL. It then has the drift of the longer
-        // one.
+        // The lock may have been queued for repair since before an extension to a shorter TTL. It then has the drift of
+        // the longer one.
         let longest = self.oracle.ttl_ms(op).max(self.plan.longest_ttl_ms());
         u64::try_from(left.as_millis()).unwrap() + drift_ms(longest) + 4 * self.plan.longest_delay() / MS + 3
     }
@@ -636,7 +636,7 @@ impl World {
     /// Checks that the masters that could be reached no longer have the lock, unless the driver was not scheduled.
     pub fn check_hold_ended(&mut self, op: usize, late_before: Nanos) {
         let Book { lease, worker, .. } = &self.leases.books[&op];
-        let (key, client) = (lease.claim().key.clone(), self.workers[*worker].client);
+        let (key, client) = (lease.lock_state().key.clone(), self.workers[*worker].client);
         let at = self.clients[client].paused_until + self.lease_bound() + 12 * self.plan.longest_delay();
         if self.now() < at {
             return self.schedule(at, Event::HoldEnded { op, late_before });

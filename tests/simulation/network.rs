@@ -108,7 +108,7 @@ impl World {
         self.conns[conn].written.push(&bytes);
         while let Some(request) = self.conns[conn].written.next() {
             self.expect_reply(conn);
-            self.note_written(conn, &request);
+            self.record_written(conn, &request);
         }
         self.send_up(conn, Item::Bytes(bytes));
     }
@@ -179,16 +179,16 @@ impl World {
     }
 
     fn receive_bytes(&mut self, conn: usize, bytes: &[u8]) {
-        let here = &mut self.conns[conn];
-        if here.is_silent {
+        let current = &mut self.conns[conn];
+        if current.is_silent {
             return;
         }
         let wakers = {
-            let mut end = open(&here.wire);
+            let mut end = open(&current.wire);
             end.room += bytes.len();
             end.wake()
         };
-        match &mut here.server {
+        match &mut current.server {
             Some(server) => server.requests.push(bytes),
             None => self.send_down(conn, Item::Reset),
         }
@@ -215,18 +215,18 @@ impl World {
     }
 
     fn execute(&mut self, conn: usize, request: &Request) {
-        let here = &mut self.conns[conn];
-        let Some(server) = &mut here.server else { return };
+        let current = &mut self.conns[conn];
+        let Some(server) = &mut current.server else { return };
         // No server sends notifications during a handshake.
         let may_push = self.plan.pushes && server.protocol == Protocol::Resp3;
-        let (reply, did) = self.nodes[here.master].master.execute(request, &mut server.protocol);
+        let (reply, did) = self.nodes[current.master].master.execute(request, &mut server.protocol);
         server.tracking |= request[0] == b"CLIENT" && request[1] == b"TRACKING" && reply[0] == b'+';
         let tracking = server.tracking;
         let pushes = may_push && self.random.random_bool(0.2);
-        let master = here.master;
+        let master = current.master;
         self.oracle.changes += 1;
         self.log(|| format!("master {master}: {did:?}"));
-        self.note_done(conn, &did);
+        self.record_done(conn, &did);
         if pushes {
             self.send_down(conn, Item::Bytes(PUSH.to_vec()));
         }
@@ -251,12 +251,12 @@ impl World {
     }
 
     pub fn arrive_at_client(&mut self, conn: usize, item: Item) {
-        let here = &mut self.conns[conn];
-        if !here.is_held {
+        let current = &mut self.conns[conn];
+        if !current.is_held {
             return;
         }
         let wakers = {
-            let mut end = open(&here.wire);
+            let mut end = open(&current.wire);
             match item {
                 Item::SynAck => end.connected = true,
                 Item::Refused => end.error = Some(ErrorKind::ConnectionRefused),
@@ -265,8 +265,8 @@ impl World {
                 Item::Bytes(bytes) => end.inbox.extend(bytes),
                 Item::Reply(bytes, key) => {
                     end.inbox.extend(bytes);
-                    here.replies += 1;
-                    here.answered.extend(key);
+                    current.replies += 1;
+                    current.answered.extend(key);
                 }
                 Item::Syn => unreachable!("no master dials"),
             }

@@ -157,7 +157,7 @@ pub struct Op {
 }
 
 impl Op {
-    pub fn meets(&self, resources: &[Vec<u8>]) -> bool {
+    pub fn overlaps(&self, resources: &[Vec<u8>]) -> bool {
         self.resources.iter().any(|resource| resources.contains(resource))
     }
 }
@@ -323,7 +323,7 @@ impl World {
         let (resources, ttl_ms, fenced) = (request.resources.clone(), request.ttl_ms, request.fencing);
         let op = self.oracle.ops.len();
         let client = self.slots[session].client;
-        let others = self.oracle.ops.iter_mut().filter(|other| other.is_running && other.meets(&resources));
+        let others = self.oracle.ops.iter_mut().filter(|other| other.is_running && other.overlaps(&resources));
         let competing = others.map(|other| other.is_contended = true).count() > 0;
         let is_held = |resource: &Vec<u8>| self.nodes.iter().any(|node| node.master.holder(resource).is_some());
         let held = resources.iter().any(is_held);
@@ -359,7 +359,7 @@ impl World {
     }
 
     /// The driver takes over a lock that a thread has to wait for.
-    pub fn note_parked(&mut self, op: usize, session: usize) {
+    pub fn record_parked(&mut self, op: usize, session: usize) {
         let late_before = self.late_so_far(self.oracle.ops[op].client);
         let is_linked = self.is_linked(session);
         let entry = &mut self.oracle.ops[op];
@@ -384,7 +384,7 @@ impl World {
     }
 
     /// The lock of `op` is about to be released in `session`.
-    pub fn note_unlocking(&mut self, op: usize, session: usize) {
+    pub fn record_unlocking(&mut self, op: usize, session: usize) {
         self.oracle.ops[op].is_linked = self.is_ready(session);
     }
 
@@ -395,12 +395,12 @@ impl World {
         let entry = &mut self.oracle.ops[op];
         (entry.began, entry.began_local, entry.paused_before, entry.bound) = (now, began_local, paused_before, bound);
         let worker = entry.worker;
-        self.note_change(op);
+        self.record_change(op);
         self.log(|| format!("worker {worker} unlocks, op {op}"));
     }
 
     /// The caller has given up. Its call ends when everything that it may have taken is released.
-    pub fn note_cancelled(&mut self, op: usize) {
+    pub fn record_cancelled(&mut self, op: usize) {
         let release_bound = self.release_bound();
         let entry = &mut self.oracle.ops[op];
         let clock = &self.clients[entry.client].clock;
@@ -424,12 +424,12 @@ impl World {
     }
 
     /// The engine wrote a command.
-    pub fn note_written(&mut self, conn: usize, request: &Request) {
+    pub fn record_written(&mut self, conn: usize, request: &Request) {
         if let Some((resource, key, ttl_ms)) = taking(request) {
-            return self.note_set(conn, resource, key, ttl_ms);
+            return self.record_set(conn, resource, key, ttl_ms);
         }
         if let Some(key) = extending(request) {
-            return self.note_extending(conn, key);
+            return self.record_extending(conn, key);
         }
         let words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
         if let [b"PEXPIRE", name, _] = *words {
@@ -451,20 +451,20 @@ impl World {
     fn check_overtaken(&mut self, conn: usize, resource: &[u8], key: &[u8]) {
         // If the `SET` was sent over several connections, each of them also carries a release.
         let is = |(name, done): &(Vec<u8>, Vec<u8>)| name == resource && done == key;
-        let here = &self.conns[conn];
-        if here.set.iter().any(is) && !here.answered.iter().any(is) {
+        let current = &self.conns[conn];
+        if current.set.iter().any(is) && !current.answered.iter().any(is) {
             return;
         }
-        let there = |here: &Conn| (here.client, here.master);
+        let there = |current: &Conn| (current.client, current.master);
         let slower = self.oracle.attempts.get(key).into_iter().flat_map(|attempt| &attempt.conns).find(|&&other| {
-            let here = &self.conns[other];
+            let current = &self.conns[other];
             other != conn
-                && there(here) == there(&self.conns[conn])
-                && here.set.iter().any(is)
-                && here.is_held
+                && there(current) == there(&self.conns[conn])
+                && current.set.iter().any(is)
+                && current.is_held
                 && !self.is_held_back(other)
-                && !open(&here.wire).is_over()
-                && !here.answered.iter().chain(&here.released).any(|(name, done)| name == resource && done == key)
+                && !open(&current.wire).is_over()
+                && !current.answered.iter().chain(&current.released).any(|(name, done)| name == resource && done == key)
         });
         if let Some(&other) = slower {
             let what = format!("SET {} on connection {other}, by its release on {conn}", key.escape_ascii());
@@ -472,7 +472,7 @@ impl World {
         }
     }
 
-    fn note_set(&mut self, conn: usize, resource: &[u8], key: &[u8], ttl_ms: u64) {
+    fn record_set(&mut self, conn: usize, resource: &[u8], key: &[u8], ttl_ms: u64) {
         let session = self.conns[conn].session;
         if !self.oracle.attempts.contains_key(key) {
             self.begin_attempt(conn, self.oracle.owner(session, resource, ttl_ms), key);
@@ -514,11 +514,11 @@ impl World {
         let before = keys.last().cloned();
         keys.push(key.to_vec());
         if let Some(before) = before {
-            self.note_failed(before);
+            self.record_failed(before);
         }
     }
 
-    fn note_failed(&mut self, key: Vec<u8>) {
+    fn record_failed(&mut self, key: Vec<u8>) {
         let at = self.now() + 12 * self.plan.longest_delay();
         self.schedule(at, Event::LookForKey { key: key.clone() });
         let at = self.now() + SECOND + 2 * self.completion_bound();
@@ -526,7 +526,7 @@ impl World {
         self.oracle.failed.insert(key);
     }
 
-    /// Notes what was decided in a turn, and checks that failed attempts are being released.
+    /// Records what was decided in a turn, and checks that failed attempts are being released.
     pub fn end_turn(&mut self, session: usize) {
         let turn = self.slots[session].turns;
         let releases = std::mem::take(&mut self.oracle.releases);
@@ -545,10 +545,10 @@ impl World {
 
     fn check_followed(&mut self, key: &[u8]) {
         for conn in self.oracle.attempts[key].conns.clone() {
-            let here = &self.conns[conn];
-            let could = here.is_held && !open(&here.wire).is_over() && !self.is_held_back(conn);
-            let is_followed = |taken: &Taken| taken.1 != key || here.released.contains(taken);
-            if could && !here.set.iter().all(is_followed) {
+            let current = &self.conns[conn];
+            let could = current.is_held && !open(&current.wire).is_over() && !self.is_held_back(conn);
+            let is_followed = |taken: &Taken| taken.1 != key || current.released.contains(taken);
+            if could && !current.set.iter().all(is_followed) {
                 self.violation(Rule::NotFollowed, &format!("SET {} on connection {conn}", key.escape_ascii()));
             }
         }
@@ -561,21 +561,21 @@ impl World {
 
     /// The engine closes a connection. Each `SET` without an answer must be followed by its release.
     pub fn check_hang_up(&mut self, conn: usize) {
-        let here = &self.conns[conn];
-        if self.is_held_back(conn) || open(&here.wire).is_over() {
+        let current = &self.conns[conn];
+        if self.is_held_back(conn) || open(&current.wire).is_over() {
             return;
         }
         let count = |list: &[Taken], taken: &Taken| list.iter().filter(|one| *one == taken).count();
-        let is_answered = |taken: &Taken| count(&here.answered, taken) >= count(&here.set, taken);
+        let is_answered = |taken: &Taken| count(&current.answered, taken) >= count(&current.set, taken);
         // An extension over another connection has found the lock, and its holder relies on that.
         let is_counted = |(resource, key): &Taken| {
             let facts = |attempt: &Attempt| {
-                attempt.facts.get(&(here.master, resource.clone())).is_some_and(|facts| facts.extended)
+                attempt.facts.get(&(current.master, resource.clone())).is_some_and(|facts| facts.extended)
             };
             self.oracle.attempts.get(key).is_some_and(facts)
         };
-        let is_left = |taken: &&Taken| !is_answered(taken) && !here.released.contains(taken) && !is_counted(taken);
-        let left = here.set.iter().find(is_left);
+        let is_left = |taken: &&Taken| !is_answered(taken) && !current.released.contains(taken) && !is_counted(taken);
+        let left = current.set.iter().find(is_left);
         if let Some((_, key)) = left {
             let what = format!("SET {} on connection {conn}, given up", key.escape_ascii());
             self.violation(Rule::NotFollowed, &what);
@@ -583,18 +583,18 @@ impl World {
     }
 
     /// A master ran a command.
-    pub fn note_done(&mut self, conn: usize, did: &Did) {
+    pub fn record_done(&mut self, conn: usize, did: &Did) {
         self.oracle.commands += 1;
         let master = self.conns[conn].master;
         let (resource, key, note): (_, _, fn(&mut Facts)) = match did {
             Did::Set { resource, key, granted: true, ttl_ms } => {
-                self.note_kept(master, resource, key, *ttl_ms);
+                self.record_kept(master, resource, key, *ttl_ms);
                 (resource, key, |facts| (facts.granted, facts.granted_late) = (true, facts.absent))
             }
             Did::Set { resource, key, granted: false, .. } => (resource, key, |facts| facts.refused = true),
             Did::Got { resource, value: Some(key) } => (resource, key, |facts| facts.shown = true),
             Did::Extended { resource, key, found: Some(found), ttl_ms } if found == key => {
-                self.note_kept(master, resource, key, *ttl_ms);
+                self.record_kept(master, resource, key, *ttl_ms);
                 (resource, key, |facts| facts.extended = true)
             }
             Did::Extended { resource, key, found: Some(_), .. } => (resource, key, |facts| facts.taken = true),
@@ -612,7 +612,7 @@ impl World {
     }
 
     /// A master keeps a key from now on, for the TTL that it was told.
-    fn note_kept(&mut self, master: usize, resource: &[u8], key: &[u8], ttl_ms: u64) {
+    fn record_kept(&mut self, master: usize, resource: &[u8], key: &[u8], ttl_ms: u64) {
         // This allows for the slowest possible clock, and 2 ms for rounding.
         let at = self.now() + ttl_ms * MS / 1000 * 1006 + 2 * MS;
         self.oracle.due.insert((master, resource.to_vec(), key.to_vec()), at);
@@ -628,8 +628,8 @@ impl World {
     }
 
     /// A lock was granted. From now on, the client believes that it holds the lock.
-    pub fn note_granted(&mut self, op: usize, held: &Held, lease: &Arc<SharedLease>) {
-        let key = &held.claim.key;
+    pub fn record_granted(&mut self, op: usize, held: &Held, lease: &Arc<SharedLease>) {
+        let key = &held.lock_state.key;
         self.remember(&(op, held.validity_ms, key));
         self.log(|| format!("op {op}: GRANTED {} for {} ms", key.escape_ascii(), held.validity_ms));
         self.oracle.grants += 1;
@@ -639,7 +639,7 @@ impl World {
         self.oracle.contended += u64::from(entry.is_contended);
         self.look_for_places_later(op);
         self.check_turn(op);
-        self.note_change(op);
+        self.record_change(op);
         self.check_deadline(op);
         self.check_votes(op, key, &held.votes);
         self.check_at_once(op, true);
@@ -656,7 +656,7 @@ impl World {
 
     /// The client of `op` believes that it holds the lock until its lease ends.
     pub fn begin_belief(&mut self, op: usize, lease: &Arc<SharedLease>) {
-        let (lease, key) = (Arc::clone(lease), lease.claim().key.clone());
+        let (lease, key) = (Arc::clone(lease), lease.lock_state().key.clone());
         let Op { client, ref resources, .. } = self.oracle.ops[op];
         let resources = resources.clone();
         if self.was_deleted(&resources, &key) {
@@ -699,7 +699,7 @@ impl World {
     }
 
     /// A lock was not granted.
-    pub fn note_refused(&mut self, op: usize, votes: &[Vote]) {
+    pub fn record_refused(&mut self, op: usize, votes: &[Vote]) {
         self.remember(&(op, votes.len()));
         self.log(|| format!("op {op}: refused {votes:?}"));
         self.check_wait(op);
@@ -717,7 +717,7 @@ impl World {
             if !(0..self.conns.len()).any(is_held_back) && self.plan.timeout.is_none() {
                 self.check_votes(op, &key, votes);
             }
-            self.note_failed(key);
+            self.record_failed(key);
         }
         self.check_at_once(op, false);
         self.end_operation(op);
@@ -752,7 +752,7 @@ impl World {
     }
 
     /// A lock was released.
-    pub fn note_unlocked(&mut self, op: usize, key: &[u8], answers: &[Answer]) {
+    pub fn record_unlocked(&mut self, op: usize, key: &[u8], answers: &[Answer]) {
         self.remember(&(op, answers.len()));
         self.log(|| format!("op {op}: unlocked {answers:?}"));
         self.check_deadline(op);
@@ -773,7 +773,7 @@ impl World {
             }
         }
         self.end_operation(op);
-        // The driver settles what the caller did not wait for.
+        // The driver repairs what the caller did not wait for.
         let is_left = answers.iter().any(Result::is_err);
         let at = self.now() + if is_left { self.time_to_tidy() } else { 12 * self.plan.longest_delay() };
         self.schedule(at, Event::LookForKey { key: key.to_vec() });
@@ -911,9 +911,9 @@ impl World {
         let longest = self.plan.longest_delay();
         // A token may take another wait of the same length, and a second round with a script that was not sent before.
         let for_token = if entry.fenced { 3 } else { 0 };
-        let for_queue = if entry.progress.place.load(Ordering::Relaxed) > 0 { 3 } else { 0 };
-        // If others wanted the lock lately and there is no queue, a caller looks whether the lock is free, and then waits
-        // for a random moment.
+        let for_queue = if entry.progress.queue_position.load(Ordering::Relaxed) > 0 { 3 } else { 0 };
+        // If others wanted the lock lately and there is no queue, a caller looks whether the lock is free, and then
+        // waits for a random moment.
         let was_refused = |other: &Op| other.client == entry.client && other.is_contended;
         let remembers =
             self.oracle.ops[..op].iter().any(|other| was_refused(other) && other.resources == entry.resources);
@@ -938,7 +938,7 @@ impl World {
     }
 
     /// An operator deletes a lock. A client that had it, or was about to get it, is no longer checked.
-    pub fn note_deleted(&mut self, resource: Vec<u8>) {
+    pub fn record_deleted(&mut self, resource: Vec<u8>) {
         self.oracle.beliefs.retain(|belief| !belief.resources.contains(&resource));
         let waits = |op: &Op| op.is_waiting && op.resources.contains(&resource);
         // All of them try at once, and each failed try wakes the others.
@@ -990,7 +990,7 @@ impl World {
         if self.was_released_late(attempt.op) || self.plan.hands_over {
             return;
         }
-        // The client has to run to settle what its caller did not wait for.
+        // The client has to run to repair what its caller did not wait for.
         let absent_until = self.absent_until(client);
         let tidy_at = absent_until + self.time_to_tidy();
         if absent_until > began && tidy_at > self.now() {

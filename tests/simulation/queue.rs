@@ -9,9 +9,9 @@ use super::world::{Event, World};
 
 impl World {
     /// The holder of a lock did something that may wake the clients that wait for it.
-    pub fn note_change(&mut self, op: usize) {
+    pub fn record_change(&mut self, op: usize) {
         let resources = self.oracle.ops[op].resources.clone();
-        let waiting = |other: &&mut Op| other.is_waiting && other.meets(&resources);
+        let waiting = |other: &&mut Op| other.is_waiting && other.overlaps(&resources);
         self.oracle.ops.iter_mut().filter(waiting).for_each(|other| other.changes += 1);
     }
 
@@ -47,7 +47,7 @@ impl World {
     fn overslept(&self, op: &Op) -> Nanos {
         let of_it = |(_, resource): &(usize, Vec<u8>)| op.resources.contains(resource);
         let free = self.oracle.busy.iter().filter(|(place, _)| of_it(place)).map(|(_, &until)| until).max();
-        let ours = |other: &&Op| other.session == op.session && other.meets(&op.resources);
+        let ours = |other: &&Op| other.session == op.session && other.overlaps(&op.resources);
         let tried = self.oracle.ops.iter().filter(ours).map(|other| other.last_tried).max();
         let since = free.max(tried).unwrap_or(0);
         let all_go_on = self.plan.is_calm() && self.lateness() == 0;
@@ -73,7 +73,7 @@ impl World {
     pub fn look_for_places(&mut self, op: usize) {
         let resources = &self.oracle.ops[op].resources;
         let since = self.now() - self.time_to_leave();
-        let may_stand = |other: &Op| other.meets(resources) && (other.is_waiting || other.last_tried > since);
+        let may_stand = |other: &Op| other.overlaps(resources) && (other.is_waiting || other.last_tried > since);
         if self.oracle.ops.iter().any(may_stand) {
             return;
         }
@@ -112,7 +112,7 @@ impl World {
         let entry = &self.oracle.ops[op];
         // If a waiter is not told of its turn, the next one passes it.
         let are_told = self.plan.lost_pushes == 0.0 && !self.plan.untracked.contains(&true) && self.lateness() == 0;
-        let has_waited = entry.keys.len() > 1 || entry.progress.place.load(Ordering::Relaxed) > 0;
+        let has_waited = entry.keys.len() > 1 || entry.progress.queue_position.load(Ordering::Relaxed) > 0;
         let is_untroubled = self.is_untroubled(entry) || self.plan.is_loaded();
         if !are_told || !has_waited || self.is_at_its_end(entry) || !is_untroubled {
             return;

@@ -13,7 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use redlock::address::{Address, Keepalive};
 use redlock::clock::{Clock as EngineClock, Instant};
-use redlock::runtime::{Alarm, Effects, Handle, Stream};
+use redlock::runtime::{Effects, Handle, HostWaker, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::fencing::EPOCH;
@@ -35,8 +35,8 @@ pub struct Actions {
     pub list: Vec<Action>,
     /// The sessions with a task that was woken from outside.
     pub woken: BTreeSet<usize>,
-    /// The clients with drivers that must settle what masters are owed.
-    pub owing: BTreeSet<usize>,
+    /// The clients with drivers that must run repairs.
+    pub awaiting: BTreeSet<usize>,
     /// The clients with idle sessions that must read what has arrived.
     pub looking: BTreeSet<usize>,
     connections: usize,
@@ -156,8 +156,8 @@ impl AsyncWrite for Near {
     }
 }
 
-/// Returns an alarm, which gives a session a turn when one of its tasks is woken from outside.
-pub fn alarm(session: usize, actions: &Arc<Mutex<Actions>>) -> Alarm {
+/// Returns a waker, which gives a session a turn when one of its tasks is woken from outside.
+pub fn host_waker(session: usize, actions: &Arc<Mutex<Actions>>) -> HostWaker {
     let actions = Arc::clone(actions);
     Arc::new(move || _ = open(&actions).woken.insert(session))
 }
@@ -190,8 +190,8 @@ impl Effects for Host {
         Duration::from_nanos(EPOCH + self.wall.shown())
     }
 
-    fn alarm(&self, _: &Handle) -> io::Result<Alarm> {
-        Ok(alarm(self.session, &self.actions))
+    fn host_waker(&self, _: &Handle) -> io::Result<HostWaker> {
+        Ok(host_waker(self.session, &self.actions))
     }
 
     fn connect(&self, address: &Address, _: &Keepalive, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {

@@ -11,7 +11,7 @@ use redlock::engine::release::{Answer, release};
 use redlock::engine::request::{Held, Request, Vote};
 use redlock::host::pool::{self, Idle};
 use redlock::quorum;
-use redlock::wire::claim::Claim;
+use redlock::wire::lock_state::LockState;
 use tokio::sync::oneshot;
 
 use super::extending::Hold;
@@ -47,7 +47,7 @@ pub enum Activity {
     Unlocking {
         op: usize,
         session: usize,
-        claim: Arc<Claim>,
+        lock_state: Arc<LockState>,
         late_before: Nanos,
         result: oneshot::Receiver<Option<Vec<Answer>>>,
     },
@@ -164,7 +164,7 @@ impl World {
         let result = self.slots[session]
             .session
             .start(move |masters| async move { Ok(call.wait(&masters, &asked, cancelled.fuse()).await) });
-        self.note_parked(op, session);
+        self.record_parked(op, session);
         self.workers[worker].activity = Activity::Locking { op, session, request, result, cancel: Some(cancel) };
         self.dirty.insert(session);
     }
@@ -179,21 +179,22 @@ impl World {
     }
 
     pub fn begin_unlock(&mut self, worker: usize, hold: &Hold) {
-        let (op, lease, claim) = (hold.op, Arc::clone(&hold.lease), Arc::clone(hold.lease.claim()));
-        self.end_belief(&claim.key);
+        let (op, lease, lock_state) = (hold.op, Arc::clone(&hold.lease), Arc::clone(hold.lease.lock_state()));
+        self.end_belief(&lock_state.key);
         let hands_over = self.plan.hands_over;
         let session = if hands_over {
             self.driver_session((self.workers[worker].client + 1) % self.clients.len())
         } else {
-            self.take_session(worker, Some(&claim.key))
+            self.take_session(worker, Some(&lock_state.key))
         };
         self.restart_operation(op, if hold.is_plain { self.release_bound() } else { self.lease_bound() });
-        self.note_unlocking(op, session);
+        self.record_unlocking(op, session);
         if hold.is_plain {
-            self.note_plain_release(op);
+            self.record_plain_release(op);
         }
         // A plain lock is known only by its key.
-        let released = Claim::of_key(claim.resources.clone(), claim.key.clone(), Arc::clone(&claim.script));
+        let released =
+            LockState::of_key(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script));
         let (slot, released) = (&self.slots[session].session, Arc::new(released));
         let result = if hold.is_plain || hands_over {
             slot.start(move |masters| async move { Some(release(&masters, &released).await) })
@@ -201,7 +202,7 @@ impl World {
             slot.start(move |masters| async move { lease.release(&masters).await })
         };
         let late_before = self.late_in_all(self.workers[worker].client);
-        self.workers[worker].activity = Activity::Unlocking { op, session, claim, late_before, result };
+        self.workers[worker].activity = Activity::Unlocking { op, session, lock_state, late_before, result };
         self.dirty.insert(session);
     }
 
@@ -212,7 +213,7 @@ impl World {
         {
             _ = cancel.send(());
             self.dirty.insert(*session);
-            self.note_cancelled(wanted);
+            self.record_cancelled(wanted);
         }
     }
 
@@ -272,12 +273,14 @@ impl World {
                         Err(call) => self.go_on_waiting(worker, op, request, call),
                     }
                 }
-                Activity::Unlocking { op, session: at, claim, late_before, result } if *at == session => {
-                    if let (op, claim, late, Ok(answers)) = (*op, Arc::clone(claim), *late_before, result.try_recv()) {
+                Activity::Unlocking { op, session: at, lock_state, late_before, result } if *at == session => {
+                    if let (op, lock_state, late, Ok(answers)) =
+                        (*op, Arc::clone(lock_state), *late_before, result.try_recv())
+                    {
                         if !self.slots[session].is_lane {
                             self.give_session(worker, session);
                         }
-                        self.end_lease(op, &claim.key, &answers.unwrap_or_default(), late);
+                        self.end_lease(op, &lock_state.key, &answers.unwrap_or_default(), late);
                         self.workers[worker].activity = Activity::Resting;
                         self.rest(worker);
                     }
@@ -293,11 +296,11 @@ impl World {
         match result {
             Ok(held) => {
                 let lease = self.lease_of(worker, op, &held);
-                self.note_granted(op, &held, &lease);
+                self.record_granted(op, &held, &lease);
                 self.hold(worker, op, &held, lease);
             }
             Err(votes) => {
-                self.note_refused(op, &votes);
+                self.record_refused(op, &votes);
                 self.workers[worker].activity = Activity::Resting;
                 self.rest(worker);
             }

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redlock::engine::Session;
 use redlock::engine::contention::ContentionTracker;
-use redlock::engine::owed::Owed;
+use redlock::engine::repair_queue::RepairQueue;
 use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
 use redlock::master::quarantine::Guards;
@@ -112,8 +112,8 @@ pub struct Client {
     pub wall: Arc<Clock>,
     pub healths: Vec<(Arc<Endpoint>, Arc<Health>)>,
     pub crowds: Arc<ContentionTracker>,
-    /// What its sessions owe to masters, except for the session of an event loop.
-    pub owed: Arc<Owed>,
+    /// The repair queue of its sessions, except for the session of an event loop.
+    pub repair_queue: Arc<RepairQueue>,
     pub idle: Vec<usize>,
     pub paused_until: Nanos,
     pub paused_in_all: Nanos,
@@ -186,9 +186,9 @@ struct Background {
     actions: Arc<Mutex<Actions>>,
 }
 
-impl redlock::engine::owed::Background for Background {
-    fn settle(&self) -> bool {
-        open(&self.actions).owing.insert(self.client);
+impl redlock::engine::repair_queue::Background for Background {
+    fn run_repairs(&self) -> bool {
+        open(&self.actions).awaiting.insert(self.client);
         true
     }
 
@@ -265,7 +265,7 @@ impl World {
             wall,
             healths,
             crowds,
-            owed: self.owed_by(index),
+            repair_queue: self.repair_queue_of(index),
             idle,
             paused_until,
             paused_in_all,
@@ -278,8 +278,8 @@ impl World {
         }
     }
 
-    fn owed_by(&self, client: usize) -> Arc<Owed> {
-        Arc::new(Owed::new(Box::new(Background { client, actions: Arc::clone(&self.actions) })))
+    fn repair_queue_of(&self, client: usize) -> Arc<RepairQueue> {
+        Arc::new(RepairQueue::new(Box::new(Background { client, actions: Arc::clone(&self.actions) })))
     }
 
     fn endpoint(&self, master: usize) -> Endpoint {
@@ -297,12 +297,12 @@ impl World {
     pub fn new_session(&mut self, client: usize) -> usize {
         let random = StdRng::from_rng(&mut self.random);
         let is_loop = self.clients[client].plan.sharing == Sharing::Loop;
-        let owed = if is_loop { Arc::default() } else { Arc::clone(&self.clients[client].owed) };
-        self.add_session(client, owed, random)
+        let repair_queue = if is_loop { Arc::default() } else { Arc::clone(&self.clients[client].repair_queue) };
+        self.add_session(client, repair_queue, random)
     }
 
-    /// Adds a session with the given debts and random numbers.
-    pub fn add_session(&mut self, client: usize, owed: Arc<Owed>, random: StdRng) -> usize {
+    /// Adds a session with the given repairs and random numbers.
+    pub fn add_session(&mut self, client: usize, repair_queue: Arc<RepairQueue>, random: StdRng) -> usize {
         let session = self.slots.len();
         let host = Host {
             session,
@@ -317,7 +317,7 @@ impl World {
             session: Session::new(
                 &self.clients[client].healths,
                 Arc::clone(&self.clients[client].crowds),
-                owed,
+                repair_queue,
                 Arc::new(host),
             ),
             client,
@@ -352,7 +352,7 @@ impl World {
         what.hash(&mut self.hasher);
     }
 
-    /// Notes that `rule` was broken.
+    /// Records that `rule` was broken.
     pub fn violation(&mut self, rule: Rule, what: &str) {
         self.log(|| format!("VIOLATION {rule:?}: {what}"));
         let now = self.now();
@@ -377,7 +377,7 @@ impl World {
             }
             self.log(|| event.to_string());
             self.happen(event);
-            self.settle();
+            self.run_until_stalled();
             self.check_beliefs();
         }
         self.check_all_ended();
@@ -432,7 +432,7 @@ impl World {
     }
 
     /// Gives turns to the sessions until none has anything to do.
-    fn settle(&mut self) {
+    fn run_until_stalled(&mut self) {
         while let Some(session) = self.next_turn() {
             self.turn(session);
         }
@@ -459,7 +459,7 @@ impl World {
         slot.session.turn();
         self.carry_out_deeds();
         self.end_turn_of_leases(session);
-        self.begin_to_settle();
+        self.start_repairs();
         self.end_operations(session);
         self.end_extensions(session);
         self.end_turn(session);
@@ -538,7 +538,7 @@ impl World {
                 self.nodes[master].master.delete_key(&resource);
                 self.tell_of_changes(master);
             }
-            self.note_deleted(resource);
+            self.record_deleted(resource);
         }
     }
 
@@ -651,7 +651,7 @@ impl World {
         self.touch(client);
     }
 
-    /// Notes trouble between `master` and all clients until `until`.
+    /// Records trouble between `master` and all clients until `until`.
     fn trouble_all(&mut self, master: usize, until: Nanos) {
         for client in 0..self.clients.len() {
             self.trouble_between(client, master, until);

@@ -18,10 +18,10 @@ const SUPPORTED_KEY: &str = "make one with `openssl genpkey -algorithm EC -pkeyo
 /// A reason that rustls has no error for.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refusal(String);
+struct ChainError(String);
 
 fn refusal(reason: impl Into<String>) -> Error {
-    Error::Other(OtherError(Arc::new(Refusal(reason.into()))))
+    Error::Other(OtherError(Arc::new(ChainError(reason.into()))))
 }
 
 /// What a master sent, and what it is judged by.

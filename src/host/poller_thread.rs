@@ -19,7 +19,7 @@ use crate::runtime::{Source, lock};
 /// The thread and the event loop have the two ends of a pair of sockets. The thread writes to its end when a source is
 /// ready, and then waits until the loop has written to the other end.
 #[derive(Debug)]
-pub struct Queue {
+pub struct Poller {
     end: TcpStream,
     sources: Vec<Arc<Source>>,
     watched: Arc<Mutex<Vec<Watched>>>,
@@ -40,7 +40,7 @@ impl PartialEq for Watched {
     }
 }
 
-impl Queue {
+impl Poller {
     /// A queue without sources.
     ///
     /// # Errors
@@ -61,7 +61,7 @@ impl Queue {
         self.end.as_fd()
     }
 
-    /// Notes in the sources what they are ready for, without waiting for more. Returns whether any is.
+    /// Records in the sources what they are ready for, without waiting for more. Returns whether any is.
     pub fn read_events(&mut self) -> bool {
         while (&self.end).read(&mut [0; 64]).is_ok_and(|count| count > 0) {
             self.is_notified = true;
@@ -105,5 +105,5 @@ fn wait(watched: &Mutex<Vec<Watched>>, mut end: &TcpStream) -> bool {
 
 #[cfg(test)]
 #[allow(clippy::duplicate_mod, reason = "both kinds of queues must do the same")]
-#[path = "queue_tests.rs"]
+#[path = "poller_tests.rs"]
 mod tests;

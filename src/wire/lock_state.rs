@@ -10,7 +10,7 @@ use crate::wire::script::UnlockScript;
 
 /// The lock that one attempt asks for, and what is needed to release it. All sessions that work on this lock share it.
 #[derive(Debug)]
-pub struct Claim {
+pub struct LockState {
     /// The resources, one or several that are locked together: the keys in Redis.
     pub resources: Vec<Vec<u8>>,
     /// The value of each of them, which proves who holds the lock.
@@ -231,7 +231,7 @@ impl MasterState {
 }
 
 /// The first resource, for logs. The key is a secret.
-impl std::fmt::Display for Claim {
+impl std::fmt::Display for LockState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Some((first, others)) = self.resources.split_first() else { return Ok(()) };
         write!(f, "{:?}", String::from_utf8_lossy(first.get(..200).unwrap_or(first)))?;
@@ -239,21 +239,21 @@ impl std::fmt::Display for Claim {
     }
 }
 
-impl Claim {
-    /// A claim that was not sent to any master yet.
+impl LockState {
+    /// A lock that was not sent to any master yet.
     #[must_use]
     pub fn new(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let initial = MasterState { is_untouched: true, ..MasterState::default() };
         Self { state: Mutex::new(State { initial, ..State::default() }), ..Self::of_key(resources, key, script) }
     }
 
-    /// The same claim, to be sent only to the masters of this pool.
+    /// The same lock, to be sent only to the masters of this pool.
     #[must_use]
     pub fn in_pool(self, pool: PoolId) -> Self {
         Self { pool: Some(pool), ..self }
     }
 
-    /// What is known about this claim at the masters of this pool. If it was sent to another pool, that is only the
+    /// What is known about this lock at the masters of this pool. If it was sent to another pool, that is only the
     /// key: the caller may have changed its list of masters.
     #[must_use]
     pub fn seen_from(self: &Arc<Self>, pool: PoolId) -> Arc<Self> {
@@ -263,7 +263,7 @@ impl Claim {
         Arc::new(Self::of_key(self.resources.clone(), self.key.clone(), Arc::clone(&self.script)))
     }
 
-    /// A claim if only the key is known. Any master may have the lock.
+    /// A lock if only the key is known. Any master may have the lock.
     #[must_use]
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         Self { resources, key, script, pool: None, state: Mutex::default(), release_progress: Notify::new() }
@@ -278,7 +278,7 @@ impl Claim {
 
     /// Whether the release of one would also release a resource of the other.
     #[must_use]
-    pub fn meets(&self, other: &Self) -> bool {
+    pub fn overlaps(&self, other: &Self) -> bool {
         self.key == other.key && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 
@@ -329,10 +329,10 @@ mod tests {
     use super::*;
 
     /// A lock after these events at master 1.
-    fn after(events: &[MasterEvent]) -> Claim {
-        let claim = Claim::new(Vec::new(), Vec::new(), Arc::default());
-        assert!(events.iter().all(|&event| claim.apply_at(1, event)));
-        claim
+    fn after(events: &[MasterEvent]) -> LockState {
+        let lock_state = LockState::new(Vec::new(), Vec::new(), Arc::default());
+        assert!(events.iter().all(|&event| lock_state.apply_at(1, event)));
+        lock_state
     }
 
     #[test]
@@ -347,17 +347,17 @@ mod tests {
             (&[RepairQueued], RepairQueued, false),
             (&[RepairQueued, RepairEnded], RepairQueued, true),
         ] {
-            let claim = after(before);
-            assert_eq!(claim.apply_at(1, event), is_accepted, "{event:?} after {before:?}");
-            assert!(claim.apply_at(0, Sent) && claim.apply_at(0, event));
+            let lock_state = after(before);
+            assert_eq!(lock_state.apply_at(1, event), is_accepted, "{event:?} after {before:?}");
+            assert!(lock_state.apply_at(0, Sent) && lock_state.apply_at(0, event));
         }
     }
 
     #[test]
     fn an_answer_needs_a_command_and_a_release_needs_the_end_of_the_lock() {
-        let claim = after(&[]);
+        let lock_state = after(&[]);
         for event in [Answered, Granted, RepairEnded, ReleaseSent, Released] {
-            assert!(!claim.at(1).is_legal(event, &claim.status()), "{event:?}");
+            assert!(!lock_state.at(1).is_legal(event, &lock_state.status()), "{event:?}");
         }
     }
 
@@ -370,67 +370,73 @@ mod tests {
 
     #[test]
     fn a_master_may_have_what_was_sent_there_or_may_have_been() {
-        let claim = after(&[Sent, Sent, Answered]);
-        let states = [0, 1, 2].map(|master| (claim.at(master).is_untouched, claim.at(master).unanswered));
+        let lock_state = after(&[Sent, Sent, Answered]);
+        let states = [0, 1, 2].map(|master| (lock_state.at(master).is_untouched, lock_state.at(master).unanswered));
         assert_eq!(states, [(true, 0), (false, 1), (true, 0)]);
-        assert!(!Claim::of_key(Vec::new(), Vec::new(), Arc::default()).at(0).is_untouched);
+        assert!(!LockState::of_key(Vec::new(), Vec::new(), Arc::default()).at(0).is_untouched);
     }
 
     #[test]
     fn what_was_sent_to_one_pool_says_nothing_about_the_masters_of_another() {
-        let claim = Arc::new(Claim::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(1));
-        assert!(claim.seen_from(1).at(0).is_untouched && !claim.seen_from(2).at(0).is_untouched);
-        assert!(claim.seen_from(2).is(&claim));
+        let lock_state = Arc::new(LockState::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(1));
+        assert!(lock_state.seen_from(1).at(0).is_untouched && !lock_state.seen_from(2).at(0).is_untouched);
+        assert!(lock_state.seen_from(2).is(&lock_state));
     }
 
     #[test]
     fn a_caller_may_use_one_key_for_several_locks() {
-        let claim = |key: &str, resources: &[&str]| {
+        let lock_state = |key: &str, resources: &[&str]| {
             let resources = resources.iter().map(|resource| resource.as_bytes().to_vec()).collect();
-            Claim::new(resources, key.into(), Arc::default())
+            LockState::new(resources, key.into(), Arc::default())
         };
-        let ours = claim("key", &["a", "b"]);
-        assert!(ours.is(&claim("key", &["a", "b"])) && ours.meets(&claim("key", &["b", "c"])));
-        assert!(!ours.is(&claim("key", &["b", "c"])) && !ours.meets(&claim("key", &["c"])));
-        assert!(!ours.is(&claim("other", &["a", "b"])) && !ours.meets(&claim("other", &["a", "b"])));
+        let ours = lock_state("key", &["a", "b"]);
+        assert!(ours.is(&lock_state("key", &["a", "b"])) && ours.overlaps(&lock_state("key", &["b", "c"])));
+        assert!(!ours.is(&lock_state("key", &["b", "c"])) && !ours.overlaps(&lock_state("key", &["c"])));
+        assert!(!ours.is(&lock_state("other", &["a", "b"])) && !ours.overlaps(&lock_state("other", &["a", "b"])));
     }
 
     #[test]
     fn no_master_is_asked_for_a_lock_that_is_released_or_lost() {
-        let claim = after(&[Withdrawn]);
+        let lock_state = after(&[Withdrawn]);
         for (event, is_releasing) in
             [(LockEvent::Lost, false), (LockEvent::ReleaseBegun, true), (LockEvent::Lost, true)]
         {
-            claim.apply(event);
-            assert!(!claim.apply_at(0, Sent));
-            assert_eq!((claim.status().is_releasing(), claim.status().has_withdrawal), (is_releasing, !is_releasing));
+            lock_state.apply(event);
+            assert!(!lock_state.apply_at(0, Sent));
+            assert_eq!(
+                (lock_state.status().is_releasing(), lock_state.status().has_withdrawal),
+                (is_releasing, !is_releasing)
+            );
         }
     }
 
     #[test]
     fn an_extension_never_shortens_the_validity() {
-        let (claim, at) = (after(&[]), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
+        let (lock_state, at) = (after(&[]), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
         for (event, confirmed_at, until) in [
             (LockEvent::Confirmed(at(1), at(10)), 1, 10),
             (LockEvent::Extended(at(5)), 1, 10),
             (LockEvent::Confirmed(at(2), at(5)), 2, 10),
             (LockEvent::Extended(at(20)), 2, 20),
         ] {
-            claim.apply(event);
-            assert_eq!((claim.status().confirmed_at, claim.status().until), (at(confirmed_at), Some(at(until))));
+            lock_state.apply(event);
+            assert_eq!(
+                (lock_state.status().confirmed_at, lock_state.status().until),
+                (at(confirmed_at), Some(at(until)))
+            );
         }
     }
 
     #[test]
     fn other_sessions_are_woken_by_each_step_of_a_release() {
-        let claim = after(&[]);
-        claim.apply(LockEvent::ReleaseBegun);
+        let lock_state = after(&[]);
+        lock_state.apply(LockEvent::ReleaseBegun);
         for (event, is_released) in [(ReleaseSent, false), (Released, true)] {
-            let mut progress = claim.release_progress().boxed();
+            let mut progress = lock_state.release_progress().boxed();
             assert_eq!((&mut progress).now_or_never(), None);
-            claim.apply_at(1, event);
+            lock_state.apply_at(1, event);
             assert_eq!(progress.now_or_never(), Some(()));
-            assert_eq!((claim.at(1).is_release_sent, claim.at(1).is_released()), (true, is_released));
+            assert_eq!((lock_state.at(1).is_release_sent, lock_state.at(1).is_released()), (true, is_released));
         }
     }
 }

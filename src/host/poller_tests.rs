@@ -16,14 +16,14 @@ const MANY: usize = 200;
 /// A session without an event loop. The test takes its turns.
 struct Loop {
     executor: Executor,
-    queue: Queue,
+    poller: Poller,
     read: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 impl Loop {
     fn new() -> Self {
         let executor = Executor::new(Arc::new(System::default()));
-        Self { executor, queue: Queue::new().unwrap(), read: Arc::default() }
+        Self { executor, poller: Poller::new().unwrap(), read: Arc::default() }
     }
 
     fn handle(&self) -> &Handle {
@@ -31,9 +31,9 @@ impl Loop {
     }
 
     fn turn(&mut self) -> bool {
-        let anything = self.queue.read_events();
+        let anything = self.poller.read_events();
         self.executor.run_until_stalled();
-        self.queue.watch(&self.executor.wait().sources);
+        self.poller.watch(&self.executor.wait().sources);
         anything
     }
 
@@ -67,7 +67,7 @@ impl Loop {
 
     /// Whether the event loop would see an event within this time.
     fn is_readable_in(&self, seconds: i64) -> bool {
-        let mut fds = [PollFd::from_borrowed_fd(self.queue.descriptor(), PollFlags::IN)];
+        let mut fds = [PollFd::from_borrowed_fd(self.poller.descriptor(), PollFlags::IN)];
         poll(&mut fds, Some(&Timespec { tv_sec: seconds, tv_nsec: 0 })).unwrap() > 0
     }
 }

@@ -19,7 +19,7 @@ const AT_ONCE: usize = 64;
 ///
 /// It belongs to the process that made it. A forked child must not even remove a source from it.
 #[derive(Debug)]
-pub struct Queue {
+pub struct Poller {
     poll: Descriptor<Own>,
     events: Events,
     watched: Vec<Watched>,
@@ -44,7 +44,7 @@ struct Watched {
     to_write: bool,
 }
 
-impl Queue {
+impl Poller {
     /// A queue without sources.
     ///
     /// # Errors
@@ -144,5 +144,5 @@ fn interest(to_write: bool) -> Interest {
 }
 
 #[cfg(test)]
-#[path = "queue_tests.rs"]
+#[path = "poller_tests.rs"]
 mod tests;

@@ -1,0 +1,380 @@
+//! Runs the [queued repairs](super::repair_queue), with as many tries as that takes.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, Either, join_all, select};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use redis::Value;
+use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+
+use crate::engine::Masters;
+use crate::engine::exchange::{ask_holder, for_all_resources, release_unawaited, take, take_error, tolerate_error};
+use crate::engine::repair_queue::{InFlightGuard, READ_INTERVAL, Repair, RepairKind, WorkerGuard};
+use crate::error::Error;
+use crate::master::connection::{Connection, SentLock};
+use crate::master::{Master, Purpose};
+use crate::quorum;
+use crate::runtime::Handle;
+use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::wire::script::{self, Extension, Grant};
+
+/// How many repairs for one master are worked on at the same time, at most.
+const MAX_REPAIRS: usize = 10_000;
+
+/// How many of them are tried at the same time, at most. When a master comes back, thousands may be due at once, and
+/// the last answer must arrive in time.
+const MAX_TRIES: usize = 256;
+
+/// How long the caller's own session has for an answer. After that, the master is asked once more.
+///
+/// The value is not critical: a measurement with one distant master showed no clear difference with 10 ms.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// How often the task looks for new repairs that are not urgent.
+///
+/// The value is not critical: a measurement with one distant master showed no difference with 1 ms.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// When to ask whether a lock is still held, after a master has got it.
+const CHECK_DELAY: Duration = Duration::from_millis(50);
+
+/// The first and the longest pause before a master is tried again.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+impl Masters {
+    /// Enqueues these repairs.
+    pub(super) fn enqueue_repairs(&self, mut repairs: Vec<Repair>) {
+        repairs.retain(|repair| !self[repair.master].is_delegated()); // only the caller can ask these
+        if !repairs.is_empty()
+            && self.repair_queue.add(repairs, self.handle().now())
+            && let Some(masters) = self.me.upgrade()
+        {
+            self.handle().spawn(run_repairs(masters));
+        }
+    }
+
+    /// Takes the remaining answers about a lock, for which the caller does not wait. For each of them, `repair_for`
+    /// returns what the master needs: a lock that was granted or extended, and that this master does not have.
+    pub(super) fn read_remaining<A: Send + 'static>(
+        &self,
+        lock_state: &Arc<LockState>,
+        mut rest: FuturesUnordered<BoxFuture<'static, (usize, A)>>,
+        repair_for: impl Fn(usize, A) -> Option<Repair> + Send + 'static,
+    ) {
+        if rest.is_empty() {
+            return;
+        }
+        let (me, in_flight) = (Weak::clone(&self.me), self.repair_queue.in_flight(lock_state, self.handle().now()));
+        self.handle().spawn(async move {
+            while let Some((index, answer)) = rest.next().await {
+                let repair = repair_for(index, answer).filter(|repair| !repair.lock_state.status().is_over());
+                if let (Some(repair), Some(masters)) = (repair, me.upgrade()) {
+                    masters.enqueue_repairs(vec![repair]);
+                }
+            }
+            drop(in_flight);
+        });
+    }
+}
+
+/// Runs all repairs until there are none left.
+pub async fn run_repairs(masters: Arc<Masters>) {
+    let repair_queue = &masters.repair_queue;
+    let mut worker = WorkerGuard::new(repair_queue);
+    let gates: Vec<Gate> = masters.iter().map(|_| Gate::default()).collect();
+    let mut counts = vec![0; masters.len()];
+    let mut running = FuturesUnordered::new();
+    loop {
+        for (repair, in_flight) in repair_queue.take() {
+            let master = repair.master;
+            // Drop the repairs above the limit: the master forgets those locks by itself when they expire.
+            if counts[master] < MAX_REPAIRS {
+                counts[master] += 1;
+                running.push(apply(&masters, repair, in_flight, &gates[master]).map(move |()| master));
+            }
+        }
+        if running.is_empty() && worker.is_over() {
+            return;
+        }
+        // Repairs whose command was already sent are picked up only now and then. To wake another thread for each would
+        // cost more than the call.
+        let mut wake_up = pin!(repair_queue.wake_up.notified());
+        let wake_up = select(&mut wake_up, masters.handle().sleep(SWEEP_INTERVAL));
+        if let Either::Left((Some(master), _)) = select(running.next(), wake_up).await {
+            counts[master] -= 1;
+        }
+    }
+}
+
+/// Lets one repair at a time try a master that has no connection or that answers with errors, and [`MAX_TRIES`] try one
+/// that is healthy.
+struct Gate {
+    /// How long to pause after the next failed try. The repair that holds this mutex is the one that tries.
+    pause: AsyncMutex<Duration>,
+    /// Whether the master answered with an error the last time.
+    refuses: AtomicBool,
+    tries: Semaphore,
+}
+
+impl Default for Gate {
+    fn default() -> Self {
+        Self { pause: AsyncMutex::new(FIRST_PAUSE), refuses: AtomicBool::new(false), tries: Semaphore::new(MAX_TRIES) }
+    }
+}
+
+/// Runs one repair, with as many tries as that takes.
+async fn apply(masters: &Masters, mut repair: Repair, mut in_flight: InFlightGuard, gate: &Gate) {
+    let handle = masters.handle();
+    if repair.is_sent {
+        handle.sleep(in_flight.since.after(ANSWER_TIMEOUT).since(handle.now())).await;
+        if !repair.is_done(handle.now()) {
+            masters.repair_queue.drain(handle.now());
+            handle.sleep(READ_INTERVAL).await;
+        }
+    }
+    let is_applied = try_until_applied(masters, &repair, gate).await;
+    if repair.kind == RepairKind::Release {
+        return;
+    }
+    if is_applied {
+        in_flight.mark_applied(); // a later extension is a new repair
+        watch_late_grant(masters, &repair, gate).await;
+    }
+    if repair.lock_state.status().is_over() {
+        // The release left this master to us, since our connection may have carried the lock there.
+        repair.kind = RepairKind::Release;
+        repair.until = handle.now().after(masters.longest_ttl());
+        try_until_applied(masters, &repair, gate).await;
+    }
+}
+
+/// Tries until the repair is done. Returns `false` if that was not by one of these tries.
+async fn try_until_applied(masters: &Masters, repair: &Repair, gate: &Gate) -> bool {
+    let (handle, master, lock_state) = (masters.handle(), &masters[repair.master], &repair.lock_state);
+    let is_open = || {
+        !gate.refuses.load(Ordering::Relaxed)
+            && lock_state.resources.iter().all(|resource| master.is_connected(resource))
+    };
+    let mut own_pause = FIRST_PAUSE;
+    while !repair.is_done(handle.now()) {
+        // If the lock itself has no answer yet, its release follows on the same connection at once.
+        let follows = repair.kind == RepairKind::Release && master.unanswered(lock_state) > 0;
+        let mut turn = if follows || is_open() { None } else { Some(gate.pause.lock().await) };
+        let permit = gate.tries.acquire().await;
+        if repair.is_done(handle.now()) {
+            break;
+        }
+        if is_open() {
+            turn = None;
+        }
+        // A release must not overtake what another session has sent. A lock must not be sent twice either, since the
+        // second `SET` could arrive after the release. The answer may have arrived already, and only has to be read.
+        let is_early = repair.kind != RepairKind::Extension
+            && lock_state.at(repair.master).unanswered > master.unanswered(lock_state);
+        let mut is_applied = false;
+        if is_early {
+            masters.repair_queue.drain(handle.now());
+        } else if may_be_sent(masters, repair).await {
+            let result = try_once(masters, repair).await;
+            let operation = if repair.kind == RepairKind::Release { "repair release" } else { "repair lock" };
+            master.log_answer(operation, lock_state, result.as_ref().map(|()| format_args!("done")));
+            let error = result.as_ref().err().filter(|error| matches!(error, Error::Reply(_)));
+            gate.refuses.store(error.is_some(), Ordering::Relaxed);
+            is_applied = result.is_ok()
+                || repair.kind == RepairKind::Release && error.is_some_and(|error| !error.is_transient());
+        } else {
+            turn = None; // another repair may try the master meanwhile
+        }
+        drop(permit);
+        if is_open()
+            && let Some(mut pause) = turn.take()
+        {
+            *pause = FIRST_PAUSE; // for the next time that the master is away
+        }
+        if is_applied {
+            return true;
+        }
+        let pause = turn.as_deref_mut().unwrap_or(&mut own_pause);
+        handle.sleep(*pause).await;
+        *pause = (*pause * 2).min(MAX_PAUSE);
+    }
+    false
+}
+
+/// Whether a master may get what it needs now. That is always so for a release. For a lock, its vote must count, and
+/// the lock must still be held.
+async fn may_be_sent(masters: &Masters, repair: &Repair) -> bool {
+    let confirmed = masters.handle().now().since(repair.lock_state.status().confirmed_at);
+    repair.kind == RepairKind::Release
+        || masters[repair.master].quarantine().is_none()
+            && (confirmed < CHECK_DELAY || is_still_held(masters, repair).await)
+}
+
+/// Watches a lock that a master got late, until it is clear whether another process has released it meanwhile.
+async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
+    let (handle, lock_state, mut pause) = (masters.handle(), &repair.lock_state, CHECK_DELAY);
+    while !lock_state.status().is_over() {
+        handle.sleep(pause.min(repair.until().since(handle.now()))).await;
+        let _permit = gate.tries.acquire().await;
+        let is_over =
+            handle.now() >= repair.until() || lock_state.status().is_over() || lock_state.status().is_superseded;
+        if is_over || is_still_held(masters, repair).await {
+            return;
+        }
+        pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
+/// Asks the other masters whether a lock is still held. Another process, or another event loop, may have released it,
+/// and only they know that.
+async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
+    let (lock_state, others) = (&repair.lock_state, (0..masters.len()).filter(|&index| index != repair.master));
+    let answers =
+        join_all(others.map(|index| has(&masters[index], lock_state).map(move |has_it| (index, has_it)))).await;
+    is_held_by(lock_state, &answers)
+}
+
+/// Whether a lock that one master has is still held, given which of the others have it.
+///
+/// Returns `false` if they are no quorum together with this master, or if one of them has lost the lock: its release
+/// may still be on its way to the others. If a quorum has lost the lock, this notes the loss.
+fn is_held_by(lock_state: &LockState, others: &[(usize, Result<bool, Error>)]) -> bool {
+    let masters = others.len() + 1;
+    let quorum = quorum::majority(masters);
+    let lacking: Vec<_> = others.iter().filter(|(_, has_it)| *has_it == Ok(false)).collect();
+    if !quorum::is_possible(masters, lacking.len(), quorum) {
+        lock_state.apply(LockEvent::Lost);
+    }
+    let has_lost = |index| lock_state.at(index).has_lock() && !lock_state.at(index).is_withdrawn();
+    let having = 1 + others.iter().filter(|(_, has_it)| *has_it == Ok(true)).count();
+    having >= quorum && !lacking.iter().any(|(index, _)| has_lost(*index))
+}
+
+/// Sends a master once what it needs.
+async fn try_once(masters: &Masters, repair: &Repair) -> Result<(), Error> {
+    let (lock_state, until, master) = (&repair.lock_state, repair.until(), &masters[repair.master]);
+    let has_it = match repair.kind {
+        RepairKind::Release => {
+            return release_unawaited(Arc::clone(master), Arc::clone(lock_state), repair.master).await;
+        }
+        RepairKind::Lock(token) => {
+            for_all_resources(&lock_state.resources, |resource| {
+                backfill(masters.handle(), master, repair, token, resource)
+            })
+            .await?
+        }
+        RepairKind::Extension => {
+            for_all_resources(&lock_state.resources, |resource| prolong(masters.handle(), master, repair, resource))
+                .await?
+        }
+    };
+    match (repair.kind, has_it.iter().all(|&has_it| has_it)) {
+        (_, true) if repair.until() > until => return Err(Error::NotSent), // the lock was extended meanwhile
+        (_, true) => _ = lock_state.apply_at(repair.master, MasterEvent::Found),
+        (RepairKind::Extension, false) => {}
+        (_, false) => return Err(Error::NotSent),
+    }
+    Ok(())
+}
+
+/// Gives a lease once to a delegated master that has lost it. The next extension tries again.
+pub(super) async fn backfill_delegated(handle: Handle, master: Arc<Master>, repair: Repair) {
+    _ = for_all_resources(&repair.lock_state.resources, |resource| backfill(&handle, &master, &repair, None, resource))
+        .await;
+    if repair.lock_state.status().is_over() {
+        // Another thread's release may have come first.
+        _ = release_unawaited(master, repair.lock_state, repair.master).await;
+    }
+}
+
+/// Whether a master has all resources of a lock.
+async fn has(master: &Master, lock_state: &LockState) -> Result<bool, Error> {
+    let has_one = |resource| async move {
+        let exchange = |connection| async move { Ok(tolerate_error(ask_holder(connection, resource).await?)) };
+        let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply?;
+        match holder.map_err(Error::from) {
+            Ok(holder) => Ok(holder.as_ref() == Some(&lock_state.key)),
+            Err(error) if error.is_transient() => Err(error),
+            // A user that may only take and release locks cannot ask. So nothing speaks against the lock.
+            Err(_) => Ok(true),
+        }
+    };
+    Ok(for_all_resources(&lock_state.resources, has_one).await?.iter().all(|&has_it| has_it))
+}
+
+/// Gives one resource of a lock to a master. Returns whether the master has it now.
+async fn backfill(
+    handle: &Handle,
+    master: &Master,
+    repair: &Repair,
+    token: Option<u64>,
+    resource: &[u8],
+) -> Result<bool, Error> {
+    let lock_state = &repair.lock_state;
+    let still_needed = || repair.is_still_needed(handle.now(), master);
+    let sent_lock = || SentLock { lock_state: Arc::clone(lock_state), master: repair.master };
+    let ttl_ms = || repair.left(handle.now());
+    let exchange = |connection| take(connection, resource, sent_lock(), ttl_ms, token, still_needed);
+    let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
+    let (grant, _) = reply.map_err(|reply| take_error(reply, token))?;
+    Ok(grant == Grant::Granted || prolong(handle, master, repair, resource).await?)
+}
+
+/// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
+/// an earlier command may have been carried out although its answer never arrived.
+async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
+    let key = &repair.lock_state.key;
+    let exchange = |connection: Connection| async move {
+        let mut reply = connection.call(&script::extend(resource, key, repair.left(handle.now())), None).await?;
+        // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the
+        // lock.
+        if matches!(reply, Value::ServerError(_)) {
+            reply = connection.call(&script::get(resource), None).await?;
+        }
+        Ok(script::read(reply, |reply| script::extension(reply, key)))
+    };
+    let answer = master.call(Purpose::Ask, resource, exchange, || repair.is_still_needed(handle.now(), master)).await?;
+    Ok(answer.reply? == Extension::Extended)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_masters_know_whether_a_lock_is_still_held() {
+        let (yes, no, silent) = (Ok(true), Ok(false), Err(Error::Timeout));
+        // Master 0 has the lock. The others are asked, and master 1 had it.
+        for (answers, is_held, is_lost) in [
+            ([&yes, &yes, &yes, &yes], true, false),
+            ([&yes, &yes, &silent, &silent], true, false),
+            ([&yes, &silent, &silent, &silent], false, false),
+            ([&yes, &yes, &no, &no], true, false),
+            ([&no, &yes, &yes, &yes], false, false),
+            ([&yes, &no, &no, &no], false, true),
+            ([&no; 4], false, true),
+        ] {
+            let lock_state = LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default());
+            lock_state.apply_at(1, MasterEvent::Found);
+            let others: Vec<_> = (1..).zip(answers.map(Clone::clone)).collect();
+            assert_eq!(
+                (is_held_by(&lock_state, &others), lock_state.status().is_over()),
+                (is_held, is_lost),
+                "{answers:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_master_that_gets_a_release_of_its_own_says_nothing_about_the_holder() {
+        let lock_state = LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default());
+        lock_state.apply_at(1, MasterEvent::Found);
+        assert!(lock_state.apply_at(1, MasterEvent::Withdrawn));
+        assert!(is_held_by(&lock_state, &[(1, Ok(false)), (2, Ok(true))]));
+    }
+}
