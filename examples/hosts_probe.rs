@@ -62,6 +62,8 @@ impl Client {
             tries: if timeout.is_some() { u64::MAX } else { 1 },
             retry_delay: Duration::from_millis(200),
             full_pauses: false,
+            permits: Vec::new(),
+            is_conclusive: false,
             timeout,
             script: Arc::default(),
             key: None,

@@ -86,6 +86,9 @@ pub enum Step {
 pub struct Lease {
     first_ttl_ms: u64,
     ttl: Ttl,
+    asked_at: Instant,
+    /// The end of `min_hold`.
+    taken_until: Instant,
     validity: Duration,
     expires_at: Instant,
     renewal: Option<Renewal>,
@@ -110,6 +113,8 @@ impl Lease {
         Self {
             first_ttl_ms: ttl.ms,
             ttl,
+            asked_at: expires_at.before(Duration::from_millis(ttl.ms.saturating_sub(ttl.drift_ms))),
+            taken_until: now,
             validity: expires_at.since(now),
             expires_at,
             renewal: None,
@@ -119,13 +124,31 @@ impl Lease {
         }
     }
 
+    /// The same lease with `ttl` for its extensions. The grant had a longer one if it had to cover `min_hold`.
+    #[must_use]
+    pub const fn with_ttl(self, ttl: Ttl) -> Self {
+        Self { first_ttl_ms: ttl.ms, ttl, ..self }
+    }
+
+    /// Keeps the name taken for `min_hold` from `now` on, even if the lease is released. The TTL of the grant must
+    /// cover that, so that it also holds if the process is killed. Source: `lockAtLeastFor` of `ShedLock`.
+    pub const fn set_min_hold(&mut self, now: Instant, min_hold: Duration) {
+        self.taken_until = now.after(min_hold);
+    }
+
+    /// For how long a release `now` must leave the lock on the masters.
+    #[must_use]
+    pub const fn rest_of_min_hold(&self, now: Instant) -> Duration {
+        self.taken_until.since(now)
+    }
+
     /// Renews it from now on. With `max_hold`, it ends that long after the masters were asked for it. The TTL of the
     /// grant should be no longer than that, or the masters keep the lock after the lease has ended.
     pub fn renew(&mut self, now: Instant, max_hold: Option<Duration>) {
-        let asked_at = self.expires_at.before(Duration::from_millis(self.ttl.ms.saturating_sub(self.ttl.drift_ms)));
-        let hold_until = max_hold.map(|longest| asked_at.after(longest));
+        let hold_until = max_hold.map(|longest| self.asked_at.after(longest));
         self.renewal = Some(Renewal { renew_at: now, lost_at: now, hold_until });
         self.plan(now, self.expires_at);
+        self.plan(now, self.ttl.expires_at(self.asked_at)); // a longer grant does not put off the first renewal
     }
 
     /// Renews it no more, so that it expires.

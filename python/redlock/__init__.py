@@ -22,12 +22,14 @@ from redlock._exceptions import (
 )
 from redlock._redlock import __version__
 from redlock._stats import Histogram, MasterStats, Stats
-from redlock._sync import Lease, Redlock
+from redlock._sync import Lease, Mutex, Redlock, Semaphore
 from redlock._types import Attempt, Lock, MasterView
 
 __all__ = [
     "AsyncLease",
+    "AsyncMutex",
     "AsyncRedlock",
+    "AsyncSemaphore",
     "Attempt",
     "CannotObtainLock",
     "FencingUnavailable",
@@ -39,14 +41,16 @@ __all__ = [
     "MasterStats",
     "MasterView",
     "MultipleRedlockException",
+    "Mutex",
     "QuorumUnavailable",
     "Redlock",
+    "Semaphore",
     "Stats",
     "__version__",
 ]
 
 if TYPE_CHECKING:
-    from redlock.aio import AsyncLease, AsyncRedlock
+    from redlock.aio import AsyncLease, AsyncMutex, AsyncRedlock, AsyncSemaphore
 else:
 
     def __getattr__(name: str) -> object:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from redlock._options import is_deferred, is_pipeline
-from redlock._redlock import ClientCall, Engine, Operation, Outcome, Steps, now, sync_debug_log
+from redlock._redlock import SHORTEN_SCRIPT, ClientCall, Engine, Operation, Outcome, Steps, now, sync_debug_log
 from redlock._types import InMemory
 
 logger = logging.getLogger("redlock")
@@ -28,7 +28,7 @@ def is_failure(error: BaseException) -> bool:
 
 def is_release(words: list[bytes]) -> bool:
     """Whether a command releases a lock."""
-    return words[0] == b"EVAL" and len(words) == _RELEASE_WORDS
+    return words[0] == b"EVAL" and (len(words) == _RELEASE_WORDS or words[1].decode() == SHORTEN_SCRIPT)
 
 
 class Delegate:

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import itertools
 import logging
+import math
 import os
 import sys
 import threading
@@ -44,7 +45,7 @@ class LeaseBase:
     """The common part of leases for threads and for asyncio.
 
     Attributes:
-        resource: the resource, the very object that was passed.
+        resource: the resource, the very object that was passed; for a semaphore, the name of the permit.
         key: the proof of ownership, bytes: the value of the resource's key in Redis.
         token: the fencing token, greater than all before it; ``None`` if none was asked for.
     """
@@ -62,6 +63,8 @@ class LeaseBase:
         self._state: LeaseState = self._masters.engine.lease(operation, outcome)
         # Clients get the caller's own objects.
         self._resources, self._own_key, self._votes = operation.resources, operation.key, outcome.votes
+        if (permit := operation.permit) is not None:
+            resource, self._resources = permit, [permit]
         self.resource, self.token = resource, outcome.token
         self.key = self._own_key if type(self._own_key) is bytes else manager._encode("key", self._own_key)
         self._registry = Registry.current()
@@ -146,6 +149,14 @@ class LeaseBase:
     def _block_error(self, reason: Reason) -> LockLost:
         ran = now() - vars(self).get("_block_start", now())
         return self._error(reason, f"; the block ran for {ran * 1000:.0f} ms")
+
+    def _waive_min_hold(self) -> None:
+        """Have the release free the name at once, since no caller has got this lease."""
+        self._state.reduce_min_hold(math.inf)
+
+    def _release_later(self) -> None:
+        """Have the driver finish a release that an exception has interrupted."""
+        raise NotImplementedError
 
     def _count_release(self) -> None:
         if self._check() == "released" and self._registry.remove(self._number):

@@ -206,27 +206,31 @@ class BaseManager:
         resource: Resource,
         ttl: Milliseconds,
         retry: tuple[Seconds | None, float | None, Seconds | None],
+        permits: Sequence[Encodable] | None = None,
         *,
         auto_extend: bool,
         max_hold: Seconds | None,
         on_lost: object,
-        fencing: bool,
-        owner: str | None,
+        min_hold: Seconds | None = None,
+        fencing: bool = False,
+        owner: str | None = None,
     ) -> Operation:
-        """Check the arguments of ``acquire``, and return its operation."""
+        """Check the arguments of ``acquire``, and return its operation. For a mutex, ``permits`` is empty."""
         if not auto_extend and (max_hold is not None or on_lost is not None):
             raise ValueError("max_hold and on_lost are for leases that are renewed: they need auto_extend=True")
         if on_lost is not None and not callable(on_lost):
             raise TypeError(f"on_lost must be callable, not {type(on_lost).__name__}: {on_lost!r:.80}")
         masters, overridden = self._route()
-        if auto_extend and overridden:
+        if (auto_extend or min_hold or permits) and overridden:
             check_not_overridden(self, overridden, "extend")
         if fencing and masters.delegated and ("lock_instance" in overridden or not InMemory.world_of(masters.servers)):
             why = "no fencing: its client's own methods are called"
             failed = [(masters.names[index], why) for index in masters.delegated]
             message = f"no fencing token for {resource!r:.80}: {failed[0][0]} {why}"
             raise FencingUnavailable(message, resource=resource, reason="unavailable", masters=failed, failed=failed)
-        return Operation.acquire(self, names_of(resource), ttl, *retry, owner_label(owner), bool(fencing), max_hold)
+        return Operation.acquire(
+            self, names_of(resource), ttl, *retry, owner_label(owner), bool(fencing), max_hold, min_hold, permits
+        )
 
     @contextlib.contextmanager
     def _reported(self, operation: Operation, masters: Masters) -> Iterator[None]:

@@ -12,6 +12,7 @@ from redlock._types import Milliseconds, Reason, Seconds
 __all__ = [
     "EXTEND_SCRIPT",
     "FENCING_SCRIPTS",
+    "SHORTEN_SCRIPT",
     "UNLOCK_SCRIPT",
     "ClientCall",
     "Counters",
@@ -36,11 +37,13 @@ __all__ = [
     "random_key",
     "resume_driver",
     "seconds",
+    "sync_debug_log",
 ]
 
 __version__: str
 
 EXTEND_SCRIPT: str
+SHORTEN_SCRIPT: str
 FENCING_SCRIPTS: tuple[str, str]
 UNLOCK_SCRIPT: str
 """The Lua script that releases a lock, the same as redlock-py's."""
@@ -243,6 +246,8 @@ class Operation:
         owner: bytes,
         fencing: bool = False,
         max_hold: Seconds | None = None,
+        min_hold: Seconds | None = None,
+        permits: Sequence[Any] | None = None,
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...
@@ -255,7 +260,7 @@ class Operation:
         manager: object, lease: LeaseState, resources: Sequence[Any], key: Any, ttl: Milliseconds
     ) -> Operation: ...
     @staticmethod
-    def inspect(manager: object, resource: Any) -> Operation: ...
+    def inspect(manager: object, *resources: Any) -> Operation: ...
     @property
     def name(self) -> Literal["acquire", "extend", "release", "inspect"]:
         """What it does."""
@@ -263,6 +268,10 @@ class Operation:
     @property
     def resources(self) -> list[Any]:
         """The resources, as the caller passed them."""
+
+    @property
+    def permit(self) -> Any:
+        """The one of ``permits`` that was granted, or ``None``."""
 
     @property
     def names(self) -> list[bytes]:
@@ -335,6 +344,10 @@ class Outcome:
     @property
     def views(self) -> list[tuple[bytes | None, int | None, int]]:
         """After ``inspect``, for each master: the key, its milliseconds, and how many calls wait."""
+
+    @property
+    def permits(self) -> list[Outcome]:
+        """After ``inspect``: the outcomes for all names but the first."""
 
     @property
     def is_locked(self) -> bool:
@@ -449,6 +462,9 @@ class LeaseState:
         Raises:
             RuntimeError: the thread cannot be started.
         """
+
+    def reduce_min_hold(self, seconds: float) -> None:
+        """Take this time off ``min_hold``."""
 
     def advance(self, seconds: float) -> None:
         """Have the validity end earlier, since the clock of masters in memory was advanced."""

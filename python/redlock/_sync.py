@@ -12,11 +12,21 @@ from types import TracebackType
 from typing import Any, Literal, ParamSpec, TypeVar, cast
 
 from redlock._delegate import Delegate, is_failure
-from redlock._exceptions import LockLost, MultipleRedlockException
+from redlock._exceptions import LockContended, LockLost, MultipleRedlockException
 from redlock._lease import MAX_WAIT, LeaseBase, LossBase, call_logged, check_no_lease, start_thread
 from redlock._manager import GET_UNIQUE_ID, BaseManager, attempt, check_available, holders, views
 from redlock._masters import Masters, redis_py
-from redlock._options import check_finished, owner_label
+from redlock._mutex import (
+    Block,
+    CommonOptions,
+    Hold,
+    MutexBase,
+    check_not_lost,
+    current_caller,
+    per_block,
+    permit_names,
+)
+from redlock._options import check_finished, names_of, owner_label
 from redlock._redlock import Operation, Outcome, milliseconds, now
 from redlock._types import (
     Attempt,
@@ -30,6 +40,7 @@ from redlock._types import (
     Self,
     SupportsSetEval,
     SupportsUnlock,
+    Unpack,
 )
 
 logger = logging.getLogger("redlock")
@@ -186,7 +197,6 @@ class Lease(LeaseBase):
         self._count_release()
 
     def _release_later(self) -> None:
-        """Have the driver finish a release that an exception has interrupted."""
         self._state.release_later()
         self._end_release()
 
@@ -216,7 +226,126 @@ class Lease(LeaseBase):
             logged()
 
 
+# -- mutexes -----------------------------------------------------------------------------------------------------------
+
+
+class Mutex(MutexBase[Lease]):
+    """A distributed lock with the interface of :class:`threading.Lock`. :meth:`Redlock.mutex` makes it.
+
+    Threads and greenlets can share it. A forked child can use it, but inherits no hold. If nothing refers to it any
+    more while it is held, its lease expires, and a warning is logged.
+    """
+
+    __module__ = "redlock"
+
+    def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:  # noqa: FBT001, FBT002
+        """Take the lock. Without a timeout, this also waits for the end of an outage.
+
+        Args:
+            blocking: whether to wait while another client holds it.
+            timeout: seconds to wait at most; -1 or ``None``: the ``timeout`` of this object, by default no limit.
+
+        Returns:
+            Whether it was acquired. ``False`` means that others hold it, or are ahead in the queue.
+
+        Raises:
+            QuorumUnavailable: no quorum of masters answered.
+            LockLost: it is reentrant, and the lease of the outer hold is lost.
+            ValueError: another negative timeout, or a timeout without ``blocking``.
+            OverflowError: a timeout above :data:`threading.TIMEOUT_MAX`.
+        """
+        try:
+            self._take(self._wait_limit(blocking, timeout))
+        except LockContended:
+            return False
+        return True
+
+    def release(self) -> None:
+        """Release the caller's hold. Without one, release another thread's :meth:`acquire`, unless reentrant.
+
+        Raises:
+            RuntimeError: there is no such hold.
+            LockLost: the lock was not held until now. The hold has ended all the same.
+        """
+        hold = None
+        try:
+            while (hold := self._find(is_block=False, own_only=self._is_reentrant)) and not self._holds.pop(
+                hold, False
+            ):
+                pass  # another thread was faster
+            if hold and not self._is_shared(hold.lease):
+                hold.lease.release()
+        except BaseException:
+            self._abandon(hold)
+            raise
+        if not hold:
+            raise self._not_held()
+        check_not_lost(hold.lease)
+
+    def locked(self) -> bool:
+        """Ask the masters whether any client holds it; for a semaphore, whether all permits are held.
+
+        Raises:
+            QuorumUnavailable: no quorum of masters answered.
+        """
+        found = self._manager._run(Operation.inspect(self._manager, *(self._permits or names_of(self.name))))
+        check_available(self.name, found, *found.permits)
+        return (all if self._permits else any)(each.is_locked for each in (found, *found.permits))
+
+    def __enter__(self) -> Lease:
+        """Wait for the lock, and return its lease. The errors are those of :meth:`Redlock.acquire`."""
+        return self._take(self._timeout, self._next_block(), is_block=True)
+
+    @per_block
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+        hold: Any = None,
+    ) -> None:
+        """Release the hold. An exception of the body is never replaced.
+
+        Raises:
+            LockLost: the lock was not held until here, and the body raised nothing.
+        """
+        try:
+            hold = hold if hold in self._holds else self._find(is_block=True, own_only=bool(hold))
+            if hold and self._remove(hold):
+                hold.lease.__exit__(kind, error, trace)
+            elif error is None:
+                self._check_block(hold)
+        except BaseException:
+            self._abandon(hold)
+            raise
+
+    def _take(self, timeout: Seconds | None, block: Block | None = None, *, is_block: bool = False) -> Lease:
+        hold = lease = None
+        try:
+            lease = self._reentered() or self._new_lease(timeout)
+            hold = Hold(lease, current_caller())
+            if is_block:
+                self._begin_block(hold, block)
+            self._holds[hold] = True
+        except BaseException:
+            self._undo(hold, lease)
+            raise
+        return lease
+
+
+class Semaphore(Mutex):
+    """A lock for several holders, with the methods of :class:`Mutex`. :meth:`Redlock.semaphore` makes it."""
+
+    __module__ = "redlock"
+
+
 # -- the manager -------------------------------------------------------------------------------------------------------
+
+
+class Options(CommonOptions, total=False):
+    """The options of :meth:`Redlock.acquire`."""
+
+    on_lost: Callable[[Lease], object] | None
 
 
 class Redlock(BaseManager):
@@ -401,6 +530,7 @@ class Redlock(BaseManager):
         retry_count: float | None = None,
         retry_delay: Seconds | None = None,
         auto_extend: bool = False,
+        min_hold: Seconds | None = None,
         max_hold: Seconds | None = None,
         on_lost: Callable[[Lease], object] | None = None,
         fencing: bool = False,
@@ -416,6 +546,8 @@ class Redlock(BaseManager):
             retry_delay: the longest pause between two tries, in seconds; ``None``: the manager's.
             auto_extend: the engine extends the lease after each third of the ttl, until it is released. If nothing
                 refers to the lease any more, it expires, and a warning is logged.
+            min_hold: seconds from the grant for which the name stays taken, even if the lease is released or the
+                process is killed. The release does not wait for that. At most ``max_hold``.
             max_hold: seconds after which the lease ends, in case its holder hangs; ``None``: no limit.
             on_lost: called with the lease when it is lost, once and in a thread of its own. That is before the validity
                 ends, unless the interpreter is blocked.
@@ -435,7 +567,7 @@ class Redlock(BaseManager):
                 called, or is async.
             ValueError: a ttl that leaves no validity, a resource that :meth:`lock` refuses, the same name twice, a
                 negative time, an owner that cannot be shown, or ``max_hold`` or ``on_lost`` without ``auto_extend``.
-            NotImplementedError: ``auto_extend`` with an overridden ``lock_instance``.
+            NotImplementedError: ``auto_extend`` or ``min_hold`` with an overridden ``lock_instance``.
             RuntimeError: ``auto_extend`` if no thread can be started.
         """
         retry = timeout, retry_count, retry_delay
@@ -444,11 +576,22 @@ class Redlock(BaseManager):
             ttl,
             retry,
             auto_extend=auto_extend,
+            min_hold=min_hold,
             max_hold=max_hold,
             on_lost=on_lost,
             fencing=fencing,
             owner=owner,
         )
+        return self._acquire_lease(resource, operation, auto_extend, max_hold, on_lost)
+
+    def _acquire_lease(
+        self,
+        resource: Resource,
+        operation: Operation,
+        auto_extend: bool,  # noqa: FBT001
+        max_hold: Seconds | None,
+        on_lost: Any,
+    ) -> Lease:
         if on_lost is not None and (kind := _suspending(on_lost)):
             raise TypeError(f"on_lost: {on_lost!r:.80} is {kind}, so a call would not run it")
         lease = None
@@ -458,6 +601,7 @@ class Redlock(BaseManager):
                 lease._renew(max_hold)
         except BaseException:  # whatever was raised, and whenever, no lock may be left behind
             if lease:
+                lease._waive_min_hold()
                 lease.release()
             else:
                 self._undo(operation)
@@ -537,6 +681,48 @@ class Redlock(BaseManager):
         check_available(resource, found, *releases)
         return any(each.reason is None for each in releases)
 
+    def mutex(
+        self, name: Resource, ttl: Milliseconds = 30_000, *, reentrant: bool = False, **options: Unpack[Options]
+    ) -> Mutex:
+        """Make a reusable lock with the interface of :class:`threading.Lock`. This asks no master yet.
+
+        Args:
+            name: the resource, as in :meth:`acquire`.
+            ttl: how long the masters keep the lock if its holder dies, in milliseconds.
+            reentrant: as :class:`threading.RLock`: the thread, greenlet or task that holds this object may acquire it
+                again, and only it may release. Child tasks and forked children do not inherit that.
+            **options: those of :meth:`acquire`, but ``auto_extend`` is on. ``timeout`` limits the wait of ``with``.
+
+        Returns:
+            The mutex, which is not held.
+
+        Raises:
+            TypeError: as :meth:`acquire`.
+            ValueError: as :meth:`acquire`.
+        """
+        return Mutex(self, name, ttl, {**options}, reentrant=reentrant)
+
+    def semaphore(
+        self, name: Encodable, permits: int, ttl: Milliseconds = 30_000, **options: Unpack[Options]
+    ) -> Semaphore:
+        """Make a reusable lock for at most ``permits`` holders. Each permit is an ordinary lock.
+
+        Args:
+            name: the name of the first permit. The others are ``name::rlpermit:2`` and so on. :attr:`Lease.resource`
+                says which one is held. Fencing tokens and ``min_hold`` apply to each permit by itself.
+            permits: from 1 to 1000. If clients disagree, the greatest number is the limit.
+            ttl: after how many milliseconds the permit of a dead holder returns.
+            **options: as in :meth:`mutex`.
+
+        Returns:
+            The semaphore, which is not held.
+
+        Raises:
+            TypeError: ``permits`` is not an int, or as :meth:`acquire`.
+            ValueError: ``permits`` is out of range, or as :meth:`acquire`.
+        """
+        return Semaphore(self, name, ttl, {**options}, permits=permit_names(name, permits))
+
     def synchronized(
         self,
         name: Resource | Callable[..., Resource],
@@ -546,6 +732,7 @@ class Redlock(BaseManager):
         retry_count: float | None = None,
         retry_delay: Seconds | None = None,
         auto_extend: bool = False,
+        min_hold: Seconds | None = None,
         max_hold: Seconds | None = None,
         on_lost: Callable[[Lease], object] | None = None,
         owner: str | None = None,
@@ -559,6 +746,7 @@ class Redlock(BaseManager):
             retry_count: the same.
             retry_delay: the same.
             auto_extend: the same.
+            min_hold: the same.
             max_hold: the same.
             on_lost: the same.
             owner: the same.
@@ -584,7 +772,9 @@ class Redlock(BaseManager):
 
             @functools.wraps(function)
             def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-                with self.acquire(name(*args, **kwargs) if callable(name) else name, ttl, **retry, **renewal):
+                with self.acquire(
+                    name(*args, **kwargs) if callable(name) else name, ttl, min_hold=min_hold, **retry, **renewal
+                ):
                     return check_finished(function, function(*args, **kwargs))
 
             return wrapper

@@ -1,6 +1,7 @@
 """The types of arguments and results."""
 
 import re
+import typing
 from collections import namedtuple
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from typing_extensions import Self as Self  # noqa: PLC0414 - exports it
+    from typing_extensions import Unpack as Unpack  # noqa: PLC0414
 
     class Lock(NamedTuple):
         """A lock that was acquired; see the class of the same name below."""
@@ -19,7 +21,8 @@ if TYPE_CHECKING:
         key: Any
 
 else:
-    Self = Any  # `typing` has it from Python 3.11 on
+    Self = Any  # `typing` has both from Python 3.11 on
+    Unpack = getattr(typing, "Unpack", Mapping)
 
     # A plain namedtuple, in redlock-py's module: locks that either library pickled can be loaded by the other.
     Lock = namedtuple("Lock", ("validity", "resource", "key"), module="redlock")  # noqa: PYI024

@@ -5,18 +5,28 @@ import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextvars import Context, copy_context
 from types import TracebackType
 from typing import Any, Literal, ParamSpec, TypeVar, cast
 from weakref import WeakMethod
 
 from redlock._delegate import Delegate
-from redlock._exceptions import LockLost
+from redlock._exceptions import LockContended, LockLost
 from redlock._lease import MAX_WAIT, LeaseBase, LossBase, check_no_lease
 from redlock._loop import LoopHost, call_if_alive, start_task
 from redlock._manager import GET_UNIQUE_ID, BaseManager, attempt, check_available, holders, views
 from redlock._masters import Masters, redis_py
+from redlock._mutex import (
+    Block,
+    CommonOptions,
+    Hold,
+    MutexBase,
+    check_not_lost,
+    current_caller,
+    per_block,
+    permit_names,
+)
 from redlock._options import check_finished, owner_label
 from redlock._redlock import Operation, Outcome, now
 from redlock._types import (
@@ -29,9 +39,10 @@ from redlock._types import (
     Seconds,
     Self,
     SupportsUnlock,
+    Unpack,
 )
 
-__all__ = ["AsyncLease", "AsyncRedlock"]
+__all__ = ["AsyncLease", "AsyncMutex", "AsyncRedlock", "AsyncSemaphore"]
 
 logger: logging.Logger = logging.getLogger("redlock")
 
@@ -125,9 +136,7 @@ class AsyncLease(LeaseBase):
         if reason := self._begin_block():
             await self.release()
             raise self._error(reason)
-        self._scope = CancelScope()
-        if not self._state.is_renewed:
-            self._set_alarm()
+        self._begin_scope()
         return self
 
     async def __aexit__(
@@ -139,8 +148,7 @@ class AsyncLease(LeaseBase):
             LockLost: the lease was not held until here, and the body raised nothing else.
         """
         reason = self._state.end_reason
-        scope, self._scope = self._scope, None
-        is_ours = scope is not None and scope.is_ended_by_us(error)
+        is_ours = self._end_scope(error)
         try:
             await self.release()
         except Exception:
@@ -196,6 +204,25 @@ class AsyncLease(LeaseBase):
             self._count_release()
 
     # -- events --------------------------------------------------------------------------------------------------------
+
+    def _begin_scope(self) -> bool:
+        """Have a loss cancel the current task. Return ``False`` if an outer block has done so already."""
+        if self._scope:
+            return False
+        self._scope = CancelScope()
+        if not self._state.is_renewed:
+            self._set_alarm()
+        return True
+
+    def _end_scope(self, error: BaseException | None) -> bool:
+        """Undo that. Return whether ``error`` is the cancellation by a loss."""
+        scope, self._scope = self._scope, None
+        return scope is not None and scope.is_ended_by_us(error)
+
+    def _release_later(self) -> None:
+        self._scope = None
+        self._state.release_later()
+        self._count_release()
 
     def _needs_events(self) -> bool:
         return True  # to cancel the block
@@ -289,7 +316,127 @@ class Acquisition(Coroutine[Any, Any, AsyncLease]):
             await self._lease.__aexit__(kind, error, trace)
 
 
+# -- mutexes -----------------------------------------------------------------------------------------------------------
+
+
+class AsyncMutex(MutexBase[AsyncLease]):
+    """A distributed lock with the interface of :class:`asyncio.Lock`. :meth:`AsyncRedlock.mutex` makes it.
+
+    Tasks can share it. ``async with`` gives the lease. If that is lost, the block is cancelled and raises
+    :class:`LockLost`.
+    """
+
+    __module__ = "redlock"
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._releases: set[asyncio.Task[None]] = set()
+
+    async def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:  # noqa: FBT001, FBT002
+        """:meth:`Mutex.acquire` for asyncio. If it is cancelled, it leaves no lock behind."""
+        try:
+            await self._take(self._wait_limit(blocking, timeout))
+        except LockContended:
+            return False
+        return True
+
+    def release(self) -> Awaitable[None]:
+        """:meth:`Mutex.release` for asyncio. As with :class:`asyncio.Lock`, it needs no ``await``.
+
+        Returns:
+            An awaitable that waits for the masters, and raises :class:`LockLost` if the lock was not held until now.
+
+        Raises:
+            RuntimeError: there is no hold to release, or no running event loop.
+        """
+        asyncio.get_running_loop()
+        if not (hold := self._find(is_block=False, own_only=self._is_reentrant)):
+            raise self._not_held()
+        try:
+            del self._holds[hold]
+            self._end_scope(hold, None)
+            task = start_task(self._release(hold.lease), self._releases)
+            task.add_done_callback(lambda _: self._abandon(hold))  # the loop may end before the task begins
+        except BaseException:
+            self._abandon(hold)
+            raise
+        result = asyncio.shield(task)
+        result.add_done_callback(lambda _: result.cancelled() or result.exception())  # a loss is logged already
+        return result
+
+    def locked(self) -> bool:
+        """Whether it is held through this object; for a semaphore, whether all permits are.
+
+        As in :class:`asyncio.Lock`, this cannot wait. :meth:`AsyncRedlock.locked` asks the masters about other clients.
+        """
+        return self._is_locked_here()
+
+    async def __aenter__(self) -> AsyncLease:
+        """:meth:`Mutex.__enter__` for asyncio."""
+        return await self._take(self._timeout, self._next_block(), is_block=True)
+
+    @per_block
+    def __aexit__(
+        self, kind: Any, error: BaseException | None, trace: Any, hold: Any = None
+    ) -> Coroutine[Any, Any, None]:
+        """:meth:`Mutex.__exit__` for asyncio."""
+        return self._exit(kind, error, trace, hold, hold and hold.block and hold.block())
+
+    async def _exit(self, kind: Any, error: BaseException | None, trace: Any, hold: Any, _block: object) -> None:
+        """End a block. This keeps ``_block`` alive: the statement drops it before the coroutine begins."""
+        try:
+            hold = hold if hold in self._holds else self._find(is_block=True, own_only=bool(hold))
+            if hold and self._remove(hold):
+                await hold.lease.__aexit__(kind, error, trace)
+            elif (hold and self._end_scope(hold, error)) or error is None:
+                self._check_block(hold)
+        except BaseException:
+            self._abandon(hold)
+            raise
+
+    async def _take(self, timeout: Seconds | None, block: Block | None = None, *, is_block: bool = False) -> AsyncLease:
+        # Otherwise a release without `await` would make the next try fail.
+        if releases := [task for task in self._releases.copy() if task.get_loop() is asyncio.get_running_loop()]:
+            await asyncio.wait(releases)
+        hold = lease = None
+        try:
+            lease = self._reentered() or await self._new_lease(timeout)
+            hold = Hold(lease, current_caller())
+            if is_block:
+                self._begin_block(hold, block)
+                hold.has_scope = lease._begin_scope()
+            self._holds[hold] = True
+        except BaseException:
+            self._undo(hold, lease)
+            raise
+        return lease
+
+    async def _release(self, lease: AsyncLease) -> None:
+        if not self._is_shared(lease):
+            await lease.release()
+        check_not_lost(lease)
+
+    @staticmethod
+    def _end_scope(hold: Hold[AsyncLease], error: BaseException | None) -> bool:
+        return hold.has_scope and hold.lease._end_scope(error)
+
+
+class AsyncSemaphore(AsyncMutex):
+    """A lock for a limited number of holders, with the methods of :class:`AsyncMutex`.
+
+    :meth:`AsyncRedlock.semaphore` makes it.
+    """
+
+    __module__ = "redlock"
+
+
 # -- the manager -------------------------------------------------------------------------------------------------------
+
+
+class AsyncOptions(CommonOptions, total=False):
+    """The options of :meth:`AsyncRedlock.acquire`."""
+
+    on_lost: Callable[[AsyncLease], object] | None
 
 
 class AsyncRedlock(BaseManager):
@@ -378,6 +525,7 @@ class AsyncRedlock(BaseManager):
         retry_count: float | None = None,
         retry_delay: Seconds | None = None,
         auto_extend: bool = False,
+        min_hold: Seconds | None = None,
         max_hold: Seconds | None = None,
         on_lost: Callable[[AsyncLease], object] | None = None,
         fencing: bool = False,
@@ -398,27 +546,35 @@ class AsyncRedlock(BaseManager):
             ttl,
             retry,
             auto_extend=auto_extend,
+            min_hold=min_hold,
             max_hold=max_hold,
             on_lost=on_lost,
             fencing=fencing,
             owner=owner,
         )
+        return Acquisition(self._acquire_lease(resource, operation, auto_extend, max_hold, on_lost))
 
-        async def acquire() -> AsyncLease:
-            lease = None
-            try:
-                lease = AsyncLease(self, resource, operation, await self._run(operation), on_lost)
-                if auto_extend:
-                    lease._renew(max_hold)
-            except BaseException:  # whatever was raised, and whenever, no lock may be left behind
-                if lease:
-                    await lease.release()
-                else:
-                    await self._undo(operation)
-                raise
-            return lease
-
-        return Acquisition(acquire())
+    async def _acquire_lease(
+        self,
+        resource: Resource,
+        operation: Operation,
+        auto_extend: bool,  # noqa: FBT001
+        max_hold: Seconds | None,
+        on_lost: Any,
+    ) -> AsyncLease:
+        lease = None
+        try:
+            lease = AsyncLease(self, resource, operation, await self._run(operation), on_lost)
+            if auto_extend:
+                lease._renew(max_hold)
+        except BaseException:  # whatever was raised, and whenever, no lock may be left behind
+            if lease:
+                lease._waive_min_hold()
+                await lease.release()
+            else:
+                await self._undo(operation)
+            raise
+        return lease
 
     async def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
         """:meth:`Redlock.extend` for asyncio."""
@@ -447,6 +603,18 @@ class AsyncRedlock(BaseManager):
         check_available(resource, found, *releases)
         return any(each.reason is None for each in releases)
 
+    def mutex(
+        self, name: Resource, ttl: Milliseconds = 30_000, *, reentrant: bool = False, **options: Unpack[AsyncOptions]
+    ) -> AsyncMutex:
+        """:meth:`Redlock.mutex` for asyncio, with the interface of :class:`asyncio.Lock`."""
+        return AsyncMutex(self, name, ttl, {**options}, reentrant=reentrant)
+
+    def semaphore(
+        self, name: Encodable, permits: int, ttl: Milliseconds = 30_000, **options: Unpack[AsyncOptions]
+    ) -> AsyncSemaphore:
+        """:meth:`Redlock.semaphore` for asyncio."""
+        return AsyncSemaphore(self, name, ttl, {**options}, permits=permit_names(name, permits))
+
     def synchronized(
         self,
         name: Resource | Callable[..., Resource],
@@ -456,6 +624,7 @@ class AsyncRedlock(BaseManager):
         retry_count: float | None = None,
         retry_delay: Seconds | None = None,
         auto_extend: bool = False,
+        min_hold: Seconds | None = None,
         max_hold: Seconds | None = None,
         on_lost: Callable[[AsyncLease], object] | None = None,
         owner: str | None = None,
@@ -482,7 +651,9 @@ class AsyncRedlock(BaseManager):
 
             @functools.wraps(function)
             async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-                async with self.acquire(name(*args, **kwargs) if callable(name) else name, ttl, **retry, **renewal):
+                async with self.acquire(
+                    name(*args, **kwargs) if callable(name) else name, ttl, min_hold=min_hold, **retry, **renewal
+                ):
                     return check_finished(function, await function(*args, **kwargs))
 
             return wrapper

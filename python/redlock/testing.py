@@ -27,12 +27,21 @@ from redis.exceptions import RedisError, ResponseError
 from redlock._delegate import Delegate
 from redlock._exceptions import LockLost
 from redlock._lease import Registry
-from redlock._redlock import EXTEND_SCRIPT, FENCING_SCRIPTS, UNLOCK_SCRIPT, Counters, encode, now, seconds
+from redlock._redlock import (
+    EXTEND_SCRIPT,
+    FENCING_SCRIPTS,
+    SHORTEN_SCRIPT,
+    UNLOCK_SCRIPT,
+    Counters,
+    encode,
+    now,
+    seconds,
+)
 from redlock._types import Encodable, InMemory, Seconds
 
 __all__ = ["MemoryMaster", "MemoryMasters"]
 
-_RELEASE, _EXTEND = UNLOCK_SCRIPT.split(), EXTEND_SCRIPT.split()
+_RELEASE, _EXTEND, _SHORTEN = UNLOCK_SCRIPT.split(), EXTEND_SCRIPT.split(), SHORTEN_SCRIPT.split()
 
 # Seconds for which a call that skips its pauses lets other threads go on.
 BREATH = 0.0005
@@ -138,7 +147,7 @@ class MemoryMaster(InMemory):
         if script in FENCING_SCRIPTS:
             return self._fence(*keys_and_args[:-1])
         words = script.split()  # a copy of a script may be indented in another way
-        if words not in (_RELEASE, _EXTEND):
+        if words not in (_RELEASE, _EXTEND, _SHORTEN):
             raise NotImplementedError(f"masters in memory run only the scripts of redlock, not {script!r:.200}")
         (name,), (key, *ttl) = keys_and_args[:numkeys], keys_and_args[numkeys:]
         with self._world.mutex:
@@ -147,6 +156,9 @@ class MemoryMaster(InMemory):
                 return (found and found[0]) if words == _EXTEND else 0
             if words == _RELEASE:
                 return self.delete(name)
+            if words == _SHORTEN:
+                self._put(name, found[0], min(int(ttl[0]), self.pttl(name)))
+                return 1
             if not self._world.now() + int(ttl[0]) / 1000 <= found[1] < math.inf:
                 self._put(name, found[0], int(ttl[0]))
             return found[0]
@@ -255,6 +267,8 @@ class _World:
             leases = [lease for manager in self._managers for lease in Registry.current().held(manager)]
             aging = [lease for lease in leases if not self._is_extended(lease, duration)]
             self._moved += duration
+        for lease in leases:
+            lease._state.reduce_min_hold(duration)
         for lease in aging:
             lease._state.advance(duration)
             lease._check()

@@ -1,11 +1,13 @@
 //! Takes a lock: one round, or several until one succeeds.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::FusedFuture;
+use futures_util::future::{Either, FusedFuture, select};
 
 use crate::clock::Instant;
+use crate::engine::permits;
 use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::engine::round::round;
 use crate::engine::waiting::Waiting;
@@ -13,6 +15,9 @@ use crate::engine::{Masters, queue};
 use crate::error::Error;
 use crate::quorum;
 use crate::wire::script::Grant;
+
+/// How often a conclusive try is repeated at most, besides once for each permit.
+const MAX_REPEATS: usize = 3;
 
 /// Tries up to `request.tries` rounds with pauses between them, until `request.timeout` has passed. `Err` has
 /// the answers of each master in the last round that was not cut short.
@@ -85,6 +90,8 @@ impl Call {
         while waiting.for_next_round(self.votes.as_deref(), &mut cancel).await {
             // The timeout may cut the first round short. That tells less than the fact that others are ahead.
             self.votes.get_or_insert_with(|| masters.presumed());
+            let permit = waiting.free_permit.take().map(|index| request.for_permit(&request.permits[index]));
+            let request = permit.as_ref().unwrap_or(request);
             if let Some(result) = self.ask(masters, request, waiting.asked_first(), &mut cancel).await {
                 return result;
             }
@@ -106,16 +113,64 @@ impl Call {
         Err(self.votes.unwrap_or_else(|| masters.presumed()))
     }
 
-    /// Runs one round, or two if it turns out that idle connections had been dropped. Returns `None` if another round
-    /// may follow after a pause.
+    /// Makes one try. Returns `None` if another may follow after a pause.
     async fn ask(
         &mut self,
         masters: &Masters,
         request: &Request,
-        first_master: Option<usize>,
+        mut first_master: Option<usize>,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let timeout_at = request.timeout_at(self.start);
+        let (mut timeout_at, mut repeats) = (request.timeout_at(self.start), 0);
+        if request.is_conclusive && self.votes.is_none() {
+            timeout_at = timeout_at.max(self.start.after(quorum::DEFAULT_TIMEOUT));
+            repeats = request.permits.len() + if request.may_wait() { 0 } else { MAX_REPEATS };
+        }
+        let mut tried = Vec::new();
+        for _ in 0..=repeats {
+            let chosen = if request.permits.is_empty() {
+                request
+            } else {
+                let end = select(masters.handle().sleep_until(timeout_at), &mut *cancel);
+                let permit = match select(pin!(permits::choose(masters, request, &tried)), end).await {
+                    Either::Left((permit, _)) => permit,
+                    Either::Right(_) => {
+                        let silence = vec![Err(Error::Timeout); masters.len()];
+                        return Some(Err(self.votes.take().unwrap_or(silence)));
+                    }
+                };
+                let Some(permit) = permit else {
+                    self.votes = Some(masters.presumed());
+                    break;
+                };
+                first_master = first_master.filter(|_| tried.contains(&permit));
+                tried.push(permit);
+                &request.for_permit(permit)
+            };
+            if let Some(result) = self.run_round(masters, chosen, first_master, timeout_at, cancel).await {
+                return Some(result);
+            }
+            // Whoever may have had a vote asks again after giving it back. So the last of them finds the lock free.
+            let votes = self.votes.as_deref().unwrap_or_default();
+            let may_be_split = votes.iter().any(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::NotAwaited)));
+            if failure_reason(votes, request.quorum) != AcquireFailure::Contended || !may_be_split && tried.is_empty() {
+                break;
+            }
+            first_master = masters.first_master(&request.resources, request.quorum, 0);
+        }
+        if request.tries > 1 || request.full_pauses { None } else { self.votes.take().map(Err) }
+    }
+
+    /// Runs one round, or two if it turns out that idle connections had been dropped. Returns `None` if another round
+    /// may follow.
+    async fn run_round(
+        &mut self,
+        masters: &Masters,
+        request: &Request,
+        first_master: Option<usize>,
+        timeout_at: Instant,
+        cancel: &mut Cancel,
+    ) -> Option<Result<Held, Vec<Vote>>> {
         let request = match &masters.delegate {
             Some(delegate) => match delegate.key().await {
                 Ok(key) => &Request { key, ..request.clone() },
@@ -143,8 +198,7 @@ impl Call {
                 self.is_reconnected = true;
                 continue;
             }
-            let has_pause = request.tries > 1 || request.full_pauses;
-            if cancel.is_terminated() || !has_pause || lacks_fencing_quorum(&votes, request.quorum) {
+            if cancel.is_terminated() || lacks_fencing_quorum(&votes, request.quorum) {
                 return Some(Err(votes));
             }
             self.votes = Some(votes);

@@ -158,8 +158,7 @@ async fn release_resource(
     let exchange = |connection: Connection| {
         connection.record_release(lock_state);
         lock_state.apply_at(index, MasterEvent::ReleaseSent);
-        let release =
-            connection.capabilities().compare_command.release_in_full(&lock_state.script, resource, &lock_state.key);
+        let release = lock_state.release_command(connection.capabilities().compare_command, resource);
         async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)

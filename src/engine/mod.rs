@@ -1,6 +1,7 @@
 //! The operations over N masters as plain `async fn`s, and the session that runs them.
 //!
 //! - To take a lock, [`acquire`] repeats a `round`. Start with that file: it is the algorithm.
+//! - For a semaphore, it first chooses one of the `permits`.
 //! - Between two rounds, a call is `waiting`: it stands in a `queue`, and has a `watch` on the lock.
 //! - [`extend`], [`release`] and [`inspect`] are the other operations. [`renew`] extends a lease until it ends.
 //! - A `fanout` asks all [`Masters`] until a quorum decides. An `exchange` asks one of them.
@@ -13,6 +14,7 @@ pub mod extend;
 mod fanout;
 pub mod inspect;
 mod masters;
+mod permits;
 mod queue;
 pub mod release;
 pub mod renew;

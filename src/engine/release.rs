@@ -67,7 +67,7 @@ pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, 
         answers.iter().filter(|answer| **answer == Ok(Release::Released)).count() >= quorum
             || !was_held(answers, quorum)
     };
-    let lock_state = &masters.known(lock_state);
+    let lock_state = &to_release(masters, lock_state);
     let own = release_until(masters, lock_state, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
     let merged = |waits: bool| -> Vec<Answer> {
@@ -92,7 +92,7 @@ async fn release_until(
     lock_state: &Arc<LockState>,
     is_decided: impl Fn(&[Answer]) -> bool,
 ) -> Vec<Answer> {
-    let lock_state = &masters.known(lock_state);
+    let lock_state = &to_release(masters, lock_state);
     lock_state.apply(LockEvent::ReleaseBegun);
     let quorum = quorum::majority(masters.len());
     let (needs_suspects, awaited) = (masters.needs_suspects(quorum), masters.awaited(quorum));
@@ -140,6 +140,13 @@ async fn with_other_sessions(lock_state: &LockState, handle: &Handle, condition:
     };
     // `select` polls in this order, so no progress after a check is missed.
     select(pin!(handle.with_remote_wake(progress)), pin!(condition)).await;
+}
+
+/// What is known about a lock here. The caller decides whether it lingers: a release by key ignores `min_hold`.
+fn to_release(masters: &Masters, given: &Arc<LockState>) -> Arc<LockState> {
+    let known = masters.known(given);
+    known.apply(LockEvent::Linger(given.status().linger_ms));
+    known
 }
 
 /// Why a release failed. Returns `None` if a master still had the lock and a quorum no longer has it.
@@ -319,6 +326,9 @@ async fn ask_for(
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         record_sent();
+        if lock_state.status().linger_ms > 0 {
+            return connection.ask(&lock_state.release_command(compare_command, resource), None, Ok).await;
+        }
         let reply = compare_and(
             connection.clone(),
             compare_command,

@@ -113,6 +113,18 @@ impl SharedLease {
         self.with(|state| state.renew(now, max_hold));
     }
 
+    /// Does [`Lease::set_min_hold`]. Every release of the lock keeps to it, whichever session sends it.
+    pub fn set_min_hold(&self, now: Instant, min_hold: Duration) {
+        self.with(|state| state.set_min_hold(now, min_hold));
+        self.update_linger(now);
+    }
+
+    fn update_linger(&self, now: Instant) {
+        let rest = self.with(|state| state.rest_of_min_hold(now));
+        self.lock_state
+            .apply(LockEvent::Linger(u64::try_from(rest.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)));
+    }
+
     /// Makes the lease lost, unless it has ended.
     pub fn lose(&self, reason: Reason) {
         self.with(|state| state.lose(reason));
@@ -133,6 +145,7 @@ impl SharedLease {
         if !self.with(|state| state.begin_release(masters.handle().now())) {
             return None;
         }
+        self.update_linger(masters.handle().now());
         let answers = release_and_verify(masters, &self.lock_state, self.quorum).await;
         self.with(|state| state.end_release(release::was_held(&answers, self.quorum)));
         Some(answers)

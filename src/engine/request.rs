@@ -20,6 +20,12 @@ pub const UNLIMITED_TRIES: u64 = (1 << 31) - 1;
 pub struct Request {
     /// The names of the locks, which are the Redis keys. Several are taken together.
     pub resources: Vec<Vec<u8>>,
+    /// The permits of a semaphore, of which any one is taken. If there are some, `resources` only names the queue.
+    pub permits: Vec<Vec<u8>>,
+    /// Whether the first try must show that the lock is held, or take it, as that of a local mutex does. So it is
+    /// repeated if callers may have split the votes or chosen the same permit, and a tiny timeout does not cut it
+    /// short.
+    pub is_conclusive: bool,
     /// How long the masters keep the lock, in milliseconds.
     pub ttl_ms: u64,
     /// How much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
@@ -58,6 +64,11 @@ impl Request {
     pub(super) fn after_pauses(&self, start: Instant, pauses: u64) -> Instant {
         let pauses = u32::try_from(pauses).unwrap_or(u32::MAX);
         start.after(self.retry_delay.saturating_mul(pauses)).min(self.timeout_at(start))
+    }
+
+    /// The request for one of the permits.
+    pub(super) fn for_permit(&self, permit: &[u8]) -> Self {
+        Self { resources: vec![permit.to_vec()], permits: Vec::new(), ..self.clone() }
     }
 
     /// Whether the caller may wait for a lock that another client holds.

@@ -28,6 +28,8 @@ pub(super) fn request() -> Request {
         tries: 3,
         retry_delay: Duration::from_millis(200),
         full_pauses: false,
+        permits: Vec::new(),
+        is_conclusive: false,
         timeout: None,
         script: Arc::default(),
         key: None,

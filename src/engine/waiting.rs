@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::{Either, FusedFuture, join_all, pending, select};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::OwnedMutexGuard;
@@ -51,6 +51,8 @@ pub(super) struct Waiting<'a> {
     timeout_at: Instant,
     /// How much of the pauses a delegate has skipped.
     pub(super) skipped: Duration,
+    /// The permit whose change has woken the head of the queue. It can ask for that without reading the others.
+    pub(super) free_permit: Option<usize>,
     position: Position,
     wake_reason: WakeReason,
     /// The calls of this session that wait for the same lock.
@@ -100,6 +102,7 @@ impl<'a> Waiting<'a> {
             pause_ends_at: start,
             timeout_at: request.timeout_at(start),
             skipped: Duration::ZERO,
+            free_permit: None,
             position: Position::default(),
             wake_reason: WakeReason::Nothing,
             local_queue: masters.local_queue(&request.resources),
@@ -150,6 +153,7 @@ impl<'a> Waiting<'a> {
         let wake_reason = self.wait(votes, &state, &mut position, cancel).await;
         let has_waited = votes.is_some() || lock(&state).has_waited;
         self.position = position;
+        self.free_permit = lock(&state).free_permit.filter(|_| wake_reason == Some(WakeReason::OurTurn));
         if self.position.entry.is_some() {
             // If this call found no other waiter when it came, the next call asks at once.
             let now = self.masters.handle().now();
@@ -269,10 +273,12 @@ struct WaitState {
     wake_reason: WakeReason,
     /// Whether the lock was held when this waiter came, or others were ahead of it.
     has_waited: bool,
+    free_permit: Option<usize>,
 }
 
 impl WaitState {
-    const NEW: Self = Self { coverage: Watching(0), wake_reason: WakeReason::Unknown, has_waited: false };
+    const NEW: Self =
+        Self { coverage: Watching(0), wake_reason: WakeReason::Unknown, has_waited: false, free_permit: None };
 
     /// Forgets what is known about the lock, since this waiter has another place now.
     fn restart(&mut self, coverage: WatchCoverage) {
@@ -420,23 +426,33 @@ impl Wait<'_> {
                 pending::<()>().await;
             }
         };
-        match select(pin!(self.until_free_at_quorum(first)), pin!(trust)).await {
+        match select(pin!(self.until_any_free(first)), pin!(trust)).await {
             Either::Left(_) => wake_reason,
             Either::Right(_) => lock(self.state).wake_reason,
         }
     }
 
-    /// Waits until the lock is free at a quorum.
+    /// Waits until the lock, or any permit of a semaphore, is free at a quorum.
+    async fn until_any_free(&self, first: Option<usize>) {
+        if self.request.permits.is_empty() {
+            return self.until_free_at_quorum(&self.request.resources, first).await;
+        }
+        let wait = |(index, permit)| self.until_free_at_quorum(permit, None).map(move |()| index);
+        let free = self.request.permits.chunks(1).enumerate().map(wait).collect::<FuturesUnordered<_>>().next().await;
+        lock(self.state).free_permit = free;
+    }
+
+    /// Waits until all `resources` are free at a quorum.
     ///
     /// If it was free at a quorum from the start, the master that is asked `first` has refused, and would refuse again.
     /// Then this waits until that master is free as well, or another master becomes free.
-    async fn until_free_at_quorum(&self, first: Option<usize>) {
+    async fn until_free_at_quorum(&self, resources: &[Vec<u8>], first: Option<usize>) {
         let (mut first_is_missing, mut is_news, mut count) = (false, false, 0);
         let candidates = self.masters.iter().enumerate().filter(|&(index, master)| self.may_grant(index, master));
         let mut free: FuturesUnordered<_> = candidates
             .map(|(index, master)| {
                 first_is_missing |= first == Some(index);
-                async move { (index, self.until_free_at(master).await) }
+                async move { (index, self.until_free_at(resources, master).await) }
             })
             .collect();
         while count < self.request.quorum || (first_is_missing && !is_news) {
@@ -463,13 +479,15 @@ impl Wait<'_> {
 
     /// Waits until all resources may be free at this master, or without end if that cannot be known. Returns whether
     /// one of them was held at the start.
-    async fn until_free_at(&self, master: &Master) -> bool {
+    async fn until_free_at(&self, resources: &[Vec<u8>], master: &Master) -> bool {
         let handle = self.masters.handle();
         let subscribe = |resource| KeyWatch::subscribe(master, resource, handle);
-        let Ok(mut watches) = for_all_resources(&self.request.resources, subscribe).await else {
+        let Ok(mut watches) = for_all_resources(resources, subscribe).await else {
             return pending().await;
         };
-        if watches.iter().all(KeyWatch::is_notified) {
+        // A master counts once, however many permits it watches.
+        let is_first = self.request.permits.first().is_none_or(|permit| resources.contains(permit));
+        if is_first && watches.iter().all(KeyWatch::is_notified) {
             lock(self.state).add_watch();
         }
         let waits = watches.iter().any(|watch| !watch.is_gone(handle.now()));

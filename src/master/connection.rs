@@ -444,8 +444,7 @@ impl Connection {
                 continue;
             }
             for resource in &lock_state.resources {
-                let mut release =
-                    self.capabilities().compare_command.release_in_full(&lock_state.script, resource, &lock_state.key);
+                let mut release = lock_state.release_command(self.capabilities().compare_command, resource);
                 release.set_no_response(true);
                 let mut connection = socket.clone();
                 let last_release = async move { _ = connection.send_packed_command(&release).await };

@@ -7,11 +7,12 @@ use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
 
 use crate::address::Address;
+use crate::clock::{BootClock, Clock};
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
 use crate::host::pool::ProcessPool;
 use crate::host::shared::{self, SharedPool};
-use crate::lease::Ttl;
+use crate::lease::{Lease, Ttl};
 use crate::master::health::{EventLog, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
@@ -128,14 +129,17 @@ impl Engine {
         };
         self.counts.wait.record(operation.job.elapsed());
         let ttl = Ttl { ms: request.ttl_ms, drift_ms: request.drift_ms };
-        Ok(LeaseState::of(
+        let (now, (later_ttl, min_hold)) = (BootClock.now(), operation.min_hold.unwrap_or((ttl, Duration::ZERO)));
+        let state = Lease::new(now, ttl, end).with_ttl(later_ttl);
+        let lease = LeaseState::of(
             Arc::clone(lock_state),
             request.quorum,
-            ttl,
-            end,
+            state,
             Arc::clone(&self.pool),
             Arc::clone(&self.counts),
-        ))
+        );
+        lease.lease().set_min_hold(now, min_hold);
+        Ok(lease)
     }
 
     /// Logs what was noticed about the masters since the last call. An error in a log handler must not cost a caller

@@ -11,7 +11,7 @@ use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::sync::Notify;
 
-use crate::clock::{BootClock, Clock, Instant};
+use crate::clock::{BootClock, Clock};
 use crate::engine::Masters;
 use crate::engine::renew::{Listener, SharedLease};
 use crate::engine::request::Cancel;
@@ -182,6 +182,14 @@ impl LeaseState {
         })
     }
 
+    /// Takes this many seconds off `min_hold`.
+    fn reduce_min_hold(&self, seconds: f64) {
+        let (now, time) = (BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX));
+        if let Some(rest) = self.read(|state| state.rest_of_min_hold(now)) {
+            self.lease.set_min_hold(now, rest.saturating_sub(time));
+        }
+    }
+
     /// Has its validity end earlier, since the clock of masters in memory was advanced.
     fn advance(&self, seconds: f64) {
         self.lease.advance(BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or_default());
@@ -200,13 +208,11 @@ impl LeaseState {
     pub(super) fn of(
         lock_state: Arc<LockState>,
         quorum: usize,
-        ttl: Ttl,
-        expires_at: Instant,
+        state: Lease,
         pool: Arc<Pool>,
         counts: Arc<Counts>,
     ) -> Self {
         let notifier = Arc::new(Notifier { counts, inbox: Mutex::default() });
-        let state = Lease::new(BootClock.now(), ttl, expires_at);
         let listener = Arc::<Notifier>::clone(&notifier);
         let lease = Arc::new(SharedLease::new(lock_state, quorum, state, listener));
         Self { lease, notifier, pool, pid: getpid(), is_renewed: AtomicBool::new(false) }

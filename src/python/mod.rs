@@ -66,6 +66,7 @@ mod _redlock {
         super::waiting::prepare(module.py())?;
         super::debug_log::install(module.py())?;
         module.add("UNLOCK_SCRIPT", script::UNLOCK)?;
+        module.add("SHORTEN_SCRIPT", script::SHORTEN)?;
         module.add("EXTEND_SCRIPT", script::EXTEND)?;
         module.add("FENCING_SCRIPTS", (fence::ACQUIRE, fence::BUMP))?;
         module.add("__version__", env!("CARGO_PKG_VERSION"))

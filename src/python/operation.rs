@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
@@ -23,7 +24,7 @@ use crate::python::counters::Counts;
 use crate::python::lease::LeaseState;
 use crate::python::outcome::Outcome;
 use crate::runtime::lock;
-use crate::wire::lock_state::LockState;
+use crate::wire::lock_state::{LockEvent, LockState};
 
 /// One call. It keeps its outcome, so that a grant can be undone whenever an exception comes.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -31,6 +32,9 @@ pub(super) struct Operation {
     /// The caller's own objects: hooks and clients get these.
     #[pyo3(get)]
     resources: Vec<Py<PyAny>>,
+    permits: Vec<Py<PyAny>>,
+    /// The TTL for extensions, and `min_hold`, if there is one.
+    pub(super) min_hold: Option<(Ttl, Duration)>,
     key: Mutex<Option<Py<PyAny>>>,
     pub(super) job: Arc<Job>,
 }
@@ -72,7 +76,10 @@ impl Operation {
     }
 
     #[staticmethod]
-    #[pyo3(signature = (manager, resources, ttl, timeout, retry_count, retry_delay, owner, fencing = false, max_hold = None))]
+    #[pyo3(signature = (
+        manager, resources, ttl, timeout, retry_count, retry_delay, owner,
+        fencing = false, max_hold = None, min_hold = None, permits = None,
+    ))]
     #[expect(clippy::too_many_arguments, reason = "those of Redlock.acquire")]
     fn acquire(
         manager: &Bound<'_, PyAny>,
@@ -84,11 +91,26 @@ impl Operation {
         owner: Vec<u8>,
         fencing: bool,
         max_hold: Option<&Bound<'_, PyAny>>,
+        min_hold: Option<&Bound<'_, PyAny>>,
+        permits: Option<Vec<Py<PyAny>>>,
     ) -> PyResult<Self> {
         let mut ttl = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
+        let min_hold = min_hold.map(|min_hold| duration("min_hold", min_hold)).transpose()?;
         if let Some(max_hold) = max_hold {
+            if let Some(least) = min_hold
+                && least > duration("max_hold", max_hold)?
+            {
+                return Err(PyValueError::new_err(format!(
+                    "min_hold must be at most max_hold ({max_hold}), not {least:?}"
+                )));
+            }
             let longest = u64::try_from(duration("max_hold", max_hold)?.as_millis())?;
             ttl = Settings(manager).usable_ttl("max_hold", max_hold, ttl.ms.min(longest))?;
+        }
+        let min_hold = min_hold.map(|min_hold| (ttl, min_hold));
+        if let Some((_, min_hold)) = min_hold {
+            let least = Settings(manager).ttl(u64::try_from(min_hold.as_millis())?)?;
+            ttl = Settings(manager).ttl(ttl.ms.max(least.ms + least.drift_ms))?;
         }
         let tries = retry_count.map_or(Ok(UNLIMITED_TRIES), tries)?;
         if let (0, Some(count)) = (tries, retry_count) {
@@ -98,8 +120,10 @@ impl Operation {
             Some(Duration::ZERO) => (1, None), // one try needs more time than zero
             timeout => (tries, timeout),
         };
+        let (is_conclusive, permits) = (permits.is_some(), permits.unwrap_or_default());
         let request = Request { tries, timeout, owner, fencing, ..request(manager, &resources, ttl, retry_delay)? };
-        Ok(Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None))
+        let request = Request { is_conclusive, permits: Settings(manager).names(&permits)?, ..request };
+        Ok(Self { permits, min_hold, ..Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None) })
     }
 
     #[staticmethod]
@@ -142,8 +166,9 @@ impl Operation {
     }
 
     #[staticmethod]
-    fn inspect(manager: &Bound<'_, PyAny>, resource: Py<PyAny>) -> PyResult<Self> {
-        let (settings, resources) = (Settings(manager), vec![resource]);
+    #[pyo3(signature = (manager, *resources))]
+    fn inspect(manager: &Bound<'_, PyAny>, resources: Vec<Py<PyAny>>) -> PyResult<Self> {
+        let settings = Settings(manager);
         Ok(Self::new(settings.quorum()?, Kind::Inspect(settings.names(&resources)?), resources, None))
     }
 
@@ -187,6 +212,12 @@ impl Operation {
         own.or_else(|| self.job.grant().map(|lock_state| PyBytes::new(py, &lock_state.key).into_any().unbind()))
     }
 
+    #[getter]
+    fn permit(&self) -> Option<&Py<PyAny>> {
+        let (request, granted) = (self.job.request()?, self.job.grant()?);
+        self.permits.get(request.permits.iter().position(|permit| granted.resources.contains(permit))?)
+    }
+
     fn use_key(&self, key: Py<PyAny>) {
         let _old = lock(&self.key).replace(key);
     }
@@ -205,9 +236,10 @@ impl Operation {
 
     /// Takes back the grant, if there is one, and returns its release.
     pub(super) fn undo(&self, py: Python<'_>) -> Option<Self> {
-        let key = self.key(py);
+        let (key, resources) = (self.key(py), self.permit().map_or(&self.resources[..], std::slice::from_ref));
         let lock_state = lock(&self.job.state).outcome.lock_state.take()?;
-        let resources = self.resources.iter().map(|resource| resource.clone_ref(py)).collect();
+        lock_state.apply(LockEvent::Linger(0));
+        let resources = resources.iter().map(|resource| resource.clone_ref(py)).collect();
         let release = Self::new(self.job.quorum, Kind::Release(lock_state), resources, key);
         lock(&release.job.state).is_counted = true;
         Some(release)
@@ -222,7 +254,13 @@ impl Operation {
 
 impl Operation {
     fn new(quorum: usize, kind: Kind, resources: Vec<Py<PyAny>>, key: Option<Py<PyAny>>) -> Self {
-        Self { resources, key: Mutex::new(key), job: Arc::new(Job { kind, quorum, state: Mutex::default() }) }
+        Self {
+            resources,
+            permits: Vec::new(),
+            min_hold: None,
+            key: Mutex::new(key),
+            job: Arc::new(Job { kind, quorum, state: Mutex::default() }),
+        }
     }
 }
 
@@ -277,7 +315,9 @@ impl Job {
             }
             (Kind::Release(lock_state), _) => Outcome::released(release(&masters, lock_state).await, quorum),
             (Kind::Extend(request), _) => Outcome::extended(extend(&masters, request).await, quorum),
-            (Kind::Inspect(names), _) => Outcome::inspected(Box::pin(inspect(&masters, &names[0])).await, quorum),
+            (Kind::Inspect(names), _) => {
+                Outcome::inspected(join_all(names.iter().map(|name| inspect(&masters, name))).await, quorum)
+            }
             (Kind::ReleaseLease(lease), _) => match lease.release(&masters).await {
                 Some(answers) => Outcome::released(answers, quorum),
                 None => Outcome::ended(Some(Reason::Released)),
@@ -309,6 +349,7 @@ impl Job {
         }
         let mut outcome = state.outcome.clone();
         outcome.names = Arc::clone(names);
+        outcome.permits.iter_mut().for_each(|permit| permit.names = Arc::clone(names));
         if outcome.is_late() {
             outcome.reason = Some(if self.request().is_some() { "expired" } else { "unavailable" });
         }
@@ -364,6 +405,8 @@ fn request(
         tries: 1,
         retry_delay,
         full_pauses: false,
+        permits: Vec::new(),
+        is_conclusive: false,
         timeout: None,
         script: settings.script()?,
         key: None,

@@ -31,6 +31,8 @@ pub(super) struct Outcome {
     is_locked: bool,
     #[pyo3(get)]
     views: Vec<View>,
+    #[pyo3(get)]
+    pub(super) permits: Vec<Outcome>,
     pub(super) names: Arc<[String]>,
     pub(super) answers: Vec<Result<&'static str, Error>>,
     /// The lock that was granted.
@@ -130,7 +132,14 @@ impl Outcome {
         Self::of(answers, reason, |answer| if answer == Release::Released { "released" } else { "absent" })
     }
 
-    pub(super) fn inspected(answers: Vec<MasterView>, quorum: usize) -> Self {
+    /// The outcome for the first name. Those for the further permits of a semaphore are in `permits`.
+    pub(super) fn inspected(names: Vec<Vec<MasterView>>, quorum: usize) -> Self {
+        let mut all = names.into_iter().map(|answers| Self::inspected_one(answers, quorum));
+        let first = all.next().unwrap_or_default();
+        Self { permits: all.collect(), ..first }
+    }
+
+    fn inspected_one(answers: Vec<MasterView>, quorum: usize) -> Self {
         let view = |answer: &MasterView| {
             let known = answer.clone().unwrap_or_default();
             let (key, ttl_ms) = known.holder.map(|holder| (holder.key, holder.ttl_ms)).unzip();

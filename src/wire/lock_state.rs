@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 
 use crate::clock::Instant;
 use crate::runtime::lock;
-use crate::wire::script::UnlockScript;
+use crate::wire::script::{self, CompareAndDelete, UnlockScript};
 
 /// The lock that one attempt asks for, and what is needed to release it. All sessions that work on this lock share it.
 #[derive(Debug)]
@@ -38,6 +38,8 @@ pub struct Status {
     pub until: Option<Instant>,
     /// When a quorum last said that it has the lock.
     pub confirmed_at: Instant,
+    /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
+    pub linger_ms: u64,
 }
 
 /// A lock only moves down this list.
@@ -58,6 +60,8 @@ pub enum LockEvent {
     Extended(Instant),
     /// A quorum has lost it, perhaps because another process has released it.
     Lost,
+    /// From now on, a release leaves it on the masters for this many milliseconds.
+    Linger(u64),
     /// Its release begins.
     ReleaseBegun,
     /// Its key is about to be used for another lock: no release of this one may be sent any more.
@@ -161,6 +165,7 @@ impl Status {
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::ReleaseBegun => (self.phase, self.has_withdrawal) = (Phase::Releasing, false),
+            LockEvent::Linger(ms) => self.linger_ms = ms,
             LockEvent::Superseded => self.is_superseded = true,
         }
     }
@@ -280,6 +285,15 @@ impl LockState {
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.key == other.key && self.resources.iter().any(|resource| other.resources.contains(resource))
+    }
+
+    /// The command that releases one of its resources, for callers that cannot react to a `NOSCRIPT`.
+    #[must_use]
+    pub fn release_command(&self, way: CompareAndDelete, resource: &[u8]) -> redis::Cmd {
+        match self.status().linger_ms {
+            0 => way.release_in_full(&self.script, resource, &self.key),
+            ms => script::shorten(resource, &self.key, ms),
+        }
     }
 
     /// What is known about the lock now.

@@ -36,6 +36,20 @@ pub const EXTEND: &str = r#"
     end
     return found"#;
 
+/// The script that releases a lock before its `min_hold` is over. It never lengthens a TTL, so it may be repeated.
+///
+/// - `KEYS[1]`: the resource
+/// - `ARGV[1]`: the key that the caller believes to hold
+/// - `ARGV[2]`: the greatest TTL in milliseconds
+/// - returns 1 if the key was ours, otherwise 0
+pub const SHORTEN: &str = r#"
+    if redis.call("get",KEYS[1]) ~= ARGV[1] then
+        return 0
+    elseif redis.call("pttl",KEYS[1]) > tonumber(ARGV[2]) then
+        redis.call("pexpire",KEYS[1],ARGV[2])
+    end
+    return 1"#;
+
 /// What a server replies to a command: its answer, or something else.
 pub type Reply<T> = Result<T, BadReply>;
 
@@ -133,6 +147,12 @@ pub fn get(resource: &[u8]) -> Cmd {
 #[must_use]
 pub fn extend(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
     cmd("EVAL").arg(EXTEND).arg(1).arg(resource).arg(key).arg(ttl_ms).take()
+}
+
+/// Runs [`SHORTEN`]. [`release`] reads the reply.
+#[must_use]
+pub fn shorten(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
+    cmd("EVAL").arg(SHORTEN).arg(1).arg(resource).arg(key).arg(ttl_ms).take()
 }
 
 /// `SET resource key IFEQ key GET PX ttl`, for masters that forbid scripts. Unlike [`extend`], it can shorten the TTL,

@@ -141,6 +141,8 @@ impl<'a> Harness<'a> {
             tries: TRIES,
             retry_delay: Duration::from_millis(50),
             full_pauses: false,
+            permits: Vec::new(),
+            is_conclusive: false,
             timeout: None,
             script: Arc::new(UnlockScript::default()),
             key: None,

@@ -127,6 +127,8 @@ impl World {
             tries: self.plan.tries,
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
             full_pauses: self.plan.has_full_pauses(),
+            permits: Vec::new(),
+            is_conclusive: false,
             timeout: self.plan.timeout.map(Duration::from_nanos),
             script: Arc::default(),
             key: None,

@@ -206,6 +206,14 @@ except LockLost as loss:
 # -- asyncio -----------------------------------------------------------------------------------------------------------
 
 
+async def mutexes(dlm: Redlock, adlm: AsyncRedlock) -> None:
+    with dlm.mutex("r", reentrant=True, min_hold=1, on_lost=lambda lost: lost.release()) as lease:
+        assert_type(lease, Lease)
+    async with adlm.semaphore("r", 3, timeout=timedelta(seconds=1)) as permit:
+        assert_type(permit, AsyncLease)
+    assert_type(await adlm.mutex("r").acquire(), bool)
+
+
 async def asynchronously() -> None:
     """The calls that are awaited, and those that are not."""
     adlm = AsyncRedlock(["redis://a", {"host": "b"}, redis.Redis(), redis.asyncio.Redis()], retry_count=3)

@@ -23,6 +23,9 @@ from redlock._cli.output import (
     votes,
 )
 from redlock._cli.process import ended_late
+from redlock._manager import views
+from redlock._mutex import permit_names
+from redlock._redlock import Operation
 from redlock._types import held_on
 
 TYPE_CHECKING = False
@@ -144,12 +147,18 @@ def status(options: argparse.Namespace) -> int:
     """Run ``redlock status``."""
     out = Output(options)
     manager = masters.manager(options)
-    seen = manager.inspect(masters.resource(options))
+    found = manager._run(Operation.inspect(manager, *permit_names(masters.resource(options), options.permits)))
+    seen = views(found)
+    permits = {
+        number: find_holder(views(each), manager.quorum)
+        for number, each in enumerate((found, *found.permits), 1)
+        if each.is_locked
+    }
     holder, left, owner = find_holder(seen, manager.quorum)
     answered = sum(each.error is None for each in seen)
-    facts = {
+    facts: dict[str, object] = {
         "name": options.name,
-        "held": holder is not None if answered >= manager.quorum else None,
+        "held": bool(permits) if answered >= manager.quorum else None,
         "holder": holder,
         "owner": owner,
         "ttl_ms": left,
@@ -157,10 +166,17 @@ def status(options: argparse.Namespace) -> int:
         "quorum": manager.quorum,
         "masters": [each._asdict() for each in seen],
     }
-    out.result(facts, _format(options.name, seen, manager.quorum))
+    text = _format(options.name, seen, manager.quorum)
+    if permits.keys() - {1}:
+        fields = "permit", "holder", "ttl_ms", "owner"
+        facts["permits"] = [dict(zip(fields, (number, *each), strict=True)) for number, each in permits.items()]
+        rows = [(str(n), printable(label or key or ""), format_duration(ms)) for n, (key, ms, label) in permits.items()]
+        text = f"{options.name}: {len(permits)} of its permits held, {facts['waiting']} in the queue\n\n"
+        text += table(("PERMIT", "HOLDER", ">LEFT"), rows, color=use_color())
+    out.result(facts, text)
     if answered < manager.quorum:
         return OUTAGE
-    return NOT_DONE if holder is None else DONE
+    return DONE if permits else NOT_DONE
 
 
 def find_holder(seen: Sequence[MasterView], quorum: int) -> tuple[str | None, int | None, str | None]:

@@ -238,6 +238,15 @@ def _run(commands: Any) -> None:
         help="do not wait: --wait 0",
     )
     parser.add_argument(
+        "--permits", type=_positive, default=1, metavar="N", help="let N commands run at a time (default: 1)"
+    )
+    parser.add_argument(
+        "--min-hold",
+        type=durations.seconds,
+        metavar="TIME",
+        help="keep the name taken for this time from the start, even if the command ends earlier",
+    )
+    parser.add_argument(
         "--max-hold",
         type=durations.seconds,
         metavar="TIME",
@@ -338,7 +347,7 @@ The holder is shown by its --owner, or by a digest of the key, which is `Lease.h
 shown, because any client that knows it can release the lock.
 
 exit codes:
-    0 if a majority of the masters has the lock for one holder
+    0 if a majority of the masters has the lock, or a permit of the semaphore, for one holder
     1 if not: the lock is free, or it will be soon
     2 if there was an error with the options
     3 if no majority of the masters answered
@@ -346,7 +355,11 @@ exit codes:
 
 
 def _status(commands: Any) -> None:
-    _add_name(_add(commands, "status", "locks.status", "show who holds a lock, and for how much longer", STATUS))
+    parser = _add(commands, "status", "locks.status", "show who holds a lock, and for how much longer", STATUS)
+    parser.add_argument(
+        "--permits", type=_positive, default=100, metavar="N", help="look at N permits of a semaphore (default: 100)"
+    )
+    _add_name(parser)
 
 
 # -- all of them -------------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended
 from redlock._cli import masters
@@ -60,17 +60,19 @@ def run(options: argparse.Namespace) -> int:
 def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: Callable[[], None]) -> Lease:
     """Acquire the lease. If others hold it, say why this has to wait."""
 
-    def acquire(**retry: Any) -> Lease:
-        return manager.acquire(
+    def acquire(timeout: float | None = None, retry_count: int | None = None) -> Lease:
+        semaphore = manager.semaphore(
             masters.resource(options),
+            options.permits,
             options.ttl,
-            auto_extend=True,
+            min_hold=options.min_hold,
             max_hold=options.max_hold,
             on_lost=lambda _: wake(),
             fencing=options.fencing,
             owner=options.owner or f"{os.uname().nodename}:{os.getpid()}",
-            **retry,
+            retry_count=retry_count,
         )
+        return semaphore._take(timeout)
 
     if not hasattr(options, "wait"):
         return acquire(retry_count=TRIES)

@@ -1,0 +1,114 @@
+"""Mutexes and semaphores for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import pytest
+
+from redlock import AsyncRedlock, LockLost
+from redlock.testing import MemoryMasters
+from support.locks import amanager, nothing_left
+from support.loops import run
+
+
+def test_release_and_locked_need_no_await(servers):
+    mutex = amanager(servers).mutex("r")
+
+    async def main():
+        assert await mutex.acquire()
+        assert (mutex.locked(), await mutex.acquire(blocking=False)) == (True, False)
+        mutex.release()
+        assert (mutex.locked(), await mutex.acquire(blocking=False)) == (False, True)
+        await mutex.release()
+        with pytest.raises(RuntimeError, match="does not hold"):
+            mutex.release()
+        await mutex.acquire()
+        mutex.release()  # and the loop ends
+
+    run(main())
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("permits", [1, 3])
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_tasks_share_one_object(servers, permits, in_memory):
+    dlm = AsyncRedlock(MemoryMasters(), retry_delay=0.01) if in_memory else amanager(servers)
+    semaphore, inside, counts, full = dlm.semaphore("r", permits), set(), [], asyncio.Event()
+
+    async def work():
+        async with semaphore as lease:
+            inside.add(lease)
+            counts.append(len(inside))
+            if len(inside) == permits:
+                full.set()
+            await full.wait()
+            await asyncio.sleep(0.01)
+            inside.remove(lease)
+
+    async def main():
+        await asyncio.gather(*(work() for _ in range(20)))
+
+    run(main())
+    assert (len(counts), max(counts)) == (20, permits)
+
+
+def test_a_child_task_does_not_reenter(servers):
+    mutex = amanager(servers).mutex("r", reentrant=True)
+
+    async def main():
+        async with mutex as outer:
+            async with mutex as inner:
+                assert inner is outer
+            assert not await asyncio.create_task(mutex.acquire(blocking=False))
+
+    run(main())
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_loss_cancels_the_block(is_nested):
+    masters = MemoryMasters()
+    mutex = AsyncRedlock(masters).mutex("r", reentrant=True)
+
+    async def block():
+        async with mutex, mutex:
+            masters.lose("r")
+            await asyncio.Event().wait()
+
+    async def main():
+        if is_nested:
+            await mutex.acquire()
+        with pytest.raises(LockLost):
+            await block()
+        with pytest.raises(LockLost if is_nested else RuntimeError):
+            await mutex.release()
+
+    run(main())
+
+
+@pytest.mark.parametrize("permits", [1, 3])
+def test_a_cancellation_at_any_turn_leaves_no_hold(servers, permits):
+    dlm = amanager(servers)
+    semaphore = dlm.semaphore("r", permits)
+
+    async def work():
+        async with semaphore:
+            await asyncio.sleep(0)
+
+    async def main():
+        await work()
+        for step in itertools.count():
+            task = asyncio.create_task(work())
+            for _ in range(step + int(1.1**step)):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            await asyncio.to_thread(nothing_left, servers)
+            assert dlm.stats().held == 0
+            if not task.cancelled():
+                return task.result()
+        return None
+
+    run(main())

@@ -1,0 +1,86 @@
+"""`min_hold`: however a lease ends, its name stays taken for that time."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from redlock import Lease, LockContended, LockLost, Redlock
+from redlock.testing import MemoryMasters
+from support.command import redlock_, urls
+from support.locks import manager, nothing_left
+from support.programs import Program
+from support.servers import ServerKind, wait_until
+
+
+def left(servers):
+    """Seconds for which a majority keeps the name."""
+    return sorted(server.admin.pttl("r") for server in servers)[len(servers) // 2] / 1000
+
+
+@pytest.mark.parametrize("ttl", [3000, 600_000])
+def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
+    dlm, start = face(servers), time.monotonic()
+    lease = dlm.acquire("r", ttl, min_hold=100, auto_extend=True)
+    lease.extend()
+    time.sleep(0.1)
+    lease.release()
+    assert (lease.released_in_time, lease.ttl) == (True, ttl)
+    assert 99.91 >= left(servers) >= 99.99 - (time.monotonic() - start)
+    assert dlm.force_release("r")
+    assert not dlm.locked("r")
+
+
+def test_a_longer_grant_is_renewed_as_often_and_not_shortened(servers):
+    dlm = manager(servers)
+    with dlm.mutex("r", 300, min_hold=100):
+        wait_until(lambda: dlm.stats().extended > 1)
+        assert left(servers) > 80
+
+
+@pytest.mark.parametrize("ttl, end", [(3000, "os.kill(os.getpid(), 9)"), (3000, ""), (600_000, "")])
+def test_the_end_of_the_process_does_not_free_the_name(servers, ttl, end):
+    source = f"mutex = Redlock(sys.argv[1:]).mutex('r', {ttl}, min_hold=100)\nmutex.acquire()\n{end}"
+    with Program(source, *(server.url for server in servers)) as program:
+        program.finish()
+    assert 80 < left(servers) < 102
+
+
+@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
+def test_masters_that_forbid_scripts_let_the_lock_expire(spawn):
+    server = spawn("--rename-command", "EVAL", "other")
+    with manager([server]).mutex("r", min_hold=100, timeout=10):
+        pass
+    assert left([server]) > 80
+
+
+def test_the_release_still_finds_a_loss(masters):
+    (server,) = masters(1)
+    with pytest.raises(LockLost), manager([server]).mutex("r", min_hold=100):
+        server.admin.set("r", "another", px=600_000)
+    assert left([server]) > 500
+
+
+def test_a_grant_that_no_caller_got_is_released_at_once(servers, monkeypatch):
+    monkeypatch.setattr(Lease, "_renew", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        manager(servers).mutex("r", min_hold=100).acquire()
+    nothing_left(servers)
+
+
+def test_a_job_runs_once_in_a_period_of_the_masters_in_memory():
+    masters = MemoryMasters()
+    dlm = Redlock(masters)
+    job = dlm.synchronized("r", 30_000, timeout=0, auto_extend=True, min_hold=100)(masters.advance)
+    job(60)
+    masters.advance(30)
+    with pytest.raises(LockContended):
+        job(0)
+    masters.advance(11)
+    job(101)
+    assert not dlm.locked("r")
+
+
+def test_the_command_runs_once(servers):
+    assert [redlock_(*urls(servers), "run", "--min-hold", "5m", "r", "--", "true")[0] for _ in range(2)] == [0, 75]

@@ -1,0 +1,187 @@
+"""Mutexes for threads: what they add to a lease, and to `threading.Lock`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import LockContended, LockLost, QuorumUnavailable, Redlock, _mutex
+from redlock.testing import MemoryMasters
+from support.locks import manager, nothing_left, occupy
+from support.programs import run
+from support.servers import wait_until
+
+
+def in_thread(function, *arguments):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *arguments).result()
+
+
+def test_a_mutex_renews_itself_and_takes_the_options_of_a_lease(servers):
+    dlm = manager(servers)
+    with dlm.mutex("r", owner="me", fencing=True) as lease:
+        assert (lease.ttl, lease.key[:3], bool(lease.token)) == (30_000, b"me:", True)
+        assert manager(servers).mutex("r").locked()
+    with dlm.mutex("r", 3000):
+        wait_until(lambda: dlm.stats().extended)
+    assert not dlm.locked("r")
+
+
+def test_false_means_held_and_an_outage_raises(servers):
+    mutex = manager(servers).mutex("r", timeout=0.05)
+    occupy(servers)
+    assert [mutex.acquire(blocking=False), mutex.acquire(timeout=1e-6), mutex.acquire()] == [False] * 3
+    with pytest.raises(LockContended), mutex:
+        pass
+    with pytest.raises(RuntimeError, match="does not hold"):
+        mutex.release()
+    for server in servers[:2]:
+        server.kill()
+    for call in (mutex.acquire, mutex.locked, lambda: mutex.acquire(blocking=False)):
+        with pytest.raises(QuorumUnavailable):
+            call()
+
+
+def test_a_split_vote_is_no_reason_for_false(monkeypatch):
+    masters = MemoryMasters()
+    for rival, master in enumerate(masters[1:]):  # each gives its vote back while this caller does
+        master.set("r", rival)
+        monkeypatch.setattr(master, "eval", lambda *_, master=master: master.delete("r"))
+    mutex = Redlock(masters).mutex("r")
+    assert mutex.acquire(blocking=False)
+    mutex.release()
+
+
+@pytest.mark.parametrize("options", [{"ttl": 0}, {"timeout": -2}, {"min_hold": -1}, {"min_hold": 2, "max_hold": 1}])
+def test_bad_options_are_refused_at_once(options):
+    with pytest.raises(ValueError, match=next(iter(options))):
+        Redlock(MemoryMasters()).mutex("r", **options)
+
+
+def test_the_end_of_a_lost_hold_raises_and_leaves_the_next_holder_alone():
+    masters = MemoryMasters()
+    mutex = Redlock(masters).mutex("r")
+
+    def lose():
+        masters.lose("r")
+        assert in_thread(mutex.acquire)
+
+    with pytest.raises(LockLost), mutex:
+        lose()
+    mutex.release()
+    mutex.acquire()
+    lose()
+    with pytest.raises(LockLost):
+        mutex.release()
+    assert mutex.locked()
+    mutex.release()
+
+
+def test_only_its_own_thread_can_release_a_block_early(servers):
+    mutex = manager(servers).mutex("r")
+    with mutex, pytest.raises(RuntimeError, match="does not hold"):
+        in_thread(mutex.release)
+    with pytest.raises(LockLost, match="released"), mutex:
+        mutex.release()
+    with mutex:
+        mutex.release()
+        mutex.acquire()
+    with contextlib.ExitStack() as stack:
+        in_thread(stack.enter_context, mutex)
+    nothing_left(servers)
+
+
+def test_a_mutex_that_is_dropped_while_held_expires(caplog):
+    masters = MemoryMasters()
+    dlm = Redlock(masters)
+    assert dlm.mutex("r").acquire()
+    assert "dropped" in caplog.text
+    assert dlm.locked("r")
+    masters.advance(31)
+    assert not dlm.locked("r")
+
+
+def test_each_level_of_a_reentrant_mutex_learns_of_a_loss():
+    masters = MemoryMasters()
+    mutex = Redlock(masters).mutex("r", reentrant=True)
+    mutex.acquire()
+    with mutex as outer, mutex as inner:
+        assert outer is inner is mutex.lease
+    with pytest.raises(LockLost), mutex:
+        masters.lose("r")
+    for call in (mutex.acquire, mutex.release):
+        with pytest.raises(LockLost):
+            call()
+    assert mutex.lease is None
+
+
+def test_a_later_thread_or_another_greenlet_does_not_reenter():
+    greenlet = pytest.importorskip("greenlet").greenlet
+    mutex = Redlock(MemoryMasters()).mutex("r", reentrant=True, timeout=0)
+    with mutex:
+        assert greenlet(mutex.acquire).switch() is False
+    assert [in_thread(mutex.acquire), in_thread(mutex.acquire)] == [True, False]
+
+
+FORK = """
+import warnings
+from redlock import LockLost
+warnings.simplefilter("ignore")
+mutex = Redlock(sys.argv[2:]).mutex("r", reentrant=sys.argv[1] == "True")
+try:
+    with mutex:
+        if child := os.fork():
+            os.waitpid(child, 0)
+            say(mutex.locked())
+        else:
+            try:
+                mutex.release()
+            except RuntimeError:
+                say(mutex.acquire(blocking=False))
+except LockLost as error:
+    say(error.reason)
+"""
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_a_forked_child_inherits_no_hold(servers, reentrant):
+    assert run(FORK, str(reentrant), *(server.url for server in servers)).split() == ["False", "forked", "True"]
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
+    servers = masters(1)
+    mutex = manager(servers).mutex("r", reentrant=depth > 1, timeout=5)
+
+    def nest(levels):
+        with mutex as lease:
+            if levels > 1:
+                with contextlib.suppress(KeyboardInterrupt):
+                    nest(levels - 1)
+                assert lease.remaining
+
+    def interrupt(frame, event, _):
+        """Raise where the interpreter runs signal handlers."""
+        nonlocal left
+        is_checked = event in {"call", "c_return"} or (event, frame.f_code.co_name) == ("return", "__enter__")
+        is_ours = frame.f_code.co_filename == _mutex.__file__ or frame.f_locals.get("self") is mutex
+        if is_checked and is_ours and frame.f_code.co_name != "<genexpr>":
+            left -= 1
+            if left == 0:
+                raise KeyboardInterrupt
+
+    for moment in itertools.count(1):
+        left = moment
+        with contextlib.suppress(KeyboardInterrupt):
+            sys.setprofile(interrupt)
+            nest(depth)
+        sys.setprofile(None)
+        assert mutex.lease is None, moment
+        nothing_left(servers)
+        if left > 0:
+            break
+    assert moment > 20

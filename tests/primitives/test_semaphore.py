@@ -1,0 +1,147 @@
+"""Semaphores: the bound, the choice of a permit, and the waiters."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import QuorumUnavailable, Redlock
+from redlock.testing import MemoryMasters
+from support.command import redlock_, urls
+from support.locks import manager, nothing_left, occupy
+from support.programs import Program
+from support.servers import wait_until
+
+
+@pytest.mark.parametrize("fault", [None, "kill", "freeze"])
+def test_all_permits_and_no_more_are_granted(servers, fault):
+    semaphore = manager(servers).semaphore("r", 5)
+    assert [semaphore.acquire(blocking=False) for _ in range(2)] == [True] * 2
+    assert not semaphore.locked()
+    wait_until(lambda: all(len(server.keys()) == 2 for server in servers))
+    if fault:
+        getattr(servers[0], fault)()
+    assert [semaphore.acquire(blocking=False) for _ in range(4)] == [True, True, True, False]
+    assert semaphore.locked()
+    assert not semaphore.acquire(timeout=0.1)
+    for _ in range(5):
+        semaphore.release()
+    with pytest.raises(RuntimeError):
+        semaphore.release()
+    nothing_left(servers[1:])
+
+
+def test_changing_majorities_make_no_further_permit():
+    masters = MemoryMasters()
+    semaphore, results = Redlock(masters).semaphore("r", 2), []
+    for master in masters:
+        master.fail()
+        results.append(semaphore.acquire(blocking=False))
+        master.recover()
+    assert results == [True, True, False]
+
+
+def test_an_outage_raises(servers):
+    for server in servers[:2]:
+        server.kill()
+    with pytest.raises(QuorumUnavailable):
+        manager(servers).semaphore("r", 2).acquire(blocking=False)
+
+
+def test_callers_that_choose_the_same_permit_take_another(masters):
+    semaphore, start = manager(masters(1)).semaphore("r", 12), threading.Barrier(12)
+
+    def take(_):
+        start.wait()
+        return semaphore.acquire(blocking=False)
+
+    with ThreadPoolExecutor(12) as pool:
+        assert all(pool.map(take, range(12)))
+
+
+def test_the_last_of_many_permits_is_found_with_one_round(masters):
+    (server,) = masters(1)
+    semaphore = manager([server]).semaphore("r", 100)
+    server.admin.config_resetstat()
+    assert all(semaphore.acquire(blocking=False) for _ in range(100))
+    assert server.admin.info("commandstats")["cmdstat_set"]["calls"] == 100
+
+
+WAITER = """
+with Redlock(sys.argv[1:], retry_delay=0.01).semaphore("r", 2) as lease:
+    say(lease.resource)
+"""
+
+
+def test_a_waiter_of_another_process_does_not_poll_and_gets_any_permit(masters):
+    (server,) = masters(1)
+    occupy([server], "r", ttl=600_000)
+    occupy([server], "r::rlpermit:2", ttl=600_000)
+    with Program(WAITER, server.url) as waiter:
+        wait_until(lambda: server.admin.llen("r::rlqueue"), timeout=30)
+        before = server.info("total_commands_processed")
+        time.sleep(1)  # a hundred of its pauses
+        assert server.info("total_commands_processed") - before < 30
+        server.admin.delete("r::rlpermit:2")
+        assert waiter.hear() == "r::rlpermit:2"
+
+
+def test_waiters_are_served_in_order(servers):
+    dlm, order = manager(servers), []
+    semaphore = dlm.semaphore("r", 2, timeout=30)
+
+    def work(number):
+        with semaphore:
+            order.append(number)
+
+    with semaphore, ThreadPoolExecutor(6) as pool, semaphore:
+        for number in range(6):
+            pool.submit(work, number)
+            wait_until(lambda number=number: dlm.stats().waiting > number)
+    assert order == list(range(6))
+
+
+def test_the_permit_of_a_dead_holder_returns(servers):
+    occupy(servers, "r", ttl=600_000)
+    occupy(servers, "r::rlpermit:2", ttl=500)
+    with manager(servers).semaphore("r", 2, timeout=10) as lease:
+        assert lease.resource == "r::rlpermit:2"
+
+
+def test_the_greatest_number_is_the_limit():
+    dlm = Redlock(MemoryMasters(), prefix="app:")
+    few, many = dlm.semaphore(b"r", 2), dlm.semaphore("r", 3)
+    assert [each.acquire(blocking=False) for each in (few, few, few, many, many)] == [True, True, False, True, False]
+
+
+def test_blocks_that_end_in_any_order_release_their_own_permits():
+    semaphore = Redlock(MemoryMasters()).semaphore("r", 3)
+
+    def dependency():
+        with semaphore as lease:
+            yield lease
+
+    blocks = [dependency() for _ in range(3)]
+    leases = [next(block) for block in blocks]
+    next(blocks[1], None)
+    assert [lease.remaining > 0 for lease in leases] == [True, False, True]
+
+
+@pytest.mark.parametrize("permits, error", [(0, ValueError), (1001, ValueError), (2.0, TypeError)])
+def test_a_bad_number_is_refused(permits, error):
+    with pytest.raises(error, match=f"permits must .*{permits}"):
+        Redlock(MemoryMasters()).semaphore("r", permits)
+
+
+def test_the_command_takes_a_permit_and_shows_the_holders(servers):
+    semaphore = manager(servers).semaphore("r", 2, owner="me")
+    with semaphore, semaphore:
+        assert [redlock_(*urls(servers), "run", "--permits", n, "r", "--", "true")[0] for n in "23"] == [75, 0]
+        code, out, _ = redlock_(*urls(servers), "status", "r")
+        assert (code, out.split().count("me")) == (0, 2)
+        shown = json.loads(redlock_(*urls(servers), "--json", "status", "r")[1])["permits"]
+        assert [(each["permit"], each["owner"]) for each in shown] == [(1, "me"), (2, "me")]
