@@ -15,11 +15,12 @@ from . import measures, waiters
 from .contenders import HERE
 from .machine import machine
 from .measures import FULL, QUICK, Bench
+from .primitives import primitives
 from .records import Results
 from .setting import network
 from .tables import plain, ratios, terminal
 
-SCENARIOS = (*measures.SCENARIOS, *waiters.SCENARIOS)
+SCENARIOS = (*measures.SCENARIOS, *waiters.SCENARIOS, primitives)
 
 
 def _absolute(path: str) -> Path:

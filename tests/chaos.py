@@ -9,12 +9,15 @@ A worker that is stopped between its last check of the clock and its write write
 prevent that (only a fencing token can), so such losses are counted separately. Any other loss is a bug: the exit code
 is 1.
 
+Other processes share a semaphore. It is a bug, too, if it ever has more holders than permits.
+
     python tests/chaos.py --seconds 300 --seed 7
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import random
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
 MASTERS = 5
 WORKERS = 4
 TTL_MS = 600
+PERMITS = 2
 
 WORKER = """
 import os, random, sys, time
@@ -72,6 +76,32 @@ while now() < float(until):
     dlm.unlock(lock)
 """
 
+# Each line of its file is a time in which it could rely on a permit.
+SEMAPHORE_WORKER = f"""
+import contextlib, random, sys, time
+from redlock import CannotObtainLock, LockLost, Redlock
+
+def now():
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+path, until, seed, ttl, *urls = sys.argv[1:]
+chance, holds = random.Random(int(seed)), open(path + ".holds", "a", buffering=1)
+semaphore = Redlock(urls, retry_delay=0.05).semaphore("pool", {PERMITS}, int(ttl), timeout=1)
+while now() < float(until):
+    with contextlib.suppress(CannotObtainLock, LockLost), semaphore as lease:
+        start = now()
+        valid_until = start + lease.remaining / 1000
+        time.sleep(chance.expovariate(10))
+        end = now()
+        holds.write("%f %f\\n" % (start, end if lease.remaining else min(end, valid_until)))
+"""
+
+
+def most_at_once(holds: list[str]) -> int:
+    """The greatest number of these times that overlap."""
+    steps = sorted((float(at), step) for hold in holds for at, step in zip(hold.split(), (1, -1), strict=True))
+    return max(itertools.accumulate(step for _, step in steps), default=0)
+
 
 @dataclass
 class Report:
@@ -79,6 +109,8 @@ class Report:
 
     seed: int
     updates: int = 0
+    permit_holds: int = 0
+    most_holders: int = 0
     lost: int = 0
     lost_to_late_writes: int = 0
     faults: Counter[str] = field(default_factory=Counter)
@@ -87,7 +119,8 @@ class Report:
         faults = ", ".join(f"{count} {name}" for name, count in sorted(self.faults.items()))
         return (
             f"seed {self.seed}: {self.updates} updates under {sum(self.faults.values())} faults ({faults}); "
-            f"{self.lost} lost, and {self.lost_to_late_writes} to holders stopped past their time"
+            f"{self.lost} lost, and {self.lost_to_late_writes} to holders stopped past their time; "
+            f"{self.permit_holds} holds of {PERMITS} permits, at most {self.most_holders} at once"
         )
 
 
@@ -124,6 +157,8 @@ class Chaos:
                 failed = [worker.returncode for worker in self.workers if worker.returncode]
                 assert not failed, f"workers died: {failed}"
                 self._count(counter.read_text().splitlines(), "".join(said).splitlines())
+                holds = counter.with_suffix(".holds").read_text().splitlines()
+                self.report.permit_holds, self.report.most_holders = len(holds), most_at_once(holds)
             finally:
                 self._clean_up()
         return self.report
@@ -131,11 +166,11 @@ class Chaos:
     def _start_workers(self, counter: Path, seconds: float) -> None:
         urls = [proxy.url for proxy in self.proxies]
         until = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + seconds
-        for number in range(WORKERS):
+        for number, source in enumerate([WORKER, SEMAPHORE_WORKER] * WORKERS):
             arguments = [str(counter), str(until), str(self.report.seed + number), str(TTL_MS), *urls]
             self.workers.append(
                 subprocess.Popen(
-                    [sys.executable, "-c", WORKER, *arguments],
+                    [sys.executable, "-c", source, *arguments],
                     stdout=subprocess.PIPE,
                     stderr=subprocess.DEVNULL,
                     text=True,
@@ -237,7 +272,7 @@ class Chaos:
 
 
 def main() -> int:
-    """Run once. Return 1 if an update was lost for another reason than a late write."""
+    """Run once. Return 1 if an update was lost for another reason than a late write, or a permit held twice."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
@@ -248,7 +283,7 @@ def main() -> int:
     finally:
         RIG.stop()
     print(json.dumps(vars(report)) if options.json else report)
-    return 1 if report.lost else 0
+    return 1 if report.lost or report.most_holders > PERMITS else 0
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos import Chaos
+from chaos import PERMITS, Chaos
 from chaos_failover import measure
 
 
@@ -17,6 +17,7 @@ def test_no_update_under_the_lock_is_lost(record_property):
     assert report.updates > 20
     assert sum(report.faults.values()) > 10
     assert report.lost == 0
+    assert report.most_holders == PERMITS
 
 
 def test_overlaps_and_the_time_without_a_holder_are_counted_within_a_period():
