@@ -51,6 +51,7 @@ nav:
   - Migrating: migrating.md
   - Which lock is for me?: choosing.md
   - Guide:
+      - Which call to use: primitives.md
       - Leases: leases.md
       - asyncio: asyncio.md
       - Fencing tokens: fencing.md
