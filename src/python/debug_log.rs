@@ -3,8 +3,9 @@
 //! The driver never takes the GIL, so records wait in a bounded buffer until a Python thread writes them.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use log::{LevelFilter, Log, Metadata, Record};
@@ -29,7 +30,8 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 static LOGGER: OnceLock<Py<PyAny>> = OnceLock::new();
-static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+/// The thread that ends the process.
+static CLOSER: OnceLock<ThreadId> = OnceLock::new();
 static BUFFER: PerProcess<Buffer> = PerProcess::new();
 
 #[derive(Default)]
@@ -38,6 +40,8 @@ struct Buffer {
     records: Mutex<(VecDeque<(Instant, String)>, usize)>,
     /// Keeps the order between threads, and stops the recursion of a log handler that takes a lock.
     is_flushing: AtomicBool,
+    /// How many calls of [`run_handlers`] are in progress.
+    writers: AtomicUsize,
 }
 
 impl Log for PerProcess<Buffer> {
@@ -71,11 +75,20 @@ pub(super) fn install(py: Python<'_>) -> PyResult<()> {
 #[pyfunction]
 fn close(py: Python<'_>) -> PyResult<()> {
     let (result, end) = (flush(py), BootClock.now().after(CLOSE_TIMEOUT));
-    IS_CLOSED.store(true, Ordering::Relaxed);
+    _ = CLOSER.set(thread::current().id());
     log::set_max_level(LevelFilter::Off);
-    while BUFFER.current().is_flushing.swap(true, Ordering::Acquire) && BootClock.now() < end {
-        py.detach(|| std::thread::park_timeout(Duration::from_millis(1)));
+    while BUFFER.current().writers.fetch_add(0, Ordering::AcqRel) > 0 && BootClock.now() < end {
+        py.detach(|| thread::park_timeout(Duration::from_millis(1)));
     }
+    result
+}
+
+/// Calls a function that runs log handlers, unless another thread has called [`close`].
+pub(super) fn run_handlers(write: impl FnOnce() -> PyResult<()>) -> PyResult<()> {
+    let writers = &BUFFER.current().writers;
+    writers.fetch_add(1, Ordering::AcqRel);
+    let result = if CLOSER.get().is_none_or(|closer| *closer == thread::current().id()) { write() } else { Ok(()) };
+    writers.fetch_sub(1, Ordering::AcqRel);
     result
 }
 
@@ -83,7 +96,7 @@ fn close(py: Python<'_>) -> PyResult<()> {
 /// the answer.
 fn is_wanted(logger: &Bound<'_, PyAny>) -> PyResult<bool> {
     let py = logger.py();
-    if IS_CLOSED.load(Ordering::Relaxed) || logger.getattr(intern!(py, "disabled"))?.is_truthy()? {
+    if CLOSER.get().is_some() || logger.getattr(intern!(py, "disabled"))?.is_truthy()? {
         return Ok(false);
     }
     let cached = logger.getattr(intern!(py, "_cache")).and_then(|cache| cache.get_item(DEBUG));
@@ -123,7 +136,7 @@ pub(super) fn flush(py: Python<'_>) -> PyResult<()> {
     if dropped > 0 {
         records.push_front((records[0].0, format!("{dropped} debug records were dropped")));
     }
-    let result = records.iter().try_for_each(|(at, message)| write(logger, *at, message));
+    let result = records.iter().try_for_each(|(at, message)| run_handlers(|| write(logger, *at, message)));
     buffer.is_flushing.store(false, Ordering::Release);
     match result {
         Err(error) if error.is_instance_of::<PyException>(py) => error.write_unraisable(py, Some(logger)),

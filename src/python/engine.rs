@@ -154,12 +154,12 @@ impl Engine {
         let py = log.py();
         let mut result = debug_log::flush(py);
         for (level, message) in event_log.take() {
-            match log.call1((level as i32, message)) {
+            match debug_log::run_handlers(|| log.call1((level as i32, message)).map(drop)) {
                 Err(error) if error.is_instance_of::<PyException>(py) => {
                     error.write_unraisable(py, Some(log));
                 }
                 Err(error) => result = result.and(Err(error)),
-                Ok(_) => {}
+                Ok(()) => {}
             }
         }
         result

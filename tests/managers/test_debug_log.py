@@ -100,19 +100,20 @@ def test_a_forked_child_logs_only_its_own_records(masters):
     assert [log.count(f'"{name}": acquired') for name in ("first", "parent", "child")] == [1, 1, 1]
 
 
-def test_a_process_ends_while_a_daemon_thread_is_in_a_log_handler(masters):
+@pytest.mark.parametrize("level", ["DEBUG", "WARNING"])
+def test_a_process_ends_while_a_daemon_thread_is_in_a_log_handler(level):
     source = """
         import logging, sys, threading, time, redlock
         class SlowEnd:
             def __del__(self, sleep=time.sleep):
                 sleep(0.5)
         sys.slow_end, is_logging = SlowEnd(), threading.Event()
-        logging.getLogger("redlock").setLevel("DEBUG")
+        logging.getLogger("redlock").setLevel(sys.argv.pop())
         logging.getLogger("redlock").addFilter(lambda _: is_logging.set() or time.sleep(0.2))
         threading.Thread(target=redlock.Redlock(sys.argv[1:]).lock, args=("r", 10_000), daemon=True).start()
         is_logging.wait()
     """
-    run(source, masters(1)[0].url)
+    run(source, "redis://127.0.0.1:1", level)
 
 
 def test_the_command_logs_to_stderr_with_verbose(servers):
