@@ -194,7 +194,7 @@ test-install: .venv/.engine ## the wheel and the sdist, installed in an empty ho
 test-python: $(TESTABLE)
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not check'
 
-test-recipes: dev docs-site $(WHEEL) ## the examples of the documentation, with real programs, and the wheel's content
+test-recipes: dev docs-site $(WHEEL) release ## the examples of the documentation, the wheel's content, and the largest tests
 	$(BIN)/python -m pytest $(PARALLEL) -m check
 
 test-matrix: $(TESTABLE) $(WHEEL) # other interpreters

@@ -268,7 +268,7 @@ def test_each_attempt_has_its_own_key(scripted):
 def test_set_that_was_not_refused_is_released_on_the_same_connection(scripted, reply):
     """A release on another connection can overtake its SET. On the same connection it cannot."""
     servers = [scripted(always("SET", reply)), scripted(always("SET", reply)), scripted()]
-    dlm = manager(servers, retry_count=2)
+    dlm = Redlock([f"{server.url}?socket_timeout=0.4" for server in servers], 2, 0.02)
     assert prompt(lambda: dlm.lock("r", TTL)) is False
     for server in servers:
         wait_until(lambda server=server: _all_released(server), 3, "a release for every SET")
@@ -331,7 +331,7 @@ def test_late_reply_is_never_read_as_the_reply_to_the_next_command(scripted, pro
         return late.pop() if command.words[1] == b"FIRST" and late else NIL
 
     server = scripted(script)
-    dlm = Redlock([f"{server.url}?protocol={protocol}"], 1)
+    dlm = Redlock([f"{server.url}?protocol={protocol}&socket_timeout=0.4"], 1)
     assert dlm.lock("FIRST", TTL) is False
     end = time.monotonic() + 1.0
     while time.monotonic() < end:

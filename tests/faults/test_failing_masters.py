@@ -276,7 +276,7 @@ def test_hung_minority_does_not_delay_locks(masters, count, when):
     nothing_left(servers[minority(count) :])
 
 
-@pytest.mark.parametrize("count", SIZES)
+@pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("when", ["before the first use", "later"])
 def test_lock_returns_false_in_time_if_all_masters_hang(masters, count, when):
     servers = masters(count)

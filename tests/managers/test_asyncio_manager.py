@@ -216,7 +216,7 @@ def test_loop_does_not_keep_the_context_of_the_first_caller(masters, loop):
 def test_idle_loop_notices_a_connection_that_closed_right_after_a_reply(scripted, loop):
     """The loop is notified of the reply and of the end at the same time, and only once."""
     server = scripted()
-    adlm = amanager([server])
+    adlm = amanager([server], retry_count=1)  # a call that may wait connects again, to look at the queue
 
     async def main():
         assert await lock_and_unlock(adlm)
@@ -924,6 +924,7 @@ def test_child_can_run_a_loop_that_its_parent_made(masters):
     nothing_left(servers)
 
 
+@pytest.mark.check
 def test_ten_thousand_tasks_all_get_one_of_a_hundred_locks(masters):
     """The tasks need a bounded amount of memory and one connection to each master."""
     import resource  # noqa: PLC0415 - not on every system

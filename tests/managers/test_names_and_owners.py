@@ -25,9 +25,9 @@ def test_the_masters_show_the_owner_of_a_lock(driver, servers):
         assert attempt.lock.key.startswith("wörker:".encode())
         assert "wörker" in {each.owner for each in (yield dlm.inspect("r"))}
         yield dlm.unlock(attempt.lock)
-        nothing_left(servers)
 
     driver(servers, calls)
+    nothing_left(servers)
 
 
 def test_a_lock_without_an_owner_shows_none(driver, servers):
@@ -108,9 +108,9 @@ def test_prefix_is_added_to_names_in_redis_only(driver, servers):
         assert held(servers, "app:a").count(lease.key) >= 2
         yield lease.extend()
         yield lease.release()
-        nothing_left(servers)
 
     driver(servers, calls, prefix="app:")
+    nothing_left(servers)
 
 
 def test_a_subclass_may_set_the_prefix(servers):
@@ -136,10 +136,10 @@ def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(driver, servers):
 
     def calls(dlm):
         assert (yield dlm.force_release("r")) is True
-        nothing_left(servers)
         assert (yield dlm.force_release("r")) is False
 
     driver(servers, calls)
+    nothing_left(servers)
 
 
 def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):
@@ -151,9 +151,9 @@ def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):
         with pytest.raises(LockLost):
             yield lease.extend()
         yield lease.release()
-        nothing_left(servers)
 
     driver(servers, calls)
+    nothing_left(servers)
 
 
 def test_auto_extend_does_not_restore_a_lock_after_a_forced_release(servers):

@@ -37,6 +37,7 @@ def test_thousands_of_fenced_calls_at_once_keep_their_connection(masters, throug
     assert not server.keys() & {name.encode() for name in names}
 
 
+@pytest.mark.check
 def test_acquiring_100_000_names_in_one_call_leaves_no_key(masters):
     """The call may fail. The manager is not used again after it has returned."""
     servers = masters(3)

@@ -34,10 +34,10 @@ def test_successful_try_lock_returns_the_lock(driver, servers):
         assert said(attempt).count("granted") >= 2
         assert held(servers).count(attempt.lock.key) >= 2
         yield dlm.unlock(attempt.lock)
-        nothing_left(servers)
         assert (dlm.stats().acquired, dlm.stats().released) == (1, 1)
 
     driver(servers, calls)
+    nothing_left(servers)
 
 
 def test_try_lock_reports_a_lock_held_by_others_as_contended(driver, servers):

@@ -955,6 +955,7 @@ def test_close_unused_closes_connections_that_no_manager_uses(masters):
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
+@pytest.mark.check
 def test_memory_does_not_grow_over_100_000_pairs_of_lock_and_unlock(masters):
     source = """
     def rss():

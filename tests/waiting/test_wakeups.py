@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -174,10 +175,11 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
     caplog.set_level(logging.INFO, "redlock")
     urls = as_user(servers, "-client") if cause == "rights" else [f"{server.url}?protocol=2" for server in servers]
     lock = hold(servers)
-    dlm = Redlock(urls, 2000, 0.01)
-    timer = threading.Timer(0.3, manager(servers).unlock, [lock])
-    timer.start()
-    assert dlm.lock("r", TTL)
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(Redlock(urls, 2000, 0.01).lock, "r", TTL)
+        wait_until(lambda: sum(calls(servers, "set") + calls(servers, "pttl")) > 100)
+        manager(servers).unlock(lock)
+        assert waiter.result()
     said = [record for record in caplog.records if "does not say when" in record.getMessage()]
     assert 2 <= len(said) <= 3
 
