@@ -57,12 +57,13 @@ def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:
 class Hold(Generic[L]):
     """One acquisition that is not released yet. Those of a reentrant mutex share their lease."""
 
+    lease: L  # missing until it is granted
     is_block = False
     has_scope = False  # whether this is the block that a loss cancels, in asyncio
     block: "ref[Block] | None" = None
 
-    def __init__(self, lease: L, caller: tuple[int, object]) -> None:
-        self.lease, self.caller = lease, caller
+    def __init__(self) -> None:
+        self.caller = current_caller()
 
 
 class Block(functools.partial[Any]):
@@ -166,11 +167,11 @@ class MutexBase(Generic[L]):
     def _operation(self, timeout: Seconds | None) -> Any:
         return self._manager._acquisition(self.name, self._ttl, (timeout, *self._retry), self._permits, **self._options)
 
-    def _new_lease(self, timeout: Seconds | None) -> Any:
+    def _new_lease(self, timeout: Seconds | None, hold: Hold[L]) -> Any:
         """Acquire a lease, or return the coroutine that does."""
         options = self._options
         return self._manager._acquire_lease(
-            self.name, self._operation(timeout), options["auto_extend"], options["max_hold"], options["on_lost"]
+            self.name, self._operation(timeout), options["auto_extend"], options["max_hold"], options["on_lost"], hold
         )
 
     def _reentered(self) -> L | None:
@@ -229,13 +230,11 @@ class MutexBase(Generic[L]):
         if hold and self._remove(hold):
             hold.lease._release_later()
 
-    def _undo(self, hold: Hold[L] | None, lease: L | None) -> None:
+    def _undo(self, hold: Hold[L]) -> None:
         """End a hold that its caller did not get."""
-        if hold:
-            self._remove(hold)
-        if lease and not self._is_shared(lease):
-            lease._waive_min_hold()
-            lease._release_later()
+        if hasattr(hold, "lease") and self._remove(hold):
+            hold.lease._waive_min_hold()
+            hold.lease._release_later()
 
 
 def check_not_lost(lease: LeaseBase) -> None:

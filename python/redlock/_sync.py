@@ -22,7 +22,6 @@ from redlock._mutex import (
     Hold,
     MutexBase,
     check_not_lost,
-    current_caller,
     per_block,
     permit_names,
 )
@@ -320,15 +319,14 @@ class Mutex(MutexBase[Lease]):
             raise
 
     def _take(self, timeout: Seconds | None, block: Block | None = None, *, is_block: bool = False) -> Lease:
-        hold = lease = None
+        hold: Hold[Lease] = Hold()
         try:
-            lease = self._reentered() or self._new_lease(timeout)
-            hold = Hold(lease, current_caller())
+            lease = hold.lease = self._reentered() or self._new_lease(timeout, hold)
             if is_block:
                 self._begin_block(hold, block)
             self._holds[hold] = True
         except BaseException:
-            self._undo(hold, lease)
+            self._undo(hold)
             raise
         return lease
 
@@ -591,6 +589,7 @@ class Redlock(BaseManager):
         auto_extend: bool,  # noqa: FBT001
         max_hold: Seconds | None,
         on_lost: Any,
+        hold: Hold[Lease] | None = None,
     ) -> Lease:
         if on_lost is not None and (kind := _suspending(on_lost)):
             raise TypeError(f"on_lost: {on_lost!r:.80} is {kind}, so a call would not run it")
@@ -599,6 +598,8 @@ class Redlock(BaseManager):
             lease = Lease(self, resource, operation, self._run(operation), on_lost)
             if auto_extend:
                 lease._renew(max_hold)
+            if hold:  # a signal handler may raise before the mutex has stored the result
+                hold.lease = lease
         except BaseException:  # whatever was raised, and whenever, no lock may be left behind
             if lease:
                 lease._waive_min_hold()

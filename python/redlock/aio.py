@@ -23,7 +23,6 @@ from redlock._mutex import (
     Hold,
     MutexBase,
     check_not_lost,
-    current_caller,
     per_block,
     permit_names,
 )
@@ -398,16 +397,15 @@ class AsyncMutex(MutexBase[AsyncLease]):
         # Otherwise a release without `await` would make the next try fail.
         if releases := [task for task in self._releases.copy() if task.get_loop() is asyncio.get_running_loop()]:
             await asyncio.wait(releases)
-        hold = lease = None
+        hold: Hold[AsyncLease] = Hold()
         try:
-            lease = self._reentered() or await self._new_lease(timeout)
-            hold = Hold(lease, current_caller())
+            lease = hold.lease = self._reentered() or await self._new_lease(timeout, hold)
             if is_block:
                 self._begin_block(hold, block)
                 hold.has_scope = lease._begin_scope()
             self._holds[hold] = True
         except BaseException:
-            self._undo(hold, lease)
+            self._undo(hold)
             raise
         return lease
 
@@ -561,12 +559,15 @@ class AsyncRedlock(BaseManager):
         auto_extend: bool,  # noqa: FBT001
         max_hold: Seconds | None,
         on_lost: Any,
+        hold: Hold[AsyncLease] | None = None,
     ) -> AsyncLease:
         lease = None
         try:
             lease = AsyncLease(self, resource, operation, await self._run(operation), on_lost)
             if auto_extend:
                 lease._renew(max_hold)
+            if hold:  # a signal handler may raise before the mutex has stored the result
+                hold.lease = lease
         except BaseException:  # whatever was raised, and whenever, no lock may be left behind
             if lease:
                 lease._waive_min_hold()

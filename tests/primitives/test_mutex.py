@@ -167,9 +167,8 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     def interrupt(frame, event, _):
         """Raise where the interpreter runs signal handlers."""
         nonlocal left
-        is_checked = event in {"call", "c_return"} or (event, frame.f_code.co_name) == ("return", "__enter__")
         is_ours = frame.f_code.co_filename == _mutex.__file__ or frame.f_locals.get("self") is mutex
-        if is_checked and is_ours and frame.f_code.co_name != "<genexpr>":
+        if event in {"call", "return", "c_return"} and is_ours and frame.f_code.co_name != "<genexpr>":
             left -= 1
             if left == 0:
                 raise KeyboardInterrupt
