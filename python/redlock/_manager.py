@@ -228,6 +228,8 @@ class BaseManager:
             failed = [(masters.names[index], why) for index in masters.delegated]
             message = f"no fencing token for {resource!r:.80}: {failed[0][0]} {why}"
             raise FencingUnavailable(message, resource=resource, reason="unavailable", masters=failed, failed=failed)
+        if min_hold and permits is None:
+            permits = ()  # try as a mutex does: if the hosts split the votes and all gave up, the job would not run
         return Operation.acquire(
             self, names_of(resource), ttl, *retry, owner_label(owner), bool(fencing), max_hold, min_hold, permits
         )
