@@ -38,6 +38,9 @@ class CommonOptions(TypedDict, total=False):
     owner: str | None
 
 
+_OPTIONS = (*CommonOptions.__annotations__, "on_lost")
+
+
 def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:
     """Return the locks of a semaphore. The first is ``name`` itself, so a mutex is a semaphore with one permit.
 
@@ -130,6 +133,8 @@ class MutexBase(Generic[L]):
         reentrant: bool = False,
         permits: Sequence[Encodable] = (),
     ) -> None:
+        if unknown := options.keys() - _OPTIONS:
+            raise TypeError(f"{type(self).__name__} has no option {min(unknown)!r}: expected {', '.join(_OPTIONS)}")
         self.name, self._manager, self._ttl, self._is_reentrant = name, manager, ttl, reentrant
         self._permits = permits if len(permits) > 1 else ()
         self._timeout = options.pop("timeout", None)

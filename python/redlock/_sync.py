@@ -22,6 +22,7 @@ from redlock._mutex import (
     Hold,
     MutexBase,
     check_not_lost,
+    current_caller,
     per_block,
     permit_names,
 )
@@ -249,6 +250,8 @@ class Mutex(MutexBase[Lease]):
 
         Raises:
             QuorumUnavailable: no quorum of masters answered.
+            LockContended: the ``timeout`` or ``retry_count`` of this object has ended a call that set no limit itself.
+                As with :class:`threading.Lock`, such a call never returns ``False``.
             LockLost: it is reentrant, and the lease of the outer hold is lost.
             ValueError: another negative timeout, or a timeout without ``blocking``.
             OverflowError: a timeout above :data:`threading.TIMEOUT_MAX`.
@@ -256,6 +259,8 @@ class Mutex(MutexBase[Lease]):
         try:
             self._take(self._wait_limit(blocking, timeout))
         except LockContended:
+            if blocking and timeout in {None, -1}:
+                raise
             return False
         return True
 
@@ -307,8 +312,10 @@ class Mutex(MutexBase[Lease]):
 
         Raises:
             LockLost: the lock was not held until here, and the body raised nothing.
+            RuntimeError: it is reentrant, and the block began in another thread. The hold has ended all the same.
         """
         try:
+            self._next_block()  # after a direct call, another greenlet must not take this block for its own
             hold = hold if hold in self._holds else self._find(is_block=True, own_only=bool(hold))
             if hold and self._remove(hold):
                 hold.lease.__exit__(kind, error, trace)
@@ -317,6 +324,11 @@ class Mutex(MutexBase[Lease]):
         except BaseException:
             self._abandon(hold)
             raise
+        if self._is_reentrant and error is None and hold.caller != current_caller():
+            raise RuntimeError(
+                f"a block of {self!r} began in another thread, greenlet or task, whose other work it did not keep out: "
+                "use reentrant=False"
+            )
 
     def _take(self, timeout: Seconds | None, block: Block | None = None, *, is_block: bool = False) -> Lease:
         hold: Hold[Lease] = Hold()

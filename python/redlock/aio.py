@@ -336,6 +336,8 @@ class AsyncMutex(MutexBase[AsyncLease]):
         try:
             await self._take(self._wait_limit(blocking, timeout))
         except LockContended:
+            if blocking and timeout in {None, -1}:
+                raise
             return False
         return True
 
@@ -352,10 +354,11 @@ class AsyncMutex(MutexBase[AsyncLease]):
         if not (hold := self._find(is_block=False, own_only=self._is_reentrant)):
             raise self._not_held()
         try:
-            del self._holds[hold]
+            is_last = self._remove(hold)  # decided now: the outer hold may end before the task begins
             self._end_scope(hold, None)
-            task = start_task(self._release(hold.lease), self._releases)
-            task.add_done_callback(lambda _: self._abandon(hold))  # the loop may end before the task begins
+            task = start_task(self._release(hold.lease, is_last=is_last), self._releases)
+            if is_last:
+                task.add_done_callback(lambda _: self._abandon(hold))  # the loop may end before the task begins
         except BaseException:
             self._abandon(hold)
             raise
@@ -409,8 +412,9 @@ class AsyncMutex(MutexBase[AsyncLease]):
             raise
         return lease
 
-    async def _release(self, lease: AsyncLease) -> None:
-        if not self._is_shared(lease):
+    @staticmethod
+    async def _release(lease: AsyncLease, *, is_last: bool) -> None:
+        if is_last:
             await lease.release()
         check_not_lost(lease)
 

@@ -7,18 +7,20 @@ import itertools
 
 import pytest
 
-from redlock import AsyncRedlock, LockLost
+from redlock import AsyncRedlock, LockContended, LockLost
 from redlock.testing import MemoryMasters
 from support.locks import amanager, nothing_left
 from support.loops import run
 
 
 def test_release_and_locked_need_no_await(servers):
-    mutex = amanager(servers).mutex("r")
+    mutex = amanager(servers).mutex("r", timeout=0)
 
     async def main():
         assert await mutex.acquire()
         assert (mutex.locked(), await mutex.acquire(blocking=False)) == (True, False)
+        with pytest.raises(LockContended):
+            await mutex.acquire()
         mutex.release()
         assert (mutex.locked(), await mutex.acquire(blocking=False)) == (False, True)
         await mutex.release()
@@ -65,6 +67,20 @@ def test_a_child_task_does_not_reenter(servers):
 
     run(main())
     nothing_left(servers)
+
+
+def test_an_inner_release_without_await_does_not_hide_a_loss(masters):
+    (server,) = masters(1)
+    mutex = amanager([server]).mutex("r", reentrant=True)
+
+    async def main():
+        async with mutex:
+            await mutex.acquire()
+            server.admin.set("r", "another")
+            mutex.release()
+
+    with pytest.raises(LockLost):
+        run(main())
 
 
 @pytest.mark.parametrize("is_nested", [False, True])

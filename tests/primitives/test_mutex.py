@@ -34,7 +34,9 @@ def test_a_mutex_renews_itself_and_takes_the_options_of_a_lease(servers):
 def test_false_means_held_and_an_outage_raises(servers):
     mutex = manager(servers).mutex("r", timeout=0.05)
     occupy(servers)
-    assert [mutex.acquire(blocking=False), mutex.acquire(timeout=1e-6), mutex.acquire()] == [False] * 3
+    assert [mutex.acquire(blocking=False), mutex.acquire(timeout=1e-6)] == [False] * 2
+    with pytest.raises(LockContended):
+        mutex.acquire()  # nobody checks the result of this call
     with pytest.raises(LockContended), mutex:
         pass
     with pytest.raises(RuntimeError, match="does not hold"):
@@ -46,20 +48,25 @@ def test_false_means_held_and_an_outage_raises(servers):
             call()
 
 
-def test_a_split_vote_is_no_reason_for_false(monkeypatch):
+@pytest.mark.parametrize("call, options", [("mutex", {}), ("acquire", {"min_hold": 60})])
+def test_a_split_vote_is_no_reason_to_give_up(monkeypatch, call, options):
     masters = MemoryMasters()
     for rival, master in enumerate(masters[1:]):  # each gives its vote back while this caller does
         master.set("r", rival)
         monkeypatch.setattr(master, "eval", lambda *_, master=master: master.delete("r"))
-    mutex = Redlock(masters).mutex("r")
-    assert mutex.acquire(blocking=False)
-    mutex.release()
+    with getattr(Redlock(masters), call)("r", 30_000, timeout=0, **options) as lease:
+        assert lease.remaining
 
 
 @pytest.mark.parametrize("options", [{"ttl": 0}, {"timeout": -2}, {"min_hold": -1}, {"min_hold": 2, "max_hold": 1}])
 def test_bad_options_are_refused_at_once(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         Redlock(MemoryMasters()).mutex("r", **options)
+
+
+def test_an_unknown_option_is_refused_with_the_known_ones():
+    with pytest.raises(TypeError, match=r"'blocking_timeout'.* timeout"):
+        Redlock(MemoryMasters()).mutex("r", blocking_timeout=5)
 
 
 def test_the_end_of_a_lost_hold_raises_and_leaves_the_next_holder_alone():
@@ -121,10 +128,40 @@ def test_each_level_of_a_reentrant_mutex_learns_of_a_loss():
 
 def test_a_later_thread_or_another_greenlet_does_not_reenter():
     greenlet = pytest.importorskip("greenlet").greenlet
-    mutex = Redlock(MemoryMasters()).mutex("r", reentrant=True, timeout=0)
+    mutex = Redlock(MemoryMasters()).mutex("r", reentrant=True)
     with mutex:
-        assert greenlet(mutex.acquire).switch() is False
-    assert [in_thread(mutex.acquire), in_thread(mutex.acquire)] == [True, False]
+        assert greenlet(mutex.acquire).switch(blocking=False) is False
+    assert [in_thread(lambda: mutex.acquire(blocking=False)) for _ in range(2)] == [True, False]
+
+
+def test_a_reentrant_block_that_ends_in_another_thread_raises():
+    mutex = Redlock(MemoryMasters()).mutex("r", reentrant=True)
+
+    def dependency():
+        with mutex:
+            yield
+
+    next(block := dependency())
+    with pytest.raises(RuntimeError, match="another thread"):
+        in_thread(next, block, None)
+    assert not mutex.locked()
+
+
+def test_a_direct_call_of_exit_does_not_end_the_hold_of_another_greenlet(monkeypatch):
+    greenlet = pytest.importorskip("greenlet").greenlet
+    masters, leases = MemoryMasters(1), []
+    mutex, release = Redlock(masters).mutex("r"), masters[0].eval
+
+    def release_and_switch(*arguments):
+        monkeypatch.undo()
+        reply = release(*arguments)
+        leases.append(greenlet(mutex.__enter__).switch())
+        return reply
+
+    mutex.__enter__()  # as a wrapper does, such as threading.Condition
+    monkeypatch.setattr(masters[0], "eval", release_and_switch)
+    mutex.__exit__(None, None, None)
+    assert leases[0].remaining
 
 
 FORK = """
