@@ -21,7 +21,7 @@ class Attributes(griffe.Extension):  # type: ignore[misc] # griffe is in another
         """Give each attribute its description. griffe calls this for each class."""
         for section in cls.docstring.parse("google") if cls.docstring else ():
             for attribute in section.value if section.kind is griffe.DocstringSectionKind.attributes else ():
-                member, text = cls.members[attribute.name], attribute.description
+                member, text = cls.all_members[attribute.name], attribute.description
                 member.docstring = member.docstring or griffe.Docstring(text[0].upper() + text[1:], parent=member)
 
     def on_attribute(self, *, attr: griffe.Attribute, **_: object) -> None:

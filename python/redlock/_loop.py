@@ -224,7 +224,8 @@ class _Call:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.undone: asyncio.Future[None] | None = None
         self.is_loop_ending = False
-        self._host, self._operation, self.delegate = ref(host), operation, delegate
+        self.delegate = delegate
+        self._host, self._operation = ref(host), operation
 
     def finish(self, error: Exception | None) -> None:
         """Wake the caller, or release the lock that it does not get."""
