@@ -142,6 +142,9 @@ impl SharedLease {
 
     /// Releases the lease. Returns what each master answered, or `None` if they have answered an earlier release.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
+        if masters.known(&self.lock_state).status().is_over() {
+            self.lose(Reason::Expired); // what an earlier release by key has deleted must not count as held
+        }
         if !self.with(|state| state.begin_release(masters.handle().now())) {
             return None;
         }

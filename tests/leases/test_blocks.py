@@ -70,6 +70,14 @@ def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, c
     assert caplog.text.count("is lost") == 1
 
 
+def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(face, servers):
+    servers[2].kill()  # its pending repair keeps one state for both releases
+    dlm = face(servers)
+    with pytest.raises(LockLost), dlm.acquire("r", TTL):
+        assert dlm.force_release("r")
+        assert manager(servers).lock("r", TTL)
+
+
 def test_release_waits_for_the_master_that_decides_whether_the_lock_was_lost(face, servers, through):
     slow = through(servers[2])
     with pytest.raises(LockLost), face([*servers[:2], slow]).acquire("r", TTL):
