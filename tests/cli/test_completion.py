@@ -32,6 +32,8 @@ def script(request, tmp_path):
     if not shutil.which(shell):
         message = f"{shell} is not installed"
         pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
+    if shell == "bash" and subprocess.run([shell, "-c", "((BASH_VERSINFO >= 4))"], check=False).returncode:
+        pytest.skip("shtab needs bash 4")
     code, out, err = redlock_("completion", shell)
     assert (code, err) == (0, "")
     path = tmp_path / "_redlock"

@@ -510,7 +510,7 @@ def test_forked_child_closes_the_connections_of_its_parents_driver(masters):
 LAST_PID = "/proc/sys/kernel/ns_last_pid"
 
 
-@pytest.mark.skipif(not os.access(LAST_PID, os.W_OK), reason="cannot choose the number of a process")
+@pytest.mark.skipif(os.geteuid() or not os.access(LAST_PID, os.W_OK), reason="cannot choose the number of a process")
 def test_worker_with_the_process_id_of_a_dead_ancestor_can_wait_for_a_lock(masters):
     """The worker has a copy of the ancestor's driver, which has no thread here."""
     source = """
@@ -758,6 +758,7 @@ def test_second_exception_during_a_call_is_raised_with_the_first_as_its_context(
         for number in (signal.SIGUSR1, signal.SIGTERM):
             program.interrupt(number)
             assert program.hear() == "stopped"
+            time.sleep(0.3)  # until the handler has raised
         for server in servers[:2]:
             server.thaw()
         assert program.hear() == "SystemExit() TimeLimit()"

@@ -50,7 +50,7 @@ class Program:
 
     def __init__(self, source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-c", prelude + textwrap.dedent(source), *arguments],
+            [sys.executable, "-u", "-c", prelude + textwrap.dedent(source), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -23,6 +23,7 @@ def replicate(master: Server, replica: Server) -> None:
     """Make ``replica`` follow ``master``, and wait until it confirms writes."""
     master.admin.config_set("repl-diskless-sync-delay", 0)
     replica.admin.replicaof(master.host, str(master.port))
+    wait_until(lambda: replica.info("master_link_status") == "up", GOSSIP)  # an earlier probe would have the offset 0
     pipeline: Any = master.admin.pipeline(transaction=False)
     wait_until(lambda: pipeline.publish("probe", "").wait(1, 50).execute()[1], GOSSIP)
 

@@ -240,6 +240,7 @@ def test_a_distant_waiter_is_not_overtaken_by_a_near_one(servers, through):
     time.sleep(0.5)  # until the first one watches the lock
     waiters.append(Waiter(servers, "near", order))
     wait_until(lambda: waiting(servers) == 2)
+    time.sleep(0.5)  # until the second one does: before that, it asks whenever a pause ends
     manager(servers).unlock(lock)
     [waiter.join(PROMPT) for waiter in waiters]
     assert order == ["distant", "near"]
