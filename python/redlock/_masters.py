@@ -11,10 +11,11 @@ from typing import Any
 
 from redlock._options import NO_GUARDS, Guards
 from redlock._redlock import Counters, Endpoint, Engine
-from redlock._types import InMemory, Item
+from redlock._types import InMemory, Item, Snapshot
 
 logger = logging.getLogger("redlock")
 
+_NO_REDIS_PY: Snapshot = ((sys.modules, "redis", None),)
 _PLAIN_URL = re.compile(
     r"redis://(?:(?P<username>[\w.-]*):(?P<password>[\w.-]+)@)?(?P<host>[a-z0-9_.-]+)(?::(?P<port>\d+))?(?:/(?P<db>\d*))?",
     re.ASCII,
@@ -87,7 +88,7 @@ class Masters:
         ]
         self.names = [endpoint.address for endpoint in endpoints]
         self.engine = Engine(endpoints, logger.log, counters, self._guards)
-        self._patches: Any = None
+        self.snapshot = _NO_REDIS_PY
         self._all_delegated: Masters | None = None
 
     @classmethod
@@ -133,16 +134,13 @@ class Masters:
 
     def adopt(self, servers: Collection[Any]) -> None:
         """Note the clients that were made for plain items."""
-        self.servers, self._patches = list(servers), None
+        self.servers, self.snapshot = list(servers), _NO_REDIS_PY
 
     def is_patched(self) -> bool:
-        """Whether a method of redis-py is replaced now. Then the clients must be called."""
-        if self._patches is None:
-            if "redis" not in sys.modules:
-                return False
-            self._patches = redis_py().Patches(self._native(self.servers or ()))
-        is_patched: bool = self._patches.are_there()
-        return is_patched
+        """Whether a method of redis-py is replaced now. None is, for as long as ``snapshot`` is unchanged."""
+        snapshot = redis_py().method_snapshot(self._native(self.servers or ()))
+        self.snapshot = snapshot or self.snapshot
+        return not snapshot
 
     def all_delegated(self, servers: Collection[Any]) -> "Masters":
         """Return the same masters, of which all are asked through these clients."""

@@ -7,7 +7,7 @@ in seconds. Deadlines are on the clock of :func:`now`.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, final
 
-from redlock._types import Milliseconds, Reason, Seconds
+from redlock._types import Milliseconds, Reason, Seconds, Snapshot
 
 __all__ = [
     "EXTEND_SCRIPT",
@@ -30,6 +30,7 @@ __all__ = [
     "encode",
     "finish",
     "forget_parents",
+    "is_unchanged",
     "majority",
     "milliseconds",
     "now",
@@ -146,6 +147,12 @@ class Engine:
         counters: Counters,
         guards: tuple[int | None, bool, int],
     ) -> Engine: ...
+    def lock(self, manager: object, resource: object, ttl: Milliseconds) -> tuple[int, Any, bytes] | None:
+        """Run :meth:`Operation.lock`, and return the fields of the lock if it is granted."""
+
+    def unlock(self, manager: object, resource: object, key: object) -> tuple[Operation, Outcome] | None:
+        """Run :meth:`Operation.release`, and return it with its outcome if a master has failed."""
+
     def run(self, operation: Operation) -> Outcome:
         """Run an operation in this thread, without the GIL while it waits.
 
@@ -399,6 +406,9 @@ class Counters:
 
 def encode(name: str, value: object) -> bytes:
     """Return what redis-py sends for the argument ``name``, or raise ``TypeError`` or ``ValueError``."""
+
+def is_unchanged(snapshot: Snapshot) -> bool:
+    """Whether all these attributes and items still have these values."""
 
 def milliseconds(ttl: Milliseconds) -> int:
     """Return a TTL, at least 0, or raise ``TypeError`` or ``ValueError``."""

@@ -27,7 +27,7 @@ from redlock._mutex import (
     permit_names,
 )
 from redlock._options import check_finished, names_of, owner_label
-from redlock._redlock import Operation, Outcome, milliseconds, now
+from redlock._redlock import Operation, Outcome, is_unchanged, milliseconds, now
 from redlock._types import (
     Attempt,
     Encodable,
@@ -202,7 +202,7 @@ class Lease(LeaseBase):
 
     def _renew_by_delegate(self) -> None:
         with contextlib.suppress(LockLost):
-            renew = functools.partial(self._manager._run, self._extension(), is_reported=True)
+            renew = functools.partial(self._manager._run_unreported, self._extension())
             self._in_thread("redlock-renew", "Error renewing %r", renew)
 
     def _tell_holder(self) -> None:
@@ -429,6 +429,10 @@ class Redlock(BaseManager):
             TypeError: a resource or ttl of a type that cannot be sent.
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
+        masters, overridden = self._route()
+        if not (masters.delegated or overridden or self.hooks):
+            grant = masters.engine.lock(self, resource, ttl)
+            return _new_tuple(Lock, grant) if grant else False
         operation = Operation.lock(self, resource, ttl)
         outcome = self._run(operation)
         return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
@@ -445,10 +449,13 @@ class Redlock(BaseManager):
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors. All other errors of
                 masters are logged.
         """
-        if isinstance(lock, Lease):
+        masters, overridden = self._route()
+        if type(lock) is not Lock and isinstance(lock, Lease):
             lock.release()
-        else:
+        elif masters.delegated or overridden or self.hooks or self._failing:
             self._release(Operation.release(self, lock.resource, lock.key))
+        elif failure := masters.engine.unlock(self, lock.resource, lock.key):
+            self._log_release(*failure)
 
     # -- the same, with reasons ----------------------------------------------------------------------------------------
 
@@ -829,11 +836,8 @@ class Redlock(BaseManager):
     def _route(self) -> tuple[Masters, Mapping[str, Callable[..., Any]]]:
         """Callers may change ``servers`` and replace methods at any time, so each call looks again."""
         kind, own = type(self), self.__dict__
-        masters: Masters | None = own.get("_masters")
-        if masters is None or (
-            (masters.servers is not None or "servers" in own or kind.servers is not _SERVERS)
-            and self.servers != masters.servers
-        ):
+        masters = self._masters if "_masters" in own else None
+        if masters is None or ((masters.servers is not None or "servers" in own) and self.servers != masters.servers):
             replaced, masters = masters, Masters.of_servers(self.servers, self._counters, self._guards)
             self._masters = masters
             if replaced:
@@ -843,7 +847,7 @@ class Redlock(BaseManager):
             overridden["lock_instance"] = self.lock_instance
         if kind.unlock_instance is not _UNLOCK_INSTANCE or "unlock_instance" in own:
             overridden["unlock_instance"] = self.unlock_instance
-        if overridden or masters.is_patched():
+        if overridden or (not is_unchanged(masters.snapshot) and masters.is_patched()):
             masters = masters.all_delegated(self.servers)
         if kind.get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in own:
             overridden["get_unique_id"] = self.get_unique_id
@@ -855,28 +859,29 @@ class Redlock(BaseManager):
     def _undo(self, operation: Operation) -> None:
         """Release the grant of an operation, if it has one, since its caller does not get it."""
         if release := operation.undo():
-            self._run(release, is_reported=True)
+            self._run_unreported(release)
 
-    def _run_reported(self, operation: Operation, masters: Masters) -> Outcome:
+    def _run_reported(self, operation: Operation) -> Outcome:
         """Run an operation within the hooks. If one of them raises or takes too long, no lock is left behind."""
-        has_begun = False
+        (masters, _), has_begun = self._route(), False
         try:
             with self._reported(operation, masters):
                 has_begun = True
-                self._run(operation, is_reported=True)
+                self._run_unreported(operation)
         except BaseException:
             if operation.name == "release" and not has_begun:
-                self._run(operation, is_reported=True)
+                self._run_unreported(operation)
             self._undo(operation)
             raise
         if operation.is_late():
             self._undo(operation)
         return masters.engine.outcome(operation)
 
-    def _run(self, operation: Operation, *, is_reported: bool = False) -> Outcome:
+    def _run(self, operation: Operation) -> Outcome:
+        return self._run_reported(operation) if self.hooks else self._run_unreported(operation)
+
+    def _run_unreported(self, operation: Operation) -> Outcome:
         masters, overridden = self._route()
-        if self.hooks and not is_reported:
-            return self._run_reported(operation, masters)
         if not (masters.delegated or overridden):
             return masters.engine.run(operation)
         clients = {index: each for index, each in enumerate(masters.servers or ()) if index in masters.delegated}
@@ -887,6 +892,7 @@ class Redlock(BaseManager):
         return outcome
 
 
+_new_tuple = tuple.__new__  # the constructor of a named tuple would run Python code
 _SERVERS: Any = Redlock.servers
 _LOCK_INSTANCE, _UNLOCK_INSTANCE = Redlock.lock_instance, Redlock.unlock_instance
 

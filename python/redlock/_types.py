@@ -46,6 +46,9 @@ Seconds: TypeAlias = float | timedelta
 Resource: TypeAlias = Encodable | Sequence[Encodable]
 """The resource of a lease: one name, or several."""
 
+Snapshot: TypeAlias = tuple[tuple[object, str, object], ...]
+"""Objects or dicts, each with the name and the value of an attribute or an item. ``None`` is a missing item."""
+
 
 class SupportsSetEval(Protocol):
     """A client, synchronous or for asyncio, with the ``set`` and ``eval`` of redis-py's clients."""

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDelta, PyFloat, PyInt, PyMemoryView, PyString};
+use pyo3::types::{PyBool, PyBytes, PyDelta, PyDict, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
 
 use crate::lease::Ttl;
 use crate::wire::script::{UNLOCK, UnlockScript};
@@ -102,6 +102,25 @@ pub(super) fn tries(count: Object<'_, '_>) -> PyResult<u64> {
     Ok((count.ceil() as u64).min(crate::engine::request::UNLIMITED_TRIES))
 }
 
+/// Whether attributes and items still have the values of a snapshot. Each call asks this, to find patched methods. In
+/// Python, that took a tenth of the time of a lock.
+#[pyfunction]
+pub(super) fn is_unchanged(snapshot: &Bound<'_, PyTuple>) -> PyResult<bool> {
+    for entry in snapshot.iter_borrowed() {
+        let entry = entry.cast_exact::<PyTuple>()?;
+        let item = |index| entry.get_borrowed_item(index);
+        let (owner, name, old) = (item(0)?, item(1)?.cast_exact::<PyString>()?, item(2)?);
+        let now = match owner.cast_exact::<PyDict>() {
+            Ok(items) => items.get_item(name)?,
+            Err(_) => Some(owner.getattr(name)?),
+        };
+        if !now.map_or(Ok(old.is_none()), |now| if now.is(old) { Ok(true) } else { now.eq(old) })? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// A manager. Callers may change its attributes at any time, so each operation reads them.
 pub(super) struct Settings<'a, 'py>(pub(super) Object<'a, 'py>);
 
@@ -156,6 +175,7 @@ impl Settings<'_, '_> {
         let py = self.0.py();
         let prefix = self.0.getattr(intern!(py, "prefix"))?;
         let prefix = if prefix.is_truthy()? { encode("prefix", &prefix)? } else { Vec::new() };
-        resources.iter().map(|each| Ok([&prefix[..], &self.encode("resource", each.bind(py))?].concat())).collect()
+        let prefixed = |name: Vec<u8>| if prefix.is_empty() { name } else { [&prefix[..], &name].concat() };
+        resources.iter().map(|each| self.encode("resource", each.bind(py)).map(prefixed)).collect()
     }
 }

@@ -12,6 +12,7 @@ use log::{LevelFilter, Log, Metadata, Record};
 use pyo3::exceptions::PyException;
 use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::types::PyBool;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::host::per_process::PerProcess;
@@ -96,10 +97,15 @@ pub(super) fn run_handlers(write: impl FnOnce() -> PyResult<()>) -> PyResult<()>
 /// the answer.
 fn is_wanted(logger: &Bound<'_, PyAny>) -> PyResult<bool> {
     let py = logger.py();
-    if CLOSER.get().is_some() || logger.getattr(intern!(py, "disabled"))?.is_truthy()? {
+    if CLOSER.get().is_some() {
         return Ok(false);
     }
     let cached = logger.getattr(intern!(py, "_cache")).and_then(|cache| cache.get_item(DEBUG));
+    if cached.as_ref().is_ok_and(|cached| cached.is(PyBool::new(py, false)))
+        || logger.getattr(intern!(py, "disabled"))?.is_truthy()?
+    {
+        return Ok(false);
+    }
     cached.or_else(|_| logger.call_method1("isEnabledFor", (DEBUG,)))?.is_truthy()
 }
 

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
 
 use crate::address::Address;
 use crate::clock::{BootClock, Clock};
+use crate::error::Error;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
 use crate::host::pool::ProcessPool;
@@ -16,6 +18,7 @@ use crate::lease::{Lease, Ttl};
 use crate::master::health::{EventLog, Summary};
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
+use crate::python::arguments::Object;
 use crate::python::counters::{Counters, Counts};
 use crate::python::debug_log;
 use crate::python::endpoint::Endpoint;
@@ -61,6 +64,31 @@ impl Engine {
         Ok(Self { pool, before, names, counts: Arc::clone(&counters.0), log })
     }
 
+    /// `Redlock.lock` in one call. Returns the fields of the `Lock`.
+    fn lock<'py>(
+        &self,
+        manager: Object<'_, 'py>,
+        resource: Object<'_, 'py>,
+        ttl: Object<'_, 'py>,
+    ) -> PyResult<Option<Bound<'py, PyTuple>>> {
+        let outcome = self.run(manager.py(), &Operation::lock(manager, resource.clone().unbind(), ttl)?)?;
+        let grant = outcome.lock_state.as_ref().filter(|_| outcome.reason.is_none());
+        grant.map(|lock| (outcome.validity(), resource, &lock.key).into_pyobject(manager.py())).transpose()
+    }
+
+    /// `Redlock.unlock` in one call. Returns what to log if a master has failed.
+    fn unlock(
+        &self,
+        manager: Object<'_, '_>,
+        resource: Py<PyAny>,
+        key: Bound<'_, PyAny>,
+    ) -> PyResult<Option<(Operation, Outcome)>> {
+        let operation = Operation::release(manager, resource, key)?;
+        let outcome = self.run(manager.py(), &operation)?;
+        let has_errors = outcome.answers.iter().any(|answer| answer.as_ref().is_err_and(Error::is_failure));
+        Ok(has_errors.then_some((operation, outcome)))
+    }
+
     /// Runs an operation in this thread, and logs what was noticed about the masters. If an exception is raised, or if
     /// the validity is already over, a lock that was taken is released.
     fn run(&self, py: Python<'_>, operation: &Operation) -> PyResult<Outcome> {
@@ -73,7 +101,9 @@ impl Engine {
         loop {
             error = waiting::last(py, error, self.perform(py, operation, caller)?);
             // Look for signals at the last moment at which an exception finds the lock in our hands.
-            error = error.or_else(|| caller.check(py).err());
+            if operation.job.request().is_some() {
+                error = error.or_else(|| caller.check(py).err());
+            }
             if error.is_none() && !operation.is_late() {
                 return self.outcome(operation);
             }

@@ -36,7 +36,7 @@ mod _redlock {
     use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, fence, pyfunction, script};
     #[pymodule_export]
     use super::{
-        arguments::{encode, milliseconds, seconds},
+        arguments::{encode, is_unchanged, milliseconds, seconds},
         counters::Counters,
         debug_log::sync,
         delegate::ClientCall,

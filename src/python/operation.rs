@@ -68,7 +68,7 @@ pub(super) enum Kind {
 #[pymethods]
 impl Operation {
     #[staticmethod]
-    fn lock(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, ttl: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub(super) fn lock(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, ttl: &Bound<'_, PyAny>) -> PyResult<Self> {
         let tries = tries(&manager.getattr(intern!(manager.py(), "retry_count"))?)?;
         let (ttl, resources) = (Settings(manager).ttl(milliseconds(ttl)?)?, vec![resource]);
         let request = Request { tries, full_pauses: true, ..request(manager, &resources, ttl, None)? };
@@ -127,7 +127,7 @@ impl Operation {
     }
 
     #[staticmethod]
-    fn release(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
+    pub(super) fn release(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
         let resources = vec![resource];
         let kind = Kind::Release(lock_state(manager, &resources, &key)?);
         Ok(Self::new(Settings(manager).quorum()?, kind, resources, Some(key.unbind())))

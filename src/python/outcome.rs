@@ -45,8 +45,8 @@ pub(super) struct Outcome {
 #[pymethods]
 impl Outcome {
     #[getter]
-    fn validity(&self) -> u128 {
-        self.expires_at.map_or(0, |end| end.since(BootClock.now()).as_millis())
+    pub(super) fn validity(&self) -> u64 {
+        self.expires_at.map_or(0, |end| end.since(BootClock.now()).as_millis().try_into().unwrap_or(u64::MAX))
     }
 
     #[getter]

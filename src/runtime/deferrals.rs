@@ -1,6 +1,5 @@
 //! Lets an operation that cannot do without an answer put off the default timeouts of its session.
 
-use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
@@ -16,7 +15,8 @@ pub struct Deferrals {
 #[derive(Debug, Default)]
 struct State {
     last_id: u64,
-    active: BTreeSet<u64>,
+    /// In ascending order.
+    active: Vec<u64>,
 }
 
 /// Puts off timeouts until it is dropped.
@@ -28,7 +28,7 @@ impl Deferrals {
     pub fn begin(&self) -> Deferral<'_> {
         self.with(|state| {
             state.last_id += 1;
-            state.active.insert(state.last_id);
+            state.active.push(state.last_id);
             Deferral(self, state.last_id)
         })
     }
@@ -54,7 +54,7 @@ impl Deferrals {
 
 impl Drop for Deferral<'_> {
     fn drop(&mut self) {
-        self.0.with(|state| state.active.remove(&self.1));
+        _ = self.0.with(|state| state.active.binary_search(&self.1).map(|index| state.active.remove(index)));
         self.0.ended.notify_waiters();
     }
 }

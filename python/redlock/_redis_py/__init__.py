@@ -4,15 +4,15 @@ Only :mod:`redlock._masters` and the command import this, and only if they have 
 """
 
 from redlock._redis_py.clients import async_client, client, connect, endpoint_of, name_of, readable_client
-from redlock._redis_py.patches import Patches, is_pristine, pristine_client
+from redlock._redis_py.patches import is_pristine, method_snapshot, pristine_client
 
 __all__ = [
-    "Patches",
     "async_client",
     "client",
     "connect",
     "endpoint_of",
     "is_pristine",
+    "method_snapshot",
     "name_of",
     "pristine_client",
     "readable_client",

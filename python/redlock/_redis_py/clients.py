@@ -352,7 +352,7 @@ def _connection(server: Any) -> Connection:
     if overridden or not any(map(_is_library, own.__mro__)):
         raise NotNativeError(f"it is a {own.__module__}.{own.__qualname__}")
     kind, settings = connection_settings(server)
-    # For synchronous clients, `Patches` checks this before each call.
+    # For synchronous clients, `Redlock` checks this before each call.
     if is_async and not all(map(is_redis_py, (kind.connect, *(getattr(server, name) for name in PATCHABLE)))):
         raise NotNativeError("a method is patched")
     # Without the local settings, since redis-py warns of some of them.

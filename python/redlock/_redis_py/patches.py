@@ -8,7 +8,7 @@ import redis
 import redis.connection
 
 from redlock._redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
-from redlock._types import Item, SupportsSetEval
+from redlock._types import Item, Snapshot, SupportsSetEval
 
 # The functions that read a URL or a dict.
 _READERS = operator.attrgetter(
@@ -19,8 +19,6 @@ _READERS = operator.attrgetter(
     "connection.ConnectionPool.from_url",
     "connection.Connection.__init__",
 )
-_CLIENT_METHODS = operator.attrgetter(*PATCHABLE)
-_CONNECT = operator.attrgetter("connect")
 
 
 def is_pristine() -> bool:
@@ -36,34 +34,14 @@ def pristine_client(item: Item) -> Any:
     return made
 
 
-class Patches:
-    """Finds methods of redis-py that were replaced, in clients or in their classes."""
-
-    def __init__(self, servers: Collection[SupportsSetEval]) -> None:
-        self._clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
-        self._connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
-        # The methods of the classes that were checked last.
-        self._checked: list[Any] = []
-        # The live attributes of the clients. A replaced method is an additional attribute, so their number shows it.
-        self._namespaces = [vars(server) for server in servers]
-        self._size = 0
-
-    def are_there(self) -> bool:
-        """Whether a method is replaced now. Every call checks this, so it has to be fast."""
-        found = [*map(_CONNECT, self._connections)]
-        for kind in self._clients:
-            found += _CLIENT_METHODS(kind)
-        if found != self._checked:
-            if not all(map(is_redis_py, found)):
-                return True
-            self._checked = found
-        size = sum(map(len, self._namespaces))
-        if size != self._size:
-            for names in self._namespaces:
-                if "set" in names or "eval" in names:
-                    return True
-                if "execute_command" in names and not is_redis_py(names["execute_command"]):
-                    return True
-            if all(map(frozenset(PATCHABLE).isdisjoint, self._namespaces)):
-                self._size = size
-        return False
+def method_snapshot(servers: Collection[SupportsSetEval]) -> Snapshot | None:
+    """Return the methods that a test may replace, in these clients or in their classes. ``None`` if it has done so."""
+    clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
+    connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
+    shared = [(kind, name, getattr(kind, name)) for kind in clients for name in PATCHABLE]
+    shared += [(kind, "connect", kind.connect) for kind in connections]
+    own = [(vars(each), name, vars(each).get(name)) for each in servers for name in PATCHABLE]
+    is_unpatched = all(is_redis_py(method) for _, _, method in shared) and all(
+        method is None or (name == "execute_command" and is_redis_py(method)) for _, name, method in own
+    )
+    return (*shared, *own) if is_unpatched else None
