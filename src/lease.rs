@@ -114,7 +114,7 @@ impl Lease {
             first_ttl_ms: ttl.ms,
             ttl,
             asked_at: expires_at.before(Duration::from_millis(ttl.ms.saturating_sub(ttl.drift_ms))),
-            taken_until: now,
+            taken_until: Instant::from_zero(Duration::ZERO),
             validity: expires_at.since(now),
             expires_at,
             renewal: None,
