@@ -101,7 +101,8 @@ class LoopHost:
             else:  # it had ended, but the task had not gone on yet
                 call.finish(None)
             await asyncio.wait((call.undone,), timeout=GRACE)
-            if call.is_loop_ending and self._client_tasks:  # `asyncio.run` waits only for the tasks that it cancels
+            # `asyncio.run` waits only for the tasks that it cancels. Those of a release may have begun after that.
+            if (call.is_loop_ending or operation.name == "release") and self._client_tasks:
                 await asyncio.wait(self._client_tasks.values(), timeout=GRACE)
             raise
 
