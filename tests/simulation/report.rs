@@ -69,7 +69,7 @@ mod planted_bugs {
         (Bug::TrustPushes, 1_797_840_700_652_220_264),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
         (Bug::LastTtlWins, 1_797_840_700_652_219_673),
-        (Bug::ShunHung, 1_797_840_700_652_220_929),
+        (Bug::ShunHung, 1_797_840_700_652_220_909),
         (Bug::TrustsLateGrants, 1_797_840_700_652_221_186),
         (Bug::LosesTurn, 1_797_840_700_652_221_301),
         (Bug::ToldOnce, 1_797_840_700_652_220_646),
