@@ -101,8 +101,7 @@ class LoopHost:
             else:  # it had ended, but the task had not gone on yet
                 call.finish(None)
             await asyncio.wait((call.undone,), timeout=GRACE)
-            # `asyncio.run` waits only for the tasks that it cancels. Those of a release may have begun after that.
-            if (call.is_loop_ending or operation.name == "release") and self._client_tasks:
+            if call.is_loop_ending and self._client_tasks:  # `asyncio.run` waits only for the tasks that it cancels
                 await asyncio.wait(self._client_tasks.values(), timeout=GRACE)
             raise
 
@@ -154,6 +153,8 @@ class LoopHost:
             if self._client_tasks.get(order) is task:
                 del self._client_tasks[order]
             if task.cancelled() and is_release(words):  # before its first step
+                if before:
+                    self._client_tasks[order] = before
                 self._call_client(request)
                 return
             error = None if task.cancelled() else task.exception()
