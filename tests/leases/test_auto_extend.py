@@ -109,7 +109,7 @@ def test_lease_with_auto_extend_needs_little_memory(servers, dlm):
     tracemalloc.start()
     try:
         before, _ = tracemalloc.get_traced_memory()
-        leases = [dlm.acquire(f"r{number}", TTL, auto_extend=True) for number in range(100)]
+        leases = [dlm.acquire(f"r{number}", TTL, auto_extend=True) for number in range(600)]
         gc.collect()  # or reference cycles left by the calls would count too
         after, _ = tracemalloc.get_traced_memory()
     finally:

@@ -825,7 +825,8 @@ def test_asynchronous_exception_ends_the_wait_of_a_thread(masters, thread, call)
             say("raised")
 
     if sys.argv[1] == "main":
-        threading.Timer(0.5, set_in, [threading.main_thread()]).start()
+        # Without the GIL, this thread would finalize a dropped timer, and the exception could be lost in there.
+        (timer := threading.Timer(0.5, set_in, [threading.main_thread()])).start()
         work()
     else:
         worker = threading.Thread(target=work)
@@ -862,7 +863,7 @@ def test_asynchronous_exceptions_at_random_moments_leave_no_keys(masters):
             time.sleep(0.002 + random.random() / 100)
             set_in(thread)
 
-    threading.Thread(target=limit, args=[threading.main_thread()]).start()
+    (limiter := threading.Thread(target=limit, args=[threading.main_thread()])).start()
     for number in range(100):
         lock = None
         go.set()

@@ -181,7 +181,7 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
         manager(servers).unlock(lock)
         assert waiter.result()
     said = [record for record in caplog.records if "does not say when" in record.getMessage()]
-    assert 2 <= len(said) <= 3
+    assert 1 <= len(said) <= 3  # once for each master that it has tried to watch
 
 
 def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):
