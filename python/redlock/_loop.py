@@ -120,11 +120,11 @@ class LoopHost:
             self._is_turn_due = True
             asyncio.get_running_loop().call_soon(self._turn, context=Context())
 
-    def _call_client(self, request: ClientCall) -> None:
+    def _call_client(self, request: ClientCall, before: asyncio.Task[None] | None = None) -> None:
         """Start a call of a delegate. It waits for the one before it, so that a release never overtakes its ``set``."""
         call, words = request.delegate, request.words
         order = (request.master, words[3 if words[0] == b"EVAL" else 1]) if words[0] not in {b"KEY", b"SKIP"} else call
-        before = self._client_tasks.get(order)
+        before = before or self._client_tasks.get(order)
         slots = self._client_slots.setdefault(
             call if order is call else request.master, asyncio.Semaphore(MAX_CLIENT_CALLS)
         )
@@ -153,9 +153,7 @@ class LoopHost:
             if self._client_tasks.get(order) is task:
                 del self._client_tasks[order]
             if task.cancelled() and is_release(words):  # before its first step
-                if before:
-                    self._client_tasks[order] = before
-                self._call_client(request)
+                self._call_client(request, before)
                 return
             error = None if task.cancelled() else task.exception()
             if error and not is_release(words) and not call.done.done():
