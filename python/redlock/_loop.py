@@ -93,6 +93,9 @@ class LoopHost:
         number = self.start(operation, call)
         try:
             await call.done
+        except GeneratorExit:
+            operation.undo()  # a grant expires: nothing can be awaited now, and this may be a forked child's copy
+            raise
         except (Exception, asyncio.CancelledError):
             call.undone = asyncio.get_running_loop().create_future()
             if number in self._calls:

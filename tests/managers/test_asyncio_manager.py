@@ -637,6 +637,21 @@ def test_loop_closed_with_pending_operations_leaves_no_lock(masters, through, lo
     nothing_left(servers)
 
 
+def test_call_can_be_closed_without_a_loop_after_its_grant(masters, loop):
+    """Another exception in the place of GeneratorExit would make a caller that retries spin forever."""
+
+    async def acquire():
+        await amanager(masters(1)).acquire("r", TTL)
+
+    async def until_granted():
+        await asyncio.wait([call.send(None)])
+
+    call = acquire()
+    loop.run_until_complete(until_granted())
+    loop.close()
+    call.close()
+
+
 def test_task_leaves_the_queue_when_its_loop_is_closed(masters, loop):
     servers = masters(3)
     dlm = manager(servers)

@@ -460,6 +460,7 @@ def test_more_threads_can_wait_when_the_masters_accept_no_new_clients(servers):
     lock = dlm.lock("r", TTL)
     waiters = [Waiter(servers, name, order, dlm) for name in range(2)]
     wait_until(lambda: waiting(servers) == 1)
+    wait_until(lambda: all(server.info("tracking_clients") for server in servers))  # the driver has connected to all
     for server in servers:
         server.admin.config_set("maxclients", server.info("connected_clients"))
     waiters += [Waiter(servers, name, order, dlm) for name in range(2, 40)]
