@@ -176,12 +176,12 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
     urls = as_user(servers, "-client") if cause == "rights" else [f"{server.url}?protocol=2" for server in servers]
     lock = hold(servers)
     with ThreadPoolExecutor(1) as pool:
-        waiter = pool.submit(Redlock(urls, 2000, 0.01).lock, "r", TTL)
-        wait_until(lambda: sum(calls(servers, "set") + calls(servers, "pttl")) > 100)
+        waiter = pool.submit(Redlock(urls, 2000, 0.5).lock, "r", TTL)
+        wait_until(lambda: min(calls(servers, "pttl")) > 1)
         manager(servers).unlock(lock)
         assert waiter.result()
     said = [record for record in caplog.records if "does not say when" in record.getMessage()]
-    assert 1 <= len(said) <= 3  # once for each master that it has tried to watch
+    assert len(said) == 3
 
 
 def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):
