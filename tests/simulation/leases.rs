@@ -461,7 +461,10 @@ impl World {
             LeaseEvent::Lost(reason) => {
                 self.oracle.losses += 1;
                 self.log(|| format!("op {op}: LOST, {reason:?}"));
-                self.check_told(op);
+                // A loss that only the release finds comes with its answers. The holder has stopped by then.
+                if !self.is_given_up(op) {
+                    self.check_told(op);
+                }
             }
         }
     }

@@ -756,7 +756,11 @@ impl World {
         self.remember(&(op, answers.len()));
         self.log(|| format!("op {op}: unlocked {answers:?}"));
         self.check_deadline(op);
-        self.check_held_up(op);
+        // If the first answers disagree, a lease waits for the master that decides whether it was lost.
+        let is_split = answers.contains(&Ok(Release::Absent)) && answers.contains(&Ok(Release::Released));
+        if !(is_split && self.is_given_up(op)) {
+            self.check_held_up(op);
+        }
         for (master, answer) in answers.iter().enumerate() {
             if !self.oracle.attempts.contains_key(key) {
                 continue;
