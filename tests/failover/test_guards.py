@@ -158,6 +158,7 @@ def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn,
     server, other = spawn(), spawn()
     server.admin.config_set("appendfsync", "always")
     server.admin.config_set("appendonly", "yes")  # it votes at once, but restarts empty
+    wait_until(lambda: not server.info("aof_rewrite_in_progress"))  # its child would keep connections open
     proxy = scripted(lambda command: forward(server, command))
     dlm = guarded([proxy], True)
     assert dlm.lock("r", TTL)
