@@ -175,6 +175,8 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
     caplog.set_level(logging.INFO, "redlock")
     urls = as_user(servers, "-client") if cause == "rights" else [f"{server.url}?protocol=2" for server in servers]
     lock = hold(servers)
+    for server in servers:
+        server.admin.config_resetstat()  # earlier tests have used these servers
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(Redlock(urls, 2000, 0.5).lock, "r", TTL)
         wait_until(lambda: min(calls(servers, "pttl")) > 1)
