@@ -134,6 +134,7 @@ class LoopHost:
         # Other commands may be overtaken, so nothing waits for one that hangs.
         order = order if words[0] == b"SET" or is_release(words) else request
         deadline = now() + CLIENT_TIMEOUT
+        call.is_loop_ending |= words[0] == b"SET" and call.done.cancelled()  # too late to be cancelled with all tasks
 
         async def send() -> None:
             if before:
@@ -217,7 +218,7 @@ class _Call:
     Attributes:
         delegate: the operation's.
         done: done when the operation has ended.
-        is_loop_ending: whether a call of its delegate was cancelled from outside.
+        is_loop_ending: whether a call of its delegate was cancelled from outside, or began after the caller was.
         undone: exists if the caller has left by an exception; done when its lock is released.
     """
 

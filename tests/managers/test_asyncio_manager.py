@@ -625,7 +625,7 @@ def test_loop_closed_with_pending_operations_leaves_no_lock(masters, through, lo
             proxy.delay = 0.4
         tasks = [asyncio.ensure_future(adlm.lock(f"r{number}", TTL)) for number in range(10)]
         await asyncio.sleep(0.05)
-        assert all(server.keys() for server in servers)
+        wait_until(lambda: all(server.keys() for server in servers))
         return tasks
 
     tasks = loop.run_until_complete(main())

@@ -293,7 +293,8 @@ def test_call_that_the_end_of_the_loop_cancels_leaves_no_key(steps):
         return task
 
     stores = MemoryMasters()
-    assert not asyncio.run(main()).cancelled() or held(stores) == [None] * 3
+    task = asyncio.run(main())
+    assert not task.cancelled() or (held(stores) == [None] * 3 and not asyncio.all_tasks(task.get_loop()))
 
 
 @pytest.mark.parametrize("scheme", ["unix", "redis+unix"])
