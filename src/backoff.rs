@@ -27,12 +27,6 @@ impl<R: Rng> Backoff<R> {
         u32::try_from(self.left).map_or(Duration::MAX, |left| self.mean().saturating_mul(left))
     }
 
-    /// The caller has waited for `waited`. As many pauses as fit into that time are dropped.
-    pub fn spend(&mut self, waited: Duration) {
-        let pauses = waited.as_nanos() / self.mean().as_nanos().max(1);
-        self.left = self.left.saturating_sub(u64::try_from(pauses).unwrap_or(u64::MAX));
-    }
-
     fn mean(&self) -> Duration {
         self.delay * 3 / 4
     }
@@ -104,19 +98,17 @@ mod tests {
     }
 
     #[test]
-    fn time_may_be_spent_in_place_of_pauses() {
+    fn the_rest_is_the_mean_of_the_remaining_pauses() {
         let mut pauses = Backoff::new(11, Duration::from_millis(200), StdRng::seed_from_u64(7));
         assert_eq!(pauses.rest(), Duration::from_millis(10 * 150));
-        pauses.spend(Duration::from_millis(449));
+        pauses.nth(1);
         assert_eq!(pauses.rest(), Duration::from_millis(8 * 150));
-        pauses.spend(Duration::from_secs(60));
-        assert_eq!((pauses.rest(), pauses.next()), (Duration::ZERO, None));
     }
 
     #[test]
     fn endless_tries_take_endless_time() {
         let mut pauses = Backoff::new(u64::MAX, Duration::from_millis(200), StdRng::seed_from_u64(7));
-        pauses.spend(Duration::from_secs(3600));
+        pauses.next();
         assert_eq!(pauses.rest(), Duration::MAX);
     }
 

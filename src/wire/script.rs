@@ -122,12 +122,7 @@ fn cmd(name: &str) -> Cmd {
 /// `SET resource key NX PX ttl`: takes the lock on one master. The reply is `OK`, or nil if the lock is held.
 #[must_use]
 pub fn set(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
-    preallocated("SET").arg(resource).arg(key).arg("NX").arg("PX").arg(ttl_ms).take()
-}
-
-/// A command with room for the usual arguments of a lock.
-fn preallocated(name: &str) -> Cmd {
-    Cmd::with_capacity(6, 128).arg(name).take()
+    cmd("SET").arg(resource).arg(key).arg("NX").arg("PX").arg(ttl_ms).take()
 }
 
 /// `PTTL resource`: asks how long the lock will be held. The reply is in milliseconds, or -1 if the key never expires,
@@ -242,9 +237,9 @@ impl CompareAndDelete {
     #[must_use]
     pub fn release(self, script: &UnlockScript, resource: &[u8], key: &[u8]) -> Cmd {
         match self {
-            Self::Delifeq => preallocated("DELIFEQ").arg(resource).arg(key).take(),
-            Self::Delex => preallocated("DELEX").arg(resource).arg("IFEQ").arg(key).take(),
-            Self::Evalsha => preallocated("EVALSHA").arg(&script.hash).arg(1).arg(resource).arg(key).take(),
+            Self::Delifeq => cmd("DELIFEQ").arg(resource).arg(key).take(),
+            Self::Delex => cmd("DELEX").arg(resource).arg("IFEQ").arg(key).take(),
+            Self::Evalsha => cmd("EVALSHA").arg(&script.hash).arg(1).arg(resource).arg(key).take(),
             Self::Eval => cmd("EVAL").arg(&script.text).arg(1).arg(resource).arg(key).take(),
         }
     }
