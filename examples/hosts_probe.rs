@@ -72,7 +72,9 @@ impl Client {
             progress: Arc::<Progress>::default(),
         });
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-        finished(self.pool.current().acquire(&request, blocking::host_waker, wait))
+        let (done, result) = std::sync::mpsc::channel();
+        finished(self.pool.current().acquire(&request, move |ended| _ = done.send(ended), blocking::host_waker, wait));
+        result.recv().expect("the call has ended")
     }
 
     fn release(&self, lock_state: &Arc<LockState>) {
@@ -145,7 +147,7 @@ fn wait_in_turn(client: &Arc<Client>) {
 /// A lease is held for much longer than its TTL.
 fn renew(client: &Client) {
     let held = client.acquire("lease", SHORT_TTL, None).expect("no other client wants it");
-    let state = Lease::new(BootClock.now(), SHORT_TTL, held.expires_at);
+    let state = Lease::new(SHORT_TTL, held.expires_at);
     let lease = Arc::new(SharedLease::new(held.lock_state, client.quorum, state, Arc::new(Holder)));
     lease.renew(BootClock.now(), None);
     driver::renew(client.pool.current().clone(), Arc::clone(&lease)).expect("a thread");

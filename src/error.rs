@@ -12,6 +12,9 @@ const MAX_TEXT_CHARS: usize = 300;
 pub(crate) const TRANSIENT: [&str; 8] =
     ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "READONLY", "NOREPLICAS", "MISCONF"];
 
+/// The codes of errors with which a server denies a client access.
+pub(crate) const DENIALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
+
 /// The errors of a proxy that has lost the connection to its server. twemproxy sends the text of `errno`, or "unknown"
 /// if the server has closed the connection. The last two are from "Redis proxy" in Envoy's documentation.
 const PROXY_ERRORS: [&str; 12] = [
@@ -54,10 +57,13 @@ pub enum Error {
     /// No connection could be made. The name could not be resolved, nothing listens there, or TLS failed.
     #[error("cannot connect: {0}")]
     Connect(Arc<str>),
-    /// The master refuses the login, or is not a master: a wrong password, missing rights, a replica. Another try does
-    /// not help.
+    /// The server cannot be used for now: it is a replica, it has too many clients, or no sentinel knows it.
     #[error("{0}")]
     Setup(Arc<str>),
+    /// The server cannot be used with these settings: a wrong password, missing rights, a refused certificate. Another
+    /// try does not help.
+    #[error("{0}")]
+    Denied(Arc<str>),
     /// The vote of the master does not count for now.
     #[error("not relied on: {0}")]
     Quarantined(QuarantineReason),
@@ -66,7 +72,7 @@ pub enum Error {
     #[error("no fencing: {0}")]
     Unfenced(Arc<str>),
     /// The master forbids scripts, and any other command could shorten the lock.
-    #[error("without scripts, only a lease can be extended, and only by its first TTL")]
+    #[error("without scripts, only a lease can be extended, and only by its own TTL")]
     NeedsScripts,
     /// The master answered with this error.
     #[error("{0}")]
@@ -106,8 +112,23 @@ impl Error {
     /// Whether the master answered with an error that will pass by itself.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        let Self::Reply(text) = self else { return false };
-        PROXY_ERRORS.contains(&&**text) || text.split(' ').next().is_some_and(|code| TRANSIENT.contains(&code))
+        self.is_from_proxy() || self.has_code_in(&TRANSIENT)
+    }
+
+    /// Whether a proxy has answered in place of its server, which may have executed the command.
+    #[must_use]
+    pub fn is_from_proxy(&self) -> bool {
+        matches!(self, Self::Reply(text) if PROXY_ERRORS.contains(&&**text))
+    }
+
+    fn has_code_in(&self, codes: &[&str]) -> bool {
+        matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| codes.contains(&code)))
+    }
+
+    /// Whether the master will give no vote until its configuration or that of this client changes.
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Denied(_)) || self.has_code_in(&DENIALS)
     }
 
     /// An error of [`Error::Connect`] with the text of `error`.
@@ -163,7 +184,7 @@ pub(crate) fn is_read_only(error: &redis::ServerError) -> bool {
 }
 
 /// Makes `text` fit into one line of a log. A bulk error may have several lines, and be very long.
-fn one_line(text: &str) -> String {
+pub(crate) fn one_line(text: &str) -> String {
     let plain = |c: char| if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') { ' ' } else { c };
     text.chars().map(plain).take(MAX_TEXT_CHARS).collect()
 }

@@ -84,17 +84,14 @@ pub enum Step {
 /// A lease.
 #[derive(Debug, Clone)]
 pub struct Lease {
-    first_ttl_ms: u64,
     ttl: Ttl,
     asked_at: Instant,
     /// The end of `min_hold`.
     taken_until: Instant,
-    validity: Duration,
     expires_at: Instant,
     renewal: Option<Renewal>,
     end: Option<Reason>,
-    /// How many releases have begun.
-    releases: u32,
+    is_released: bool,
     has_release_ended: bool,
 }
 
@@ -107,27 +104,25 @@ struct Renewal {
 }
 
 impl Lease {
-    /// A lease that was granted `now`, and is valid until `expires_at`.
+    /// A lease that was granted for `ttl`, and is valid until `expires_at`.
     #[must_use]
-    pub const fn new(now: Instant, ttl: Ttl, expires_at: Instant) -> Self {
+    pub const fn new(ttl: Ttl, expires_at: Instant) -> Self {
         Self {
-            first_ttl_ms: ttl.ms,
             ttl,
             asked_at: expires_at.before(Duration::from_millis(ttl.ms.saturating_sub(ttl.drift_ms))),
             taken_until: Instant::from_zero(Duration::ZERO),
-            validity: expires_at.since(now),
             expires_at,
             renewal: None,
             end: None,
-            releases: 0,
+            is_released: false,
             has_release_ended: false,
         }
     }
 
-    /// The same lease with `ttl` for its extensions. The grant had a longer one if it had to cover `min_hold`.
+    /// The same lease with `ttl` for its renewals. The grant had a longer one if it had to cover `min_hold`.
     #[must_use]
     pub const fn with_ttl(self, ttl: Ttl) -> Self {
-        Self { first_ttl_ms: ttl.ms, ttl, ..self }
+        Self { ttl, ..self }
     }
 
     /// Keeps the name taken for `min_hold` from `now` on, even if the lease is released. The TTL of the grant must
@@ -165,23 +160,23 @@ impl Lease {
         ttl.at_most(u64::try_from(end.since(now).as_millis()).unwrap_or(u64::MAX).max(1))
     }
 
-    /// Whether a master may simply overwrite the TTL of the lock with `ttl`. That shortens nothing as long as the lease
-    /// keeps its first TTL.
+    /// Whether a master may simply overwrite the TTL of the lock with `ttl`. That shortens nothing if it is the
+    /// lease's own TTL, and no longer extension is still in effect.
     #[must_use]
     pub fn may_overwrite(&self, now: Instant, ttl: Ttl) -> bool {
-        ttl.ms == self.first_ttl_ms && self.expires_at <= now.after(ttl.duration())
+        ttl.ms == self.ttl.ms && self.expires_at <= now.after(ttl.duration())
     }
 
-    /// The TTL that was set last.
+    /// When the masters were asked for it.
+    #[must_use]
+    pub const fn asked_at(&self) -> Instant {
+        self.asked_at
+    }
+
+    /// The TTL of its renewals.
     #[must_use]
     pub const fn ttl(&self) -> Ttl {
         self.ttl
-    }
-
-    /// How long it was valid when it was granted or last extended.
-    #[must_use]
-    pub const fn validity(&self) -> Duration {
-        self.validity
     }
 
     /// When its validity ends, unless it is extended.
@@ -217,19 +212,13 @@ impl Lease {
     /// Whether it was released.
     #[must_use]
     pub const fn is_released(&self) -> bool {
-        self.releases > 0
+        self.is_released
     }
 
     /// Whether the masters have answered its release.
     #[must_use]
     pub const fn has_release_ended(&self) -> bool {
         self.has_release_ended
-    }
-
-    /// Whether it was still valid when it was released. `None` if it was not released.
-    #[must_use]
-    pub fn released_in_time(&self) -> Option<bool> {
-        self.is_released().then(|| self.loss().is_none())
     }
 
     /// What to do next.
@@ -257,15 +246,17 @@ impl Lease {
         self.renewal.map_or(self.expires_at, |renewal| renewal.lost_at)
     }
 
-    /// Records that a quorum of masters keeps it until `expires_at` at least. Later renewals use `ttl`, too. `Err` if
-    /// it had ended before.
+    /// Records that a quorum of masters keeps it until `expires_at` at least. `ttl` was asked for, and does not
+    /// change later renewals. `Err` if it had ended before.
     pub fn extended(&mut self, now: Instant, ttl: Ttl, expires_at: Instant) -> Result<(), Reason> {
         if let Some(reason) = self.failure_reason(now) {
             return Err(reason);
         }
-        self.ttl = ttl;
+        let schedule = self.renewal.filter(|_| ttl != self.ttl);
         self.plan(now, expires_at);
-        self.validity = self.expires_at.since(now);
+        if let (Some(renewal), Some(schedule)) = (&mut self.renewal, schedule) {
+            renewal.renew_at = schedule.renew_at; // renewals also find out whether the lock is lost
+        }
         Ok(())
     }
 
@@ -317,16 +308,16 @@ impl Lease {
     /// Records that it is about to be released. Returns `false` if the masters have already answered a release.
     pub fn begin_release(&mut self, now: Instant) -> bool {
         self.end = self.check(now).or(Some(Reason::Released));
-        self.releases = self.releases.saturating_add(1);
+        self.is_released = true;
         !self.has_release_ended
     }
 
-    /// Records that the masters have answered the release. If no quorum still had the lock, it was lost before, unless
-    /// another release of this lease may have deleted it.
+    /// Records that the masters have answered the release. If no quorum still had the lock, it was lost before, or
+    /// its validity ended before the release arrived.
     pub fn end_release(&mut self, was_held: bool) {
         debug_assert!(self.is_released());
-        self.has_release_ended = true;
-        if !was_held && self.releases == 1 {
+        let is_first = !std::mem::replace(&mut self.has_release_ended, true);
+        if is_first && !was_held {
             self.end = self.loss();
             self.lose(Reason::Expired);
         }
@@ -352,7 +343,7 @@ mod tests {
 
     /// A lease that was granted for `ms` milliseconds, and is renewed.
     fn renewed(ms: u64, max_hold: Option<u64>) -> Lease {
-        let mut lease = Lease::new(at(0), ttl(ms), ttl(ms).expires_at(at(0)));
+        let mut lease = Lease::new(ttl(ms), ttl(ms).expires_at(at(0)));
         lease.renew(at(0), max_hold.map(Duration::from_millis));
         lease
     }
@@ -370,12 +361,12 @@ mod tests {
         let mut lease = renewed(9000, None);
         lease.extended(at(3500), ttl(9000), ttl(9000).expires_at(at(3000))).unwrap();
         assert_eq!(lease.next(at(3500)), Step::Wait(at(6000)));
-        assert_eq!(lease.validity(), Duration::from_millis(8500));
+        assert_eq!(lease.remaining(at(3500)), Duration::from_millis(8500));
     }
 
     #[test]
     fn a_lease_without_renewal_needs_nothing() {
-        let lease = Lease::new(at(0), ttl(9000), at(9000));
+        let lease = Lease::new(ttl(9000), at(9000));
         assert_eq!(lease.next(at(10_000)), Step::Over);
         assert_eq!(lease.failure_reason(at(9000)), Some(Reason::Expired));
     }
@@ -435,11 +426,13 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_ttl_changes_the_renewals_and_not_the_end() {
-        let mut lease = renewed(9000, None);
-        lease.extended(at(1000), ttl(3000), at(4000)).unwrap();
-        assert_eq!((lease.expires_at(), lease.lost_at()), (at(9000), at(8550)));
-        assert_eq!(lease.next(at(2000)), Step::Renew(ttl(3000)));
+    fn an_extension_by_hand_does_not_change_the_renewals() {
+        for (ms, end) in [(3000, 9000), (60_000, 61_000)] {
+            let mut lease = renewed(9000, None);
+            lease.extended(at(1000), ttl(ms), at(1000 + ms)).unwrap();
+            assert_eq!(lease.expires_at(), at(end));
+            assert_eq!([2999, 3000].map(|now| lease.next(at(now))), [Step::Wait(at(3000)), Step::Renew(ttl(9000))]);
+        }
     }
 
     #[test]
@@ -464,14 +457,13 @@ mod tests {
     fn a_release_says_whether_it_was_in_time() {
         let released = |now, was_held| {
             let mut lease = renewed(9000, None);
-            assert_eq!(lease.released_in_time(), None);
             assert!(!lease.has_ended() && !lease.is_released());
             assert!(lease.begin_release(at(now)));
             assert!(lease.has_ended() && lease.is_released() && !lease.has_release_ended());
             lease.end_release(was_held);
             assert!(lease.has_release_ended());
             assert!(!lease.begin_release(at(now)));
-            (lease.released_in_time().unwrap(), lease.failure_reason(at(now)).unwrap())
+            (lease.loss().is_none(), lease.failure_reason(at(now)).unwrap())
         };
         assert_eq!(released(8999, true), (true, Reason::Released));
         assert_eq!(released(8999, false), (false, Reason::Expired));
@@ -479,9 +471,10 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_a_second_release_has_deleted_shows_no_loss() {
+    fn only_the_first_verdict_of_a_release_counts() {
         let mut lease = renewed(9000, None);
         assert!(lease.begin_release(at(1)) && lease.begin_release(at(2)));
+        lease.end_release(true);
         lease.end_release(false);
         assert_eq!(lease.loss(), None);
     }

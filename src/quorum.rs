@@ -44,6 +44,10 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A master that gets a lock this soon after the start of its round, or after a check, counts as if it had had the lock
+/// all the time. A forced release waits this long before it deletes a lock that some master does not have yet.
+pub const VOTE_GRACE: Duration = Duration::from_millis(250);
+
 /// What the votes so far decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {

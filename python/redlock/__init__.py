@@ -1,10 +1,10 @@
-"""Distributed locks over N independent Redis masters: redlock-py's interface, a Rust engine.
+"""Distributed locks on one Redis server, or on a majority of several. It also has redlock-py's interface.
 
 >>> from redlock import Redlock
->>> manager = Redlock(["redis://a:6379", "redis://b:6379", "redis://c:6379"])
->>> lock = manager.lock("a resource", 10_000)  # milliseconds
->>> if lock:
-...     manager.unlock(lock)
+>>> dlm = Redlock.from_url("memory://")
+>>> with dlm.mutex("invoices", timeout=5):
+...     print("only one process at a time is here")
+only one process at a time is here
 
 PYTEST_DONT_REWRITE: otherwise pytest warns if a program has imported this package before it starts pytest.
 """
@@ -12,7 +12,7 @@ PYTEST_DONT_REWRITE: otherwise pytest warns if a program has imported this packa
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from redlock._exceptions import (
+from redlock._core.exceptions import (
     CannotObtainLock,
     FencingUnavailable,
     LockContended,
@@ -20,17 +20,19 @@ from redlock._exceptions import (
     MultipleRedlockException,
     QuorumUnavailable,
 )
+from redlock._core.stats import Histogram, ServerStats, Stats
+from redlock._core.types import Lock, ServerView
 from redlock._redlock import __version__
-from redlock._stats import Histogram, MasterStats, Stats
-from redlock._sync import Lease, Mutex, Redlock, Semaphore
-from redlock._types import Attempt, Lock, MasterView
+from redlock._threads.lease import Lease
+from redlock._threads.mutex import Mutex
+from redlock._threads.redlock import Redlock
+from redlock._threads.semaphore import Semaphore
 
 __all__ = [
     "AsyncLease",
     "AsyncMutex",
     "AsyncRedlock",
     "AsyncSemaphore",
-    "Attempt",
     "CannotObtainLock",
     "FencingUnavailable",
     "Histogram",
@@ -38,13 +40,13 @@ __all__ = [
     "Lock",
     "LockContended",
     "LockLost",
-    "MasterStats",
-    "MasterView",
     "MultipleRedlockException",
     "Mutex",
     "QuorumUnavailable",
     "Redlock",
     "Semaphore",
+    "ServerStats",
+    "ServerView",
     "Stats",
     "__version__",
 ]

@@ -6,11 +6,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from redlock.testing import MemoryMasters
+    from collections.abc import Iterator
+
+    from redlock.testing import MemoryServers
 
 
 @pytest.fixture
-def redlock_masters() -> "MemoryMasters":
-    """Three masters in memory, a connection list for redlock's managers: see redlock.testing."""
-    masters: MemoryMasters = importlib.import_module("redlock.testing").MemoryMasters(3)
-    return masters
+def redlock_servers() -> "Iterator[MemoryServers]":
+    """The three servers in memory behind ``memory://``, without locks. They are also a connection list."""
+    servers: MemoryServers = importlib.import_module("redlock.testing").MemoryServers.shared()
+    servers.reset()
+    yield servers
+    servers.reset()

@@ -1,4 +1,4 @@
-"""The Rust engine, which asks the masters and renews leases.
+"""The Rust engine, which asks the servers and renews leases.
 
 It is private: the public names are in :mod:`redlock`. Times are in milliseconds if the name ends in ``_ms``, otherwise
 in seconds. Deadlines are on the clock of :func:`now`.
@@ -7,23 +7,27 @@ in seconds. Deadlines are on the clock of :func:`now`.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, final
 
-from redlock._types import Milliseconds, Reason, Seconds, Snapshot
+from redlock._core.types import Milliseconds, Reason, Seconds, Snapshot
 
 __all__ = [
     "EXTEND_SCRIPT",
-    "FENCING_SCRIPTS",
     "SHORTEN_SCRIPT",
     "UNLOCK_SCRIPT",
+    "VOTE_GRACE",
     "ClientCall",
     "Counters",
     "Endpoint",
     "Engine",
     "Events",
     "ExitGuard",
+    "Hold",
     "LeaseState",
     "LoopSession",
     "Operation",
+    "Options",
     "Outcome",
+    "ReleaseMethod",
+    "Slot",
     "Steps",
     "__version__",
     "close_unused",
@@ -45,13 +49,13 @@ __version__: str
 
 EXTEND_SCRIPT: str
 SHORTEN_SCRIPT: str
-FENCING_SCRIPTS: tuple[str, str]
+VOTE_GRACE: float
 UNLOCK_SCRIPT: str
 """The Lua script that releases a lock, the same as redlock-py's."""
 
 @final
 class Endpoint:
-    """The address of one Redis master, and how to log in there. It is immutable, and its repr shows no secret.
+    """The address of one Redis server, and how to log in there. It is immutable, and its repr shows no secret.
 
     All settings have the names and meanings of redis-py, unless described otherwise.
 
@@ -76,8 +80,8 @@ class Endpoint:
         health_check_interval: seconds without an answer after which a connection is asked ``PING`` before it is used;
             ``None``: never.
         tls: the TLS settings below; ``None``: no TLS.
-        service: what the sentinels call the master, instead of ``host`` and ``port``.
-        sentinels: host and port of each sentinel. They are asked for the master's address before each connection.
+        service: what the sentinels call the server, instead of ``host`` and ``port``.
+        sentinels: host and port of each sentinel. They are asked for the server's address before each connection.
             ``tls`` applies to them as well.
         sentinel_username: the ACL user at the sentinels.
         sentinel_password: the password at the sentinels.
@@ -123,7 +127,7 @@ class Endpoint:
     ) -> Endpoint: ...
     @staticmethod
     def delegated(name: str) -> Endpoint:
-        """A master that only the delegate of an operation reaches."""
+        """A server that only the delegate of an operation reaches."""
 
     @property
     def address(self) -> str:
@@ -131,33 +135,22 @@ class Endpoint:
 
 @final
 class Engine:
-    """The connections to N masters. Engines with the same settings share them, unless a master is delegated.
+    """The connections to N servers. Engines with the same settings share them, unless a server is delegated.
 
     Args:
-        endpoints: the masters.
-        log: gets the level and the text of what is noticed about them.
+        endpoints: the servers.
         counters: count the outcomes.
-        guards: see ``_options.Guards``.
+        guards: see ``_core.checks.Guards``.
     """
 
     def __new__(
-        cls,
-        endpoints: Sequence[Endpoint],
-        log: Callable[[int, str], object],
-        counters: Counters,
-        guards: tuple[int | None, bool, int],
+        cls, endpoints: Sequence[Endpoint], counters: Counters, guards: tuple[int | None, bool, int]
     ) -> Engine: ...
-    def lock(self, manager: object, resource: object, ttl: Milliseconds) -> tuple[int, Any, bytes] | None:
-        """Run :meth:`Operation.lock`, and return the fields of the lock if it is granted."""
-
-    def unlock(self, manager: object, resource: object, key: object) -> tuple[Operation, Outcome] | None:
-        """Run :meth:`Operation.release`, and return it with its outcome if a master has failed."""
-
-    def run(self, operation: Operation) -> Outcome:
-        """Run an operation in this thread, without the GIL while it waits.
+    def perform(self, operation: Operation) -> None:
+        """Ask the servers in this thread, without the GIL while it waits.
 
         Raises:
-            BaseException: what a signal handler has raised. A lock that was taken is released before.
+            BaseException: what a signal handler has raised. The operation was cancelled, but may have a grant.
         """
 
     def outcome(self, operation: Operation) -> Outcome:
@@ -167,36 +160,36 @@ class Engine:
         """Keep no idle connections from now on, unless another engine shares them. Operations still work."""
 
     def health(self) -> list[tuple[str | None, int, int]]:
-        """Return how often each master has failed since the engine was made, or since the process was forked.
+        """Return how often each server has failed since the engine was made, or since the process was forked.
 
         This includes the calls of other engines that share the sessions.
 
         Returns:
-            For each master its last failure (``None`` if it has answered since, or never failed), the number of errors
+            For each server its last failure (``None`` if it has answered since, or never failed), the number of errors
             and failed connections, and the number of missing answers.
         """
 
     @property
     def waiting(self) -> int:
-        """How many calls of this process wait for a lock on these masters."""
+        """How many calls of this process wait for a lock on these servers."""
 
     @property
     def pool_id(self) -> int:
-        """Identifies the masters. Engines of the same process that share sessions have the same number."""
+        """Identifies the servers. Engines of the same process that share sessions have the same number."""
 
-    def lease(self, operation: Operation, outcome: Outcome) -> LeaseState:
-        """Make a lease of a grant."""
+    def lease(self, operation: Operation, hold: Hold) -> LeaseState:
+        """Make a lease of the grant of an operation, and give it its first hold."""
 
     def write_log(self) -> None:
-        """Log what was noticed about the masters since the last call.
+        """Log what was noticed about the servers since the last call.
 
         Raises:
-            BaseException: what ``log`` raised, if that is not an ``Exception``.
+            BaseException: what a log handler raised, if that is not an ``Exception``.
         """
 
 @final
 class LoopSession:
-    """One connection to each master, and any number of operations on them, for a caller that must not block.
+    """One connection to each server, and any number of operations on them, for a caller that must not block.
 
     Operations make progress only in :meth:`turn`. The caller has to call it after :meth:`start` and :meth:`cancel`,
     when the descriptor is readable, and when the time is over. Only one thread at a time may do so.
@@ -244,32 +237,16 @@ class Operation:
     def lock(manager: object, resource: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
     def acquire(
-        manager: object,
-        resources: Sequence[Any],
-        ttl: Milliseconds,
-        timeout: Seconds | None,
-        retry_count: float | None,
-        retry_delay: Seconds | None,
-        owner: bytes,
-        fencing: bool = False,
-        max_hold: Seconds | None = None,
-        min_hold: Seconds | None = None,
-        permits: Sequence[Any] | None = None,
+        manager: object, resources: Sequence[Any], permits: Sequence[Any], options: Options, timeout: float
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...
     @staticmethod
     def extend(manager: object, resource: Any, key: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
-    def release_lease(lease: LeaseState, resources: Sequence[Any], key: Any) -> Operation: ...
-    @staticmethod
-    def extend_lease(
-        manager: object, lease: LeaseState, resources: Sequence[Any], key: Any, ttl: Milliseconds
-    ) -> Operation: ...
-    @staticmethod
     def inspect(manager: object, *resources: Any) -> Operation: ...
     @property
-    def name(self) -> Literal["acquire", "extend", "release", "inspect"]:
+    def kind(self) -> Literal["acquire", "extend", "release", "inspect"]:
         """What it does."""
 
     @property
@@ -277,16 +254,20 @@ class Operation:
         """The resources, as the caller passed them."""
 
     @property
-    def permit(self) -> Any:
-        """The one of ``permits`` that was granted, or ``None``."""
+    def permits(self) -> list[Any]:
+        """The permits of a semaphore, of which any one is taken; otherwise empty."""
+
+    @property
+    def permit_names(self) -> list[bytes]:
+        """The names of the permits in Redis."""
 
     @property
     def names(self) -> list[bytes]:
-        """Their names in Redis."""
+        """The names of the resources in Redis."""
 
     @property
-    def ttl(self) -> int | None:
-        """The TTL in milliseconds."""
+    def ttl(self) -> float | None:
+        """The TTL."""
 
     @property
     def owner(self) -> bytes:
@@ -298,19 +279,43 @@ class Operation:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """How often the masters were asked, and the first place in the queue; 0: none."""
+        """How often the servers were asked, and the first place in the queue; 0: none."""
 
     def use_key(self, key: object) -> None:
         """Note the object that the caller has made as the key of this round."""
 
-    def is_late(self) -> bool:
-        """Whether the validity of its grant or extension is over."""
+    @property
+    def is_cleanup(self) -> bool:
+        """Whether it releases a grant that no caller has got."""
 
-    def undo(self) -> Operation | None:
-        """Take back the grant, if there is one, and return its release."""
+    def next_step(self) -> Operation | None:
+        """Return what to perform next: this operation, or the release of a grant that has expired meanwhile."""
 
-    def retry(self) -> bool:
-        """Note that the grant has expired before the caller got it. Return whether it may run again."""
+    def cleanup(self) -> Operation | None:
+        """Return what is left to perform if the caller does not get the result.
+
+        That is the release of a grant, or this operation if it is a release that has not begun.
+        """
+
+    def abandon(self) -> None:
+        """Have the driver release the grant, now or when it comes."""
+
+@final
+class Options:
+    """The options of :meth:`redlock.Redlock.mutex`. The constructor checks them."""
+
+    def __new__(cls, **options: object) -> Options: ...
+    @property
+    def timeout(self) -> float | None: ...
+    @property
+    def renew(self) -> bool: ...
+    @property
+    def fencing(self) -> bool: ...
+    @property
+    def on_lost(self) -> Any: ...
+    @property
+    def changes_ttl(self) -> bool:
+        """Whether the engine has to change the TTL of a lock after its grant."""
 
 @final
 class Outcome:
@@ -334,23 +339,23 @@ class Outcome:
 
     @property
     def names(self) -> list[str]:
-        """The masters' names."""
+        """The servers' names."""
 
     @property
-    def votes(self) -> tuple[str, ...]:
+    def votes(self) -> list[str]:
         """Their last answers as text; empty if there was no round, and for the extension of a lease."""
 
     @property
     def errors(self) -> dict[int, str]:
-        """The masters that gave no vote, by index, and why."""
+        """The servers that gave no vote, by index, and why."""
 
     @property
     def answered(self) -> list[int]:
-        """The indexes of the masters that gave one."""
+        """The indexes of the servers that gave one."""
 
     @property
     def views(self) -> list[tuple[bytes | None, int | None, int]]:
-        """After ``inspect``, for each master: the key, its milliseconds, and how many calls wait."""
+        """After ``inspect``, for each server: the key, its milliseconds, and how many calls wait."""
 
     @property
     def permits(self) -> list[Outcome]:
@@ -358,7 +363,7 @@ class Outcome:
 
     @property
     def is_locked(self) -> bool:
-        """After ``inspect``: whether a quorum has the same key."""
+        """After ``inspect``: whether a majority has the same key."""
 
 @final
 class Steps:
@@ -366,7 +371,7 @@ class Steps:
 
     def __new__(cls, engine: Engine, operation: Operation) -> Steps: ...
     def next(self) -> list[ClientCall]:
-        """Wait for the next calls, and return them in the order of the masters. There are none at the end."""
+        """Wait for the next calls, and return them in the order of the servers. There are none at the end."""
 
     def cancel(self) -> bool:
         """Have it end as soon as it has cleaned up. Return ``False`` if it cannot go on, as in a forked child."""
@@ -380,24 +385,34 @@ class ClientCall:
         """What was passed to :meth:`LoopSession.start`."""
 
     @property
-    def master(self) -> int:
-        """The index of the master."""
+    def server(self) -> int:
+        """The index of the server."""
 
     @property
-    def words(self) -> list[bytes]:
-        """The command. ``KEY`` asks for a key, and ``SKIP least most`` offers to skip a pause."""
+    def kind(self) -> Literal["take", "release", "extend", "fence", "get", "pttl", "key", "skip"]:
+        """What to do. ``key`` asks for the key of the next round, and ``skip`` offers to skip a pause."""
+
+    @property
+    def name(self) -> bytes: ...
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def script(self) -> str: ...
+    @property
+    def numbers(self) -> list[int]:
+        """The TTL in milliseconds or the script's further arguments; for ``skip``, least and most microseconds."""
+
+    def skip(self) -> None:
+        """End the call without a reply, unless it has one."""
 
     def reply(self, reply: object) -> None:
-        """Pass on the reply, or the exception with which the master has failed. Only the first call counts."""
+        """Pass on the reply, or the exception with which the server has failed. Only the first call counts."""
 
 @final
 class Counters:
     """What one manager has done. A forked child goes on from the counts of its parent."""
 
     def __new__(cls) -> Counters: ...
-    def end_lease(self, lost: bool) -> None:
-        """Count a lease as lost or as released."""
-
     def totals(self) -> dict[str, int]:
         """Return the counts, with the names of :class:`redlock.Stats`."""
 
@@ -417,88 +432,103 @@ def seconds(name: str, value: Seconds) -> float:
     """Return the time to wait of the argument ``name``, or raise ``TypeError`` or ``ValueError``."""
 
 @final
+class Hold:
+    """The hold of one block, or of one call of ``acquire``, on a lease. ``src/python/hold.rs`` has the rules."""
+
+    def __new__(cls, is_block: bool) -> Hold: ...
+    @staticmethod
+    def last_of(lease: LeaseState) -> Hold | None:
+        """Return its newest hold."""
+
+    def take_over(self, lease: LeaseState) -> bool:
+        """Take the place of the last hold of a call. Return ``False`` if there is none."""
+
+    def end(self) -> Operation | None:
+        """End it. Return the release of its lease, if no hold is left and no release has ended."""
+
+    def undo(self) -> Operation | None:
+        """Do the same for a hold that its caller did not get, without regard to ``min_hold``."""
+
+@final
+class ReleaseMethod:
+    """Binds a method that does ``self._finish_release(self._let_go())``, so that no Python code runs before it."""
+
+    def __new__(cls, method: Callable[..., Any]) -> ReleaseMethod: ...
+    def __get__(self, owner: object, kind: type | None = None, /) -> Callable[..., Any]: ...
+
+@final
+class Slot:
+    """The place for the one lease of a mutex. It is taken for as long as that lease has a hold."""
+
+    def __new__(cls, is_reentrant: bool) -> Slot: ...
+    @property
+    def lease(self) -> Any: ...
+    def claim(self, lease: object, state: LeaseState) -> bool:
+        """Put a lease here. Return ``False`` if another one is here."""
+
+    def reenter(self, hold: Hold) -> Any:
+        """Add a hold to the lease and return that, if the caller may enter again; otherwise return ``None``."""
+
+    def let_go(self) -> tuple[Any, Operation | None]:
+        """End the hold of the last call, or raise ``RuntimeError``. Return the lease, and as :meth:`Hold.end`."""
+
+@final
 class LeaseState:
-    """A lease: how long it can be relied on, and how it ended. It belongs to the process that made it.
-
-    If it is renewed, it is released when this object is dropped. The constructor is for leases of clients' own
-    methods; :meth:`Engine.lease` makes all others.
-
-    Args:
-        quorum: how many masters must agree.
-        ttl_ms: how long the masters keep it, in milliseconds.
-        drift_ms: how much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
-        expires_at: when its validity ends, on :func:`now`.
-    """
+    """A lease: how long it can be relied on, who holds it, and how it ended. If it is dropped, it expires."""
 
     @property
-    def remaining_ms(self) -> int:
-        """Milliseconds for which it can still be relied on; 0 after its end, and in a forked child."""
-
+    def remaining(self) -> float: ...
     @property
-    def end_reason(self) -> Reason | None:
-        """Why it cannot be relied on; ``None`` while it can."""
-
+    def end_reason(self) -> Reason | None: ...
     @property
-    def ttl_ms(self) -> int:
-        """The TTL that was set last, in milliseconds."""
-
+    def ttl(self) -> float: ...
     @property
-    def validity_ms(self) -> int:
-        """Milliseconds for which it could be relied on when it was granted or last extended."""
-
+    def key(self) -> bytes: ...
     @property
-    def expires_at(self) -> float:
-        """When its validity ends, on :func:`now`."""
-
-    def is_at(self, master: int) -> bool:
-        """Return whether the master with this index has the lock, by its last answer to the engine."""
-
+    def names(self) -> list[bytes]: ...
     @property
-    def is_renewed(self) -> bool:
-        """Whether it is renewed."""
+    def resources(self) -> list[Any]: ...
+    def is_held_by_caller(self) -> bool:
+        """Return whether it is valid, and the calling thread or task has acquired it."""
 
-    @property
-    def released_in_time(self) -> bool | None:
-        """Whether it could still be relied on when it was released; ``None`` before."""
+    def take_report(self) -> bool:
+        """Return ``True`` once after a loss."""
 
-    def renew(self, events: Events, number: int, max_hold: float | None) -> None:
-        """Renew the lease from now on, in the thread of the engine, which does not need the interpreter.
+    def renew(self, events: Events, number: int) -> None:
+        """Have the driver renew it from now on, or raise ``RuntimeError``. Its events have this number."""
 
-        Args:
-            events: gets the events of the lease.
-            number: identifies the lease in ``events``.
-            max_hold: seconds after which the lease ends; ``None``: no limit.
+    def extension(self, manager: object, seconds: Seconds | None = None) -> Operation:
+        """Return the operation that extends it, by default for its TTL."""
 
-        Raises:
-            RuntimeError: the thread cannot be started.
-        """
+    def let_go(self) -> Operation | None:
+        """End it, and all holds but those of blocks. Return its release, unless one has ended."""
+
+    def yield_to(self, other: LeaseState) -> None:
+        """Make it lost if ``other``, which has the same names, was granted later."""
 
     def reduce_min_hold(self, seconds: float) -> None:
         """Take this time off ``min_hold``."""
 
     def advance(self, seconds: float) -> None:
-        """Have the validity end earlier, since the clock of masters in memory was advanced."""
-
-    def release_later(self) -> None:
-        """Have the thread that renews leases release this one, unless it was released before."""
+        """Have the validity end earlier, since the clock of servers in memory was advanced."""
 
 @final
 class Events:
     """The events of leases that are renewed, for one Python thread."""
 
     def __new__(cls) -> Events: ...
-    def wait(self, seconds: float) -> list[tuple[int, Literal["lost", "renew", "log"]]]:
+    def wait(self, seconds: float) -> list[tuple[int, Literal["lost", "renew", "release", "log"]]]:
         """Wait this long at most for events, without the GIL. Return each with the number of its lease."""
 
 def finish(seconds: float) -> None:
-    """Release the leases that are still renewed, since the process ends, and wait for that.
+    """End all waits and release the leases that are still renewed, since the process ends.
 
     Args:
         seconds: how long to wait for the next answer, at most.
     """
 
 def close_unused(*, used_too: bool = False) -> None:
-    """Close the connections to masters that no engine uses any more. Without this, some are kept for later ones.
+    """Close the connections to servers that no engine uses any more. Without this, some are kept for later ones.
 
     Args:
         used_too: engines that are made later also share nothing with the present ones. This keeps tests independent of
@@ -529,8 +559,6 @@ def resume_driver() -> None:
 
 def now() -> float:
     """Return the time in seconds on a clock that cannot be set, and that goes on while the machine is suspended."""
-
-# The rules of the algorithm, for backends that call clients' own methods, and for exceptions.
 
 def majority(masters: int) -> int:
     """Return how many of ``masters`` must agree: ``masters // 2 + 1``."""

@@ -1,12 +1,12 @@
-"""Hooks: functions that are called around each operation at the masters, for logs, traces and metrics.
+"""Hooks: functions that are called around each operation at the servers, for logs, traces and metrics.
 
 >>> from contextlib import contextmanager
 >>> from redlock import Redlock
 >>> @contextmanager
 ... def log(call):
 ...     yield
-...     print(call.operation, call.resources, call.outcome)
->>> manager = Redlock(["redis://a:6379", "redis://b:6379", "redis://c:6379"])
+...     print(call.operation, call.names, call.outcome)
+>>> manager = Redlock.from_url("redis://localhost")
 >>> manager.hooks = [log]
 
 ``Redlock.hooks = [log]`` sets them for all managers without hooks of their own. :mod:`redlock.otel` has such a hook.
@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Literal, Protocol, TypeAlias
 
-from redlock._types import Encodable
+from redlock._core.types import Encodable
 
 __all__ = ["Call", "Hook"]
 
@@ -26,25 +26,25 @@ OperationName: TypeAlias = Literal["acquire", "extend", "release"]
 
 @dataclass
 class Call:
-    """One operation at the masters, such as the whole of a call of ``lock`` or ``acquire`` with all its tries.
+    """One operation at the servers, such as the whole wait for a lock with all its tries.
 
-    The extensions that the engine makes by itself for ``auto_extend`` are not reported.
+    Renewals are not reported.
 
     Attributes:
         operation: ``"acquire"``, ``"extend"`` or ``"release"``.
-        resources: the names, as the caller passed them.
-        ttl: how long the masters keep the lock, in milliseconds; ``None`` for a release.
+        names: the names, as the caller passed them.
+        ttl: how long the servers keep the lock, in seconds; ``None`` for a release.
         outcome: how it ended: ``"acquired"``, ``"extended"``, ``"released"``, or the reason of
-            :class:`~redlock.CannotObtainLock`, :class:`~redlock.LockLost` or :class:`~redlock.Attempt`. ``None`` before
-            the end, after an exception, and if no master was asked.
-        attempts: how often the masters were asked.
+            :class:`~redlock.CannotObtainLock` or :class:`~redlock.LockLost`. ``None`` before the end, after
+            an exception, and if no server was asked.
+        attempts: how often the servers were asked.
         queue_place: the call's first place in the queue for the lock; 0: it did not wait there.
-        failed: the masters that gave no vote, and why.
+        failed: the servers that gave no vote, and why.
     """
 
     operation: OperationName
-    resources: Sequence[Encodable]
-    ttl: int | None = None
+    names: Sequence[Encodable]
+    ttl: float | None = None
     outcome: str | None = None
     attempts: int = 0
     queue_place: int = 0

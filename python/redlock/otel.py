@@ -1,14 +1,14 @@
 """Traces and metrics through the OpenTelemetry API. This needs ``redlock-rs[otel]``.
 
 >>> from redlock import Redlock, otel
->>> manager = Redlock(["redis://a:6379", "redis://b:6379", "redis://c:6379"])
+>>> manager = Redlock.from_url("redis://localhost")
 >>> otel.instrument(manager)
 
-Traces: a span ``redlock.acquire`` for each call of ``lock``, ``try_lock`` or ``acquire``, and in the same way
-``redlock.release`` and ``redlock.extend``. Their attributes are ``redlock.resource``, ``redlock.ttl_ms``,
-``redlock.attempts`` (how often the masters were asked), ``redlock.queue_place`` (the call's place in the queue, if it
+Traces: a span ``redlock.acquire`` for each call that takes a lock, and in the same way
+``redlock.release`` and ``redlock.extend``. Their attributes are ``redlock.name``, ``redlock.ttl`` (seconds),
+``redlock.attempts`` (how often the servers were asked), ``redlock.queue_place`` (the call's place in the queue, if it
 had to wait) and ``redlock.outcome`` (see :attr:`redlock.instrumentation.Call.outcome`). There is an event
-``redlock.vote`` for each master that gave no vote.
+``redlock.vote`` for each server that gave no vote.
 
 Metrics: ``redlock.held``, the leases held now; ``redlock.calls`` by ``redlock.outcome``, and ``redlock.lost``, so far.
 They are sums over all managers that report to the same meter provider.
@@ -27,8 +27,8 @@ from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Span, Status, StatusCode, TracerProvider
 
 from redlock import AsyncRedlock, Redlock, __version__
-from redlock._lease import Registry
-from redlock._types import as_text
+from redlock._core.registry import Registry
+from redlock._core.types import as_text
 from redlock.instrumentation import Call, Hook
 
 __all__ = ["hook", "instrument"]
@@ -81,10 +81,10 @@ def hook(tracer_provider: TracerProvider | None = None) -> Hook:
 
     @contextmanager
     def traced(call: Call) -> Iterator[None]:
-        names = [*map(as_text, call.resources)]
-        attributes: dict[str, Any] = {"redlock.resource": names[0] if len(names) == 1 else names}
+        names = [*map(as_text, call.names)]
+        attributes: dict[str, Any] = {"redlock.name": names[0] if len(names) == 1 else names}
         if call.ttl is not None:
-            attributes["redlock.ttl_ms"] = call.ttl
+            attributes["redlock.ttl"] = call.ttl
         name = f"redlock.{call.operation}"
         with tracer.start_as_current_span(name, kind=trace.SpanKind.CLIENT, attributes=attributes) as span:
             yield
@@ -103,7 +103,7 @@ def _describe(span: Span, call: Call) -> None:
     if call.queue_place:
         span.set_attribute("redlock.queue_place", call.queue_place)
     for name, vote in call.failed:
-        span.add_event("redlock.vote", {"redlock.master": name, "redlock.vote": vote})
+        span.add_event("redlock.vote", {"redlock.server": name, "redlock.vote": vote})
 
 
 class _Counts:

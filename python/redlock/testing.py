@@ -1,16 +1,15 @@
-"""Masters in memory, to test code that takes locks: no server, no network, and no waiting.
+"""Servers in memory, to test code that takes locks: no Redis, no network, and no waiting.
 
 >>> from redlock import Redlock
->>> from redlock.testing import MemoryMasters
->>> masters = MemoryMasters(3)
->>> manager = Redlock(masters)
->>> bool(manager.lock("a resource", 10_000)), bool(manager.lock("a resource", 10_000))
-(True, False)
->>> masters.advance(11)  # seconds
->>> bool(manager.lock("a resource", 10_000))
-True
+>>> from redlock.testing import MemoryServers
+>>> servers = MemoryServers(3)
+>>> with Redlock(servers).mutex("invoices") as lease:
+...     servers.advance(3600)  # seconds
+...     bool(lease.lost)
+False
 
-With pytest, the fixture ``redlock_masters`` is a :class:`MemoryMasters` of three.
+All managers that ``from_url("memory://")`` makes in a process use :meth:`MemoryServers.shared`. With pytest, the
+fixture ``redlock_servers`` gives these servers, and resets them before and after each test.
 """
 
 import contextlib
@@ -24,12 +23,12 @@ from weakref import WeakSet
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from redlock._delegate import Delegate
-from redlock._exceptions import LockLost
-from redlock._lease import Registry
+from redlock._clients.delegate import Delegate
+from redlock._core.exceptions import LockLost
+from redlock._core.registry import Registry
+from redlock._core.types import Encodable, InMemory, Seconds
 from redlock._redlock import (
     EXTEND_SCRIPT,
-    FENCING_SCRIPTS,
     SHORTEN_SCRIPT,
     UNLOCK_SCRIPT,
     Counters,
@@ -37,9 +36,8 @@ from redlock._redlock import (
     now,
     seconds,
 )
-from redlock._types import Encodable, InMemory, Seconds
 
-__all__ = ["MemoryMaster", "MemoryMasters"]
+__all__ = ["MemoryServer", "MemoryServers"]
 
 _RELEASE, _EXTEND, _SHORTEN = UNLOCK_SCRIPT.split(), EXTEND_SCRIPT.split(), SHORTEN_SCRIPT.split()
 
@@ -49,25 +47,25 @@ BREATH = 0.0005
 MAX_SKIP = 3600.0
 
 
-# -- masters -----------------------------------------------------------------------------------------------------------
+# -- servers -----------------------------------------------------------------------------------------------------------
 
 
-class MemoryMaster(InMemory):
-    """One master of :class:`MemoryMasters`, with those methods of a redis-py client that locks need."""
+class MemoryServer(InMemory):
+    """One server of :class:`MemoryServers`, with those methods of a redis-py client that locks need."""
 
     _world: "_World"
 
     def __init__(self, name: str, world: Any) -> None:
         super().__init__(name, world)
         self._values: dict[bytes, tuple[bytes, float]] = {}  # and when they expire
-        self._fences: dict[Encodable, int] = {}
+        self._fences: dict[bytes, int] = {}
         self._failure: RedisError | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
 
     def fail(self, error: RedisError | None = None) -> None:
-        """Have every command fail from now on. The master keeps its data.
+        """Have every command fail from now on. The server keeps its data.
 
         Args:
             error: what the commands raise, for example ``redis.TimeoutError()``; by default, the connection is refused.
@@ -91,7 +89,7 @@ class MemoryMaster(InMemory):
             ``True``, or ``None`` if it was not set.
 
         Raises:
-            RedisError: the master fails, or ``px`` is not positive.
+            RedisError: the server fails, or ``px`` is not positive.
         """
         with self._world.mutex:
             found = self._find(name)
@@ -106,7 +104,7 @@ class MemoryMaster(InMemory):
         """Return the value of a key, or ``None`` if there is none.
 
         Raises:
-            RedisError: the master fails.
+            RedisError: the server fails.
         """
         with self._world.mutex:
             found = self._find(name)
@@ -116,7 +114,7 @@ class MemoryMaster(InMemory):
         """Return the milliseconds until a key expires; -1: it never does; -2: there is no such key.
 
         Raises:
-            RedisError: the master fails.
+            RedisError: the server fails.
         """
         with self._world.mutex:
             found = self._find(name)
@@ -128,27 +126,25 @@ class MemoryMaster(InMemory):
         """Delete keys, and return how many there were.
 
         Raises:
-            RedisError: the master fails.
+            RedisError: the server fails.
         """
         with self._world.mutex:
             found = [encode("name", name) for name in names if self._find(name)]
             return sum(self._values.pop(name, None) is not None for name in found)
 
     def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any:
-        """Do what a script of this package does: release or extend a lock, or take it with a fencing token.
+        """Do what a script of this package does: release or extend a lock.
 
         Returns:
             What the script returns.
 
         Raises:
-            RedisError: the master fails.
+            RedisError: the server fails.
             NotImplementedError: it is another script.
         """
-        if script in FENCING_SCRIPTS:
-            return self._fence(*keys_and_args[:-1])
         words = script.split()  # a copy of a script may be indented in another way
         if words not in (_RELEASE, _EXTEND, _SHORTEN):
-            raise NotImplementedError(f"masters in memory run only the scripts of redlock, not {script!r:.200}")
+            raise NotImplementedError(f"servers in memory run only the scripts of redlock, not {script!r:.200}")
         (name,), (key, *ttl) = keys_and_args[:numkeys], keys_and_args[numkeys:]
         with self._world.mutex:
             found = self._find(name)
@@ -163,9 +159,10 @@ class MemoryMaster(InMemory):
                 self._put(name, found[0], int(ttl[0]))
             return found[0]
 
-    def _fence(self, name: Encodable, fence: Encodable, key: Encodable, *ttl_and_token: int) -> list[object]:
+    def _fence(self, name: Encodable, key: Encodable, *ttl_and_token: int) -> list[object]:
         """Take the lock if there is a ttl, and accept the token if it is the greatest: see ``docs/fencing.md``."""
         *ttl, token = ttl_and_token
+        fence = encode("name", name)
         with self._world.mutex:
             is_ours = bool(ttl and self.set(name, key, px=ttl[0], nx=True)) or self.get(name) == encode("key", key)
             if is_accepted := is_ours and token > self._fences.get(fence, 0):
@@ -182,14 +179,14 @@ class MemoryMaster(InMemory):
         self._values[encode("name", name)] = value, math.inf if px is None else self._world.now() + px / 1000
 
 
-class MemoryMasters(list[MemoryMaster]):
-    """Masters in memory: a connection list for :class:`redlock.Redlock` and :class:`redlock.AsyncRedlock`.
+class MemoryServers(list[MemoryServer]):
+    """Servers in memory: a connection list for :class:`redlock.Redlock` and :class:`redlock.AsyncRedlock`.
 
-    All managers of the same list share its locks, so a second manager can act as another process. The masters' clock
+    All managers of the same list share its locks, so a second manager can act as another process. The servers' clock
     runs as usual, and :meth:`advance` moves it forward.
 
     Args:
-        count: how many masters.
+        count: how many servers.
         skip_waits: see the attribute.
 
     Attributes:
@@ -203,13 +200,27 @@ class MemoryMasters(list[MemoryMaster]):
     def __init__(self, count: int = 3, *, skip_waits: bool = False) -> None:
         self.skip_waits = skip_waits
         self._world = _World(self)
-        super().__init__(MemoryMaster(f"memory-{number}", self._world) for number in range(1, count + 1))
+        super().__init__(MemoryServer(f"memory-{number}", self._world) for number in range(1, count + 1))
+
+    @staticmethod
+    def shared() -> "MemoryServers":
+        """Return the three servers that ``memory://`` stands for in this process."""
+        return _SHARED
+
+    def reset(self) -> None:
+        """Forget all locks, end all failures, and stop skipping waits. Leases that are renewed are lost."""
+        with self._world.mutex:
+            for server in self:
+                server._values.clear()
+                server.recover()
+        self.skip_waits = False
+        self.advance(0)
 
     def advance(self, seconds: Seconds) -> None:
-        """Let time pass for the locks on these masters, without waiting.
+        """Let time pass for the locks on these servers, without waiting.
 
         Locks expire, and so do leases: :attr:`Lease.remaining`, :meth:`Lease.ensure` and :attr:`Lease.lost` take the
-        time into account. A lease with ``auto_extend`` is extended meanwhile, if a majority of the masters answers and
+        time into account. A lease that is renewed stays held, if a majority of the servers answers and
         still has it. Otherwise it is lost, and ``on_lost`` is called. Timeouts and ``max_hold`` do not see this time.
 
         Raises:
@@ -217,18 +228,18 @@ class MemoryMasters(list[MemoryMaster]):
         """
         self._world.advance(seconds)
 
-    def lose(self, resource: Encodable) -> None:
-        """Have all masters forget a lock, as if it had expired while its holder was suspended.
+    def lose(self, name: Encodable) -> None:
+        """Have all servers forget a lock, as if it had expired while its holder was suspended.
 
-        A lease with ``auto_extend`` is lost at once. Another one learns this when it is extended or released.
+        A lease that is renewed is lost at once. One with ``renew=False`` learns this when it is extended or released.
 
         Args:
-            resource: its name, without the prefixes of managers.
+            name: its name, without the prefixes of managers.
         """
-        name = encode("resource", resource)
+        key = encode("name", name)
         with self._world.mutex:
-            for master, prefix in itertools.product(self, self._world.prefixes):
-                master._values.pop(prefix + name, None)
+            for server, prefix in itertools.product(self, self._world.prefixes):
+                server._values.pop(prefix + key, None)
         self.advance(0)
 
 
@@ -236,32 +247,32 @@ class MemoryMasters(list[MemoryMaster]):
 
 
 class _World:
-    """The clock of the masters of one list, and the managers that use them.
+    """The clock of the servers of one list, and the managers that use them.
 
     Attributes:
-        mutex: held while a master carries out a command.
+        mutex: held while a server carries out a command.
         prefixes: those that managers have put before names.
     """
 
-    def __init__(self, masters: MemoryMasters) -> None:
-        self._masters = masters
+    def __init__(self, servers: MemoryServers) -> None:
+        self._servers = servers
         self._moved = 0.0  # seconds
         self._managers: WeakSet[Counters] = WeakSet()
         self.prefixes = {b""}
         self.mutex = threading.RLock()
 
     def now(self) -> float:
-        """Return the masters' time in seconds."""
+        """Return the servers' time in seconds."""
         return now() + self._moved
 
     def join(self, manager: Any) -> None:
-        """Have the leases of a manager take part in :meth:`advance`, and its names in :meth:`MemoryMasters.lose`."""
+        """Have the leases of a manager take part in :meth:`advance`, and its names in :meth:`MemoryServers.lose`."""
         with self.mutex:
             self._managers.add(manager._counters)
             self.prefixes.add(encode("prefix", manager.prefix))
 
     def advance(self, duration: Seconds) -> None:
-        """:meth:`MemoryMasters.advance`."""
+        """:meth:`MemoryServers.advance`."""
         duration = seconds("seconds", duration)
         with self.mutex:
             leases = [lease for manager in self._managers for lease in Registry.current().held(manager)]
@@ -275,21 +286,22 @@ class _World:
 
     def _is_extended(self, lease: Any, duration: float) -> bool:
         """Renew a lease now. If that succeeds, so would the later renewals: its keys do not age in ``duration``."""
-        if not lease._state.is_renewed:
+        if not lease._options.renew:
             return False
         with contextlib.suppress(LockLost):
             renewal = lease._extension()
-            clients = dict(enumerate(lease._masters.servers))
-            if not Delegate(lease._manager, renewal, clients, {}).run(lease._masters.engine).reason:
-                for master, name in itertools.product(clients.values(), renewal.names):
-                    if not master._failure and master.get(name) == lease.key:
-                        master._values[name] = lease.key, master._values[name][1] + duration
+            servers = lease._route.servers
+            Delegate(lease._route, renewal, servers.delegated_clients()).run()
+            if not servers.engine.outcome(renewal).reason:
+                for server, name in itertools.product(servers.clients, renewal.names):
+                    if not server._failure and server.get(name) == lease.key:
+                        server._values[name] = lease.key, server._values[name][1] + duration
                 return True
         return False
 
     def skip(self, least: float, most: float) -> float:
         """Move the clock instead of a pause of ``least`` to ``most`` seconds, if that is wanted. Return how far."""
-        if not self._masters.skip_waits:
+        if not self._servers.skip_waits:
             return 0.0
         skipped = max(least, min(most, self._next_expiry()))
         self.advance(skipped)
@@ -297,7 +309,10 @@ class _World:
         return skipped
 
     def _next_expiry(self) -> float:
-        """Return in how many seconds a key expires on any master, or after which to try again if none does."""
+        """Return in how many seconds a key expires on any server, or after which to try again if none does."""
         with self.mutex:
-            ends = [end - self.now() for master in self._masters for _, end in master._values.values()]
+            ends = [end - self.now() for server in self._servers for _, end in server._values.values()]
         return min((end + 0.001 for end in ends if 0 < end < MAX_SKIP), default=MAX_SKIP)
+
+
+_SHARED = MemoryServers(3)

@@ -1,6 +1,7 @@
 //! Takes a lock: one round, or several until one succeeds.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use crate::engine::round::round;
 use crate::engine::waiting::Waiting;
 use crate::engine::{Masters, queue};
 use crate::error::Error;
+use crate::master::Master;
 use crate::quorum;
 use crate::wire::script::Grant;
 
@@ -198,8 +200,18 @@ impl Call {
                 self.is_reconnected = true;
                 continue;
             }
-            if cancel.is_terminated() || lacks_fencing_quorum(&votes, request.quorum) {
+            // `lock()` keeps redlock-py's timing even then, since programs call it in loops without a pause.
+            let is_hopeless = is_denied(&votes, request.quorum) && !request.full_pauses;
+            if cancel.is_terminated() || is_hopeless || lacks_fencing_quorum(&votes, request.quorum) {
                 return Some(Err(votes));
+            }
+            if request.tries > 1 {
+                // A round may also run out of time because its TTL is short, or because the caller was busy.
+                let blame = |(master, vote): (&Arc<Master>, &Vote)| match vote {
+                    Err(Error::Timeout) => Err(master.failure().unwrap_or(Error::NotAwaited)),
+                    vote => vote.clone(),
+                };
+                masters.warn_of_outage(request, &masters.iter().zip(&votes).map(blame).collect::<Vec<_>>());
             }
             self.votes = Some(votes);
             return None;
@@ -213,6 +225,12 @@ fn was_stale(votes: &[Vote], request: &Request) -> bool {
     let may_grant =
         votes.iter().filter(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::StaleConnection))).count();
     request.key.is_none() && votes.contains(&Err(Error::StaleConnection)) && may_grant >= request.quorum
+}
+
+/// Whether so many masters deny this client access that no quorum is left. Another try would not change that.
+fn is_denied(votes: &[Vote], quorum: usize) -> bool {
+    let denied = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_denial)).count();
+    !quorum::is_possible(votes.len(), denied, quorum)
 }
 
 /// Whether too few masters run scripts for a fencing token. Another try would not change that.

@@ -51,6 +51,21 @@ pub(super) async fn ask_holder(connection: Connection, resource: &[u8]) -> Resul
     Ok(script::read(connection.call(&script::get(resource), None).await?, script::holder))
 }
 
+/// Whether a master has all resources of a lock.
+pub(super) async fn has(master: &Master, lock_state: &LockState) -> Result<bool, Error> {
+    let has_one = |resource| async move {
+        let exchange = |connection| async move { Ok(tolerate_error(ask_holder(connection, resource).await?)) };
+        let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply?;
+        match holder.map_err(Error::from) {
+            Ok(holder) => Ok(holder.as_ref() == Some(&lock_state.key)),
+            Err(error) if error.is_transient() => Err(error),
+            // A user that may only take and release locks cannot ask. So nothing speaks against the lock.
+            Err(_) => Ok(true),
+        }
+    };
+    Ok(for_all_resources(&lock_state.resources, has_one).await?.iter().all(|&has_it| has_it))
+}
+
 /// The vote of a master, and its reply to the token if one was proposed.
 pub(super) type FencedGrant = (Grant, Option<fence::Reply>);
 
@@ -135,16 +150,29 @@ pub(super) async fn release_unawaited(
         for_all_resources(&lock_state.resources, |resource| release_resource(resource, &master, &lock_state, index))
             .await;
     master.log_answer("release", &lock_state, answers.as_ref().map(|_| format_args!("done")));
-    let result = answers.map(|all| _ = record_releases(&lock_state, index, &all));
-    lock_state.apply_at(index, MasterEvent::ReleaseEnded);
-    result
+    answers.map(|all| _ = record_releases(&lock_state, index, &all))
+}
+
+/// Runs `send`, which releases one resource, and records whether its effect is known. It is not known without an
+/// answer, or after the error of a proxy that has given up on its server.
+pub(super) async fn track_delete(
+    lock_state: &LockState,
+    index: usize,
+    send: impl Future<Output = Result<Reply<Release>, Error>>,
+) -> Result<Reply<Release>, Error> {
+    lock_state.apply_at(index, MasterEvent::DeleteSent);
+    let reply = send.await;
+    let is_answered = match &reply {
+        Ok(Ok(answer)) => *answer == Release::Absent || lock_state.apply_at(index, MasterEvent::Deleted),
+        Ok(Err(refusal)) => !Error::from(refusal.clone()).is_from_proxy(),
+        Err(error) => *error == Error::NotSent,
+    };
+    lock_state.apply_at(index, if is_answered { MasterEvent::DeleteAnswered } else { MasterEvent::DeleteUnanswered });
+    reply
 }
 
 /// Records what a master has answered to the release of each resource, and returns its answer for all of them.
 pub(super) fn record_releases(lock_state: &LockState, index: usize, answers: &[Release]) -> Release {
-    for _ in answers.iter().filter(|&&answer| answer == Release::Released) {
-        lock_state.apply_at(index, MasterEvent::Deleted);
-    }
     lock_state.apply_at(index, MasterEvent::Released);
     if answers.contains(&Release::Absent) { Release::Absent } else { Release::Released }
 }
@@ -159,7 +187,8 @@ async fn release_resource(
         connection.record_release(lock_state);
         lock_state.apply_at(index, MasterEvent::ReleaseSent);
         let release = lock_state.release_command(connection.capabilities().compare_command, resource);
-        async move { Ok(script::read(connection.call(&release, None).await?, script::release)) }
+        let send = async move { Ok(script::read(connection.call(&release, None).await?, script::release)) };
+        track_delete(lock_state, index, send)
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
 }

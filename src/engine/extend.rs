@@ -1,8 +1,8 @@
 //! Extends a lock: it never shortens a TTL, and never creates a key that is gone.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,7 +19,7 @@ use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
-use crate::runtime::Handle;
+use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::wire::script::{self, Extension};
 
@@ -72,7 +72,7 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     let deadline = request.valid_until.map_or(timeout_at, |until| until.min(timeout_at));
     let lock_state = masters.known(&request.lock_state);
     let _in_flight = masters.repair_queue.in_flight(&lock_state, start);
-    debug!("extend {lock_state}: round begins, ttl {} ms, quorum {}", request.ttl_ms, request.quorum);
+    debug!("extend {lock_state}: round begins, ttl {} ms, majority {}", request.ttl_ms, request.quorum);
 
     let is_extended = |answer: &Extension| *answer == Extension::Extended;
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
@@ -206,23 +206,27 @@ struct ExtendAttempt {
     fixed_ttl_ms: Option<u64>,
     handle: Handle,
     deadline: Instant,
-    /// Whether the lock was released before this began. Then the masters are still asked, and their answers show it.
-    was_released: bool,
+    /// How many releases had begun before this. Only a later one stops it: the answers show an earlier one.
+    releases: usize,
     has_failed: AtomicBool,
+    quorum: usize,
+    /// The masters that have extended the lock so far, and those that have failed to answer.
+    checked: Mutex<(Vec<usize>, Vec<usize>)>,
 }
 
 impl ExtendAttempt {
     fn new(masters: &Masters, lock_state: &Arc<LockState>, request: &ExtendRequest, deadline: Instant) -> Self {
-        let ExtendRequest { ttl_ms, fixed_ttl_ms, .. } = *request;
-        let (handle, was_released) = (masters.handle().clone(), lock_state.status().is_releasing());
+        let ExtendRequest { ttl_ms, fixed_ttl_ms, quorum, .. } = *request;
         Self {
             lock_state: Arc::clone(lock_state),
             ttl_ms,
             fixed_ttl_ms,
-            handle,
+            handle: masters.handle().clone(),
             deadline,
-            was_released,
+            releases: lock_state.status().releases,
             has_failed: AtomicBool::new(false),
+            quorum,
+            checked: Mutex::default(),
         }
     }
 
@@ -230,7 +234,7 @@ impl ExtendAttempt {
     fn is_still_needed(&self) -> bool {
         self.handle.now() < self.deadline
             && !self.has_failed.load(Ordering::Relaxed)
-            && (self.was_released || !self.lock_state.status().is_releasing())
+            && self.lock_state.status().releases == self.releases
     }
 
     /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer.
@@ -246,10 +250,19 @@ impl ExtendAttempt {
         master.log_answer("extend", &self.lock_state, answer.as_ref());
         if answer != Ok(Extension::Extended) {
             self.lock_state.apply_at(index, MasterEvent::Unconfirmed);
-            return answer;
+        } else if !self.lock_state.apply_at(index, MasterEvent::Extended) {
+            return Err(Error::Withdrawn); // a release is on its way to this master, so it will lose the lock
         }
-        // If a release is on its way to this master, it will lose the lock.
-        if self.lock_state.apply_at(index, MasterEvent::Extended) { answer } else { Err(Error::Withdrawn) }
+        let (having, silent) = &mut *lock(&self.checked);
+        match answer {
+            Ok(Extension::Extended) => having.push(index),
+            Ok(Extension::Absent | Extension::Taken) => {}
+            Err(_) => silent.push(index),
+        }
+        if having.len() >= self.quorum {
+            self.lock_state.record_check(having, silent, self.quorum, self.handle.now());
+        }
+        answer
     }
 
     async fn ask_for(&self, resource: &[u8], master: &Master) -> Answer {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::clock::Instant;
 use crate::engine::contention::{ContentionTracker, WaiterGuard};
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::RepairQueue;
-use crate::engine::request::{Cancel, Request};
+use crate::engine::request::{Cancel, Request, Vote};
 use crate::error::Error;
 use crate::key::{self, Key};
 use crate::master::delegate::Delegate;
@@ -231,6 +232,23 @@ impl Masters {
         self.iter().zip(replies).map(explained).collect()
     }
 
+    /// Logs that a call goes on waiting, if too many of these `votes` are failures for a quorum. Each call does so once
+    /// for each outage.
+    pub(super) fn warn_of_outage(&self, request: &Request, votes: &[Vote]) {
+        let failed = self.iter().zip(votes).filter_map(|(master, vote)| Some((master, vote.as_ref().err()?)));
+        let failed: Vec<_> = failed.filter(|(_, error)| error.is_failure()).collect();
+        if votes.contains(&Ok(Grant::Refused)) && quorum::is_possible(self.len(), failed.len(), request.quorum) {
+            request.progress.has_warned.store(false, Ordering::Relaxed);
+        } else if let Some((first, _)) = failed.first()
+            && !quorum::is_possible(self.len(), failed.len(), request.quorum)
+            && !request.progress.has_warned.swap(true, Ordering::Relaxed)
+        {
+            let causes: Vec<_> = failed.iter().map(|(master, error)| master.health().describe(error)).collect();
+            let name: String = String::from_utf8_lossy(least_of(&request.resources)).chars().take(200).collect();
+            first.health().warn(format!("{}; still waiting for lock '{}'", causes.join("; "), name.escape_debug()));
+        }
+    }
+
     /// The master that all contenders for these resources ask first, in all processes. If that master is suspect, it is
     /// the next one. Returns `None` if too few masters are healthy: then a round cannot wait for one master before it
     /// asks the others.
@@ -242,6 +260,11 @@ impl Masters {
         let first = usize::try_from(hash % self.len().max(1) as u64).unwrap_or_default();
         let mut in_turn = (0..self.len()).map(|step| (first + step) % self.len());
         in_turn.find(|&index| self[index].is_healthy()).filter(|_| !self.needs_suspects(quorum))
+    }
+
+    /// Has the sessions that no caller uses read the answers that have arrived.
+    pub fn drain_idle_sessions(&self) {
+        self.repair_queue.drain(self.handle.now());
     }
 
     /// Tells these masters from those of other pools.

@@ -6,21 +6,22 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::select;
+use futures_util::{StreamExt, TryFutureExt};
+use redis::Value;
 
 use crate::engine::Masters;
-use crate::engine::exchange::{compare_and, for_all_resources, record_releases, release_unawaited};
+use crate::engine::exchange::{compare_and, for_all_resources, has, record_releases, release_unawaited, track_delete};
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::error::Error;
 use crate::lease::Reason;
-use crate::master::connection::Connection;
+use crate::master::connection::{Connection, IDLE_THRESHOLD};
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{LockEvent, LockState};
-use crate::wire::script::{self, CompareAndDelete, Release};
+use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, MasterState};
+use crate::wire::script::{self, CompareAndDelete, Release, Reply};
 
 /// What one master answered to a release.
 pub type Answer = Result<Release, Error>;
@@ -47,6 +48,9 @@ const NEAR_FACTOR: u32 = 8;
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How long a release waits at most for the read before it. That is enough to replace a dead connection.
+const READ_TIMEOUT: Duration = Duration::from_millis(150);
+
 /// Releases `lock_state` on every master. Returns when a quorum has confirmed it.
 ///
 /// The other masters have half as long again for their answers. After that, this does not wait for them, since the
@@ -58,40 +62,63 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 /// This never fails: the answers show what each master said, or that it did not answer. Source: "Releasing the lock" in
 /// the Redis documentation.
 pub async fn release(masters: &Masters, lock_state: &Arc<LockState>) -> Vec<Answer> {
-    release_until(masters, lock_state, |_| true).await
+    release_until(masters, lock_state, || true).await
 }
 
 /// Does [`release`], and also waits until the answers decide [`was_held`]: the first quorum of them may disagree.
 pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Vec<Answer> {
-    let is_decided = move |answers: &[Answer]| {
-        answers.iter().filter(|answer| **answer == Ok(Release::Released)).count() >= quorum
-            || !was_held(answers, quorum)
-    };
     let lock_state = &to_release(masters, lock_state);
-    let own = release_until(masters, lock_state, is_decided).await;
+    verify_idle_masters(masters, lock_state, quorum).await;
+    let states = || (0..masters.len()).map(|index| lock_state.at(index));
+    let is_decided = || {
+        let kept = states().filter(|at| at.is_witness && at.deleted >= lock_state.resources.len());
+        let may_vote = || lock_state.is_in_grace(masters.handle().now()) && states().any(|at| at.unanswered > 0);
+        kept.count() >= quorum || !(was_held(lock_state, masters.len(), quorum) || may_vote())
+    };
+    let answers = release_until(masters, lock_state, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
-    let merged = |waits: bool| -> Vec<Answer> {
-        let merge = |(index, own): (usize, &Answer)| match (lock_state.at(index), own) {
-            (at, _) if at.deleted >= lock_state.resources.len() => Ok(Release::Released),
-            (at, Ok(Release::Absent)) if waits && at.is_release_pending => Err(Error::NotAwaited),
-            (at, _) if at.is_released() => Ok(Release::Absent),
-            _ => own.clone(),
-        };
-        own.iter().enumerate().map(merge).collect()
+    let is_open = |(at, own): (MasterState, &Answer)| match own {
+        Err(Error::NotAwaited) => !at.is_released() || at.open_releases > 0,
+        own => *own == Ok(Release::Absent) && at.open_releases > 0,
     };
-    let is_known = || {
-        let answers = merged(true);
-        is_decided(&answers) || !answers.contains(&Err(Error::NotAwaited))
-    };
+    let is_known = || is_decided() || !states().zip(&answers).any(is_open);
     wait_for_others(lock_state, masters.handle(), quorum::DEFAULT_TIMEOUT, is_known).await;
-    merged(false)
+    let merge = |(at, own): (MasterState, &Answer)| match at {
+        _ if at.deleted >= lock_state.resources.len() => Ok(Release::Released),
+        _ if at.is_released() => Ok(Release::Absent),
+        _ => own.clone(),
+    };
+    states().zip(&answers).map(merge).collect()
 }
 
-async fn release_until(
-    masters: &Masters,
-    lock_state: &Arc<LockState>,
-    is_decided: impl Fn(&[Answer]) -> bool,
-) -> Vec<Answer> {
+/// Reads the lock before its release, if a connection may be dead. A release that had to be repeated shows no loss,
+/// since the first one may have deleted the key. A read can be repeated, and leaves a working connection.
+async fn verify_idle_masters(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) {
+    let witnesses = || masters.iter().enumerate().filter(|&(index, _)| lock_state.at(index).is_witness);
+    let is_idle = |master: &Master| lock_state.resources.iter().any(|resource| master.may_be_forgotten(resource));
+    // After a short block, the read would add a round trip to each hand-over.
+    let is_old = masters.handle().now().since(lock_state.status().confirmed_at) > IDLE_THRESHOLD;
+    if !is_old || !witnesses().any(|(_, master)| is_idle(master)) {
+        return;
+    }
+    let awaited = (0..masters.len()).map(|index| lock_state.at(index).is_witness).collect();
+    let mut fanout = Fanout::new(quorum, awaited, |&has_it| has_it);
+    for (index, master) in witnesses() {
+        let (master, lock_state) = (Arc::clone(master), Arc::clone(lock_state));
+        fanout.ask(index, async move {
+            let has_it = has(&master, &lock_state).await?;
+            let at = lock_state.at(index);
+            if !has_it && at.deleted + at.open_releases == 0 && !at.is_release_in_doubt {
+                lock_state.apply_at(index, MasterEvent::Missing);
+            }
+            Ok(has_it)
+        });
+    }
+    select(pin!(fanout.decide()), masters.handle().sleep(READ_TIMEOUT)).await;
+    masters.handle().spawn(fanout.rest.for_each(|_| std::future::ready(())));
+}
+
+async fn release_until(masters: &Masters, lock_state: &Arc<LockState>, is_decided: impl Fn() -> bool) -> Vec<Answer> {
     let lock_state = &to_release(masters, lock_state);
     lock_state.apply(LockEvent::ReleaseBegun);
     let quorum = quorum::majority(masters.len());
@@ -160,11 +187,10 @@ pub fn failure_reason(answers: &[Answer], quorum: usize) -> Option<Reason> {
     }
 }
 
-/// Whether a quorum may still have had the lock when it was released. A master that got no release never had it.
+/// Whether a quorum of the `masters` may have had the lock from its grant until its release.
 #[must_use]
-pub fn was_held(answers: &[Answer], quorum: usize) -> bool {
-    let absent = answers.iter().filter(|answer| matches!(answer, Ok(Release::Absent) | Err(Error::NotSent))).count();
-    quorum::is_possible(answers.len(), absent, quorum)
+pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
+    (0..masters).filter(|&index| lock_state.at(index).may_have_kept(lock_state.resources.len())).count() >= quorum
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`
@@ -189,10 +215,10 @@ pub(super) fn enqueue_releases(
 
 /// The masters at which the release may not have arrived, or was not carried out yet.
 pub(super) fn unconfirmed(answers: &[Answer]) -> impl Iterator<Item = usize> {
-    use Error::{Closed, Connect, NotAwaited, Setup, StaleConnection, Timeout};
+    use Error::{Closed, Connect, Denied, NotAwaited, Setup, StaleConnection, Timeout};
     (0..answers.len()).filter(|&index| match &answers[index] {
         Ok(_) => false,
-        Err(NotAwaited | Timeout | Closed | StaleConnection | Connect(_) | Setup(_)) => true,
+        Err(NotAwaited | Timeout | Closed | StaleConnection | Connect(_) | Setup(_) | Denied(_)) => true,
         Err(error) => error.is_transient(),
     })
 }
@@ -205,7 +231,7 @@ pub(super) async fn release_where(
     masters: &Masters,
     lock_state: &Arc<LockState>,
     stall_timeout: Duration,
-    is_decided: impl Fn(&[Answer]) -> bool,
+    is_decided: impl Fn() -> bool,
     release_mode: impl Fn(usize, &Master) -> ReleaseMode,
 ) -> Vec<Answer> {
     let (quorum, handle) = (quorum::majority(masters.len()), masters.handle());
@@ -246,7 +272,7 @@ pub(super) async fn release_where(
         with_other_sessions(lock_state, handle, fanout.take_until(is_confirmed)).await;
     }
     if fanout.answers.contains(&Ok(Release::Absent)) {
-        fanout.take_until(|fanout| elsewhere.is_empty() && is_decided(&fanout.answers)).await;
+        fanout.take_until(|_| elsewhere.is_empty() && is_decided()).await;
     }
     if !fanout.rest.is_empty() {
         // Masters that are as near as the quorum answer in half the time again. The caller does not wait for one that
@@ -300,7 +326,7 @@ async fn release_at(
     handle: Handle,
     unsent: Arc<Unsent>,
 ) -> Answer {
-    let ask_for = |resource| ask_for(resource, &master, &lock_state, || unsent.record_sent(index));
+    let ask_for = |resource| ask_for(resource, &master, &lock_state, index, || unsent.record_sent(index));
     let answers = for_all_resources(&lock_state.resources, ask_for).await;
     let answer = answers.map(|all| record_releases(&lock_state, index, &all));
     master.log_answer("release", &lock_state, answer.as_ref());
@@ -315,6 +341,7 @@ async fn ask_for(
     resource: &[u8],
     master: &Master,
     lock_state: &LockState,
+    index: usize,
     record_sent: impl Fn() + Copy + Send + Sync,
 ) -> Answer {
     let exchange = |connection: Connection| async move {
@@ -342,8 +369,9 @@ async fn ask_for(
         }
         reply
     };
-    let answer = master.call(Purpose::Release, resource, exchange, || !lock_state.status().is_superseded).await?;
-    script::release(answer.reply?)
+    let read = |reply: Reply<Value>| reply.and_then(|value| script::read(value, script::release));
+    let exchange = |connection| track_delete(lock_state, index, exchange(connection).map_ok(read));
+    Ok(master.call(Purpose::Release, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
 }
 
 #[cfg(test)]
@@ -354,14 +382,36 @@ mod tests {
     #[test]
     fn a_release_needs_a_quorum_and_a_master_that_had_the_lock() {
         let silent = || Err(Error::Timeout);
-        for (answers, reason, may_be_held) in [
-            (vec![Ok(Released), Ok(Released), Ok(Released)], None, true),
-            (vec![Ok(Released), Ok(Absent), silent()], None, true),
-            (vec![Ok(Released), Ok(Absent), Ok(Absent)], None, false),
-            (vec![Ok(Absent), Ok(Absent), silent()], Some(Reason::Expired), false),
-            (vec![Ok(Released), silent(), silent()], Some(Reason::Unavailable), true),
+        for (answers, reason) in [
+            (vec![Ok(Released), Ok(Released), Ok(Released)], None),
+            (vec![Ok(Released), Ok(Absent), silent()], None),
+            (vec![Ok(Released), Ok(Absent), Ok(Absent)], None),
+            (vec![Ok(Absent), Ok(Absent), silent()], Some(Reason::Expired)),
+            (vec![Ok(Released), silent(), silent()], Some(Reason::Unavailable)),
         ] {
-            assert_eq!((failure_reason(&answers, 2), was_held(&answers, 2)), (reason, may_be_held), "{answers:?}");
+            assert_eq!(failure_reason(&answers, 2), reason, "{answers:?}");
+        }
+    }
+
+    #[test]
+    fn only_witnesses_whose_release_may_have_found_the_lock_show_that_it_was_held() {
+        use MasterEvent::{DeleteAnswered, DeleteSent, DeleteUnanswered, Deleted, Missing, Witnessed};
+        let found = &[Witnessed, DeleteSent, Deleted, DeleteAnswered, MasterEvent::Released][..];
+        let absent = &[Witnessed, DeleteSent, DeleteAnswered, MasterEvent::Released][..];
+        let silent = &[Witnessed, DeleteSent][..];
+        let repeated =
+            &[Witnessed, DeleteSent, DeleteUnanswered, DeleteSent, DeleteAnswered, MasterEvent::Released][..];
+        let late = &found[1..];
+        let backfilled = &[Witnessed, Missing, DeleteSent, Deleted, DeleteAnswered, MasterEvent::Released][..];
+        for (third, is_held) in
+            [(found, true), (silent, true), (repeated, true), (absent, false), (late, false), (backfilled, false)]
+        {
+            let lock_state = LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default());
+            lock_state.apply(LockEvent::ReleaseBegun);
+            for (master, events) in [found, absent, third].into_iter().enumerate() {
+                assert!(events.iter().all(|&event| lock_state.apply_at(master, event)));
+            }
+            assert_eq!(was_held(&lock_state, 3, 2), is_held, "{third:?}");
         }
     }
 

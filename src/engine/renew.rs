@@ -17,10 +17,10 @@ use futures_util::task::AtomicWaker;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::extend;
-use crate::engine::release::{self, release_and_verify};
+use crate::engine::release::{self, release_and_verify, was_held};
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{LockEvent, LockState};
+use crate::wire::lock_state::{LockEvent, LockState, MasterState};
 
 /// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
 pub trait Listener: Send + Sync {
@@ -30,8 +30,14 @@ pub trait Listener: Send + Sync {
     /// The lease is lost. The holder must be told.
     fn lost(&self, reason: Reason);
 
+    /// The masters have answered the release, and the lease was held until then.
+    fn released(&self) {}
+
     /// The lease is due for [`SharedLease::extend`], which needs a delegate.
     fn renew(&self, ttl: Ttl);
+
+    /// The lease was let go, and is due for [`SharedLease::release`], which needs a delegate.
+    fn release(&self) {}
 
     /// There is something to log about the masters.
     fn on_log_event(&self);
@@ -94,16 +100,20 @@ impl SharedLease {
     /// Reads or changes the state in one step. If that makes the lease lost, the listener is told.
     pub fn with<T>(&self, work: impl FnOnce(&mut Lease) -> T) -> T {
         let mut state = lock(&self.state);
-        let (was_over, was_lost) = (state.has_ended(), state.loss().is_some());
+        let (was_lost, was_answered) = (state.loss().is_some(), state.has_release_ended());
+        let end_before = (state.has_ended(), state.is_released());
         let result = work(&mut state);
-        let (has_ended, loss) = (state.has_ended(), state.loss());
+        let (loss, is_answered) = (state.loss(), state.has_release_ended());
+        let has_just_ended = (state.has_ended(), state.is_released()) != end_before;
         drop(state);
-        if has_ended && !was_over {
+        if has_just_ended {
             self.lock_state.apply(LockEvent::ReleaseBegun);
             self.changed.notify();
         }
-        if let (Some(reason), false) = (loss, was_lost) {
-            self.listener.lost(reason);
+        match loss {
+            Some(reason) if !was_lost => self.listener.lost(reason),
+            None if is_answered && !was_answered => self.listener.released(),
+            _ => {}
         }
         result
     }
@@ -140,18 +150,41 @@ impl SharedLease {
         self.with(|state| state.next(now))
     }
 
+    /// Ends the lease here, without asking a master. Returns whether [`Self::release`] still has to follow.
+    pub fn begin_release(&self, now: Instant) -> bool {
+        if self.lock_state.status().is_over() {
+            self.lose(Reason::Expired); // unless the lease has ended, a release by key in this process has ended the lock
+        }
+        self.update_linger(now);
+        self.with(|state| state.begin_release(now))
+    }
+
     /// Releases the lease. Returns what each master answered, or `None` if they have answered an earlier release.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
-        if masters.known(&self.lock_state).status().is_over() {
-            self.lose(Reason::Expired); // what an earlier release by key has deleted must not count as held
-        }
-        if !self.with(|state| state.begin_release(masters.handle().now())) {
+        if !self.begin_release(masters.handle().now()) {
             return None;
         }
-        self.update_linger(masters.handle().now());
-        let answers = release_and_verify(masters, &self.lock_state, self.quorum).await;
-        self.with(|state| state.end_release(release::was_held(&answers, self.quorum)));
+        // What a release by key has deleted must not count as held.
+        let known = masters.known(&self.lock_state);
+        let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
+        known.apply(LockEvent::Linger(self.lock_state.status().linger_ms));
+        let answers = release_and_verify(masters, &known, self.quorum).await;
+        let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
+        self.with(|state| state.end_release(was_held));
         Some(answers)
+    }
+
+    /// Does [`Self::release`] for a holder that may not have done so, or has the listener do it with a delegate.
+    pub async fn ensure_release(&self, masters: &Masters) {
+        let is_sent = |at: MasterState| at.is_released() || at.open_releases > 0;
+        if (0..masters.len()).filter(|&index| is_sent(self.lock_state.at(index))).count() >= self.quorum {
+            return; // the holder only waits for the answers
+        }
+        if masters.iter().any(|master| master.is_delegated()) {
+            self.listener.release();
+        } else {
+            self.release(masters).await;
+        }
     }
 
     /// Asks the masters once to keep the lease for `ttl` at least, but not beyond `max_hold`.
@@ -181,8 +214,6 @@ impl SharedLease {
                 reason => Err(reason),
             },
         };
-        // A renewal must not undo a TTL that the holder has chosen meanwhile.
-        let ttl = if ttl == state.ttl() { self.with(|state| state.ttl()) } else { ttl };
         self.extension_ended(now, ttl, answers).map_err(|reason| match reason {
             Reason::Unavailable if needs_scripts => ExtendError::NeedsScripts(ttl),
             reason => ExtendError::Failed(reason),
@@ -256,7 +287,7 @@ async fn wait_for_loss(lease: &SharedLease, handle: &Handle) {
 async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
     log::debug!("renew {}: due", lease.lock_state);
     let handle = masters.handle();
-    if masters.is_empty() || masters.iter().any(|master| master.is_delegated()) {
+    if masters.iter().any(|master| master.is_delegated()) {
         lease.listener.renew(ttl);
         return wait(lease, handle, lease.with(|state| state.lost_at())).await;
     }
@@ -281,7 +312,7 @@ async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
 pub enum ExtendError {
     /// No quorum has extended it. Another try may succeed only after [`Reason::Unavailable`].
     Failed(Reason),
-    /// This is not its first TTL, and too many masters forbid scripts. The lease is still valid.
+    /// This is not its own TTL, and too many masters forbid scripts. The lease is still valid.
     NeedsScripts(Ttl),
 }
 
@@ -317,7 +348,7 @@ mod tests {
         let lock_state = Arc::new(LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()));
         let losses = Arc::<Losses>::default();
         let listener = Arc::clone(&losses) as Arc<dyn Listener>;
-        (SharedLease::new(lock_state, 2, Lease::new(START, TTL, TTL.expires_at(START)), listener), losses)
+        (SharedLease::new(lock_state, 2, Lease::new(TTL, TTL.expires_at(START)), listener), losses)
     }
 
     /// Whether the lease has changed since the last call.

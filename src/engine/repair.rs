@@ -12,7 +12,7 @@ use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use crate::engine::Masters;
-use crate::engine::exchange::{ask_holder, for_all_resources, release_unawaited, take, take_error, tolerate_error};
+use crate::engine::exchange::{for_all_resources, has, release_unawaited, take, take_error};
 use crate::engine::repair_queue::{InFlightGuard, READ_INTERVAL, Repair, RepairKind, WorkerGuard};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentLock};
@@ -144,6 +144,12 @@ async fn apply(masters: &Masters, mut repair: Repair, mut in_flight: InFlightGua
     if is_applied {
         in_flight.mark_applied(); // a later extension is a new repair
         watch_late_grant(masters, &repair, gate).await;
+    } else if let at = repair.lock_state.at(repair.master)
+        && at.has_lock()
+        && !at.is_witness
+        && !repair.lock_state.status().is_over()
+    {
+        is_still_held(masters, &repair).await; // this makes it a witness
     }
     if repair.lock_state.status().is_over() {
         // The release left this master to us, since our connection may have carried the lock there.
@@ -234,8 +240,12 @@ async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
 /// and only they know that.
 async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
     let (lock_state, others) = (&repair.lock_state, (0..masters.len()).filter(|&index| index != repair.master));
+    let had_it = lock_state.at(repair.master).has_lock();
     let answers =
         join_all(others.map(|index| has(&masters[index], lock_state).map(move |has_it| (index, has_it)))).await;
+    let having = answers.iter().filter(|(_, has_it)| *has_it == Ok(true)).map(|(index, _)| *index);
+    let having: Vec<_> = having.chain(had_it.then_some(repair.master)).collect();
+    lock_state.record_check(&having, &[], quorum::majority(masters.len()), masters.handle().now());
     is_held_by(lock_state, &answers)
 }
 
@@ -292,21 +302,6 @@ pub(super) async fn backfill_delegated(handle: Handle, master: Arc<Master>, repa
     }
 }
 
-/// Whether a master has all resources of a lock.
-async fn has(master: &Master, lock_state: &LockState) -> Result<bool, Error> {
-    let has_one = |resource| async move {
-        let exchange = |connection| async move { Ok(tolerate_error(ask_holder(connection, resource).await?)) };
-        let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply?;
-        match holder.map_err(Error::from) {
-            Ok(holder) => Ok(holder.as_ref() == Some(&lock_state.key)),
-            Err(error) if error.is_transient() => Err(error),
-            // A user that may only take and release locks cannot ask. So nothing speaks against the lock.
-            Err(_) => Ok(true),
-        }
-    };
-    Ok(for_all_resources(&lock_state.resources, has_one).await?.iter().all(|&has_it| has_it))
-}
-
 /// Gives one resource of a lock to a master. Returns whether the master has it now.
 async fn backfill(
     handle: &Handle,
@@ -322,7 +317,11 @@ async fn backfill(
     let exchange = |connection| take(connection, resource, sent_lock(), ttl_ms, token, still_needed);
     let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
     let (grant, _) = reply.map_err(|reply| take_error(reply, token))?;
-    Ok(grant == Grant::Granted || prolong(handle, master, repair, resource).await?)
+    let has_it = grant == Grant::Granted || prolong(handle, master, repair, resource).await?;
+    if has_it {
+        lock_state.record_arrival(repair.master, handle.now());
+    }
+    Ok(has_it)
 }
 
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:

@@ -1,7 +1,7 @@
 //! A request to take a lock, and its result.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use futures_util::future::Fuse;
@@ -85,6 +85,8 @@ pub struct Progress {
     pub rounds: AtomicU64,
     /// The call's place in the queue when it joined: 1 is the first. 0 if it did not join the queue.
     pub queue_position: AtomicU64,
+    /// Whether it has logged the present outage.
+    pub has_warned: AtomicBool,
 }
 
 /// What one master answered in a round.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::select;
+use futures_util::future::{pending, select};
 use log::debug;
 
 use crate::clock::Instant;
@@ -19,10 +19,13 @@ use crate::error::Error;
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
-use crate::runtime::{Sleep, lock};
+use crate::runtime::{Handle, Sleep, lock};
 use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::wire::script::Grant;
+
+/// How long a round waits for silent masters before it logs that. With the delay of the hosts, that is within a second.
+const SILENCE_WARNING: Duration = Duration::from_millis(700);
 
 /// Runs one round. It asks every master at once, and the lock is held as soon as a quorum has granted it in time.
 /// Otherwise it releases the key everywhere, and `Err` has the answer of each master.
@@ -40,9 +43,19 @@ pub(super) async fn round(
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
     let attempt = Arc::new(AcquireAttempt::new(masters, request, *highest_seen));
-    debug!("lock {}: round begins, ttl {} ms, quorum {}", attempt.lock_state, request.ttl_ms, request.quorum);
+    debug!("lock {}: round begins, ttl {} ms, majority {}", attempt.lock_state, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
-    select(pin!(round.collect_votes(first_master, start, timeout_at, stall_budget)), cancel).await;
+    let warn = async {
+        // While the caller's event loop is blocked, the masters are not to blame.
+        let (handle, absent) = (masters.handle(), masters.handle().unattended());
+        let due = || start.after(SILENCE_WARNING).after(handle.unattended().saturating_sub(absent));
+        while handle.now() < due() {
+            handle.sleep_until(due()).await;
+        }
+        masters.warn_of_outage(request, &attempt.votes_so_far(masters));
+        pending::<()>().await;
+    };
+    select(pin!(round.collect_votes(first_master, start, timeout_at, stall_budget)), select(cancel, pin!(warn))).await;
     *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
     let (verdict, votes, token) = round.close();
 
@@ -186,7 +199,8 @@ impl<'a> Round<'a> {
         }
         let late = Arc::clone(attempt);
         masters.read_remaining(&attempt.lock_state, fanout.rest, move |master, answer| {
-            let is_missing = !matches!(answer, Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)));
+            // A master that has granted the lock too late to be a witness needs only the check of a repair.
+            let is_missing = !matches!(answer, Err(Error::Unfenced(_))) && !late.lock_state.at(master).is_witness;
             let until = late.lock_state.status().until.filter(|_| is_missing)?;
             Some(late.repair(master, until, token))
         });
@@ -202,6 +216,7 @@ struct AcquireAttempt {
     drift: Duration,
     /// The token to propose, if one was asked for.
     proposal: Option<u64>,
+    handle: Handle,
     state: Mutex<AttemptState>,
 }
 
@@ -217,6 +232,7 @@ impl AcquireAttempt {
         let key = request.key.clone().unwrap_or_else(|| [&request.owner[..], &masters.fresh_key()].concat());
         let lock_state =
             LockState::new(request.resources.clone(), key, Arc::clone(&request.script)).in_pool(masters.pool());
+        lock_state.apply(LockEvent::Proven(masters.handle().now()));
         if request.key.is_some() {
             masters.repair_queue.supersede(&lock_state);
         }
@@ -225,6 +241,7 @@ impl AcquireAttempt {
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
             proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
+            handle: masters.handle().clone(),
             state: Mutex::new(AttemptState { is_decided: false, answered: vec![false; masters.len()] }),
         }
     }
@@ -244,6 +261,11 @@ impl AcquireAttempt {
         let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
         if is_granted && !self.lock_state.apply_at(index, MasterEvent::Granted) {
             return Err(Error::Withdrawn);
+        }
+        if is_granted && lock(&self.state).is_decided {
+            self.lock_state.record_arrival(index, self.handle.now());
+        } else if is_granted {
+            self.lock_state.apply_at(index, MasterEvent::Witnessed);
         }
         Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
     }
@@ -269,6 +291,16 @@ impl AcquireAttempt {
             answer @ (Grant::Refused, _) => Ok(answer),
             answer => replication.confirmed().await.map(|()| answer),
         }
+    }
+
+    /// For each master its last failure, or whether it keeps this attempt waiting.
+    fn votes_so_far(&self, masters: &Masters) -> Vec<Vote> {
+        let vote = |(index, master): (usize, &Arc<Master>)| {
+            let is_asked = !self.lock_state.at(index).is_untouched || master.is_connecting();
+            let is_silent = is_asked && !lock(&self.state).answered[index];
+            Err(master.failure().unwrap_or(if is_silent { Error::Timeout } else { Error::NotAwaited }))
+        };
+        masters.iter().enumerate().map(vote).collect()
     }
 
     /// Proposes another token to one master. Returns whether it accepts the token for all resources.
@@ -325,7 +357,7 @@ impl AcquireAttempt {
             masters,
             &self.lock_state,
             Duration::ZERO,
-            |_| true,
+            || true,
             |index, _| match &votes[index] {
                 _ if self.lock_state.at(index).is_untouched => ReleaseMode::Skip,
                 // A master that has answered for some of many resources is working, not hung.

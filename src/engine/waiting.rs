@@ -242,7 +242,10 @@ impl<'a> Waiting<'a> {
             let state = *lock(state);
             if !state.will_be_notified(self.request.quorum) || !self.continue_pausing() {
                 // If others are still ahead of this waiter, it would ask in vain.
-                return (state.coverage != Behind).then_some(state.wake_reason);
+                // If only a minority has answered the watches, a round on all masters shows whether the rest are down.
+                let is_minority = (1..self.request.quorum).contains(&state.answered);
+                let wake_reason = if is_minority { WakeReason::Nothing } else { state.wake_reason };
+                return (state.coverage != Behind).then_some(wake_reason);
             }
         }
     }
@@ -274,11 +277,18 @@ struct WaitState {
     /// Whether the lock was held when this waiter came, or others were ahead of it.
     has_waited: bool,
     free_permit: Option<usize>,
+    /// How many masters have answered a watch, whether they will notify or not.
+    answered: usize,
 }
 
 impl WaitState {
-    const NEW: Self =
-        Self { coverage: Watching(0), wake_reason: WakeReason::Unknown, has_waited: false, free_permit: None };
+    const NEW: Self = Self {
+        coverage: Watching(0),
+        wake_reason: WakeReason::Unknown,
+        has_waited: false,
+        free_permit: None,
+        answered: 0,
+    };
 
     /// Forgets what is known about the lock, since this waiter has another place now.
     fn restart(&mut self, coverage: WatchCoverage) {
@@ -487,6 +497,7 @@ impl Wait<'_> {
         };
         // A master counts once, however many permits it watches.
         let is_first = self.request.permits.first().is_none_or(|permit| resources.contains(permit));
+        lock(self.state).answered += usize::from(is_first);
         if is_first && watches.iter().all(KeyWatch::is_notified) {
             lock(self.state).add_watch();
         }

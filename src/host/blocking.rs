@@ -17,9 +17,9 @@ use crate::runtime::{HostWaker, Source};
 use crate::sync::{self, thread};
 
 /// The longest single wait. While the machine is suspended, the wait stands still, but the clock of the deadlines goes
-/// on. So the clock is read at least this often. This is also how often exceptions for the waiting thread are looked
-/// for.
-const MAX_WAIT: Duration = Duration::from_millis(500);
+/// on. So the clock is read at least this often. This is also how often the waiting thread looks for
+/// exceptions, and for warnings to log.
+const MAX_WAIT: Duration = Duration::from_millis(250);
 
 /// Most answers take less time than this. During a longer wait, it is worth checking for signals.
 const SHORT_WAIT: Duration = Duration::from_millis(20);

@@ -8,29 +8,41 @@ use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
+use tokio::sync::{Notify, oneshot};
 
 use crate::clock::{BootClock, Clock, Instant};
+use crate::engine::release::release;
 use crate::engine::renew::{SharedLease, keep};
 use crate::engine::repair;
+use crate::engine::request::Cancel;
 use crate::engine::{Masters, Session};
 use crate::host::per_process::PerProcess;
 use crate::host::{System, blocking};
 use crate::lease::{Reason, Step};
 use crate::master::health::EventLog;
 use crate::os;
+use crate::quorum::{DEFAULT_TIMEOUT, VOTE_GRACE};
 use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Condvar, Mutex, lock};
+use crate::wire::lock_state::LockState;
 
 /// The longest wait. The clock may jump during a wait, and new leases that are due later are picked up at its end. In
 /// tests it is much longer, to show that everything else ends the wait itself.
 const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
+
+/// How long a holder has for its own release, before the driver sends it as well.
+const RELEASE_GRACE: Duration = Duration::from_millis(200);
+
+/// How soon the thread looks for jobs again after it has found some. So a busy caller need not wake it for each job.
+const BUSY_WAIT: Duration = Duration::from_millis(50);
 
 /// At the end of a process, the release of all leases may take this many times the timeout of one answer. Leases that
 /// are not released by then are left behind.
@@ -98,17 +110,28 @@ pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
     _ = current().post(Job { pool, task: Task::Flush(Some(session)) }, Instant::default());
 }
 
-/// Releases a lease for which no caller waits.
-///
-/// # Errors
-///
-/// The thread cannot be started.
-pub fn release_later(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
-    current().post(Job { pool, task: Task::Release(lease) }, Instant::default())
+/// Releases a lease that its holder has let go, unless the holder has sent the release within [`RELEASE_GRACE`]. A signal
+/// may interrupt the holder, or its event loop may stop. If the thread cannot be started, the holder is on its own.
+pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
+    let due = BootClock.now().after(RELEASE_GRACE);
+    _ = current().post(Job { pool, task: Task::EnsureRelease(lease, due) }, due);
 }
 
-/// Releases all leases that are renewed, and sends pending locks and releases, since the process is about to end. This
-/// waits for each next answer for `answer_timeout` at most, and for five times that in all.
+/// Reads the votes for a lease that arrive after its grant, soon enough to count: see [`VOTE_GRACE`]. The session of a
+/// thread would read them only in its next call.
+pub fn read_late_votes(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
+    let due = BootClock.now().after(VOTE_GRACE / 4);
+    _ = current().post(Job { pool, task: Task::ReadVotes(lease, due) }, due);
+}
+
+/// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.
+pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
+    let operation = |masters: Arc<Masters>| async move { drop(release(&masters, &lock_state).await) }.boxed();
+    _ = current().run(pool, Box::new(|masters, _| operation(masters)), oneshot::channel().1);
+}
+
+/// Ends all waits for locks, releases the leases that are renewed or let go, and sends pending locks and releases, since
+/// the process is about to end. This waits for each next answer for `answer_timeout` at most, and for five times that in all.
 pub fn finish(answer_timeout: Duration) {
     current().finish(answer_timeout);
 }
@@ -206,12 +229,14 @@ struct Job {
 }
 
 /// An operation for which a caller waits in its own thread.
-pub(super) type Operation = Box<dyn FnOnce(Arc<Masters>) -> BoxFuture<'static, ()> + Send>;
+pub(super) type Operation = Box<dyn FnOnce(Arc<Masters>, Cancel) -> BoxFuture<'static, ()> + Send>;
 
 enum Task {
-    Run(Operation),
+    Run(Operation, oneshot::Receiver<()>),
     Renew(Renewal),
     Release(Arc<SharedLease>),
+    EnsureRelease(Arc<SharedLease>, Instant),
+    ReadVotes(Arc<SharedLease>, Instant),
     Repair,
     Flush(Option<Session>),
 }
@@ -238,13 +263,19 @@ impl Drop for Renewal {
 }
 
 impl Driver {
-    /// Runs `operation` in the session that all waiting callers of this process share.
+    /// Runs `operation` in the session that all waiting callers of this process share. It is cancelled when the sender
+    /// of `cancelled` is used or dropped, and when the process ends.
     ///
     /// # Errors
     ///
     /// The thread cannot be started.
-    pub(super) fn run(self: &Arc<Self>, pool: Arc<dyn SessionSource>, operation: Operation) -> io::Result<()> {
-        self.post(Job { pool, task: Task::Run(operation) }, Instant::default())
+    pub(super) fn run(
+        self: &Arc<Self>,
+        pool: Arc<dyn SessionSource>,
+        operation: Operation,
+        cancelled: oneshot::Receiver<()>,
+    ) -> io::Result<()> {
+        self.post(Job { pool, task: Task::Run(operation, cancelled) }, Instant::default())
     }
 
     /// Has the thread look at its sessions now, if there is a thread.
@@ -344,6 +375,7 @@ struct Lanes {
     host_waker: HostWaker,
     wake_session: Session,
     list: Vec<Lane>,
+    had_jobs: bool,
 }
 
 /// One session, and the leases that are renewed or released in it.
@@ -351,12 +383,12 @@ struct Lane {
     pool: Arc<dyn SessionSource>,
     session: Session,
     leases: Vec<Weak<SharedLease>>,
-    /// Each task of this session that works on a lease holds a clone of this. The task that runs repairs holds one of
-    /// `repairs`.
+    /// Each task that has to end before the process does holds a clone of this.
     workers: Arc<()>,
-    repairs: Arc<()>,
-    /// Each operation for which a caller waits holds a clone of this.
-    waits: Arc<()>,
+    /// Each other task holds a clone of this.
+    background: Arc<()>,
+    /// Cancels the operations for which callers wait.
+    cancel_all: Arc<Notify>,
     /// Whether the session belongs to the manager's pool, and must go back there.
     is_lent: bool,
     /// How long the session is kept when it has nothing to do. After a lease, another one often follows. After a repair
@@ -377,7 +409,7 @@ impl Lanes {
                 socket_waker();
             }
         });
-        Ok(Self { driver: Arc::clone(driver), host_waker, wake_session, list: Vec::new() })
+        Ok(Self { driver: Arc::clone(driver), host_waker, wake_session, list: Vec::new(), had_jobs: false })
     }
 
     /// Runs the thread until there is nothing left to do, or until the process is about to fork. The next job starts
@@ -417,10 +449,13 @@ impl Lanes {
         }
         drop(mailbox);
         // One after another: if a job panics, the others are still there.
+        self.had_jobs = false;
         while let Some(job) = self.next_job() {
+            self.had_jobs |= !matches!(job.task, Task::Run(..));
             self.begin(job);
         }
         if is_asked {
+            self.list.iter_mut().for_each(Lane::turn); // an operation can be cancelled only after it has begun
             for job in self.list.iter_mut().flat_map(Lane::finish).collect::<Vec<_>>() {
                 self.begin(job);
             }
@@ -434,13 +469,18 @@ impl Lanes {
     fn begin(&mut self, Job { pool, mut task }: Job) {
         let awaiting = match &mut task {
             Task::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
+            Task::EnsureRelease(lease, _) | Task::ReadVotes(lease, _)
+                if lease.with(|state| state.has_release_ended()) =>
+            {
+                return;
+            }
             Task::Renew(renewal) => {
                 renewal.is_renewed = true;
                 None
             }
             Task::Release(lease) => pool.lend_awaiting(&lease.lock_state().key),
             Task::Flush(session) => session.take(),
-            Task::Run(_) | Task::Repair => None,
+            Task::Run(..) | Task::EnsureRelease(..) | Task::ReadVotes(..) | Task::Repair => None,
         };
         let is_lent = awaiting.is_some();
         let known = self.list.iter_mut().find(|lane| !is_lent && !lane.is_lent && Arc::ptr_eq(&lane.pool, &pool));
@@ -491,7 +531,7 @@ impl Lanes {
     /// What all sessions wait for, and when to go on at the latest.
     fn awaited(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
         let mut sources = self.wake_session.wait().sources;
-        let mut deadline = now.after(MAX_WAIT);
+        let mut deadline = now.after(if self.had_jobs { BUSY_WAIT } else { MAX_WAIT });
         for lane in &self.list {
             let wait = lane.session.wait();
             sources.extend(wait.sources);
@@ -505,19 +545,57 @@ impl Lane {
     fn new(pool: Arc<dyn SessionSource>, session: Session, is_lent: bool, host_waker: &HostWaker) -> Self {
         // A session keeps its waker. If it is lent, other threads drive it later, so it gets one of its own.
         session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
-        let (leases, workers, repairs, waits) = Default::default();
+        let (leases, workers, background, cancel_all) = Default::default();
         let (lingers, idle_since) = (Duration::ZERO, None);
-        Self { pool, session, leases, workers, repairs, waits, is_lent, lingers, idle_since, has_notified: false }
+        Self {
+            pool,
+            session,
+            leases,
+            workers,
+            background,
+            cancel_all,
+            is_lent,
+            lingers,
+            idle_since,
+            has_notified: false,
+        }
     }
 
     fn begin(&mut self, task: Task) {
         let workers = Arc::clone(&self.workers);
+        let background = Arc::clone(&self.background);
         match task {
-            Task::Run(operation) => {
-                let waits = Arc::clone(&self.waits);
+            Task::Run(operation, cancelled) => {
+                let cancel_all = Arc::clone(&self.cancel_all);
+                let (cancel, cancel_of_operation) = oneshot::channel::<()>();
                 self.lingers = LINGER;
-                self.session.spawn(|masters| operation(masters).map(|()| drop(waits)));
+                self.session.spawn(|_| async move {
+                    select(cancelled, pin!(cancel_all.notified())).await;
+                    drop(cancel);
+                });
+                self.session.spawn(|masters| operation(masters, cancel_of_operation.fuse()).map(|()| drop(workers)));
             }
+            Task::EnsureRelease(lease, due) => {
+                self.leases.push(Arc::downgrade(&lease));
+                self.lingers = LINGER;
+                self.session.spawn(|masters| async move {
+                    masters.handle().sleep_until(due).await;
+                    lease.ensure_release(&masters).await;
+                    drop(background);
+                });
+            }
+            Task::ReadVotes(lease, due) => self.session.spawn(|masters| async move {
+                let is_open = || (0..masters.len()).any(|master| lease.lock_state().at(master).unanswered > 0);
+                masters.handle().sleep_until(due).await;
+                while is_open()
+                    && !lease.with(|state| state.has_release_ended())
+                    && masters.handle().now().since(due) < DEFAULT_TIMEOUT
+                {
+                    masters.drain_idle_sessions();
+                    masters.handle().sleep(VOTE_GRACE / 4).await;
+                }
+                drop(background);
+            }),
             Task::Renew(mut renewal) => {
                 self.leases.push(Arc::downgrade(&renewal.lease));
                 self.lingers = LINGER;
@@ -532,21 +610,16 @@ impl Lane {
                 drop(workers);
             }),
             Task::Flush(_) => {}
-            Task::Repair => {
-                let repairs = Arc::clone(&self.repairs);
-                self.session.spawn(|masters| async move {
-                    repair::run_repairs(masters).await;
-                    drop(repairs);
-                });
-            }
+            Task::Repair => self.session.spawn(|masters| repair::run_repairs(masters).map(|()| drop(background))),
         }
     }
 
-    /// Returns the jobs that release all leases.
+    /// Cancels all waits, and returns the jobs that release all leases.
     fn finish(&mut self) -> Vec<Job> {
+        self.cancel_all.notify_waiters();
         let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
         let release = |lease| Job { pool: Arc::clone(&self.pool), task: Task::Release(lease) };
-        leases.filter(|lease| !lease.with(|state| state.is_released())).map(release).collect()
+        leases.filter(|lease| !lease.with(|state| state.has_release_ended())).map(release).collect()
     }
 
     fn turn(&mut self) {
@@ -569,8 +642,8 @@ impl Lane {
         if self.leases.len() > 2 * workers {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
-        let is_waited_for = Arc::strong_count(&self.repairs) + Arc::strong_count(&self.waits) > 2;
-        let is_needed = if is_finishing { self.session.pending() > 0 } else { is_waited_for };
+        let has_background_work = Arc::strong_count(&self.background) > 1;
+        let is_needed = if is_finishing { self.session.pending() > 0 } else { has_background_work };
         if workers > 0 || is_needed {
             self.idle_since = None;
             return true;
@@ -589,10 +662,12 @@ impl Lane {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::address::Address;
     use crate::engine::renew::Listener;
     use crate::host::pool::Pool;
     use crate::lease::{Lease, Ttl};
-    use crate::wire::lock_state::LockState;
+    use crate::master::endpoint::Endpoint;
+    use crate::master::quarantine::Guards;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     const LONG: Duration = Duration::from_secs(60);
@@ -618,18 +693,19 @@ mod tests {
         fn on_log_event(&self) {}
     }
 
-    /// A lease without masters. Its listener has to renew it, and does not do so.
+    /// A lease on a delegated master. Its listener has to renew it, and does not do so.
     fn lease(ttl_ms: u64, on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
         let (told, woken) = channel();
         let lock_state = LockState::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
         let (now, ttl) = (BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 2 });
-        let mut state = Lease::new(now, ttl, ttl.expires_at(now));
+        let mut state = Lease::new(ttl, ttl.expires_at(now));
         state.renew(now, None);
         (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { told, on_renewal }))), woken)
     }
 
     fn pool() -> Arc<dyn SessionSource> {
-        Pool::default().current().clone()
+        let delegated = Endpoint::new(Address::Client("a".into()));
+        Pool::new(vec![Arc::new(delegated)], Guards::default()).current().clone()
     }
 
     fn renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) {
@@ -695,11 +771,11 @@ mod tests {
     }
 
     fn call(driver: &Arc<Driver>, work: impl FnOnce() + Send + 'static) {
-        let operation = |_| {
+        let operation = |_, _| {
             work();
             async {}.boxed()
         };
-        driver.run(pool(), Box::new(operation)).unwrap();
+        driver.run(pool(), Box::new(operation), oneshot::channel().1).unwrap();
     }
 
     #[test]

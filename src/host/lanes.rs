@@ -6,8 +6,8 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::{Either, select};
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
 use crate::engine::Masters;
@@ -27,25 +27,27 @@ const TRIES: usize = 2;
 impl ProcessPool {
     /// Takes a lock. This thread asks for it, and if others hold the lock, the driver waits for it.
     ///
+    /// `on_end` gets the result in whichever thread has it first: this one may never run again if the process ends.
+    ///
     /// Another thread ends the `wait` of this one by what `host_waker` returns. If that is `None`, a descriptor ends
     /// the wait.
     pub fn acquire<E>(
         self: &Arc<Self>,
         request: &Arc<Request>,
+        on_end: impl FnOnce(Acquired) + Clone + Send + 'static,
         host_waker: fn() -> Option<HostWaker>,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
-    ) -> Completion<Acquired, E> {
+    ) -> Completion<(), E> {
         let ask = {
-            let request = Arc::clone(request);
-            move |masters, cancel| begin(masters, request, cancel)
+            let (request, on_end) = (Arc::clone(request), on_end.clone());
+            move |masters, cancel| begin(masters, request, cancel).map_ok(on_end)
         };
         let call = match self.perform(None, Duration::ZERO, host_waker, ask, &mut wait) {
             Completion::Finished(Err(call)) => call,
-            // After an interruption, only a lock that the call holds is of interest.
-            ended => return ended.map(|result| result.unwrap_or(Err(Vec::new()))),
+            ended => return ended.map(drop),
         };
         let request = Arc::clone(request);
-        let go_on = |masters: Arc<Masters>, cancel| async move { call.wait(&masters, &request, cancel).await };
+        let go_on = |masters: Arc<Masters>, cancel| async move { on_end(call.wait(&masters, &request, cancel).await) };
         match self.delegate(driver::current(), host_waker, go_on.clone(), &mut wait) {
             Some(ended) => ended,
             None => self.run(None, Duration::ZERO, go_on, wait),
@@ -102,8 +104,8 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
-        let operation = |masters| operation(masters, cancelled.fuse()).map(|value| _ = done.send(value)).boxed();
-        driver.run(self.clone(), Box::new(operation)).ok()?;
+        let operation = |masters, cancel| operation(masters, cancel).map(|value| _ = done.send(value)).boxed();
+        driver.run(self.clone(), Box::new(operation), cancelled).ok()?;
         let await_result = |_, interrupted: Cancel| async move {
             match select(result, interrupted).await {
                 Either::Left((result, _)) => result,

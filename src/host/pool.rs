@@ -4,7 +4,7 @@ use std::ops::DerefMut;
 use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::SetOnce;
+use tokio::sync::{SetOnce, oneshot};
 
 use crate::clock::{Clock, Instant};
 use crate::engine::contention::ContentionTracker;
@@ -74,7 +74,7 @@ struct Sessions {
     awaited: Vec<(Vec<u8>, ThreadId)>,
 }
 
-/// A pool without masters, for leases that only the clients' own methods can extend.
+/// A pool without masters, for threads that only wait.
 impl Default for Pool {
     fn default() -> Self {
         Self::new(Vec::new(), Guards::default())
@@ -254,6 +254,12 @@ impl ProcessPool {
         getpid() == self.pid
     }
 
+    /// How many masters there are.
+    #[must_use]
+    pub const fn master_count(&self) -> usize {
+        self.masters.len()
+    }
+
     /// Whether one more thread may work with connections of its own.
     pub(super) fn has_room(&self) -> bool {
         let needs = |sessions: usize| (sessions * self.masters.len()) as u64;
@@ -300,7 +306,7 @@ impl ProcessPool {
         } else {
             let pool = Arc::clone(self);
             let trim = async move { pool.trim(lock(&pool.sessions), pool.system.now()) };
-            _ = driver::current().run(self.clone(), Box::new(|_| Box::pin(trim)));
+            _ = driver::current().run(self.clone(), Box::new(|_, _| Box::pin(trim)), oneshot::channel().1);
         }
         driver::current().wake();
     }

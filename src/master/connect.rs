@@ -8,7 +8,7 @@ use futures_util::future::join4;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, Value, cmd};
 
-use crate::error::{Error, TRANSIENT};
+use crate::error::{DENIALS, Error, TRANSIENT, one_line, server_text};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -89,7 +89,7 @@ async fn connect_over(
 ) -> Result<Connection, LoginError> {
     let protocol = if handshake == Handshake::Resp3 { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
     let connection = log_in_over(stream, endpoint, handle, protocol).await.map_err(|error| match error.code() {
-        None if error.is_io_error() => LoginError::HungUp(setup_error(&error)),
+        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
         Some(code) if handshake == Handshake::Resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
         _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
         _ => LoginError::Final(setup_error(&error)),
@@ -170,7 +170,7 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
     identified?;
     check_role(&hello)?;
     let compare_command = CompareAndDelete::of(hello.text("server"), hello.text("version"));
-    let is_refused = matches!(may_eval, Err(Error::Setup(_)));
+    let is_refused = matches!(may_eval, Err(Error::Denied(_)));
     if !is_refused || !may_run(connection, compare_command).await? {
         may_eval?;
     }
@@ -228,9 +228,11 @@ async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
 /// redirects both commands to the master of the key.
 fn check_role(hello: &Hello) -> Result<(), Error> {
     match (hello.text("role"), hello.text("mode")) {
-        (_, "sentinel") => Err(Error::Setup("is a sentinel, not a Redis master: use a redis+sentinel:// URL".into())),
+        (_, "sentinel") => {
+            Err(Error::Denied("it is a sentinel, not a Redis server: use a redis+sentinel:// URL".into()))
+        }
         ("replica" | "slave", mode) if mode != "cluster" => {
-            Err(Error::Setup("is a replica, not a master: list its master".into()))
+            Err(Error::Setup("it is a replica, not a master: list its master".into()))
         }
         _ => Ok(()),
     }
@@ -241,7 +243,7 @@ async fn ask_eval(connection: &Connection) -> Result<(), Error> {
     match connection.call(cmd("EVAL").arg("return 1").arg(0), None).await? {
         Value::ServerError(error) if error.code() == "NOPERM" || is_unknown_command(&error) => {
             let why = Error::from(error);
-            Err(Error::Setup(
+            Err(Error::Denied(
                 format!("a lock could never be released: the user may not run EVAL, so allow +eval: {why}").into(),
             ))
         }
@@ -267,26 +269,36 @@ async fn may_run(connection: &Connection, compare_command: CompareAndDelete) -> 
 
 /// Why the login failed: there is no connection, or the server refuses it.
 pub(super) fn setup_error(error: &RedisError) -> Error {
-    if error.is_io_error() {
-        return Error::connect(error);
+    // redis-rs keeps only the text of an error of rustls.
+    let text = one_line(&error.to_string());
+    if text.to_lowercase().contains("certificate") || text.contains("UnknownCA") {
+        Error::Denied(text.into())
+    } else if error.is_io_error() {
+        Error::connect(error)
+    } else {
+        refused(error)
     }
-    refused(error)
 }
 
 /// Whether an error refuses this user, or comes from the state of the server. Any other error only says that the server
 /// does not know the command.
 fn is_final(code: &str, details: Option<&str>) -> bool {
     match code {
-        "NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" => true,
-        code if TRANSIENT.contains(&code) => true,
+        code if DENIALS.contains(&code) || TRANSIENT.contains(&code) => true,
         _ => details.is_some_and(|details| details.starts_with("max number of clients")),
     }
 }
 
 fn refused(error: &RedisError) -> Error {
+    let text = server_text(error);
+    let is_denial = error.kind() == ErrorKind::AuthenticationFailed
+        || error.code().is_some_and(|code| DENIALS.contains(&code))
+        || ["password", "DB index"].iter().any(|words| text.contains(words));
+    let why = format!("it refused the login: {text}").into();
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
         (None, ErrorKind::Parse) => Error::connect(&"not a Redis server: its answer is not RESP"),
-        _ => Error::Setup(format!("refused the login: {}", crate::error::server_text(error)).into()),
+        _ if is_denial => Error::Denied(why),
+        _ => Error::Setup(why),
     }
 }

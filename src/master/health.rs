@@ -58,9 +58,8 @@ impl EventLog {
         }
         names.push(name.to_owned());
         if let [first, _, ..] = names.as_slice() {
-            let message = format!(
-                "masters {first} and {name} are one server: list it once, since its failure would cost two votes"
-            );
+            let message =
+                format!("{first} and {name} are one server: list it once, since its failure would cost two votes");
             self.push(Level::Warning, message);
         }
     }
@@ -186,7 +185,7 @@ impl Health {
         let mut record = lock(&self.record);
         record.failures = 0;
         if record.reported.take_if(|reported| !matches!(reported, Error::Reply(_))).is_some() {
-            self.event_log.push(Level::Info, format!("master {} answers again", self.name));
+            self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
         }
     }
 
@@ -194,7 +193,7 @@ impl Health {
     pub fn voted(&self) {
         let mut record = lock(&self.record);
         if record.reported.take().is_some() {
-            self.event_log.push(Level::Info, format!("master {} answers again", self.name));
+            self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
         }
     }
 
@@ -226,17 +225,33 @@ impl Health {
     fn report(&self, record: &mut Record, error: &Error) {
         let same = |reported: &Error| std::mem::discriminant(reported) == std::mem::discriminant(error);
         if !record.reported.as_ref().is_some_and(same) {
-            let level = if matches!(error, Error::Setup(_)) { Level::Error } else { Level::Warning };
-            self.event_log.push(level, format!("master {} gives no vote: {error}", self.name));
+            let level = if matches!(error, Error::Setup(_) | Error::Denied(_)) { Level::Error } else { Level::Warning };
+            self.event_log
+                .push(level, format!("{}; it does not count for a majority until it works", self.describe(error)));
             record.reported = Some(error.clone());
         }
+    }
+
+    /// Says in a sentence that this master has failed, and why.
+    #[must_use]
+    pub fn describe(&self, error: &Error) -> String {
+        match error {
+            Error::Connect(why) => format!("cannot connect to Redis at {}: {why}", self.name),
+            Error::Timeout => format!("no answer from Redis at {}", self.name),
+            _ => format!("cannot use Redis at {}: {}", self.name, error.to_string().trim_end_matches('.')),
+        }
+    }
+
+    /// Logs a warning.
+    pub fn warn(&self, message: String) {
+        self.event_log.push(Level::Warning, message);
     }
 
     /// Records that it does not notify waiters of a release. This is logged once.
     pub fn cannot_be_watched(&self, why: &Error) {
         if !std::mem::replace(&mut lock(&self.record).unwatchable, true) {
             let message =
-                format!("master {} does not say when a lock is released, waiters have to ask: {why}", self.name);
+                format!("Redis at {} does not say when a lock is released, so waiters poll: {why}", self.name);
             self.event_log.push(Level::Info, message);
         }
     }
@@ -245,7 +260,7 @@ impl Health {
     pub fn cannot_queue(&self, why: &Error, now: Instant) {
         if lock(&self.record).queue_refused_at.replace(now).is_none() {
             let message =
-                format!("master {} keeps no queue for locks, so waiters compete and may starve: {why}", self.name);
+                format!("Redis at {} keeps no queue for locks, so waiters compete and may starve: {why}", self.name);
             self.event_log.push(Level::Info, message);
         }
     }
@@ -298,11 +313,14 @@ impl Health {
     fn publish(&self, quarantine: Option<Quarantine>, now: Instant) {
         let Some(quarantine) = quarantine else { return };
         if quarantine.is_active(&self.guards, now) {
-            let message =
-                format!("master {} gives no vote for as long as a lock may be held: {}", self.name, quarantine.reason);
+            let message = format!(
+                "Redis at {} does not count for a majority until its old locks have expired: {}",
+                self.name, quarantine.reason
+            );
             self.event_log.push(Level::Warning, message);
         } else if let QuarantineReason::Clock(_) = quarantine.reason {
-            self.event_log.push(Level::Warning, format!("master {} is not reliable: {}", self.name, quarantine.reason));
+            self.event_log
+                .push(Level::Warning, format!("Redis at {} is not reliable: {}", self.name, quarantine.reason));
         }
     }
 
@@ -355,11 +373,12 @@ mod tests {
         for _ in 0..3 {
             health.failed(&Error::Timeout, at(0), at(0), &mut random);
         }
-        assert_eq!(event_log.take(), [(Level::Warning, "master a:1/0 gives no vote: no answer".to_owned())]);
+        let warning = "no answer from Redis at a:1/0; it does not count for a majority until it works";
+        assert_eq!(event_log.take(), [(Level::Warning, warning.to_owned())]);
         assert_eq!(event_log.take(), []);
         health.answered();
         health.answered();
-        assert_eq!(event_log.take(), [(Level::Info, "master a:1/0 answers again".to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Info, "Redis at a:1/0 answers again".to_owned())]);
     }
 
     #[test]
@@ -390,7 +409,7 @@ mod tests {
         health.answered_with(&Error::Reply("OOM".into()));
         assert_eq!(event_log.take().len(), 1);
         health.voted();
-        assert_eq!(event_log.take(), [(Level::Info, "master a:1/0 answers again".to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Info, "Redis at a:1/0 answers again".to_owned())]);
     }
 
     #[test]

@@ -117,7 +117,7 @@ async fn ask_in_full(
         join3(info, ask_info(connection, "persistence"), connection.call(&config, None)).await;
     let info = info?;
     let server = identity(&info, connection)
-        .ok_or_else(|| Error::Setup("restart_guard cannot identify the server: INFO has no run_id".into()))?;
+        .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
     let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
     // If the user may not ask, the server is assumed not to write everything to disk.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
@@ -157,7 +157,7 @@ async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error>
     let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
         Err(error) if error.is_transient() => return Err(error),
-        Err(_) => return Err(Error::Setup("restart_guard needs the right to INFO: allow +info".into())),
+        Err(_) => return Err(Error::Denied("restart_guard needs the right to INFO: allow +info".into())),
     };
     let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
     Ok(text.lines().filter_map(field).collect())

@@ -112,8 +112,8 @@ impl Master {
     pub fn log_answer(&self, operation: &str, lock_state: &LockState, answer: Result<impl std::fmt::Debug, &Error>) {
         let master = self.seed.endpoint();
         match answer {
-            Ok(answer) => log::debug!("{operation} {lock_state}: master {master}: {answer:?}"),
-            Err(error) => log::debug!("{operation} {lock_state}: master {master}: {error}"),
+            Ok(answer) => log::debug!("{operation} {lock_state}: server {master}: {answer:?}"),
+            Err(error) => log::debug!("{operation} {lock_state}: server {master}: {error}"),
         }
     }
 
@@ -150,7 +150,7 @@ impl Master {
     /// Records that it gave a caller no place in its queue. If it has answered with an error that will not pass, it
     /// keeps no queue.
     pub fn cannot_queue(&self, why: &Error) {
-        if matches!(why, Error::Reply(_) | Error::Setup(_)) && !why.is_transient() {
+        if matches!(why, Error::Reply(_) | Error::Setup(_) | Error::Denied(_)) && !why.is_transient() {
             self.health.cannot_queue(why, self.handle.now());
         }
     }
@@ -250,6 +250,12 @@ impl Master {
     #[must_use]
     pub fn is_connected(&self, resource: &[u8]) -> bool {
         lock(&self.routes).node_for(resource).is_connected()
+    }
+
+    /// Whether the connection for `resource` has been idle for so long that a NAT may have forgotten it.
+    #[must_use]
+    pub fn may_be_forgotten(&self, resource: &[u8]) -> bool {
+        lock(&self.routes).node_for(resource).may_be_forgotten()
     }
 
     /// Carries out `exchange`, which is about `resource`, on the connection to the node that has this key. The

@@ -84,6 +84,12 @@ impl Node {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.is_open())
     }
 
+    /// Whether its connection has been idle for so long that a NAT may have forgotten it.
+    pub(super) fn may_be_forgotten(&self) -> bool {
+        let is_idle = |connection: &Connection| connection.grace(None, self.handle.now()).is_some();
+        matches!(&*lock(&self.state), State::Connected(connection) if connection.is_open() && is_idle(connection))
+    }
+
     /// Whether the server has not answered a lock yet: the one with this key, or any.
     pub(super) fn awaits(&self, key: Option<&[u8]>) -> bool {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.awaits(key))
@@ -149,7 +155,7 @@ impl Node {
         if sentinels.master(self.endpoint.connection_wait()).boxed().await.as_ref() == Some(connection.address()) {
             return Ok(());
         }
-        debug!("master {}: no sentinel names {} now", self.endpoint, connection.address());
+        debug!("server {}: no sentinel names {} now", self.endpoint, connection.address());
         connection.forget();
         Err(Error::StaleConnection)
     }
@@ -224,7 +230,7 @@ impl Node {
     /// Makes a connection with one deadline for resolving, connecting, TLS and the handshake.
     async fn connect_in_time(&self) -> Result<Connection, Error> {
         let Self { endpoint, handle, health, .. } = self;
-        debug!("master {endpoint}: connecting");
+        debug!("server {endpoint}: connecting");
         let connect = pin!(async {
             match &self.sentinels {
                 Some(sentinels) => sentinels.connect(endpoint, health).await,
@@ -233,8 +239,8 @@ impl Node {
         });
         let result = handle.within(endpoint.connection_timeout(), connect).await.unwrap_or(Err(Error::Timeout));
         match &result {
-            Ok(connection) => debug!("master {endpoint}: connected to {}", connection.address()),
-            Err(error) => debug!("master {endpoint}: {error}"),
+            Ok(connection) => debug!("server {endpoint}: connected to {}", connection.address()),
+            Err(error) => debug!("server {endpoint}: {error}"),
         }
         result
     }

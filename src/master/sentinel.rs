@@ -124,9 +124,9 @@ impl Sentinels {
         let (service, asked_at, messages) = (&self.service, self.handle.now(), sentinel.messages());
         let (host, port) =
             match sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
-                Value::ServerError(error) => Err(Error::Setup(format!("does not name a master: {error}").into())),
-                Value::Nil => Err(Error::Setup(format!("knows no master called {service:?}").into())),
-                address => redis::from_redis_value(address).map_err(|_| Error::Setup("names no address".into())),
+                Value::ServerError(error) => Err(Error::Setup(format!("it does not name a master: {error}").into())),
+                Value::Nil => Err(Error::Setup(format!("it knows no master called {service:?}").into())),
+                address => redis::from_redis_value(address).map_err(|_| Error::Setup("it names no address".into())),
             }?;
         Ok(Answer { master: Address::Tcp { host, port }, sentinel, asked_at, messages, is_subscribed })
     }
@@ -137,7 +137,8 @@ fn said_by(sentinel: &Endpoint, error: Error) -> Error {
     let address = &sentinel.address;
     match error {
         Error::Connect(reason) => Error::Connect(format!("sentinel {address}: {reason}").into()),
-        Error::Setup(reason) => Error::Setup(format!("sentinel {address} {reason}").into()),
+        Error::Setup(reason) => Error::Setup(format!("sentinel {address}: {reason}").into()),
+        Error::Denied(reason) => Error::Denied(format!("sentinel {address}: {reason}").into()),
         other => other,
     }
 }

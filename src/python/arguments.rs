@@ -21,11 +21,11 @@ const MAX_TTL_MS: u64 = 1 << 62;
 const MAX_SECONDS: f64 = 1e9;
 
 /// The beginning of the `repr` of a value, for errors.
-fn shown(value: Object<'_, '_>) -> String {
+pub(super) fn shown(value: Object<'_, '_>) -> String {
     format!("{value:?}").chars().take(80).collect()
 }
 
-fn wrong_type(name: &str, expected: &str, value: Object<'_, '_>) -> PyErr {
+pub(super) fn wrong_type(name: &str, expected: &str, value: Object<'_, '_>) -> PyErr {
     let kind = value.get_type().name().map(|kind| kind.to_string()).unwrap_or_default();
     PyTypeError::new_err(format!("{name} must be {expected}, not {kind}: {}", shown(value)))
 }
@@ -74,13 +74,13 @@ pub(super) fn milliseconds(ttl: &Bound<'_, PyAny>) -> PyResult<u64> {
     }
 }
 
-/// A time to wait, in seconds.
+/// A time in seconds.
 #[pyfunction]
 pub(super) fn seconds(name: &str, value: &Bound<'_, PyAny>) -> PyResult<f64> {
     let seconds = match value.extract() {
         Ok(seconds) => seconds,
         Err(_) if value.is_instance_of::<PyDelta>() => value.call_method0("total_seconds")?.extract()?,
-        Err(_) => return Err(wrong_type(name, "a number", value)),
+        Err(_) => return Err(wrong_type(name, "a number of seconds or a timedelta", value)),
     };
     if !(0.0..=MAX_SECONDS).contains(&seconds) {
         return Err(PyValueError::new_err(format!(
@@ -93,6 +93,11 @@ pub(super) fn seconds(name: &str, value: &Bound<'_, PyAny>) -> PyResult<f64> {
 
 pub(super) fn duration(name: &str, value: Object<'_, '_>) -> PyResult<Duration> {
     seconds(name, value).map(Duration::from_secs_f64)
+}
+
+/// A time in the servers' unit, to the nearest millisecond.
+pub(super) fn whole_ms(time: Duration) -> u64 {
+    u64::try_from((time.as_micros() + 500) / 1000).unwrap_or(u64::MAX)
 }
 
 /// How often to try. Like redlock-py, this rounds a fraction up, and takes negative numbers for zero.
@@ -149,10 +154,10 @@ impl Settings<'_, '_> {
     }
 
     /// The same for the argument `name`, which must leave some validity.
-    pub(super) fn usable_ttl(&self, name: &str, given: Object<'_, '_>, ms: u64) -> PyResult<Ttl> {
+    pub(super) fn usable_ttl(&self, name: &str, ms: u64) -> PyResult<Ttl> {
         let ttl = self.ttl(ms)?;
         if ttl.ms <= ttl.drift_ms {
-            let why = format!("{} is {ms} ms, and {} ms are for the clocks' drift", shown(given), ttl.drift_ms);
+            let why = format!("it is {ms} ms, and {} ms are for the clocks' drift", ttl.drift_ms);
             return Err(PyValueError::new_err(format!("{name} must leave some validity; {why}")));
         }
         Ok(ttl)

@@ -62,10 +62,6 @@ impl Counters {
         Self::default()
     }
 
-    fn end_lease(&self, lost: bool) {
-        if lost { &self.0.lost } else { &self.0.released }.add(true);
-    }
-
     fn totals(&self) -> HashMap<&'static str, u64> {
         HashMap::from([
             ("acquired", self.0.acquired.get()),

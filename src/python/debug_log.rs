@@ -1,4 +1,4 @@
-//! Passes the engine's debug records to Python's logger `redlock`.
+//! Passes the engine's debug records, and its events about the masters, to Python's logger `redlock`.
 //!
 //! The driver never takes the GIL, so records wait in a bounded buffer until a Python thread writes them.
 
@@ -16,6 +16,7 @@ use pyo3::types::PyBool;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::host::per_process::PerProcess;
+use crate::master::health::EventLog;
 use crate::runtime::lock;
 
 /// `logging.DEBUG`.
@@ -85,7 +86,7 @@ fn close(py: Python<'_>) -> PyResult<()> {
 }
 
 /// Calls a function that runs log handlers, unless another thread has called [`close`].
-pub(super) fn run_handlers(write: impl FnOnce() -> PyResult<()>) -> PyResult<()> {
+fn run_handlers(write: impl FnOnce() -> PyResult<()>) -> PyResult<()> {
     let writers = &BUFFER.current().writers;
     writers.fetch_add(1, Ordering::AcqRel);
     let result = if CLOSER.get().is_none_or(|closer| *closer == thread::current().id()) { write() } else { Ok(()) };
@@ -132,7 +133,7 @@ pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
 }
 
 /// Writes the records that wait. An error of a log handler is raised only if it is to end the program.
-pub(super) fn flush(py: Python<'_>) -> PyResult<()> {
+fn flush(py: Python<'_>) -> PyResult<()> {
     let Some(logger) = LOGGER.get().filter(|_| is_enabled()) else { return Ok(()) };
     let (buffer, logger) = (BUFFER.current(), logger.bind(py));
     if buffer.is_flushing.swap(true, Ordering::Acquire) {
@@ -151,9 +152,23 @@ pub(super) fn flush(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
-/// Does [`flush`] for a call that still waits.
-pub(super) fn flush_overdue(py: Python<'_>) -> PyResult<()> {
-    if has_waited(MAX_DELAY) { flush(py) } else { Ok(()) }
+/// Does [`flush`], and logs the events. An error in a log handler must not cost a caller its lock, so it is not raised.
+/// An exception that is to end the program is raised after everything is logged.
+pub(super) fn write_all(py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
+    let Some(logger) = LOGGER.get().map(|logger| logger.bind(py)) else { return Ok(()) };
+    let mut result = flush(py);
+    for (level, message) in event_log.take() {
+        match run_handlers(|| logger.call_method1("log", (level as i32, message)).map(drop)) {
+            Err(error) if error.is_instance_of::<PyException>(py) => error.write_unraisable(py, Some(logger)),
+            other => result = result.and(other),
+        }
+    }
+    result
+}
+
+/// Does [`write_all`] for a call that still waits.
+pub(super) fn write_overdue(py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
+    if event_log.has_events() || has_waited(MAX_DELAY) { write_all(py, event_log) } else { Ok(()) }
 }
 
 /// Logs a message with the time of its event.

@@ -1,44 +1,153 @@
-//! Passes the engine's requests to `redlock._delegate.Delegate`, and its replies back.
+//! Passes the engine's requests to `redlock._clients.delegate.Delegate`, and its replies back.
 
-use std::sync::{Arc, Mutex};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, ready};
 use pyo3::exceptions::PyBaseException;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyList, PyString};
-use redis::{Arg, Cmd, Value, cmd};
+use redis::{Arg, Cmd, Value};
 use tokio::sync::oneshot;
 
 use crate::error::Error;
 use crate::master::delegate::Delegate;
 use crate::runtime::lock;
+use crate::wire::script::EXTEND;
+
+/// The master of the requests that are for the delegate itself.
+const NO_MASTER: usize = usize::MAX;
+
+/// A master, a name and a key.
+type Place = (usize, Vec<u8>, Vec<u8>);
 
 /// The requests that Python has not got yet. The host takes them after each turn.
-pub(super) type Outbox = Arc<Mutex<Vec<ClientCall>>>;
+///
+/// A client uses any of its connections, so its calls may overtake each other. Therefore a call about a lock is held
+/// back while an earlier take or release of that lock has no reply. Then no release overtakes its `SET`.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    ready: Mutex<Vec<ClientCall>>,
+    /// For each take or release without a reply, the calls that wait for it.
+    held_back: Mutex<HashMap<Place, Vec<ClientCall>>>,
+}
 
-/// One request to a delegate.
+impl Outbox {
+    pub(super) fn take(&self) -> Vec<ClientCall> {
+        std::mem::take(&mut lock(&self.ready))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.ready).is_empty()
+    }
+
+    fn push(self: &Arc<Self>, mut call: ClientCall) {
+        let mut held_back = lock(&self.held_back);
+        if let Some(waiting) = held_back.get_mut(&call.place()) {
+            return waiting.push(call);
+        }
+        if matches!(call.kind, "take" | "release") {
+            held_back.insert(call.place(), Vec::new());
+            call.outbox = Arc::downgrade(self);
+        }
+        lock(&self.ready).push(call);
+    }
+
+    /// Lets the calls begin that have waited for one. Only releases are made after the engine has given up on them.
+    fn unblock(self: &Arc<Self>, place: &Place) {
+        let waiting = lock(&self.held_back).remove(place).unwrap_or_default();
+        let is_wanted =
+            |call: &ClientCall| call.kind == "release" || call.reply.as_ref().is_some_and(|to| !to.is_closed());
+        waiting.into_iter().filter(is_wanted).for_each(|call| self.push(call));
+    }
+}
+
+/// One request to a delegate. `_redlock.pyi` documents the attributes.
 #[pyclass(module = "redlock._redlock")]
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ClientCall {
-    delegate: Arc<Py<PyAny>>,
+    delegate: Option<Arc<Py<PyAny>>>,
     #[pyo3(get)]
-    pub(super) master: usize,
+    pub(super) server: usize,
     #[pyo3(get)]
-    words: Vec<Vec<u8>>,
+    kind: &'static str,
+    #[pyo3(get)]
+    name: Vec<u8>,
+    #[pyo3(get)]
+    key: Vec<u8>,
+    #[pyo3(get)]
+    script: String,
+    #[pyo3(get)]
+    numbers: Vec<u64>,
     reply: Option<oneshot::Sender<Result<Value, Error>>>,
+    /// Where other calls may wait for this one.
+    outbox: Weak<Outbox>,
 }
 
 #[pymethods]
 impl ClientCall {
     #[getter]
-    fn delegate(&self) -> &Py<PyAny> {
-        &self.delegate
+    fn delegate(&self) -> Option<&Py<PyAny>> {
+        self.delegate.as_deref()
     }
 
     fn reply(&mut self, reply: &Bound<'_, PyAny>) {
         self.reply.take().map(|sender| sender.send(value(reply)));
+        self.end();
+    }
+
+    /// Ends the call without a reply, so that the engine stops waiting for one.
+    fn skip(&mut self) {
+        self.reply = None;
+        self.end();
+    }
+}
+
+impl ClientCall {
+    fn new(kind: &'static str, name: &[u8], key: &[u8], numbers: Vec<u64>) -> Self {
+        let mut call = Self::default();
+        (call.kind, call.name, call.key, call.numbers) = (kind, name.to_vec(), key.to_vec(), numbers);
+        call
+    }
+
+    /// The call for one of the commands that the engine sends to a delegated master.
+    fn of(command: &Cmd) -> Option<Self> {
+        let words: Vec<&[u8]> = command
+            .args_iter()
+            .filter_map(|word| if let Arg::Simple(word) = word { Some(word) } else { None })
+            .collect();
+        let numbers =
+            |words: &[&[u8]]| words.iter().map(|word| str::from_utf8(word).ok()?.parse().ok()).collect::<Option<_>>();
+        let mut call = match words[..] {
+            [b"SET", name, key, b"NX", b"PX", ttl] => Self::new("take", name, key, numbers(&[ttl])?),
+            [b"GET", name] => Self::new("get", name, b"", Vec::new()),
+            [b"PTTL", name] => Self::new("pttl", name, b"", Vec::new()),
+            [b"EVAL", _, b"2", name, _, key, ref rest @ ..] => Self::new("fence", name, key, numbers(rest)?),
+            [b"EVAL", script, b"1", name, key, ref rest @ ..] => {
+                Self::new(if script == EXTEND.as_bytes() { "extend" } else { "release" }, name, key, numbers(rest)?)
+            }
+            _ => return None,
+        };
+        if let [b"EVAL", script, ..] = words[..] {
+            call.script = String::from_utf8_lossy(script).into_owned();
+        }
+        Some(call)
+    }
+
+    fn place(&self) -> Place {
+        (self.server, self.name.clone(), self.key.clone())
+    }
+
+    fn end(&mut self) {
+        std::mem::take(&mut self.outbox).upgrade().inspect(|outbox| outbox.unblock(&self.place()));
+    }
+}
+
+impl Drop for ClientCall {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 
@@ -56,7 +165,10 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
     } else if let Ok(list) = reply.cast::<PyList>() {
         list.iter().map(|item| value(&item)).collect::<Result<_, _>>().map(Value::Array)
     } else if reply.is_instance_of::<PyBaseException>() {
-        Err(Error::reply(&Some(reply.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(kind)))
+        let error = Error::reply(&Some(reply.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(kind));
+        // redis-py takes the code off these errors, and makes it their class.
+        let is_denial = matches!(&*kind(), "AuthenticationError" | "NoPermissionError");
+        Err(if is_denial { Error::Denied(error.to_string().into()) } else { error })
     } else {
         reply.extract().map(Value::Int).map_err(|_| Error::reply(&format_args!("unexpected reply: a {}", kind())))
     }
@@ -66,34 +178,40 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
 #[derive(Debug)]
 pub(super) struct PyDelegate {
     object: Arc<Py<PyAny>>,
-    outbox: Outbox,
+    outbox: Arc<Outbox>,
 }
 
 impl PyDelegate {
-    pub(super) fn new(object: Py<PyAny>, outbox: Outbox) -> Arc<Self> {
+    pub(super) fn new(object: Py<PyAny>, outbox: Arc<Outbox>) -> Arc<Self> {
         Arc::new(Self { object: Arc::new(object), outbox })
+    }
+
+    fn post(&self, master: usize, mut call: ClientCall) -> BoxFuture<'static, Result<Value, Error>> {
+        let (reply, replied) = oneshot::channel();
+        (call.server, call.delegate, call.reply) = (master, Some(Arc::clone(&self.object)), Some(reply));
+        self.outbox.push(call);
+        replied.map(|reply| reply.unwrap_or(Err(Error::NotAwaited))).boxed()
     }
 }
 
 impl Delegate for PyDelegate {
     fn call(&self, master: usize, command: &Cmd) -> BoxFuture<'static, Result<Value, Error>> {
-        let words = command
-            .args_iter()
-            .filter_map(|word| if let Arg::Simple(word) = word { Some(word.to_vec()) } else { None });
-        let (delegate, (reply, replied)) = (Arc::clone(&self.object), oneshot::channel());
-        lock(&self.outbox).push(ClientCall { delegate, master, words: words.collect(), reply: Some(reply) });
-        replied.map(|reply| reply.unwrap_or(Err(Error::NotAwaited))).boxed()
+        // A delegated master keeps no queue, so any other read finds nothing.
+        ClientCall::of(command).map_or_else(|| ready(Ok(Value::Nil)).boxed(), |call| self.post(master, call))
     }
 
     fn key(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>> {
-        self.call(0, &cmd("KEY")).map(|reply| crate::wire::script::holder(reply?)).boxed()
+        self.post(NO_MASTER, ClientCall::new("key", b"", b"", Vec::new()))
+            .map(|reply| crate::wire::script::holder(reply?))
+            .boxed()
     }
 
     fn skip(&self, least: Duration, most: Duration) -> BoxFuture<'static, Duration> {
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let skipped = |reply| match reply {
             Ok(Value::Int(micros)) => Duration::from_micros(micros.unsigned_abs()),
             _ => Duration::ZERO,
         };
-        self.call(0, cmd("SKIP").arg(least.as_secs_f64()).arg(most.as_secs_f64())).map(skipped).boxed()
+        self.post(NO_MASTER, ClientCall::new("skip", b"", b"", vec![micros(least), micros(most)])).map(skipped).boxed()
     }
 }

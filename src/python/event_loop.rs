@@ -1,4 +1,4 @@
-//! `_redlock.LoopSession`: the part of the asyncio host that is in Rust. The other part is in `_loop.py`: it has the
+//! `_redlock.LoopSession`: the part of the asyncio host that is in Rust. The other part is in `aio/loop_host.py`: it has the
 //! event loop watch one descriptor and one deadline.
 
 use std::collections::HashMap;
@@ -30,10 +30,9 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 /// One session of one event loop, and the operations in progress on it.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct LoopSession {
-    log: Py<PyAny>,
     pool: Arc<ProcessPool>,
     state: Mutex<State>,
-    outbox: Outbox,
+    outbox: Arc<Outbox>,
 }
 
 struct State {
@@ -57,9 +56,9 @@ type Report = (Vec<(u64, bool)>, Vec<ClientCall>, Option<RawFd>, Option<f64>, bo
 #[pymethods]
 impl LoopSession {
     #[new]
-    fn new(py: Python<'_>, engine: &Engine) -> Self {
+    fn new(engine: &Engine) -> Self {
         let pool = Arc::clone(engine.pool.current());
-        Self { log: engine.log.clone_ref(py), state: Mutex::new(State::new(&pool)), outbox: Outbox::default(), pool }
+        Self { state: Mutex::new(State::new(&pool)), outbox: Arc::default(), pool }
     }
 
     fn is_closed(&self) -> bool {
@@ -79,6 +78,7 @@ impl LoopSession {
         if self.is_inherited() {
             return Ok(0);
         }
+        operation.job.begin(&self.pool);
         let delegate = delegate.map(|object| PyDelegate::new(object, Arc::clone(&self.outbox)));
         Ok(lock(&self.state).start(Arc::clone(&operation.job), delegate))
     }
@@ -91,7 +91,7 @@ impl LoopSession {
         credentials::start_greenlets();
         let finished = finished.into_iter().map(|(number, job)| (number, job.is_none())).collect();
         let has_records = self.pool.event_log().has_events() || debug_log::has_waited(Duration::ZERO);
-        (finished, std::mem::take(&mut lock(&self.outbox)), poller, pause, has_records)
+        (finished, self.outbox.take(), poller, pause, has_records)
     }
 
     fn cancel(&self, operation: u64) {
@@ -101,11 +101,11 @@ impl LoopSession {
     }
 
     fn is_busy(&self) -> bool {
-        !self.is_inherited() && lock(&self.state).session.is_busy()
+        !self.is_inherited() && (lock(&self.state).session.is_busy() || !self.outbox.is_empty())
     }
 
     fn write_log(&self, py: Python<'_>) -> PyResult<()> {
-        Engine::write(self.log.bind(py), self.pool.event_log())
+        debug_log::write_all(py, self.pool.event_log())
     }
 }
 
@@ -197,7 +197,7 @@ impl State {
     fn abandon(&mut self) {
         self.cancels.drain().for_each(|(_, cancel)| _ = cancel.send(()));
         self.session.turn();
-        for lock_state in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.grant()) {
+        for lock_state in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.take_grant()) {
             self.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });
         }
         self.session.turn();

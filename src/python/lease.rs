@@ -17,16 +17,17 @@ use crate::engine::renew::{Listener, SharedLease};
 use crate::engine::request::Cancel;
 use crate::host::blocking::Completion;
 use crate::host::driver;
-use crate::host::pool::Pool;
+use crate::host::pool::{Pool, ProcessPool};
 use crate::lease::{Lease, Reason, Ttl};
-use crate::os::{Pid, getpid};
-use crate::python::counters::Counts;
+use crate::python::arguments::{Object, Settings, duration, whole_ms};
+use crate::python::counters::{Counter, Counts};
+use crate::python::operation::{self, Kind, Operation};
 use crate::python::outcome::word;
+use crate::python::owner::Owner;
 use crate::python::waiting::{self, Caller};
 use crate::runtime::lock;
-use crate::wire::lock_state::LockState;
 
-/// What a Python thread has to do for a lease that is renewed: "lost", "renew" or "log".
+/// What a Python thread has to do for a lease that is renewed: "lost", "renew", "release" or "log".
 type Event = &'static str;
 
 /// The events that the Python thread has not handled yet.
@@ -40,9 +41,15 @@ struct Inbox {
 struct Notifier {
     counts: Arc<Counts>,
     inbox: Mutex<Option<(Arc<Inbox>, u64)>>,
+    is_counted: AtomicBool,
 }
 
 impl Notifier {
+    /// Counts the end of the lease, once.
+    fn count(&self, counter: &Counter) {
+        counter.add(!self.is_counted.swap(true, Ordering::Relaxed));
+    }
+
     fn notify(&self, event: Event) {
         if let Some((inbox, number)) = &*lock(&self.inbox) {
             lock(&inbox.events).push((*number, event));
@@ -58,11 +65,20 @@ impl Listener for Notifier {
     }
 
     fn lost(&self, _: Reason) {
+        self.count(&self.counts.lost);
         self.notify("lost");
+    }
+
+    fn released(&self) {
+        self.count(&self.counts.released);
     }
 
     fn renew(&self, _: Ttl) {
         self.notify("renew");
+    }
+
+    fn release(&self) {
+        self.notify("release");
     }
 
     fn on_log_event(&self) {
@@ -109,81 +125,99 @@ impl Events {
     }
 }
 
-/// A lease: how long it is valid, and how it ended. It belongs to the process that made it.
-#[pyclass(frozen, module = "redlock._redlock")]
+/// Identifies a hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct HoldId {
+    pub(super) number: u64,
+    /// Whether a `with` block has it. Only that block can end it.
+    pub(super) is_block: bool,
+}
+
+/// A lease: how long it is valid, who holds it, and how it ended. It belongs to the process that made it.
+#[pyclass(frozen, weakref, module = "redlock._redlock")]
 pub(super) struct LeaseState {
     lease: Arc<SharedLease>,
     notifier: Arc<Notifier>,
-    pool: Arc<Pool>,
-    pid: Pid,
-    /// Whether it is renewed.
-    is_renewed: AtomicBool,
+    pool: Arc<ProcessPool>,
+    max_hold: Option<Duration>,
+    holds: Mutex<Vec<HoldId>>,
+    pub(super) owner: Owner,
+    is_reported: AtomicBool,
+    /// The caller's own objects, which hooks and clients get.
+    #[pyo3(get)]
+    resources: Vec<Py<PyAny>>,
+    key: Option<Py<PyAny>>,
 }
 
 #[pymethods]
 impl LeaseState {
-    /// How many milliseconds of the validity are left. 0 if the lease has ended, and in a forked child.
+    /// How many seconds of the validity are left. 0 if the lease has ended, and in a forked child.
     #[getter]
-    fn remaining_ms(&self) -> u64 {
-        if self.is_inherited() {
-            return 0;
-        }
-        let left = self.lease.with(|state| state.remaining(BootClock.now()));
-        u64::try_from(left.as_millis()).unwrap_or(u64::MAX)
+    fn remaining(&self) -> f64 {
+        self.read(|state| state.remaining(BootClock.now()).as_secs_f64()).unwrap_or_default()
     }
 
     #[getter]
     fn end_reason(&self) -> Option<&'static str> {
-        if self.is_inherited() {
-            return Some("forked");
-        }
-        self.lease.with(|state| state.check(BootClock.now())).map(word)
+        self.read(|state| state.check(BootClock.now()).map(word)).unwrap_or(Some("forked"))
     }
 
     #[getter]
-    fn ttl_ms(&self) -> u64 {
-        self.read(|state| state.ttl().ms).unwrap_or_default()
+    fn ttl(&self) -> f64 {
+        self.read(|state| state.ttl().duration().as_secs_f64()).unwrap_or_default()
     }
 
     #[getter]
-    fn validity_ms(&self) -> u64 {
-        let validity = self.read(|state| state.validity()).unwrap_or_default();
-        u64::try_from(validity.as_millis()).unwrap_or(u64::MAX)
+    fn key(&self) -> &[u8] {
+        &self.lease.lock_state().key
     }
 
     #[getter]
-    fn expires_at(&self) -> f64 {
-        self.read(|state| state.expires_at().since_zero().as_secs_f64()).unwrap_or_default()
+    fn names(&self) -> &[Vec<u8>] {
+        &self.lease.lock_state().resources
     }
 
-    fn is_at(&self, master: usize) -> bool {
-        !self.is_inherited() && self.lease.lock_state().at(master).has_lock()
+    fn is_held_by_caller(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.end_reason().is_none() && self.owner.is_current(py)?)
     }
 
-    #[getter]
-    fn is_renewed(&self) -> bool {
-        self.is_renewed.load(Ordering::Relaxed)
-    }
-
-    #[getter]
-    fn released_in_time(&self) -> Option<bool> {
-        self.read(|state| state.released_in_time()).flatten()
+    /// Returns `true` once after a loss.
+    fn take_report(&self) -> bool {
+        self.read(|state| state.loss()).flatten().is_some() && !self.is_reported.swap(true, Ordering::Relaxed)
     }
 
     /// Renews the lease from now on. Its events go to `events`, with this number.
-    fn renew(&self, events: &Events, number: u64, max_hold: Option<f64>) -> PyResult<()> {
-        let longest = max_hold.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    fn renew(&self, events: &Events, number: u64) -> PyResult<()> {
         *lock(&self.notifier.inbox) = Some((Arc::clone(&events.inbox), number));
-        self.lease.renew(BootClock.now(), longest);
-        self.is_renewed.store(true, Ordering::Relaxed);
-        driver::renew(self.pool.current().clone(), Arc::clone(&self.lease)).map_err(|error| {
-            self.is_renewed.store(false, Ordering::Relaxed);
-            cannot_renew(&error)
-        })
+        self.lease.renew(BootClock.now(), self.max_hold);
+        driver::renew(self.pool.clone(), Arc::clone(&self.lease)).map_err(|error| cannot_renew(&error))
+    }
+
+    /// The operation that extends it for this many seconds, by default for its TTL.
+    #[pyo3(signature = (manager, seconds = None))]
+    fn extension(&self, manager: Object<'_, '_>, seconds: Option<Object<'_, '_>>) -> PyResult<Operation> {
+        let ttl = match seconds {
+            Some(seconds) => Settings(manager).usable_ttl("seconds", whole_ms(duration("seconds", seconds)?))?,
+            None => self.lease.with(|state| state.ttl()),
+        };
+        Ok(self.operation(manager.py(), Kind::ExtendLease(Arc::clone(&self.lease), ttl)))
+    }
+
+    /// Ends the lease, and all holds but those of blocks. Returns its release, unless one has ended.
+    fn let_go(&self, py: Python<'_>) -> Option<Operation> {
+        self.with_holds(|holds| holds.retain(|id| id.is_block))?;
+        self.begin_release(py)
+    }
+
+    /// Makes it lost if `other`, which has the same names, was granted later.
+    fn yield_to(&self, other: &Self) {
+        if other.read(|state| state.asked_at()) > self.read(|state| state.asked_at()) {
+            self.read(|state| state.lose(Reason::TakenOver));
+        }
     }
 
     /// Takes this many seconds off `min_hold`.
-    fn reduce_min_hold(&self, seconds: f64) {
+    pub(super) fn reduce_min_hold(&self, seconds: f64) {
         let (now, time) = (BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX));
         if let Some(rest) = self.read(|state| state.rest_of_min_hold(now)) {
             self.lease.set_min_hold(now, rest.saturating_sub(time));
@@ -194,48 +228,75 @@ impl LeaseState {
     fn advance(&self, seconds: f64) {
         self.lease.advance(BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or_default());
     }
-
-    /// Has the driver release it, unless it was released before.
-    fn release_later(&self) {
-        if self.read(|state| state.begin_release(BootClock.now())) == Some(true) {
-            // If no thread can be started, the lock expires by itself.
-            _ = driver::release_later(self.pool.current().clone(), Arc::clone(&self.lease));
-        }
-    }
 }
 
 impl LeaseState {
+    /// Makes a lease with one hold of the grant of `operation`.
     pub(super) fn of(
-        lock_state: Arc<LockState>,
-        quorum: usize,
-        state: Lease,
-        pool: Arc<Pool>,
+        py: Python<'_>,
+        operation: &Operation,
+        hold: HoldId,
+        pool: Arc<ProcessPool>,
         counts: Arc<Counts>,
-    ) -> Self {
-        let notifier = Arc::new(Notifier { counts, inbox: Mutex::default() });
-        let listener = Arc::<Notifier>::clone(&notifier);
-        let lease = Arc::new(SharedLease::new(lock_state, quorum, state, listener));
-        Self { lease, notifier, pool, pid: getpid(), is_renewed: AtomicBool::new(false) }
+    ) -> PyResult<Self> {
+        let (job, owner) = (&operation.job, Owner::current(py, hold.number)?);
+        let (resources, key) = (operation.granted_resources(py), operation.key(py));
+        let (Some(request), Some(terms), Some((lock_state, expires_at))) = (job.request(), job.terms, job.grant())
+        else {
+            return Err(PyRuntimeError::new_err("the lock was given back, since the process ends"));
+        };
+        let state = Lease::new(Ttl { ms: request.ttl_ms, drift_ms: request.drift_ms }, expires_at).with_ttl(terms.ttl);
+        let notifier = Arc::new(Notifier { counts, inbox: Mutex::default(), is_counted: AtomicBool::new(false) });
+        let has_late_votes = (0..pool.master_count()).any(|master| lock_state.at(master).unanswered > 0);
+        let lease = Arc::new(SharedLease::new(lock_state, job.quorum, state, Arc::<Notifier>::clone(&notifier)));
+        lease.set_min_hold(BootClock.now(), terms.min_hold);
+        if has_late_votes {
+            driver::read_late_votes(pool.clone(), Arc::clone(&lease));
+        }
+        let (holds, is_reported) = (Mutex::new(vec![hold]), AtomicBool::new(false));
+        Ok(Self { lease, notifier, pool, max_hold: terms.max_hold, holds, owner, is_reported, resources, key })
     }
 
-    /// Whether this is a forked child. Another thread of its parent may have held any mutex at the fork.
-    fn is_inherited(&self) -> bool {
-        getpid() != self.pid
-    }
-
+    /// Reads or changes the state. Returns `None` in a forked child, where any mutex may be locked for ever.
     fn read<T>(&self, read: impl FnOnce(&mut Lease) -> T) -> Option<T> {
-        (!self.is_inherited()).then(|| self.lease.with(read))
+        self.pool.is_current().then(|| self.lease.with(read))
     }
 
-    pub(super) const fn lease(&self) -> &Arc<SharedLease> {
-        &self.lease
+    /// Reads or changes the holds, the oldest first. Returns `None` in a forked child.
+    pub(super) fn with_holds<T>(&self, work: impl FnOnce(&mut Vec<HoldId>) -> T) -> Option<T> {
+        self.pool.is_current().then(|| work(&mut lock(&self.holds)))
+    }
+
+    /// Ends some holds. If none is left, this ends the lease and returns its release, unless one has ended.
+    pub(super) fn end_holds(&self, py: Python<'_>, ends: impl Fn(&HoldId) -> bool) -> Option<Operation> {
+        let is_last = self.with_holds(|holds| {
+            holds.retain(|id| !ends(id));
+            holds.is_empty()
+        });
+        if is_last? { self.begin_release(py) } else { None }
+    }
+
+    fn begin_release(&self, py: Python<'_>) -> Option<Operation> {
+        if !self.lease.begin_release(BootClock.now()) {
+            return None;
+        }
+        driver::ensure_release(self.pool.clone(), Arc::clone(&self.lease));
+        Some(self.operation(py, Kind::ReleaseLease(Arc::clone(&self.lease))))
+    }
+
+    fn operation(&self, py: Python<'_>, kind: Kind) -> Operation {
+        let resources = self.resources.iter().map(|resource| resource.clone_ref(py)).collect();
+        Operation::new(self.lease.quorum(), kind, resources, self.key.as_ref().map(|key| key.clone_ref(py)))
     }
 }
 
 /// A lease that is garbage expires. It is not released: its holder may still rely on it.
 impl Drop for LeaseState {
     fn drop(&mut self) {
-        self.read(Lease::stop_renewal);
+        if self.read(|state| !state.has_ended()) == Some(true) {
+            self.read(Lease::stop_renewal);
+            self.notifier.count(&self.notifier.counts.lost);
+        }
     }
 }
 
@@ -254,15 +315,15 @@ impl ExitGuard {
 impl Drop for ExitGuard {
     fn drop(&mut self) {
         // Enough for a new connection and a command to another continent, or on a busy machine.
-        driver::finish(Duration::from_secs(1));
+        operation::finish_all(Duration::from_secs(1));
     }
 }
 
-/// Releases the leases that are still renewed, since the process ends, and waits for that. It waits no longer than
+/// Ends all waits and releases the leases that are still renewed, since the process ends. It waits no longer than
 /// `seconds` for the next answer.
 #[pyfunction]
 pub(super) fn finish(py: Python<'_>, seconds: f64) {
-    py.detach(|| driver::finish(Duration::try_from_secs_f64(seconds).unwrap_or_default()));
+    py.detach(|| operation::finish_all(Duration::try_from_secs_f64(seconds).unwrap_or_default()));
 }
 
 /// Records that the process is about to fork. With `pause`, the thread of the driver ends until [`resume_driver`].

@@ -8,14 +8,17 @@ mod delegate;
 mod endpoint;
 mod engine;
 mod event_loop;
+mod hold;
 mod lease;
 mod operation;
+mod options;
 mod outcome;
+mod owner;
 mod steps;
 mod waiting;
 
 use crate::clock::{BootClock, Clock};
-use crate::wire::{fence, script};
+use crate::wire::script;
 use pyo3::prelude::*;
 
 /// The Rust engine of `redlock`. It is private: the public names are in the package.
@@ -33,17 +36,19 @@ mod _redlock {
     use super::operation::Operation;
     #[pymodule_export]
     use super::outcome::Outcome;
-    use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, fence, pyfunction, script};
+    use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, pyfunction, script};
     #[pymodule_export]
     use super::{
         arguments::{encode, is_unchanged, milliseconds, seconds},
         counters::Counters,
         debug_log::sync,
         delegate::ClientCall,
+        hold::{Hold, ReleaseMethod, Slot},
+        options::Options,
         steps::Steps,
     };
 
-    /// The time now in seconds, on the clock of `LeaseState.expires_at`.
+    /// The time now in seconds, on the clock of the deadlines.
     #[pyfunction]
     fn now() -> f64 {
         BootClock.now().since_zero().as_secs_f64()
@@ -64,11 +69,12 @@ mod _redlock {
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         super::waiting::prepare(module.py())?;
+        super::owner::tools(module.py())?;
         super::debug_log::install(module.py())?;
         module.add("UNLOCK_SCRIPT", script::UNLOCK)?;
         module.add("SHORTEN_SCRIPT", script::SHORTEN)?;
         module.add("EXTEND_SCRIPT", script::EXTEND)?;
-        module.add("FENCING_SCRIPTS", (fence::ACQUIRE, fence::BUMP))?;
+        module.add("VOTE_GRACE", crate::quorum::VOTE_GRACE.as_secs_f64())?;
         module.add("__version__", env!("CARGO_PKG_VERSION"))
     }
 }

@@ -1,7 +1,11 @@
 //! `_redlock.Operation`: one call of a manager or a lease, for a thread or for an event loop.
+//!
+//! Python runs each operation in the same way. It performs what [`Operation::next_step`] returns until that is `None`,
+//! and reads the outcome. After a failure or an exception, it performs what [`Operation::cleanup`] returns.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,13 +22,22 @@ use crate::engine::inspect::inspect;
 use crate::engine::release::release;
 use crate::engine::renew::{ExtendError, SharedLease};
 use crate::engine::request::{Cancel, Request, UNLIMITED_TRIES};
+use crate::host::driver;
+use crate::host::per_process::PerProcess;
+use crate::host::pool::ProcessPool;
 use crate::lease::{Reason, Ttl};
-use crate::python::arguments::{Object, Settings, duration, milliseconds, tries};
+use crate::python::arguments::{Object, Settings, duration, milliseconds, tries, whole_ms};
 use crate::python::counters::Counts;
-use crate::python::lease::LeaseState;
+use crate::python::options::Options;
 use crate::python::outcome::Outcome;
 use crate::runtime::lock;
-use crate::wire::lock_state::{LockEvent, LockState};
+use crate::wire::lock_state::LockState;
+
+/// How long the end of a process waits for the rounds that its daemon threads have begun.
+const ROUND_TIMEOUT_AT_EXIT: Duration = Duration::from_millis(100);
+
+/// The jobs that acquire leases. At the end of the process, their callers may never run again.
+static ACQUISITIONS: PerProcess<Mutex<Vec<Weak<Job>>>> = PerProcess::new();
 
 /// One call. It keeps its outcome, so that a grant can be undone whenever an exception comes.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -32,28 +45,53 @@ pub(super) struct Operation {
     /// The caller's own objects: hooks and clients get these.
     #[pyo3(get)]
     resources: Vec<Py<PyAny>>,
+    #[pyo3(get)]
     permits: Vec<Py<PyAny>>,
-    /// The TTL for extensions, and `min_hold`, if there is one.
-    pub(super) min_hold: Option<(Ttl, Duration)>,
     key: Mutex<Option<Py<PyAny>>>,
+    /// Whether this releases a grant that no caller has got.
+    #[pyo3(get)]
+    is_cleanup: bool,
     pub(super) job: Arc<Job>,
 }
 
 /// The part of an operation without Python objects.
 pub(super) struct Job {
-    pub(super) kind: Kind,
+    kind: Kind,
     pub(super) quorum: usize,
+    /// `None` unless this acquires a lease.
+    pub(super) terms: Option<LeaseTerms>,
     state: Mutex<State>,
+}
+
+/// What a lease needs besides its grant.
+#[derive(Clone, Copy)]
+pub(super) struct LeaseTerms {
+    /// The TTL of its renewals. That of the grant is longer if it has to cover `min_hold`.
+    pub(super) ttl: Ttl,
+    pub(super) min_hold: Duration,
+    pub(super) max_hold: Option<Duration>,
 }
 
 #[derive(Default)]
 struct State {
+    phase: Phase,
+    pool: Option<Arc<ProcessPool>>,
     start: Option<Instant>,
     /// How many grants have expired before the caller got them.
     late_grants: u64,
     outcome: Outcome,
     needs_scripts: bool,
     is_counted: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Due,
+    Running,
+    /// It is running, and its caller will not take a grant.
+    Abandoned,
+    Ended,
 }
 
 pub(super) enum Kind {
@@ -68,66 +106,48 @@ pub(super) enum Kind {
 #[pymethods]
 impl Operation {
     #[staticmethod]
-    pub(super) fn lock(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, ttl: &Bound<'_, PyAny>) -> PyResult<Self> {
+    fn lock(manager: Object<'_, '_>, resource: Py<PyAny>, ttl: Object<'_, '_>) -> PyResult<Self> {
         let tries = tries(&manager.getattr(intern!(manager.py(), "retry_count"))?)?;
         let (ttl, resources) = (Settings(manager).ttl(milliseconds(ttl)?)?, vec![resource]);
-        let request = Request { tries, full_pauses: true, ..request(manager, &resources, ttl, None)? };
+        let request = Request { tries, full_pauses: true, ..request(manager, &resources, ttl)? };
         Ok(Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None))
     }
 
     #[staticmethod]
-    #[pyo3(signature = (
-        manager, resources, ttl, timeout, retry_count, retry_delay, owner,
-        fencing = false, max_hold = None, min_hold = None, permits = None,
-    ))]
-    #[expect(clippy::too_many_arguments, reason = "those of Redlock.acquire")]
     fn acquire(
-        manager: &Bound<'_, PyAny>,
+        manager: Object<'_, '_>,
         resources: Vec<Py<PyAny>>,
-        ttl: &Bound<'_, PyAny>,
-        timeout: Option<&Bound<'_, PyAny>>,
-        retry_count: Option<&Bound<'_, PyAny>>,
-        retry_delay: Option<&Bound<'_, PyAny>>,
-        owner: Vec<u8>,
-        fencing: bool,
-        max_hold: Option<&Bound<'_, PyAny>>,
-        min_hold: Option<&Bound<'_, PyAny>>,
-        permits: Option<Vec<Py<PyAny>>>,
+        permits: Vec<Py<PyAny>>,
+        options: &Options,
+        timeout: f64,
     ) -> PyResult<Self> {
-        let mut ttl = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
-        let min_hold = min_hold.map(|min_hold| duration("min_hold", min_hold)).transpose()?;
-        if let Some(max_hold) = max_hold {
-            if let Some(least) = min_hold
-                && least > duration("max_hold", max_hold)?
-            {
-                return Err(PyValueError::new_err(format!(
-                    "min_hold must be at most max_hold ({max_hold}), not {least:?}"
-                )));
-            }
-            let longest = u64::try_from(duration("max_hold", max_hold)?.as_millis())?;
-            ttl = Settings(manager).usable_ttl("max_hold", max_hold, ttl.ms.min(longest))?;
+        let settings = Settings(manager);
+        let mut ttl = settings.usable_ttl("ttl", whole_ms(options.ttl))?;
+        if let Some(max_hold) = options.max_hold {
+            ttl = settings.usable_ttl("max_hold", ttl.ms.min(whole_ms(max_hold)))?;
         }
-        let min_hold = min_hold.map(|min_hold| (ttl, min_hold));
-        if let Some((_, min_hold)) = min_hold {
-            let least = Settings(manager).ttl(u64::try_from(min_hold.as_millis())?)?;
-            ttl = Settings(manager).ttl(ttl.ms.max(least.ms + least.drift_ms))?;
+        let terms = LeaseTerms { ttl, min_hold: options.min_hold.unwrap_or_default(), max_hold: options.max_hold };
+        if let Some(min_hold) = options.min_hold {
+            let least = settings.ttl(whole_ms(min_hold))?;
+            ttl = settings.ttl(ttl.ms.max(least.ms + least.drift_ms))?;
         }
-        let tries = retry_count.map_or(Ok(UNLIMITED_TRIES), tries)?;
-        if let (0, Some(count)) = (tries, retry_count) {
-            return Err(PyValueError::new_err(format!("retry_count must be at least 1, not {count:?}")));
-        }
-        let (tries, timeout) = match timeout.map(|timeout| duration("timeout", timeout)).transpose()? {
-            Some(Duration::ZERO) => (1, None), // one try needs more time than zero
-            timeout => (tries, timeout),
+        let may_wait = timeout > 0.0;
+        let request = Request {
+            tries: if may_wait { UNLIMITED_TRIES } else { 1 },
+            timeout: Duration::try_from_secs_f64(timeout).ok().filter(|timeout| !timeout.is_zero()),
+            permits: settings.names(&permits)?,
+            is_conclusive: true,
+            owner: options.owner.clone(),
+            fencing: options.fencing,
+            ..request(manager, &resources, ttl)?
         };
-        let (is_conclusive, permits) = (permits.is_some(), permits.unwrap_or_default());
-        let request = Request { tries, timeout, owner, fencing, ..request(manager, &resources, ttl, retry_delay)? };
-        let request = Request { is_conclusive, permits: Settings(manager).names(&permits)?, ..request };
-        Ok(Self { permits, min_hold, ..Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None) })
+        let quorum = request.quorum;
+        let job = Job { kind: Kind::Acquire(Arc::new(request)), quorum, terms: Some(terms), state: Mutex::default() };
+        Ok(Self { resources, permits, key: Mutex::default(), is_cleanup: false, job: Arc::new(job) })
     }
 
     #[staticmethod]
-    pub(super) fn release(manager: &Bound<'_, PyAny>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
+    fn release(manager: Object<'_, '_>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
         let resources = vec![resource];
         let kind = Kind::Release(lock_state(manager, &resources, &key)?);
         Ok(Self::new(Settings(manager).quorum()?, kind, resources, Some(key.unbind())))
@@ -135,12 +155,12 @@ impl Operation {
 
     #[staticmethod]
     fn extend(
-        manager: &Bound<'_, PyAny>,
+        manager: Object<'_, '_>,
         resource: Py<PyAny>,
         key: Bound<'_, PyAny>,
-        ttl: &Bound<'_, PyAny>,
+        ttl: Object<'_, '_>,
     ) -> PyResult<Self> {
-        let Ttl { ms: ttl_ms, drift_ms } = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
+        let Ttl { ms: ttl_ms, drift_ms } = Settings(manager).usable_ttl("ttl", milliseconds(ttl)?)?;
         let (resources, quorum) = (vec![resource], Settings(manager).quorum()?);
         let lock_state = lock_state(manager, &resources, &key)?;
         let request =
@@ -149,31 +169,14 @@ impl Operation {
     }
 
     #[staticmethod]
-    fn release_lease(lease: &LeaseState, resources: Vec<Py<PyAny>>, key: Py<PyAny>) -> Self {
-        Self::new(lease.lease().quorum(), Kind::ReleaseLease(Arc::clone(lease.lease())), resources, Some(key))
-    }
-
-    #[staticmethod]
-    fn extend_lease(
-        manager: &Bound<'_, PyAny>,
-        lease: &LeaseState,
-        resources: Vec<Py<PyAny>>,
-        key: Py<PyAny>,
-        ttl: &Bound<'_, PyAny>,
-    ) -> PyResult<Self> {
-        let ttl = Settings(manager).usable_ttl("ttl", ttl, milliseconds(ttl)?)?;
-        Ok(Self::new(lease.lease().quorum(), Kind::ExtendLease(Arc::clone(lease.lease()), ttl), resources, Some(key)))
-    }
-
-    #[staticmethod]
     #[pyo3(signature = (manager, *resources))]
-    fn inspect(manager: &Bound<'_, PyAny>, resources: Vec<Py<PyAny>>) -> PyResult<Self> {
+    fn inspect(manager: Object<'_, '_>, resources: Vec<Py<PyAny>>) -> PyResult<Self> {
         let settings = Settings(manager);
         Ok(Self::new(settings.quorum()?, Kind::Inspect(settings.names(&resources)?), resources, None))
     }
 
     #[getter]
-    fn name(&self) -> &'static str {
+    fn kind(&self) -> &'static str {
         match self.job.kind {
             Kind::Acquire(_) => "acquire",
             Kind::Release(_) | Kind::ReleaseLease(_) => "release",
@@ -192,13 +195,19 @@ impl Operation {
     }
 
     #[getter]
-    fn ttl(&self) -> Option<u64> {
-        match &self.job.kind {
-            Kind::Acquire(request) => Some(request.ttl_ms),
-            Kind::Extend(request) => Some(request.ttl_ms),
-            Kind::ExtendLease(_, ttl) => Some(ttl.ms),
-            _ => None,
-        }
+    fn permit_names(&self) -> &[Vec<u8>] {
+        self.job.request().map_or(&[], |request| &request.permits)
+    }
+
+    #[getter]
+    fn ttl(&self) -> Option<f64> {
+        let ms = match &self.job.kind {
+            Kind::Acquire(request) => request.ttl_ms,
+            Kind::Extend(request) => request.ttl_ms,
+            Kind::ExtendLease(_, ttl) => ttl.ms,
+            _ => return None,
+        };
+        Some(Duration::from_millis(ms).as_secs_f64())
     }
 
     #[getter]
@@ -207,15 +216,9 @@ impl Operation {
     }
 
     #[getter]
-    fn key(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+    pub(super) fn key(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         let own = lock(&self.key).as_ref().map(|key| key.clone_ref(py));
-        own.or_else(|| self.job.grant().map(|lock_state| PyBytes::new(py, &lock_state.key).into_any().unbind()))
-    }
-
-    #[getter]
-    fn permit(&self) -> Option<&Py<PyAny>> {
-        let (request, granted) = (self.job.request()?, self.job.grant()?);
-        self.permits.get(request.permits.iter().position(|permit| granted.resources.contains(permit))?)
+        own.or_else(|| self.job.grant().map(|(lock_state, _)| PyBytes::new(py, &lock_state.key).into_any().unbind()))
     }
 
     fn use_key(&self, key: Py<PyAny>) {
@@ -230,43 +233,110 @@ impl Operation {
         })
     }
 
-    pub(super) fn is_late(&self) -> bool {
-        lock(&self.job.state).outcome.is_late()
+    /// What to perform next: this operation, or the release of a grant that has expired before the caller got it. After
+    /// that release, this operation is due again if it has tries and time left.
+    fn next_step(this: &Bound<'_, Self>) -> PyResult<Option<Py<Self>>> {
+        let job = &this.get().job;
+        let mut state = lock(&job.state);
+        if state.phase == Phase::Due {
+            return Ok(Some(this.clone().unbind()));
+        }
+        if !state.outcome.is_late() || state.outcome.lock_state.is_none() {
+            return Ok(None);
+        }
+        state.late_grants += 1;
+        drop(state);
+        let release = Self::cleanup(this);
+        if job.rest().is_some() {
+            lock(&job.state).phase = Phase::Due;
+        }
+        release
     }
 
-    /// Takes back the grant, if there is one, and returns its release.
-    pub(super) fn undo(&self, py: Python<'_>) -> Option<Self> {
-        let (key, resources) = (self.key(py), self.permit().map_or(&self.resources[..], std::slice::from_ref));
-        let lock_state = lock(&self.job.state).outcome.lock_state.take()?;
-        lock_state.apply(LockEvent::Linger(0));
-        let resources = resources.iter().map(|resource| resource.clone_ref(py)).collect();
-        let release = Self::new(self.job.quorum, Kind::Release(lock_state), resources, key);
-        lock(&release.job.state).is_counted = true;
-        Some(release)
+    /// What is left to perform if the caller does not get the result: the release of a grant, or this operation if it is
+    /// a release that has not begun. A forked child leaves both to its parent.
+    fn cleanup(this: &Bound<'_, Self>) -> PyResult<Option<Py<Self>>> {
+        let (py, operation) = (this.py(), this.get());
+        if operation.kind() == "release" {
+            return Ok((lock(&operation.job.state).phase == Phase::Due).then(|| this.clone().unbind()));
+        }
+        let (resources, key) = (operation.granted_resources(py), operation.key(py));
+        let Some(lock_state) = operation.job.take_grant() else { return Ok(None) };
+        let release = Self::new(operation.job.quorum, Kind::Release(lock_state), resources, key);
+        Py::new(py, Self { is_cleanup: true, ..release }).map(Some)
     }
 
-    /// Records that the grant has expired before the caller got it. Returns whether a try and time are left.
-    pub(super) fn retry(&self) -> bool {
-        lock(&self.job.state).late_grants += 1;
-        self.job.rest().is_some()
+    fn abandon(&self) {
+        self.job.abandon();
     }
 }
 
 impl Operation {
-    fn new(quorum: usize, kind: Kind, resources: Vec<Py<PyAny>>, key: Option<Py<PyAny>>) -> Self {
-        Self {
-            resources,
-            permits: Vec::new(),
-            min_hold: None,
-            key: Mutex::new(key),
-            job: Arc::new(Job { kind, quorum, state: Mutex::default() }),
+    pub(super) fn new(quorum: usize, kind: Kind, resources: Vec<Py<PyAny>>, key: Option<Py<PyAny>>) -> Self {
+        let job = Arc::new(Job { kind, quorum, terms: None, state: Mutex::default() });
+        Self { resources, permits: Vec::new(), key: Mutex::new(key), is_cleanup: false, job }
+    }
+
+    /// The caller's objects for what was granted: one of the permits, or all resources.
+    pub(super) fn granted_resources(&self, py: Python<'_>) -> Vec<Py<PyAny>> {
+        let is_granted = |(grant, _): (Arc<LockState>, _)| {
+            self.permit_names().iter().position(|name| grant.resources.contains(name))
+        };
+        let permit = self.job.grant().and_then(is_granted).map(|index| &self.permits[index..=index]);
+        permit.unwrap_or(&self.resources).iter().map(|resource| resource.clone_ref(py)).collect()
+    }
+}
+
+/// Does [`driver::finish`], and also releases the grants whose calls have not returned yet.
+pub(super) fn finish_all(answer_timeout: Duration) {
+    let jobs: Vec<_> = lock(ACQUISITIONS.current()).iter().filter_map(Weak::upgrade).collect();
+    for job in &jobs {
+        job.abandon();
+    }
+    driver::finish(answer_timeout);
+    if !jobs.is_empty() {
+        let end = BootClock.now().after(ROUND_TIMEOUT_AT_EXIT);
+        while jobs.iter().any(|job| lock(&job.state).phase == Phase::Abandoned) && BootClock.now() < end {
+            thread::park_timeout(Duration::from_millis(1));
         }
+        driver::finish(answer_timeout);
     }
 }
 
 impl Job {
     pub(super) const fn request(&self) -> Option<&Arc<Request>> {
         if let Kind::Acquire(request) = &self.kind { Some(request) } else { None }
+    }
+
+    /// Records that it is about to be performed on the masters of this pool.
+    pub(super) fn begin(self: &Arc<Self>, pool: &Arc<ProcessPool>) {
+        let mut state = lock(&self.state);
+        state.start.get_or_insert_with(|| BootClock.now());
+        (state.phase, state.pool) = (Phase::Running, Some(Arc::clone(pool)));
+        drop(state);
+        if self.terms.is_some() {
+            let mut all = lock(ACQUISITIONS.current());
+            if all.len() == all.capacity() {
+                all.retain(|job| job.strong_count() > 0);
+            }
+            all.push(Arc::downgrade(self));
+        }
+    }
+
+    /// Has the driver release the grant, now or when it comes, since the caller cannot wait for that.
+    fn abandon(&self) {
+        let mut state = lock(&self.state);
+        if state.phase == Phase::Running {
+            state.phase = Phase::Abandoned;
+        }
+        state.release_grant();
+    }
+
+    /// Takes out the lock that was granted. A forked child gets none.
+    pub(super) fn take_grant(&self) -> Option<Arc<LockState>> {
+        let mut state = lock(&self.state);
+        state.pool.as_ref().filter(|pool| pool.is_current())?;
+        state.outcome.lock_state.take()
     }
 
     /// The lock, if this is about one that was taken before.
@@ -279,9 +349,10 @@ impl Job {
         }
     }
 
-    /// The lock that was granted.
-    pub(super) fn grant(&self) -> Option<Arc<LockState>> {
-        lock(&self.state).outcome.lock_state.clone()
+    /// The lock that was granted, and the end of its validity.
+    pub(super) fn grant(&self) -> Option<(Arc<LockState>, Instant)> {
+        let outcome = &lock(&self.state).outcome;
+        outcome.lock_state.clone().zip(outcome.expires_at)
     }
 
     /// The time since it was first run.
@@ -306,7 +377,6 @@ impl Job {
     /// Asks the masters, and keeps the outcome.
     pub(super) async fn perform(self: Arc<Self>, masters: Arc<Masters>, cancel: Cancel) {
         let quorum = self.quorum;
-        lock(&self.state).start.get_or_insert_with(|| BootClock.now());
         // Boxed, so that a release does not move a future as large as that of a wait.
         let outcome = match (&self.kind, self.rest()) {
             (Kind::Acquire(_), None) => Outcome::ended(Some(Reason::Expired)),
@@ -336,16 +406,20 @@ impl Job {
     }
 
     pub(super) fn finish(&self, outcome: Outcome) {
-        lock(&self.state).outcome = outcome;
+        let mut state = lock(&self.state);
+        state.outcome = outcome;
+        if std::mem::replace(&mut state.phase, Phase::Ended) == Phase::Abandoned {
+            state.release_grant();
+        }
     }
 
     /// Returns the outcome as it is now, and counts it once. A grant or an extension fails if its validity is over.
     pub(super) fn outcome(&self, names: &Arc<[String]>, counts: &Counts) -> PyResult<Outcome> {
         let elapsed = self.elapsed();
         let mut state = lock(&self.state);
-        if let (Kind::ExtendLease(_, Ttl { ms, .. }), true) = (&self.kind, state.needs_scripts) {
-            let why = "the masters forbid scripts, so a lease keeps its first ttl; allow +eval +get +pttl +pexpire";
-            return Err(PyValueError::new_err(format!("ttl {ms} ms: {why}")));
+        if let (Kind::ExtendLease(_, ttl), true) = (&self.kind, state.needs_scripts) {
+            let why = "the servers forbid scripts, so a lease can be extended only by its ttl; allow +eval +get +pttl +pexpire";
+            return Err(PyValueError::new_err(format!("cannot extend by {:?}: {why}", ttl.duration())));
         }
         let mut outcome = state.outcome.clone();
         outcome.names = Arc::clone(names);
@@ -353,9 +427,7 @@ impl Job {
         if outcome.is_late() {
             outcome.reason = Some(if self.request().is_some() { "expired" } else { "unavailable" });
         }
-        outcome.is_timeout = self.request().is_some_and(|request| {
-            request.timeout.is_some_and(|timeout| request.tries == UNLIMITED_TRIES || elapsed >= timeout)
-        });
+        outcome.is_timeout = self.request().is_some_and(|request| request.timeout.is_some());
         if !std::mem::replace(&mut state.is_counted, true) && !outcome.answers.is_empty() {
             self.count(&outcome, elapsed, counts);
         }
@@ -382,28 +454,29 @@ impl Job {
     }
 }
 
+impl State {
+    fn release_grant(&mut self) {
+        if let Some(pool) = self.pool.as_ref().filter(|pool| pool.is_current())
+            && let Some(lock_state) = self.outcome.lock_state.take()
+        {
+            driver::release_grant(pool.clone(), lock_state);
+        }
+    }
+}
+
 /// A request with one try.
-fn request(
-    manager: Object<'_, '_>,
-    resources: &[Py<PyAny>],
-    ttl: Ttl,
-    delay: Option<Object<'_, '_>>,
-) -> PyResult<Request> {
+fn request(manager: Object<'_, '_>, resources: &[Py<PyAny>], ttl: Ttl) -> PyResult<Request> {
     let (py, settings) = (manager.py(), Settings(manager));
     if manager.getattr(intern!(py, "_is_closed"))?.is_truthy()? {
         return Err(PyRuntimeError::new_err(format!("{manager:?} is closed: make a new manager to take a lock")));
     }
-    let retry_delay = match delay {
-        Some(delay) => duration("retry_delay", delay)?,
-        None => duration("retry_delay", &manager.getattr(intern!(py, "retry_delay"))?)?,
-    };
     Ok(Request {
         resources: settings.names(resources)?,
         ttl_ms: ttl.ms,
         drift_ms: ttl.drift_ms,
         quorum: settings.quorum()?,
         tries: 1,
-        retry_delay,
+        retry_delay: duration("retry_delay", &manager.getattr(intern!(py, "retry_delay"))?)?,
         full_pauses: false,
         permits: Vec::new(),
         is_conclusive: false,

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyString, PyTuple};
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::acquire::{self, AcquireFailure};
@@ -54,15 +53,9 @@ impl Outcome {
         self.token.map(|token| token.number)
     }
 
-    /// The usual answers are interned, since leases keep them.
     #[getter]
-    fn votes<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
-        let text = |answer: &Result<&str, Error>| match answer {
-            Ok(word) => PyString::intern(py, word),
-            Err(error) if error.is_failure() => PyString::new(py, &error.to_string()),
-            Err(error) => PyString::intern(py, &error.to_string()),
-        };
-        PyTuple::new(py, self.answers.iter().map(text))
+    fn votes(&self) -> Vec<String> {
+        self.answers.iter().map(|answer| answer.as_ref().map_or_else(Error::to_string, |&word| word.into())).collect()
     }
 
     #[getter]

@@ -12,6 +12,7 @@ use crate::engine::Session;
 use crate::host::blocking;
 use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
+use crate::python::debug_log;
 use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
 use crate::python::engine::Engine;
 use crate::python::operation::Operation;
@@ -23,7 +24,7 @@ use crate::runtime::lock;
 pub(super) struct Steps {
     pool: Arc<ProcessPool>,
     session: Mutex<Option<Session>>,
-    outbox: Outbox,
+    outbox: Arc<Outbox>,
     cancel: Option<oneshot::Sender<()>>,
     ended: oneshot::Receiver<()>,
 }
@@ -32,7 +33,8 @@ pub(super) struct Steps {
 impl Steps {
     #[new]
     fn new(py: Python<'_>, engine: &Engine, operation: &Operation) -> Self {
-        let (pool, job, outbox) = (Arc::clone(engine.pool.current()), Arc::clone(&operation.job), Outbox::default());
+        let (pool, job, outbox) = (Arc::clone(engine.pool.current()), Arc::clone(&operation.job), Arc::default());
+        job.begin(&pool);
         let session = pool.lend(job.lock_state().map(|lock_state| &lock_state.key[..]));
         let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
         let ended = session.start(|masters| async move {
@@ -46,12 +48,13 @@ impl Steps {
     fn next(&self, py: Python<'_>) -> PyResult<Vec<ClientCall>> {
         let (caller, select) = (Caller::current(py, &self.pool)?, waiting::patched_select(py)?);
         caller.check_not_forked()?;
+        debug_log::write_overdue(py, self.pool.event_log())?;
         let (mut slot, mut poll) = (lock(&self.session), caller.detached());
         while let Some(session) = slot.as_mut() {
             blocking::drain(session);
-            let mut calls = std::mem::take(&mut *lock(&self.outbox));
+            let mut calls = self.outbox.take();
             if !calls.is_empty() {
-                calls.sort_by_key(|call| call.master);
+                calls.sort_by_key(|call| call.server);
                 return Ok(calls);
             }
             if !self.ended.is_empty() {

@@ -13,6 +13,7 @@ use rustix::fd::{AsRawFd, OwnedFd, RawFd};
 use rustix::io::Errno;
 
 use crate::host::blocking;
+use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
 use crate::python::{credentials, debug_log};
 use crate::runtime::{Descriptor, Source};
@@ -60,9 +61,9 @@ impl<'a> Caller<'a> {
 
     /// Runs signal handlers, and raises what they raise. Also raises an exception that another thread has set for this
     /// one: the interpreter does that when it runs a function. Fails in a forked child, too.
-    pub(super) fn check(self, py: Python<'_>) -> PyResult<()> {
+    fn check(self, py: Python<'_>) -> PyResult<()> {
         if self.is_interruptible {
-            debug_log::flush_overdue(py)?;
+            debug_log::write_overdue(py, self.pool.event_log())?;
             py.check_signals()?;
             if let Some((nothing, _)) = TOOLS.get(py) {
                 nothing.call0(py)?;
@@ -114,7 +115,7 @@ impl<'a> Caller<'a> {
     /// Waits through `select`, attached to the interpreter. Greenlets share one thread, and would mix up what the
     /// binding keeps for each attached thread.
     pub(super) fn through(self, select: &Bound<'_, PyAny>, sources: &[Arc<Source>], timeout: Duration) -> PyResult<()> {
-        debug_log::flush_overdue(select.py())?;
+        debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
         let any = one_for_all(sources);
         let (reading, writing) = match &any {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
+use crate::quorum::VOTE_GRACE;
 use crate::runtime::lock;
 use crate::wire::script::{self, CompareAndDelete, UnlockScript};
 
@@ -34,10 +35,14 @@ pub struct Status {
     pub is_superseded: bool,
     /// A release is on its way to a master, although the holder has not begun one.
     pub has_withdrawal: bool,
+    /// How often a release has begun. The loss of a lease counts as one, too.
+    pub releases: usize,
     /// When its validity ends, if it is granted and that is known.
     pub until: Option<Instant>,
     /// When a quorum last said that it has the lock.
     pub confirmed_at: Instant,
+    /// Until when no other client can have held it: the start of its round, or the last check of its witnesses.
+    proven_at: Instant,
     /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
     pub linger_ms: u64,
 }
@@ -56,6 +61,8 @@ enum Phase {
 pub enum LockEvent {
     /// A quorum has the lock at the first instant. It is valid at least until the second.
     Confirmed(Instant, Instant),
+    /// No other client can have held it until then.
+    Proven(Instant),
     /// It is valid at least until then.
     Extended(Instant),
     /// A quorum has lost it, perhaps because another process has released it.
@@ -78,10 +85,16 @@ pub struct MasterState {
     pub unanswered: usize,
     /// A release was sent for which no caller waits in its own session.
     pub is_release_sent: bool,
-    /// That release has no answer yet.
-    pub is_release_pending: bool,
     /// How many resources the releases of all sessions have deleted there.
     pub deleted: usize,
+    /// How many commands that release it are on their way there, in all sessions.
+    pub open_releases: usize,
+    /// Such a command got no answer, but may have been executed.
+    pub is_release_in_doubt: bool,
+    /// The master is known to have had the lock without a gap, since a moment at which no other client can have held
+    /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
+    /// give a master the lock after another client has come and gone.
+    pub is_witness: bool,
     presence: Presence,
     decision: Option<Decision>,
     is_repair_queued: bool,
@@ -114,6 +127,8 @@ pub enum MasterEvent {
     Answered,
     /// The master has granted the lock. Refused after `Withdrawn`.
     Granted,
+    /// The master has become a [witness](MasterState::is_witness). Refused after `Withdrawn`.
+    Witnessed,
     /// The master has extended the lock, and the holder is to rely on that. Refused after `Withdrawn`.
     Extended,
     /// A release that the holder did not ask for is about to be sent. Refused after `Extended`.
@@ -130,8 +145,12 @@ pub enum MasterEvent {
     RepairEnded,
     /// The release is sent, perhaps for a caller in another session.
     ReleaseSent,
-    /// That release was answered, or will not be.
-    ReleaseEnded,
+    /// A command that releases one resource is about to be sent.
+    DeleteSent,
+    /// The master has answered such a command.
+    DeleteAnswered,
+    /// Such a command will get no answer.
+    DeleteUnanswered,
     /// A release has found one resource there, and deleted it.
     Deleted,
     /// The master has confirmed the release.
@@ -163,8 +182,12 @@ impl Status {
         match event {
             LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
+            LockEvent::Proven(now) => self.proven_at = self.proven_at.max(now),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
-            LockEvent::ReleaseBegun => (self.phase, self.has_withdrawal) = (Phase::Releasing, false),
+            LockEvent::ReleaseBegun => {
+                (self.phase, self.has_withdrawal) = (Phase::Releasing, false);
+                self.releases += 1;
+            }
             LockEvent::Linger(ms) => self.linger_ms = ms,
             LockEvent::Superseded => self.is_superseded = true,
         }
@@ -190,6 +213,14 @@ impl MasterState {
         self.decision == Some(Decision::Withdrawn)
     }
 
+    /// Whether it is a witness, and no release has shown that it had lost one of the lock's `resources`. A release
+    /// that finds nothing shows this only if all other releases have answered: one of them may have deleted the key.
+    #[must_use]
+    pub fn may_have_kept(&self, resources: usize) -> bool {
+        let is_unknown = !self.is_released() || self.open_releases > 0 || self.is_release_in_doubt;
+        self.is_witness && (self.deleted >= resources || is_unknown)
+    }
+
     /// Whether the event can happen now. If not, the engine has a bug.
     fn is_legal(&self, event: MasterEvent, status: &Status) -> bool {
         match event {
@@ -207,7 +238,8 @@ impl MasterState {
             MasterEvent::Sent if status.is_over() => return false,
             MasterEvent::Sent => (self.is_untouched, self.unanswered) = (false, self.unanswered + 1),
             MasterEvent::Answered => self.unanswered -= 1,
-            MasterEvent::Granted if self.is_withdrawn() => return false,
+            MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
+            MasterEvent::Witnessed => self.is_witness = true,
             MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
             MasterEvent::Extended => {
                 self.presence = Presence::Present;
@@ -220,14 +252,19 @@ impl MasterState {
             }
             MasterEvent::Unconfirmed => self.presence = Presence::Unknown,
             MasterEvent::Missing => {
+                self.is_witness = false;
                 self.presence = Presence::Unknown;
                 self.decision.take_if(|decision| *decision == Decision::Counted);
             }
             MasterEvent::RepairQueued if self.is_repair_queued => return false,
             MasterEvent::RepairQueued => self.is_repair_queued = true,
             MasterEvent::RepairEnded => self.is_repair_queued = false,
-            MasterEvent::ReleaseSent => (self.is_release_sent, self.is_release_pending) = (true, true),
-            MasterEvent::ReleaseEnded => self.is_release_pending = false,
+            MasterEvent::ReleaseSent => self.is_release_sent = true,
+            MasterEvent::DeleteSent => self.open_releases += 1,
+            MasterEvent::DeleteAnswered => self.open_releases -= 1,
+            MasterEvent::DeleteUnanswered => {
+                (self.open_releases, self.is_release_in_doubt) = (self.open_releases - 1, true)
+            }
             MasterEvent::Deleted => self.deleted += 1,
             MasterEvent::Released => self.presence = Presence::Released,
         }
@@ -271,7 +308,9 @@ impl LockState {
     /// A lock if only the key is known. Any master may have the lock.
     #[must_use]
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
-        Self { resources, key, script, pool: None, state: Mutex::default(), release_progress: Notify::new() }
+        let initial = MasterState { is_witness: true, ..MasterState::default() };
+        let state = Mutex::new(State { initial, ..State::default() });
+        Self { resources, key, script, pool: None, state, release_progress: Notify::new() }
     }
 
     /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.
@@ -321,10 +360,40 @@ impl LockState {
             masters.resize(masters.len().max(master + 1), *initial);
             masters[master].transition(event, status)
         };
-        if matches!(event, MasterEvent::ReleaseSent | MasterEvent::ReleaseEnded | MasterEvent::Released) {
+        if matches!(
+            event,
+            MasterEvent::ReleaseSent
+                | MasterEvent::Released
+                | MasterEvent::DeleteAnswered
+                | MasterEvent::DeleteUnanswered
+        ) {
             self.release_progress.notify_waiters();
         }
         is_accepted
+    }
+
+    /// Records that a master has got the lock. It is a witness if that is within [`VOTE_GRACE`] of the last proof.
+    pub fn record_arrival(&self, master: usize, now: Instant) {
+        if self.is_in_grace(now) {
+            self.apply_at(master, MasterEvent::Witnessed);
+        }
+    }
+
+    /// Whether a master that gets the lock now becomes a witness.
+    #[must_use]
+    pub fn is_in_grace(&self, now: Instant) -> bool {
+        now.since(self.status().proven_at) < VOTE_GRACE
+    }
+
+    /// Records which masters have the lock now, and which gave no answer. If a quorum of witnesses is among them, that
+    /// is a proof, and those that have the lock become witnesses.
+    pub fn record_check(&self, having: &[usize], silent: &[usize], quorum: usize, now: Instant) {
+        if having.iter().chain(silent).filter(|&&master| self.at(master).is_witness).count() >= quorum {
+            self.apply(LockEvent::Proven(now));
+            for &master in having {
+                self.record_arrival(master, now);
+            }
+        }
     }
 
     /// Waits until any session sends a release or gets a confirmation of one.

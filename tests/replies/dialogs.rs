@@ -317,7 +317,7 @@ fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
 
 #[test]
 fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() {
-    use MasterEvent::{Deleted, ReleaseEnded, ReleaseSent, Released, Sent};
+    use MasterEvent::{DeleteAnswered, DeleteSent, Deleted, ReleaseSent, Released, Sent};
     for (is_sent_twice, is_found) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut dialog, held) = Dialog::held("OK");
         assert!(is_sent_twice || held.lock_state.apply_at(2, Sent));
@@ -326,15 +326,17 @@ fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() 
             dialog.harness.session.start(|masters| async move { release_and_verify(&masters, &lock_state, 2).await });
         dialog.harness.turn();
         held.lock_state.apply_at(2, ReleaseSent);
+        held.lock_state.apply_at(2, DeleteSent);
         for (master, reply) in ["1", "0"].into_iter().chain(is_sent_twice.then_some("0")).enumerate() {
             dialog.expect(master, &[("EVAL", reply)]);
         }
         assert!(answers.try_recv().is_err(), "the other session has no answer yet");
-        for event in is_found.then_some(Deleted).into_iter().chain([Released, ReleaseEnded]) {
+        for event in is_found.then_some(Deleted).into_iter().chain([DeleteAnswered, Released]) {
             held.lock_state.apply_at(2, event);
         }
         dialog.harness.turn();
-        assert_eq!(was_held(&answers.try_recv().unwrap(), 2), is_found);
+        assert!(answers.try_recv().is_ok());
+        assert_eq!(was_held(&held.lock_state, 3, 2), is_found);
     }
 }
 

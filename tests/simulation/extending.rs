@@ -339,8 +339,7 @@ impl World {
         self.end_belief(&extension.lock_state.key);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
         // An extension of a plain lock, even a late one, begins a new lease. The old validity still holds.
-        let now = self.shown(self.workers[extension.worker].client);
-        hold.lease.with(|state| *state = Lease::new(now, extension.ttl, extended.expires_at.max(state.expires_at())));
+        hold.lease.with(|state| *state = Lease::new(extension.ttl, extended.expires_at.max(state.expires_at())));
         self.begin_belief(op, &hold.lease);
     }
 

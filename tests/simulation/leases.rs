@@ -170,14 +170,13 @@ impl World {
     /// Creates the lease of a lock that was granted.
     pub fn lease_of(&mut self, worker: usize, op: usize, held: &Held) -> Arc<SharedLease> {
         let ttl = Ttl { ms: self.oracle.ttl_ms(op), drift_ms: drift_ms(self.oracle.ttl_ms(op)) };
-        let now = self.shown(self.workers[worker].client);
         let listener = Recorder {
             clock: Arc::clone(&self.clients[self.workers[worker].client].clock),
             op,
             inbox: Arc::clone(&self.leases.inbox),
         };
         let (lock_state, quorum) = (Arc::clone(&held.lock_state), quorum::majority(self.nodes.len()));
-        let state = Lease::new(now, ttl, held.expires_at);
+        let state = Lease::new(ttl, held.expires_at);
         let lease = Arc::new(SharedLease::new(lock_state, quorum, state, Arc::new(listener)));
         let book = Book {
             lease: Arc::clone(&lease),
@@ -228,6 +227,11 @@ impl World {
     pub fn record_ttl(&mut self, op: usize, ttl: Ttl) {
         let shortest = &mut self.leases.books.get_mut(&op).unwrap().shortest_ttl;
         *shortest = std::cmp::min_by_key(*shortest, ttl, |ttl| ttl.ms);
+    }
+
+    /// Whether a master is no witness of a lease, so that its answer does not show whether the lease was held.
+    pub fn got_lease_late(&self, op: usize, master: usize) -> bool {
+        self.leases.books.get(&op).is_some_and(|book| !book.lease.lock_state().at(master).is_witness)
     }
 
     /// Whether the lease is renewed.

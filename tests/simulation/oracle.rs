@@ -756,9 +756,11 @@ impl World {
         self.remember(&(op, answers.len()));
         self.log(|| format!("op {op}: unlocked {answers:?}"));
         self.check_deadline(op);
-        // If the first answers disagree, a lease waits for the master that decides whether it was lost.
+        // If the first answers disagree, or one of them is from a master that got the lock late, a lease waits for the
+        // master that decides whether it was lost.
         let is_split = answers.contains(&Ok(Release::Absent)) && answers.contains(&Ok(Release::Released));
-        if !(is_split && self.is_given_up(op)) {
+        let is_late = |(master, answer): (usize, &Answer)| answer.is_ok() && self.got_lease_late(op, master);
+        if !((is_split || answers.iter().enumerate().any(is_late)) && self.is_given_up(op)) {
             self.check_held_up(op);
         }
         for (master, answer) in answers.iter().enumerate() {

@@ -7,8 +7,8 @@ from typing import Any
 import redis
 import redis.connection
 
-from redlock._redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
-from redlock._types import Item, Snapshot, SupportsSetEval
+from redlock._clients.redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
+from redlock._core.types import Item, Snapshot, SupportsSetEval
 
 # The functions that read a URL or a dict.
 _READERS = operator.attrgetter(

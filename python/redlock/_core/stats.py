@@ -24,8 +24,8 @@ class Histogram:
 
 
 @dataclass(frozen=True)
-class MasterStats:
-    """One master, as seen by this manager and by others with the same masters in this process.
+class ServerStats:
+    """One server, as seen by this manager and by others with the same servers in this process.
 
     Attributes:
         name: as in the log.
@@ -47,17 +47,17 @@ class Stats:
     Attributes:
         acquired: locks and leases granted.
         contended: calls that failed because others hold the lock.
-        unavailable: calls that failed because no quorum of masters answered.
-        extended: extensions that succeeded, those by ``auto_extend`` among them.
+        unavailable: calls that failed because no majority of servers answered.
+        extended: extensions that succeeded, and renewals.
         lost: leases that ended before they were released.
         released: leases released in time, and locks unlocked.
         held: leases held now.
-        waiting: calls that wait for a lock now, of all managers of the process that have the same masters.
+        waiting: calls that wait for a lock now, of all managers of the process that have the same servers.
         fenced: leases granted with a fencing token.
         fenced_at_once: how many of those needed no second round.
-        wait: seconds from a call of ``acquire`` to the lease.
-        round_trip: seconds in which the masters answered an extension, or the release of a lease.
-        masters: in the order of ``servers``.
+        wait: seconds from the call for a mutex or a semaphore to its lease.
+        round_trip: seconds in which the servers answered an extension, or the release of a lease.
+        servers: in the order of ``servers``.
     """
 
     acquired: int
@@ -72,4 +72,4 @@ class Stats:
     fenced_at_once: int
     wait: Histogram
     round_trip: Histogram
-    masters: tuple[MasterStats, ...]
+    servers: tuple[ServerStats, ...]

@@ -4,10 +4,9 @@ import re
 import typing
 from collections import namedtuple
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from datetime import timedelta
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Protocol, TypeAlias, TypedDict
 
 if TYPE_CHECKING:
     from typing_extensions import Self as Self  # noqa: PLC0414 - exports it
@@ -38,16 +37,46 @@ Encodable: TypeAlias = str | bytes | memoryview | int | float
 """The types that redis-py encodes, for resources and keys."""
 
 Milliseconds: TypeAlias = int | timedelta
-"""A TTL. A number is in milliseconds, as in Redis."""
+"""A ttl in the calls of redlock-py. A number is in milliseconds."""
 
 Seconds: TypeAlias = float | timedelta
-"""A time to wait. A number is in seconds, as elsewhere in Python."""
+"""A time in all other calls. A number is in seconds."""
 
-Resource: TypeAlias = Encodable | Sequence[Encodable]
-"""The resource of a lease: one name, or several."""
+Names: TypeAlias = Encodable | list[Any]
+"""The name of a mutex: one name, or a list of names that are taken together."""
 
 Snapshot: TypeAlias = tuple[tuple[object, str, object], ...]
 """Objects or dicts, each with the name and the value of an attribute or an item. ``None`` is a missing item."""
+
+
+class LockOptions(TypedDict, total=False):
+    """The options of all kinds of lock, but for ``on_lost``. :meth:`redlock.Redlock.mutex` describes them."""
+
+    ttl: Seconds
+    timeout: Seconds | None
+    renew: bool
+    min_hold: Seconds | None
+    max_hold: Seconds | None
+    fencing: bool
+    owner: str | None
+
+
+class Settings(TypedDict, total=False):
+    """The settings of a manager. The constructor of :class:`redlock.Redlock` describes them."""
+
+    retry_count: float | None
+    retry_delay: Seconds | None
+    restart_guard: bool | Seconds
+    clock_guard: bool
+    min_replicas: int
+    prefix: Encodable
+
+
+class Unpicklable:
+    """An object that belongs to its process."""
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"cannot pickle a {type(self).__name__}: make the manager and its locks in each process")
 
 
 class SupportsSetEval(Protocol):
@@ -79,7 +108,7 @@ class SupportsUnlock(Protocol):
 
 
 class InMemory:
-    """A master of :mod:`redlock.testing`, which has a virtual clock.
+    """A server of :mod:`redlock.testing`, which has a virtual clock.
 
     Attributes:
         name: its name in logs and errors.
@@ -102,53 +131,22 @@ NotObtained: TypeAlias = Literal["contended", "timeout", "unavailable"]
 Reason: TypeAlias = Literal["expired", "taken over", "unavailable", "forked", "released"]
 """Why a lease cannot be relied on."""
 
-NotDone: TypeAlias = Literal["contended", "taken over", "expired", "unavailable"]
-"""Why an attempt failed."""
 
-
-# -- results -----------------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class Attempt:
-    """The result of :meth:`Redlock.try_lock`, :meth:`Redlock.try_unlock` or :meth:`Redlock.try_extend`.
-
-    It is true if the call succeeded.
+class ServerView(NamedTuple):
+    """What one server knows about a lock.
 
     Attributes:
-        lock: the lock that is held now; ``None`` after a failure, and after ``try_unlock``.
-        reason: ``None`` if it succeeded, else why not: ``"contended"`` (others hold it: ``try_lock``), ``"taken over"``
-            (the same: ``try_extend``), ``"expired"`` (its time is over, or the masters do not have it with this key) or
-            ``"unavailable"`` (no quorum of masters answered in time; some of them may have obeyed).
-        masters: each master and its last answer: ``"granted"``, ``"refused"``, ``"released"``, ``"extended"``,
-            ``"absent"``, ``"taken"``, ``"not asked"``, ``"not awaited"``, ``"no answer"`` or the text of its error.
-        failed: the masters that gave no vote, and why.
-    """
-
-    lock: Lock | None = field(repr=False)  # with its key, any caller can release it
-    reason: NotDone | None
-    masters: tuple[tuple[str, str], ...]
-    failed: tuple[tuple[str, str], ...]
-
-    def __bool__(self) -> bool:
-        return self.reason is None
-
-
-class MasterView(NamedTuple):
-    """What one master knows about a lock.
-
-    Attributes:
-        master: the name of the master.
-        holder: a digest of the holder's key, equal to its :attr:`Lease.holder`; ``None`` if the lock is free there. It
-            is not the key itself, with which any client can release the lock.
+        server: the name of the server.
+        holder: a digest of the holder's key; ``None`` if the lock is free there. It is not the key itself,
+            with which any client can release the lock.
         ttl_ms: milliseconds until the lock expires there; ``None`` if it is free, or never expires.
-        error: why the master could not answer; then ``holder`` and ``ttl_ms`` are ``None``.
-        waiting: how many calls wait in the queue for the lock. One of the masters keeps it; the others have 0. Only one
+        error: why the server could not answer; then ``holder`` and ``ttl_ms`` are ``None``.
+        waiting: how many calls wait in the queue for the lock. One of the servers keeps it; the others have 0. Only one
             call of a process is in the queue at a time, and the others wait behind it.
-        owner: the ``owner`` that the holder gave to :meth:`Redlock.acquire`; ``None`` if it gave none.
+        owner: the ``owner`` that the holder gave to :meth:`Redlock.mutex`; ``None`` if it gave none.
     """
 
-    master: str
+    server: str
     holder: str | None
     ttl_ms: int | None
     error: str | None
@@ -156,10 +154,10 @@ class MasterView(NamedTuple):
     owner: str | None = None
 
 
-def held_on(masters: Sequence[MasterView], quorum: int) -> list[MasterView]:
-    """Return the masters that have the lock for the same holder, if they are a quorum; otherwise an empty list."""
-    for holder in {each.holder for each in masters if each.holder is not None}:
-        agreed = [each for each in masters if each.holder == holder]
+def held_on(servers: Sequence[ServerView], quorum: int) -> list[ServerView]:
+    """Return the servers that have the lock for the same holder, if they are a majority; otherwise an empty list."""
+    for holder in {each.holder for each in servers if each.holder is not None}:
+        agreed = [each for each in servers if each.holder == holder]
         if len(agreed) >= quorum:
             return agreed
     return []

@@ -25,9 +25,9 @@ import redis.asyncio
 import redis.connection
 import redis.sentinel
 
-from redlock._options import is_pipeline
+from redlock._core.checks import is_pipeline
+from redlock._core.types import InMemory, Item, SupportsSetEval
 from redlock._redlock import Endpoint
-from redlock._types import InMemory, Item, SupportsSetEval
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -113,11 +113,12 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if isinstance(item, bytes):
         item = item.decode()
     if isinstance(item, str):
+        item = _redis_py_url(item)
         if _SEVERAL_URLS.search(item):
-            raise ValueError("a URL names several masters: split it, and pass a list with one item for each master")
+            raise ValueError("a URL names several servers: use from_url, or pass a list with one item for each server")
         if _is_sentinel_url(item):
             return _sentinel_client(item)
-        found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(_redis_py_url(item))
+        found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(item)
         return found
     if isinstance(item, Mapping):
         made: SupportsSetEval = (kind or redis_module().StrictRedis)(**item)
@@ -128,13 +129,13 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if _is_async(item):
         raise TypeError(f"Redlock cannot use {own.__module__}.{own.__qualname__}: asyncio clients are for AsyncRedlock")
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
-        raise TypeError(f"a master is a URL, a dict or a client with set and eval, not {own.__qualname__}")
+        raise TypeError(f"a server is a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
 
 
 def _redis_py_url(url: str) -> str:
     """Return the URL with the scheme that redis-py knows."""
-    return re.sub("^redis[+]unix://", "unix://", url)
+    return re.sub("^redis[+]unix://", "unix://", re.sub("^valkey", "redis", url))
 
 
 # -- errors without secrets --------------------------------------------------------------------------------------------
@@ -171,7 +172,7 @@ def _secrets_of(item: object) -> set[str]:
 
 
 def _is_sentinel_url(text: str) -> bool:
-    return text.startswith(("redis+sentinel://", "rediss+sentinel://"))
+    return _redis_py_url(text).startswith(("redis+sentinel://", "rediss+sentinel://"))
 
 
 def _sentinel_client(url: str) -> SupportsSetEval:

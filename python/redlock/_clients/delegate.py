@@ -1,0 +1,169 @@
+"""Carries out the engine's requests with the caller's own code: clients, test doubles and overridden methods.
+
+It decides nothing. The engine says what to call on which server, counts the votes, and chooses the pauses.
+"""
+
+import contextvars
+import logging
+import math
+import time
+from collections.abc import Awaitable, Mapping
+from typing import Any
+
+from redlock._core.checks import is_deferred, is_pipeline
+from redlock._redlock import ClientCall, Operation, Steps, now, sync_debug_log
+
+logger = logging.getLogger("redlock")
+
+# The base classes of the errors with which a server fails. Their packages need not be imported.
+_FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "ValkeyClusterException"})
+
+
+def is_failure(error: BaseException) -> bool:
+    """Whether this is the failure of a server, and not a mistake in the caller's code."""
+    return any(base.__name__ in _FAILURES for base in type(error).__mro__)
+
+
+class Delegate:
+    """The caller's code in one operation.
+
+    Args:
+        route: the route of the operation.
+        operation: the operation.
+        clients: the clients that must be called, by the index of their server.
+
+    Attributes:
+        context: the caller's context variables.
+        errors: what the caller's code has raised, and the caller still has to get.
+
+    Raises:
+        NotImplementedError: these clients or methods cannot do the operation.
+    """
+
+    def __init__(self, route: Any, operation: Operation, clients: Mapping[int, Any]) -> None:
+        self.context: contextvars.Context = contextvars.copy_context()
+        self.errors: list[BaseException] = []
+        manager, servers = route.manager, route.servers
+        self._operation, self._clients, self._overridden = operation, clients, route.overridden
+        self._engine, self._world, self._encode = servers.engine, servers.world, manager._encode
+        self._sleeps = not self._world and len(clients) == len(servers.names)
+        if self._world:
+            self._world.join(manager)
+        # Clients get the caller's own objects, as from redlock-py.
+        names = zip(
+            (*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True
+        )
+        self._names = {} if manager.prefix else dict(names)
+        self._keys = {} if operation.key is None else {self._encode("key", operation.key): operation.key}
+        if operation.kind in {"extend", "inspect"}:
+            check_not_overridden(manager, self._overridden, operation.kind)
+        for client in clients.values() if operation.kind == "inspect" else ():
+            if not (callable(getattr(client, "get", None)) and callable(getattr(client, "pttl", None))):
+                raise NotImplementedError(f"cannot inspect: a {type(client).__qualname__} has no get and pttl")
+
+    def run(self) -> None:
+        """Perform the operation in this thread."""
+        sync_debug_log()
+        self._drive(Steps(self._engine, self._operation))
+        self._engine.write_log()
+
+    def _drive(self, steps: Steps, calls: list[ClientCall] | None = None) -> None:
+        """Make all calls. ``calls`` are those that an exception has left: from then on, only releases are made."""
+        is_cancelled = calls is not None
+        try:
+            while calls or (calls := steps.next()):
+                if not is_cancelled or calls[0].kind == "release":
+                    calls[0].reply(self._call(calls[0]))
+                calls.pop(0).skip()
+        except BaseException:
+            if calls:
+                calls.pop(0).skip()
+            if steps.cancel():
+                self._drive(steps, calls or [])
+            raise
+
+    def _call(self, call: ClientCall) -> object:
+        """Make a call in this thread. Return its reply, or the error with which the server has failed."""
+        if call.kind == "skip" and self._sleeps:  # as redlock-py does, since tests with doubles patch it
+            end = now() + call.numbers[0] / 1e6
+            time.sleep(call.numbers[0] / 1e6)
+            return max(0, math.ceil((end - now()) * 1e6))
+        try:
+            return _reply(call, self._send(call))
+        except Exception as error:  # noqa: BLE001 - `_failure` raises the others
+            return self._failure(call, error)
+
+    async def call(self, call: ClientCall) -> object:
+        """Do the same in an event loop."""
+        try:
+            reply = self._send(call)
+            return _reply(call, await reply if isinstance(reply, Awaitable) else reply)
+        except Exception as error:  # noqa: BLE001 - `_failure` raises the others
+            return self._failure(call, error)
+
+    def _send(self, call: ClientCall) -> Any:
+        client: Any = self._clients.get(call.server)
+        name, key = self._names.get(call.name, call.name), self._keys.get(call.key, call.key)
+        numbers, reply = call.numbers, None
+        match call.kind:
+            case "take" if own := self._overridden.get("lock_instance"):
+                reply = own(client, name, key, numbers[0])
+            case "take":
+                reply = client.set(name, key, nx=True, px=numbers[0])
+            case "release" if not numbers and (own := self._overridden.get("unlock_instance")):
+                own(client, name, key)
+            case "release" | "extend":
+                reply = client.eval(call.script, 1, name, key, *numbers)
+            case "fence":
+                reply = client._fence(name, key, *numbers[:-1])
+            case "get" | "pttl":
+                reply = getattr(client, call.kind)(name)
+            case "key" if own := self._overridden.get("get_unique_id"):
+                made = own()
+                reply = self._operation.owner + self._encode("key", made)
+                self._keys[reply] = reply if self._operation.owner else made
+                self._operation.use_key(self._keys[reply])
+            case "skip" if self._world:
+                reply = math.ceil(self._world.skip(numbers[0] / 1e6, numbers[1] / 1e6) * 1e6)
+        return reply
+
+    def _failure(self, call: ClientCall, error: Exception) -> Exception:
+        if call.kind == "release":  # as in redlock-py, only an overridden method makes `unlock` raise
+            if (
+                "unlock_instance" in self._overridden
+                and self._operation.kind == "release"
+                and not self._operation.is_cleanup
+            ):
+                if not is_failure(error):
+                    raise error
+                self.errors.append(error)
+            elif not is_failure(error):
+                logger.debug("what a client has raised", exc_info=error)
+        elif call.kind == "key" or not is_failure(error):
+            raise error
+        return error
+
+
+def check_not_overridden(manager: object, overridden: Mapping[str, object], what: str) -> None:
+    """Refuse to extend or inspect a lock if only the caller's code knows where its key is.
+
+    Raises:
+        NotImplementedError: ``lock_instance`` is overridden.
+    """
+    if "lock_instance" in overridden:
+        name = type(manager).__name__
+        raise NotImplementedError(f"cannot {what}: lock_instance of {name} is overridden, and only that knows how")
+
+
+def _reply(call: ClientCall, reply: object) -> object:
+    """Return a client's reply as a server gives it.
+
+    Raises:
+        TypeError: a reply to ``set`` only promises an answer, as a coroutine or a pipeline does.
+    """
+    if call.kind != "take":
+        return int(reply != 0) if call.kind == "release" else reply
+    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
+    if is_deferred(reply) or isinstance(reply, (Awaitable, BaseException)) or is_pipeline(reply) or text == "QUEUED":
+        raise TypeError(f"set returned a {type(reply).__name__}, which is no answer of a server: expected True or None")
+    return bool(reply)

@@ -1,0 +1,20 @@
+"""Everything that needs redis-py: how it reads a connection list, and whether a test has patched it.
+
+Only :mod:`redlock._clients.servers` and the command import this, and only if they have to: redis-py takes long to
+import.
+"""
+
+from redlock._clients.redis_py.clients import async_client, client, connect, endpoint_of, name_of, readable_client
+from redlock._clients.redis_py.patches import is_pristine, method_snapshot, pristine_client
+
+__all__ = [
+    "async_client",
+    "client",
+    "connect",
+    "endpoint_of",
+    "is_pristine",
+    "method_snapshot",
+    "name_of",
+    "pristine_client",
+    "readable_client",
+]

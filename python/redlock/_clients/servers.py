@@ -1,0 +1,173 @@
+"""From a connection list to the engine. Plain URLs and dicts are read here, and everything else by redis-py."""
+
+import copy
+import functools
+import logging
+import re
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from importlib import import_module
+from typing import Any
+
+from redlock._core.checks import NO_GUARDS, Guards
+from redlock._core.types import InMemory, Item, Snapshot
+from redlock._redlock import Counters, Endpoint, Engine
+
+logger = logging.getLogger("redlock")
+
+_NO_REDIS_PY: Snapshot = ((sys.modules, "redis", None),)
+_PLAIN_URL = re.compile(
+    r"(?:redis|valkey)://(?:(?P<username>[\w.-]*):(?P<password>[\w.-]+)@)?(?P<host>[a-z0-9_.-]+)(?::(?P<port>\d+))?(?:/(?P<db>\d*))?",
+    re.ASCII,
+)
+_PLAIN_TYPES = {"host": (str,), "port": (int, str), "db": (int, str, type(None)), "password": (str, type(None))}
+# The defaults of redis-py 8.
+_KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+
+
+@functools.cache
+def redis_py() -> Any:
+    """Return the package :mod:`redlock._clients.redis_py`, which imports redis-py."""
+    return import_module("redlock._clients.redis_py")
+
+
+def split_urls(text: str) -> list[str]:
+    """Return the URLs in a text. A comma separates only before a scheme, since a Sentinel URL has commas itself."""
+    return [url for each in re.split(r"\s|,(?=[\w+]+://)", text) if (url := each.strip(","))]
+
+
+def _plain_endpoint(item: object) -> Endpoint | None:
+    """Return the endpoint of an item with only an address and a login, or ``None`` if redis-py must read it."""
+    settings: Mapping[str, Any]
+    if isinstance(item, str) and (url := _PLAIN_URL.fullmatch(item)):
+        settings = {name: value for name, value in url.groupdict().items() if value}
+    elif isinstance(item, dict) and all(type(value) in _PLAIN_TYPES.get(name, ()) for name, value in item.items()):
+        settings = item
+    else:
+        return None
+    try:
+        return Endpoint(
+            host=settings.get("host", "localhost"),
+            port=int(settings.get("port", 6379)),
+            db=int(settings.get("db") or 0),
+            username=settings.get("username"),
+            password=settings.get("password") or None,
+            socket_keepalive=True,
+            socket_keepalive_options=_KEEPALIVE,
+        )
+    except (ValueError, OverflowError):
+        return None
+
+
+class Servers:
+    """The servers of a manager, for as long as its clients stay the same.
+
+    Args:
+        found: for each server its endpoint, or why the engine cannot connect to it.
+        clients: their clients; ``None`` for plain items whose clients were not needed yet.
+        counters: the manager's.
+        guards: the result of :func:`~redlock._core.checks.guards`.
+
+    Attributes:
+        engine: decides for all servers.
+        names: their names in logs.
+        delegated: the indexes of the servers whose clients must be called.
+        world: what they share if they are in memory; otherwise ``None``.
+
+    Raises:
+        Warning: guards for servers whose clients must be called.
+    """
+
+    clients: Any
+    delegated: list[int]
+    engine: Engine
+    names: list[str]
+    snapshot: Snapshot
+    world: Any
+
+    def __init__(self, found: Sequence[Endpoint | str], clients: Any, counters: Counters, guards: Guards) -> None:
+        self.clients, self._counters = copy.copy(clients), counters
+        self.delegated = [index for index, each in enumerate(found) if isinstance(each, str)]
+        self.world = InMemory.world_of(clients or ())
+        self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart, and have one clock
+        if self.delegated and self._guards != NO_GUARDS:
+            raise Warning(
+                "restart_guard, clock_guard and min_replicas need servers given as URLs, dicts or plain clients, "
+                "without overridden or patched methods"
+            )
+        endpoints = [
+            Endpoint.delegated(redis_py().name_of(client)) if isinstance(each, str) else each
+            for each, client in zip(found, clients or found, strict=True)
+        ]
+        self.names = [endpoint.address for endpoint in endpoints]
+        self.engine = Engine(endpoints, counters, self._guards)
+        self.snapshot = _NO_REDIS_PY
+        self._all_delegated: Servers | None = None
+
+    @classmethod
+    def of_clients(cls, clients: Collection[Any], counters: Counters, guards: Guards) -> "Servers":
+        """Return the servers of these clients.
+
+        Raises:
+            Warning: with these settings, no server can be reached.
+        """
+        found = [redis_py().endpoint_of(client) for client in clients]
+        servers = cls(found, clients, counters, guards)
+        for index in () if servers.world else servers.delegated:
+            # It is a warning for plain clients and in a mixed list, where callers may not expect it.
+            is_expected = len(servers.delegated) == len(found) and not found[index].startswith("its ")
+            text = "the engine does not support a setting of %s, so its own methods and timeouts are used: %s"
+            logger.log(logging.INFO if is_expected else logging.WARNING, text, servers.names[index], found[index])
+        return servers
+
+    @classmethod
+    def of_items(cls, items: Sequence[Item], counters: Counters, guards: Guards, *, is_async: bool) -> "Servers":
+        """Return the servers of a connection list.
+
+        Raises:
+            Warning: an item cannot be used, or two are the same database, which would have two votes.
+        """
+        plain = [endpoint for endpoint in map(_plain_endpoint, items) if endpoint]
+        may_be_patched = "redis" in sys.modules or "redis" in vars(sys.modules["redlock"])
+        if len(plain) == len(items) and (not may_be_patched or redis_py().is_pristine()):
+            servers = cls(plain, None, counters, guards)
+        else:
+            clients = redis_py().connect(items, redis_py().readable_client if is_async else redis_py().client)
+            servers = cls.of_clients(clients, counters, guards)
+        known = servers._native(servers.names)
+        if twice := sorted({address for address in known if known.count(address) > 1}):
+            raise Warning(f"listed twice: {', '.join(twice)}; each server has one vote")
+        hosts = [address.rpartition("/")[0] for address in known]
+        for host in sorted({host for host in hosts if hosts.count(host) > 1}):
+            logger.warning("%s is listed with several databases: those fail together", host)
+        return servers
+
+    @property
+    def scope(self) -> object:
+        """Equal for all managers of this process whose locks are known to exclude each other."""
+        return self.world or self.engine.pool_id
+
+    def delegated_clients(self) -> dict[int, Any]:
+        """Return the clients that must be called, by the index of their server."""
+        return {index: each for index, each in enumerate(self.clients or ()) if index in self.delegated}
+
+    def _native(self, values: Iterable[Any]) -> list[Any]:
+        return [each for index, each in enumerate(values) if index not in self.delegated]
+
+    def adopt(self, clients: Collection[Any]) -> None:
+        """Note the clients that were made for plain items."""
+        self.clients, self.snapshot = list(clients), _NO_REDIS_PY
+
+    def is_patched(self) -> bool:
+        """Whether a method of redis-py is replaced now. None is, for as long as ``snapshot`` is unchanged."""
+        snapshot = redis_py().method_snapshot(self._native(self.clients or ()))
+        self.snapshot = snapshot or self.snapshot
+        return not snapshot
+
+    def all_delegated(self, clients: Collection[Any]) -> "Servers":
+        """Return the same servers, of which all are asked through these clients."""
+        if len(self.delegated) == len(clients):
+            return self
+        if not self._all_delegated:
+            self._all_delegated = Servers(["patched"] * len(clients), clients, self._counters, self._guards)
+        return self._all_delegated

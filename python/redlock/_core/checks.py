@@ -1,0 +1,122 @@
+"""Checks of what callers pass and return. The binding checks names and times: ``src/python/arguments.rs``."""
+
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
+from contextlib import AsyncContextDecorator, ContextDecorator
+from datetime import timedelta
+from types import CoroutineType
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from redlock._core.types import Names
+from redlock._redlock import encode, seconds
+
+T = TypeVar("T")
+
+# No server has more replicas.
+MAX_REPLICAS = 1000
+
+Guards: TypeAlias = tuple[int | None, bool, int]
+"""``restart_guard``, ``clock_guard`` and ``min_replicas`` for the engine. The first is the longest TTL in use, in
+milliseconds (0: the longest of this program), or ``None``."""
+
+NO_GUARDS: Guards = (None, False, 0)
+
+
+def names_of(name: Names) -> Sequence[Any]:
+    """Return the names of a mutex, which has one name or a list of names.
+
+    Raises:
+        ValueError: no name, the same name twice, or one that cannot be encoded.
+        TypeError: a name of a type that cannot be sent. A tuple looks like one name in several parts, and is refused.
+    """
+    if isinstance(name, tuple):
+        raise TypeError(f"name must not be a tuple: {name!r:.80}; use a string, or a list for several locks")
+    if callable(name):
+        raise TypeError(f'name must be the name of the lock, not {name!r:.80}: write @dlm.mutex("name") or the like')
+    names = tuple(name) if isinstance(name, list) else (name,)
+    different = len({encode("name", each) for each in names})
+    if different == 0 or different < len(names):
+        raise ValueError(f"name: expected at least one name, and none twice, not {name!r:.200}")
+    return names
+
+
+def suspending_kind(function: Callable[..., Any]) -> Literal["async", "a generator"] | None:
+    """Return the kind of a function whose call does not run it. Decorators may hide that."""
+    for called in (function, type(function).__call__):
+        if inspect.iscoroutinefunction(called):
+            return "async"
+        if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
+            return "a generator"
+    return None
+
+
+def check_plain_function(function: Callable[..., Any]) -> None:
+    """Refuse a function that a lock of :class:`redlock.Redlock` cannot decorate, with a ``TypeError``."""
+    if not callable(function):
+        raise TypeError(f"a lock decorates a function, not {function!r:.80}")
+    if (kind := suspending_kind(function)) == "async":
+        raise TypeError(f"{function!r} is async: use a lock of AsyncRedlock, since Redlock would block the event loop")
+    if kind:
+        is_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
+        remedy = "take the lock in its body" + (", with AsyncRedlock" if is_async else "")
+        raise TypeError(f"{function!r} is a generator: it would run after the release; {remedy}")
+
+
+def check_async_function(function: Callable[..., Any]) -> None:
+    """Refuse a function that a lock of :class:`redlock.AsyncRedlock` cannot decorate, with a ``TypeError``."""
+    # A decorator may hide that the function is async, or may have made a plain function async.
+    kind = suspending_kind(inspect.unwrap(function, stop=lambda each: suspending_kind(each) is not None))
+    if kind == "a generator":
+        raise TypeError(f"{function!r} is a generator: it would run after the release; take the lock in its body")
+    if not kind:
+        raise TypeError(f"{function!r} is no async function: use a lock of Redlock for a synchronous one")
+
+
+def check_finished(function: object, result: T) -> T:
+    """Return the result of ``function``, unless it stands for work that is still to be done.
+
+    Raises:
+        TypeError: it is a coroutine, a generator, a future or the like.
+    """
+    if is_deferred(result):
+        what = f"a {type(result).__name__}, which would run after the release"
+        remedy = (
+            "await it under a lock of AsyncRedlock" if isinstance(result, Awaitable) else "take the lock in its body"
+        )
+        raise TypeError(f"{function!r} returned {what}: {remedy}")
+    return result
+
+
+def is_deferred(result: object) -> bool:
+    """Whether a result stands for work that is still to be done. A coroutine is closed, or Python would warn of it."""
+    if isinstance(result, CoroutineType):
+        result.close()
+    lazy = (Coroutine, Generator, AsyncGenerator, ContextDecorator, AsyncContextDecorator, map, filter)
+    return isinstance(result, lazy) or hasattr(type(result), "add_done_callback")
+
+
+def is_pipeline(item: object) -> bool:
+    """Whether this is a pipeline, whose methods only collect commands."""
+    return any(base.__name__.endswith("Pipeline") for base in type(item).__mro__)
+
+
+def guards(restart_guard: object, clock_guard: object, min_replicas: object) -> Guards:
+    """Return the guards of the servers for the engine.
+
+    Raises:
+        TypeError: a guard of the wrong type.
+        ValueError: a TTL that is not positive, or an impossible number of replicas.
+    """
+    if not isinstance(restart_guard, (int, float, timedelta)):
+        raise TypeError(f"restart_guard: expected a bool or a ttl in seconds, not {type(restart_guard).__qualname__}")
+    if not isinstance(clock_guard, bool):
+        raise TypeError(f"clock_guard: expected a bool, not {type(clock_guard).__qualname__}")
+    if isinstance(min_replicas, bool) or not isinstance(min_replicas, int):
+        raise TypeError(f"min_replicas: expected an int, not {type(min_replicas).__qualname__}: {min_replicas!r:.80}")
+    if not 0 <= min_replicas <= MAX_REPLICAS:
+        raise ValueError(f"min_replicas: expected a number from 0 to {MAX_REPLICAS}, not {min_replicas}")
+    if not isinstance(restart_guard, bool):
+        if (ttl_ms := round(seconds("restart_guard", restart_guard) * 1000)) < 1:
+            raise ValueError(f"restart_guard: expected a ttl of at least 0.001 seconds, not {restart_guard}")
+        return ttl_ms, clock_guard, min_replicas
+    return 0 if restart_guard else None, clock_guard, min_replicas

@@ -1,0 +1,149 @@
+"""The exceptions that callers catch, and how they are made from the servers' votes."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from redlock._core.types import NotObtained, Reason
+from redlock._redlock import Outcome
+
+
+class CannotObtainLock(Exception):
+    """No lease was granted, or no servers were given.
+
+    Attributes:
+        name: what was asked for, the very object that was passed; ``None`` if no servers were given.
+        reason: ``"contended"`` (others hold it), ``"timeout"`` (they still held it at the end of the timeout) or
+            ``"unavailable"`` (no majority of the servers answered).
+        servers: each server and what it answered in the last round: ``"granted"``, ``"refused"``, ``"not asked"``,
+            ``"no answer"`` or the text of its error.
+        failed: the servers that gave no vote, and why.
+    """
+
+    __module__ = "redlock"  # where redlock-py has it: in tracebacks, logs and pickles
+
+    def __init__(
+        self,
+        *args: object,
+        name: Any = None,
+        reason: NotObtained | None = None,
+        servers: Sequence[tuple[str, str]] = (),
+        failed: Sequence[tuple[str, str]] = (),
+    ) -> None:
+        super().__init__(*args)  # the message alone: pickle makes the copy of `args` and adds the attributes
+        self.name = name
+        self.reason: NotObtained | None = reason
+        self.servers = servers
+        self.failed = failed
+
+
+class LockContended(CannotObtainLock):
+    """Others hold it. ``reason`` is ``"timeout"`` if the call waited until its timeout, else ``"contended"``."""
+
+    __module__ = "redlock"
+
+
+class QuorumUnavailable(CannotObtainLock):
+    """Too few servers answered to grant the lock, or to tell who holds it: ``reason`` is ``"unavailable"``."""
+
+    __module__ = "redlock"
+
+
+class FencingUnavailable(CannotObtainLock):
+    """No majority of the servers runs the scripts of a fencing token, or allows us to run them.
+
+    ``reason`` is ``"unavailable"``. No lock without a token was taken instead.
+    """
+
+    __module__ = "redlock"
+
+
+class LockLost(Exception):
+    """A lease has ended, or cannot be relied on.
+
+    Attributes:
+        name: the name of the lock.
+        reason: ``"expired"`` (its time is over, or the servers no longer have it), ``"taken over"`` (another client
+            holds it), ``"unavailable"`` (no majority answered in time to extend it), ``"forked"`` (it belongs
+            to the parent process) or ``"released"``.
+    """
+
+    __module__ = "redlock"
+
+    def __init__(self, *args: object, name: Any = None, reason: Reason = "expired") -> None:
+        super().__init__(*args)
+        self.name = name
+        self.reason: Reason = reason
+
+
+class MultipleRedlockException(Exception):
+    """Several servers failed.
+
+    Attributes:
+        errors: what each of them raised, :class:`redis.exceptions.RedisError`.
+    """
+
+    __module__ = "redlock"
+
+    def __init__(self, errors: Iterable[BaseException], *args: object) -> None:
+        # redlock-py kept the errors out of `args`, from which pickle builds the copy.
+        super().__init__(errors, *args)
+        self.errors = errors
+
+    def __str__(self) -> str:
+        """The texts of all errors, joined."""
+        return " :: ".join(map(str, self.errors))
+
+    __repr__ = __str__
+
+
+# -- from votes to exceptions ------------------------------------------------------------------------------------------
+
+
+_LOSSES: dict[Reason, str] = {
+    "expired": "its time is over, or the servers no longer have it",
+    "taken over": "another client holds it",
+    "unavailable": "no majority of the servers renewed or extended it in time",
+    "forked": "it belongs to the parent process",
+    "released": "it has been released",
+}
+
+
+def loss(name: Any, reason: Reason, details: str) -> LockLost:
+    """Return the exception for a lease that cannot be relied on."""
+    return LockLost(f"lock {name!r:.80} is not held: {_LOSSES[reason]} ({details})", name=name, reason=reason)
+
+
+def refusal_reason(outcome: Outcome) -> NotObtained:
+    """Return why a call got no lock."""
+    if outcome.reason != "contended":
+        return "unavailable"
+    return "timeout" if outcome.is_timeout else "contended"
+
+
+def refusal(name: Any, outcome: Outcome, message: str | None = None) -> CannotObtainLock:
+    """Return the exception for a call that has failed."""
+    failed = failures(outcome)
+    votes = failed if outcome.views else list(zip(outcome.names, outcome.votes, strict=False))
+    causes = (
+        "; ".join(f"{server}: {why.rstrip('.')}" for server, why in failed) or "the grants came after the ttl was over"
+    )
+    kind: type[CannotObtainLock]
+    if outcome.reason == "unfenced":
+        kind, what = FencingUnavailable, f"no fencing token for lock {name!r:.80}: {causes}"
+    elif outcome.reason == "contended":
+        kind, what = LockContended, f"lock {name!r:.80} is held by others" + (f"; {causes}" if failed else "")
+    else:
+        kind, what = QuorumUnavailable, f"cannot reach a majority of the Redis servers for lock {name!r:.80}: {causes}"
+    return kind(message or what, name=name, reason=refusal_reason(outcome), servers=votes, failed=failed)
+
+
+def check_available(name: object, *outcomes: Outcome) -> None:
+    """Raise :class:`QuorumUnavailable` unless a majority has answered in each of the outcomes."""
+    for outcome in outcomes:
+        if outcome.reason == "unavailable":
+            raise refusal(name, outcome)
+
+
+def failures(outcome: Outcome) -> list[tuple[str, str]]:
+    """Return the names of the servers that gave no vote, and why."""
+    return [(outcome.names[server], error) for server, error in outcome.errors.items()]

@@ -1,0 +1,159 @@
+"""What the leases of threads and of asyncio have in common. Their state is in the engine, in ``LeaseState``."""
+
+import logging
+import threading
+from typing import Any
+
+from redlock._core.block import Block
+from redlock._core.exceptions import LockLost, loss
+from redlock._core.registry import Registry
+from redlock._core.types import Reason, Seconds, Unpicklable
+from redlock._redlock import LeaseState, Operation, Options, seconds
+
+logger = logging.getLogger("redlock")
+
+
+class BaseLease(Unpicklable):
+    """The common part of leases for threads and for asyncio.
+
+    Attributes:
+        name: the name of the lock, the very object that was passed; for a semaphore, the name of the permit.
+        token: the fencing token, an int greater than all before it; ``None`` without ``fencing=True``.
+    """
+
+    name: Any
+    token: int | None
+
+    _has_waiter = False
+    _number = -1  # in the registry
+
+    def __init__(self, route: Any, state: LeaseState, name: Any, token: int | None, options: Options) -> None:
+        self.name, self.token = name, token
+        self._route, self._state, self._options, self._let_go = route, state, options, state.let_go
+        self._registry = Registry.current()
+
+    def __repr__(self) -> str:
+        """Show the name and the remaining time, but not the key."""
+        state = self._state.end_reason or f"{self._state.remaining:.3f} s left"
+        return f"<{type(self).__name__} on {self.name!r:.80}, {state}>"
+
+    @property
+    def key(self) -> bytes:
+        """The value of the lock in Redis. It is a secret: any client that has it can release the lock."""
+        return self._state.key
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the lock can still be relied on; 0 after it has expired, was lost or was released."""
+        remaining = self._state.remaining
+        if not remaining:
+            self._check()
+        return remaining
+
+    def ensure(self, seconds: Seconds = 0) -> None:
+        """Check that enough time is left. Call this before an important write.
+
+        It uses the local clock and asks no server. :meth:`extend` asks the servers.
+
+        Args:
+            seconds: the time that must be left.
+
+        Raises:
+            LockLost: less time is left, or the lease is lost or released.
+        """
+        if reason := self._check():
+            raise self._error(reason)
+        if seconds and (remaining := self._state.remaining) < (needed := _seconds("seconds", seconds)):
+            message = f"lock {self.name!r:.80} is valid for only {remaining:.3f} s, and {needed:g} s are needed"
+            raise LockLost(message, name=self.name, reason="expired")
+
+    def _error(self, reason: Any, details: str = "") -> LockLost:
+        ttl = self._state.ttl
+        return loss(self.name, reason, f"ttl {ttl:g} s{details}" if ttl else "this is a forked child")
+
+    def _check(self) -> Reason | None:
+        """Return why the lease has ended, or ``None``. The first thread that sees a loss here reports it."""
+        reason = self._state.end_reason
+        if reason and self._state.take_report():
+            self._registry.remove(self._number)
+            self._tell_holder()
+            logger.warning("%r is lost (ttl %g s)", self, self._state.ttl)  # last: a log handler may raise
+        return reason
+
+    def _raise_if_lost(self) -> None:
+        if (reason := self._check()) not in {None, "released"}:
+            raise self._error(reason)
+
+    def _warn_of_waiter(self) -> None:
+        """Log once that another caller waits until the holder of this lease, which has ended, lets go of its mutex."""
+        if not self._has_waiter:
+            self._has_waiter = True
+            logger.warning("waiting for lock %.80r: its lease has ended, but its holder has not released it", self.name)
+
+    def _take_over(self, block: Block) -> None:
+        """Give the hold that ``acquire`` has made to a block."""
+        if not block.hold.take_over(self._state):
+            self.ensure()
+            raise RuntimeError(f"{self!r} is already in a with block, whose end releases it: acquire another one")
+
+    def _activate(self) -> None:
+        """Register a lease that its caller is about to get, and have it renewed."""
+        self._number = self._registry.add(self, self._route.manager._counters, self._route.servers.scope)
+        if self._options.renew:
+            self._start_renewal()
+
+    def _start_renewal(self) -> None:
+        """Have the engine renew the lease.
+
+        Raises:
+            RuntimeError: no thread can be started.
+        """
+        try:
+            self._registry.listen(self._number)
+        except RuntimeError:
+            # The engine renews without Python, and the holder sees a loss when it asks. That is enough, unless code has
+            # to be called. It has to be enough in an exit handler, where Python 3.12 starts no thread.
+            if self._needs_events() and threading.main_thread().is_alive():
+                raise
+        self._state.renew(self._registry.events, self._number)
+
+    def _check_holder(self) -> None:
+        """End the holds that their holder can no longer end. The thread of the registry calls this each second."""
+
+    def _needs_events(self) -> bool:
+        return self._options.on_lost is not None or bool(self._route.servers.delegated)
+
+    def _extension(self, seconds: Seconds | None = None) -> Operation:
+        """Return the operation that extends the lease.
+
+        Raises:
+            LockLost: it has ended.
+        """
+        self.ensure()
+        return self._state.extension(self._route.manager, seconds)
+
+    def _on_event(self, event: str) -> None:
+        """Handle an event of the engine. This must not wait: the thread serves all leases."""
+        if event == "log":
+            self._route.servers.engine.write_log()
+        if event == "check":
+            self._check_holder()
+        if event == "release" and (release := self._let_go()):
+            self._release_by_delegate(release)
+        if not self._check() and event == "renew":
+            self._renew_by_delegate(self._state.extension(self._route.manager))
+
+    def _renew_by_delegate(self, extension: Operation) -> None:
+        """Start a renewal through the caller's own clients, which the driver cannot call."""
+        raise NotImplementedError
+
+    def _release_by_delegate(self, release: Operation) -> None:
+        """Start a release through those clients, since the holder was interrupted before it could do so."""
+        raise NotImplementedError
+
+    def _tell_holder(self) -> None:
+        """Wake the threads or tasks that wait for the loss, and have ``on_lost`` called. Runs in any thread."""
+        raise NotImplementedError
+
+
+_seconds = seconds  # the methods have arguments of this name

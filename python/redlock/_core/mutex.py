@@ -1,0 +1,46 @@
+"""What the mutexes of threads and of asyncio have in common."""
+
+from typing import Any
+
+from redlock._core.block import Block
+from redlock._core.checks import names_of
+from redlock._core.exceptions import LockContended
+from redlock._core.primitive import BasePrimitive, L
+from redlock._redlock import Options, now
+
+
+class BaseMutex(BasePrimitive[L]):
+    """A mutex has at most one lease at a time, also after a loss. So its ``release`` is never ambiguous."""
+
+    def __init__(self, manager: Any, name: Any, options: Options, *, reentrant: bool = False) -> None:
+        self._names = names_of(name)
+        super().__init__(manager, name, options, reentrant=reentrant)
+        self._let_go = self._slot.let_go
+
+    def __repr__(self) -> str:
+        """Show whether it is held through this object. This asks no server."""
+        state = "locked" if self.lease else "unlocked"
+        return f"<{state} redlock.{type(self).__name__} object {self.name!r:.80} at {id(self):#x}>"
+
+    @property
+    def lease(self) -> L | None:
+        """Its lease while it is held through this object, even if that lease is lost; otherwise ``None``."""
+        lease: L | None = self._slot.lease
+        return lease
+
+    def _must_wait(self, deadline: float, block: Block | None) -> bool:  # noqa: ARG002
+        """The servers would grant a lock that is lost, but its holder has to release this object first."""
+        if not (lease := self.lease) or not lease._check():
+            return False
+        if now() >= deadline:
+            message = f"lock {self.name!r:.80} is lost, but the holder of this mutex has not released it yet"
+            raise LockContended(message, name=self.name, reason="contended")
+        lease._warn_of_waiter()
+        return True
+
+    def _claim(self, lease: L, block: Block | None) -> bool:  # noqa: ARG002
+        if self._slot.claim(lease, lease._state):
+            return True
+        if holder := self.lease:
+            holder._state.yield_to(lease._state)  # two grants of one name show that the older one is lost
+        return False

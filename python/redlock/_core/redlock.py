@@ -1,0 +1,271 @@
+"""What the managers of threads and of asyncio have in common: their settings, and everything that does not wait."""
+
+import logging
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from importlib import import_module
+from typing import Any, Literal
+
+from redlock._clients.servers import Servers, split_urls
+from redlock._core.checks import NO_GUARDS, guards
+from redlock._core.exceptions import CannotObtainLock
+from redlock._core.registry import Registry
+from redlock._core.route import BaseRoute
+from redlock._core.stats import Histogram, ServerStats, Stats
+from redlock._core.types import (
+    Encodable,
+    Item,
+    Lock,
+    Seconds,
+    Self,
+    ServerView,
+    Settings,
+    Unpack,
+    Unpicklable,
+    as_text,
+    digest,
+    owner_of,
+)
+from redlock._redlock import UNLOCK_SCRIPT, VOTE_GRACE, Counters, Operation, Outcome, encode, majority, random_key
+from redlock.instrumentation import Hook
+
+logger = logging.getLogger("redlock")
+
+
+class BaseRedlock(Unpicklable):
+    """The common part of :class:`Redlock` and :class:`AsyncRedlock`. The engine reads its attributes for each call."""
+
+    default_retry_count: float = 3
+    default_retry_delay: float = 0.2
+    clock_drift_factor: float = 0.01
+    unlock_script: str = UNLOCK_SCRIPT
+    prefix: Encodable = ""
+    hooks: Sequence[Hook] = ()
+
+    quorum: int
+    retry_count: float
+    retry_delay: Seconds
+
+    # These have defaults, since some subclasses do not call `__init__`.
+    _servers: Servers
+    _items: Sequence[Any] = ()
+    _guards = NO_GUARDS
+    _is_closed = False
+    _failing: frozenset[object] = frozenset()  # the servers on which the last release failed
+
+    def __init__(
+        self,
+        connection_list: Collection[Item],
+        retry_count: float | None = None,
+        retry_delay: Seconds | None = None,
+        *,
+        restart_guard: bool | Seconds = False,
+        clock_guard: bool = False,
+        min_replicas: int = 0,
+        prefix: Encodable = "",
+    ) -> None:
+        """Read the connection list. Nothing connects yet.
+
+        Args:
+            connection_list: for each server a URL (``redis://``, ``rediss://``, ``valkey://``, ``valkeys://``,
+                ``unix://`` or ``redis+sentinel://``, with redis-py's options), a mapping of ``redis.StrictRedis``
+                arguments, or a client. The engine reads a client's settings and connects itself. If it cannot, the
+                client's own ``set`` and ``eval`` are called.
+            retry_count: how often :meth:`lock` tries; 0 and ``None`` stand for ``default_retry_count``. If it is
+                negative, :meth:`lock` always returns ``False``.
+            retry_delay: the longest pause between two tries, in seconds; 0 and ``None`` stand for
+                ``default_retry_delay``.
+            restart_guard: ignore the votes of a server that has restarted without all its data, or was replaced, until
+                the longest ttl in use is over. If other programs use longer ttls than this one, pass the longest in
+                seconds. See "Performance, crash recovery and fsync" in the Redis documentation.
+            clock_guard: ignore the votes of a server whose clock drifts more than ``clock_drift_factor`` allows.
+            min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
+                for which they have 125 ms. See ``WAIT`` in the Redis documentation.
+            prefix: put this before each name in Redis, for example ``"app:"``. Locks, errors and logs have the names
+                that were passed.
+
+        Raises:
+            Warning: a server that cannot be used or guarded, or one that is listed twice.
+            CannotObtainLock: ``connection_list`` is empty.
+            TypeError: ``connection_list`` is not iterable, or ``prefix`` cannot be sent.
+            ValueError: a ``restart_guard`` that is not positive, or a negative ``min_replicas``.
+        """
+        if prefix:
+            encode("prefix", prefix)
+            self.prefix = prefix
+        self._guards = guards(restart_guard, clock_guard, min_replicas)
+        try:
+            self._items = _listed(connection_list)
+            self._connect()
+        except Warning as warning:
+            # Error trackers show the variables of every frame, and these contain passwords.
+            connection_list = self._items = ()
+            raise warning.with_traceback(None) from None
+        if not self._items:
+            raise CannotObtainLock("Failed to connect to the majority of redis servers")
+        self.quorum = majority(len(self._items))
+        self.retry_count = retry_count or self.default_retry_count
+        self.retry_delay = retry_delay or self.default_retry_delay
+
+    @classmethod
+    def from_url(cls, urls: str, **settings: Unpack[Settings]) -> Self:
+        """Make a manager from the URL of a server, or from those of several. Nothing connects yet.
+
+        Args:
+            urls: one URL, or several that are separated by whitespace or commas. ``memory://`` stands for three servers
+                in memory, which all such managers of the process share: see :mod:`redlock.testing`.
+            **settings: the other arguments of the constructor.
+
+        Returns:
+            The manager.
+
+        Raises:
+            TypeError: ``urls`` is not a string.
+            ValueError: there is no URL, or one that cannot be used. The message contains no password.
+        """
+        if not isinstance(urls, str):
+            raise TypeError(f"urls must be a str such as 'redis://localhost:6379', not {type(urls).__name__}")
+        items: list[Any] = _Items(split_urls(urls))
+        del urls  # error trackers show the variables of every frame
+        if not items:
+            raise ValueError("urls is empty: expected a URL such as 'redis://localhost:6379'")
+        if items == ["memory://"]:
+            items = import_module("redlock.testing").MemoryServers.shared()
+        try:
+            return cls(items, **settings)
+        except Warning as warning:  # redlock-py's type, for the constructor
+            raise ValueError(*warning.args) from None
+
+    def __copy__(self) -> Self:
+        """Copy the attributes, as for a manager of redlock-py."""
+        twin = object.__new__(type(self))
+        vars(twin).update(vars(self))
+        return twin
+
+    def __repr__(self) -> str:
+        """Show the number of servers, but not the clients, whose repr contains passwords."""
+        count = len(vars(self).get("servers") or self._items)
+        return f"<{type(self).__name__} over {count} servers, quorum {getattr(self, 'quorum', None)}>"
+
+    def get_unique_id(self) -> Encodable:
+        """Make the key of a new lock. Subclasses may override this.
+
+        Returns:
+            22 random letters and digits, as bytes.
+        """
+        return random_key()
+
+    def stats(self) -> Stats:
+        """Count what this manager has done so far.
+
+        Returns:
+            These counts, and the state of the servers.
+        """
+        servers = self._route().servers
+        held = len(Registry.current().held(self._counters))
+        wait, round_trip = (
+            Histogram(tuple(bounds), tuple(counts), total) for bounds, counts, total in self._counters.histograms()
+        )
+        health = tuple(
+            ServerStats(name, *each) for name, each in zip(servers.names, servers.engine.health(), strict=True)
+        )
+        waiting = servers.engine.waiting
+        return Stats(
+            **self._counters.totals(), held=held, waiting=waiting, wait=wait, round_trip=round_trip, servers=health
+        )
+
+    @property
+    def _counters(self) -> Counters:
+        counters: Counters = vars(self).get("_counters") or vars(self).setdefault("_counters", Counters())
+        return counters
+
+    def _connect(self) -> None:
+        """Make ``_servers`` from ``_items``."""
+        raise NotImplementedError
+
+    def _route(self) -> BaseRoute:
+        """Return the way to the servers for one call."""
+        raise NotImplementedError
+
+    def _is_owned(self, server: int) -> bool:
+        """Whether this server's client is made here. The others belong to the caller."""
+        return isinstance(self._items[server], (str, bytes, Mapping))
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RuntimeError(f"{self!r} is closed: make a new manager to take a lock")
+
+    def _encode(self, name: str, value: Any) -> bytes:
+        """Return a resource or a key as bytes. Overridden methods may accept any type, and get the object itself."""
+        try:
+            return encode(name, value)
+        except TypeError:
+            if self.prefix or not self._route().overridden.keys() & {"lock_instance", "unlock_instance"}:
+                raise
+            return repr(value).encode()
+
+    def _log_release(self, operation: Operation, outcome: Outcome) -> Outcome:
+        """Log the servers on which a release has failed, unless the last one failed, too."""
+        if (self._failing or outcome.errors) and not sys.is_finalizing():  # then the modules that log may be gone
+            self._failing -= {*outcome.answered}
+            for server, error in outcome.errors.items():
+                self._log_failure(server, operation.resources, outcome.names[server], error)
+        return outcome
+
+    def _log_failure(
+        self, server: object, resources: Sequence[Any], name: str, error: str, trace: Exception | None = None
+    ) -> None:
+        if server not in self._failing:
+            self._failing |= {server}
+            text = "Error unlocking resource %s in server %s: %s"  # redlock-py's
+            logger.error(text, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
+
+
+GET_UNIQUE_ID = BaseRedlock.get_unique_id
+
+
+class _Items(list[Item]):
+    """A connection list that does not show its passwords to debuggers and error trackers."""
+
+    __repr__ = object.__repr__
+
+
+def _listed(items: Collection[Item]) -> list[Item]:
+    """Return a copy of a connection list.
+
+    Raises:
+        Warning: it is a single item. The text does not quote it, since it may contain a password.
+    """
+    if isinstance(items, (str, bytes, Mapping)) or hasattr(type(items), "execute_command"):
+        raise Warning(f"expected a list of servers, not a single {type(items).__name__}: put it into brackets")
+    return _Items(dict(item) if isinstance(item, Mapping) else item for item in items)
+
+
+def lock_of(resource: Encodable, operation: Operation, outcome: Outcome) -> Lock | Literal[False]:
+    """Return the result of ``lock`` or ``extend``."""
+    return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
+
+
+def views(outcome: Outcome) -> list[ServerView]:
+    """Return what the servers know about a lock, without keys."""
+    return [
+        ServerView(
+            name, None if key is None else digest(key), ttl_ms, outcome.errors.get(index), waiting, owner_of(key)
+        )
+        for index, (name, (key, ttl_ms, waiting)) in enumerate(zip(outcome.names, outcome.views, strict=True))
+    ]
+
+
+def holders(outcome: Outcome) -> set[bytes]:
+    """Return the keys that the servers have for a lock."""
+    return {key for key, _, _ in outcome.views if key is not None}
+
+
+def grace_before_force(outcome: Outcome) -> float:
+    """Return the seconds to wait before a lock is released by force.
+
+    If some server does not have the lock, its ``SET`` may still be on the way. The holder trusts a server that gets it
+    within this time, and would not notice that the lock was free in between.
+    """
+    keys = {key for key, _, _ in outcome.views}
+    return VOTE_GRACE if len(keys) > 1 else 0

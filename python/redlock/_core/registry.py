@@ -1,0 +1,186 @@
+"""The leases of a process, the thread that handles their events, and what happens at a fork and at the exit."""
+
+import _thread
+import codecs
+import contextlib
+import functools
+import itertools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, cast
+from weakref import ref
+
+from redlock._redlock import (
+    Counters,
+    Events,
+    ExitGuard,
+    close_unused,
+    forget_parents,
+    now,
+    prepare_fork,
+    resume_driver,
+    sync_debug_log,
+)
+
+logger = logging.getLogger("redlock")
+
+# Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
+MAX_WAIT = 1.0
+
+
+class _Entry(ref[Any]):
+    """A weak reference to a lease, and what is needed when it is garbage."""
+
+    __slots__ = ("counters", "name", "number", "places", "state")
+
+    counters: Counters
+    name: Any
+    number: int
+    places: list[tuple[object, bytes]]
+    state: ref[Any]
+
+
+class Registry:
+    """The leases of one process that have not ended, and the one thread that delivers their events.
+
+    A signal handler may raise at any moment of a calling thread, and may itself call a method here. So callers take no
+    lock, and change things in one step of the interpreter.
+    """
+
+    def __init__(self) -> None:
+        self.events = Events()
+        self._entries: dict[int, _Entry] = {}
+        self._by_place: dict[tuple[object, bytes], _Entry] = {}
+        self._renewed: set[int] = set()
+        self._numbers = itertools.count()
+        self._running = threading.Lock()  # only the thread takes it
+        # The globals of this module may be gone when a lease is collected.
+        self._on_garbage = functools.partial(self._drop, sys.is_finalizing)
+
+    @staticmethod
+    def current() -> "Registry":
+        """Return the registry of this process. A forked child has neither the leases nor the thread of its parent."""
+        pid = os.getpid()
+        return _REGISTRIES.get(pid) or _REGISTRIES.setdefault(pid, Registry())
+
+    def add(self, lease: Any, counters: Counters, scope: object) -> int:
+        """Add a lease of the manager with these ``counters``, and return its number. ``scope`` names its servers."""
+        entry = _Entry(lease, self._on_garbage)
+        entry.number, entry.name, entry.counters = next(self._numbers), lease.name, counters
+        entry.state = ref(lease._state)
+        entry.places = [(scope, name) for name in lease._state.names]
+        self._entries[entry.number] = entry
+        for place in entry.places:
+            self._by_place[place] = entry
+        return entry.number
+
+    def remove(self, number: int) -> None:
+        """Remove a lease that has ended."""
+        self._renewed.discard(number)
+        if entry := self._entries.pop(number, None):
+            for place in entry.places:
+                if self._by_place.get(place) is entry:
+                    self._by_place.pop(place, None)
+
+    def is_held_by_caller(self, scope: object, name: bytes) -> bool:
+        """Whether the calling thread or task has a lease on this name in Redis."""
+        lease = (entry := self._by_place.get((scope, name))) and entry()
+        return bool(lease and lease._state.is_held_by_caller())
+
+    def held(self, counters: Counters) -> list[Any]:
+        """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""
+        leases = [entry() for entry in self._entries.copy().values() if entry.counters is counters]
+        return [lease for lease in leases if lease and lease.remaining]
+
+    def _drop(self, is_finalizing: Callable[[], bool], entry: Any) -> None:
+        if is_finalizing() or entry.number not in self._entries:
+            return
+        self.remove(entry.number)
+        # The lease lets go of its state after this call. An exception may have kept it from removing its entry.
+        if (state := entry.state()) and state.end_reason not in {"released", "forked"}:
+            text = "lock %.80r was dropped without a release, and is left to expire: use it in a with block"
+            logger.warning(text, entry.name)
+
+    def listen(self, number: int) -> None:
+        """Deliver the events of a lease until it is removed.
+
+        Raises:
+            RuntimeError: no thread can be started.
+        """
+        self._renewed.add(number)
+        if not self._running.locked():
+            start_thread(self._run, "redlock-events")
+
+    def _run(self) -> None:
+        checked_at = now()
+        while self._running.acquire(blocking=False):  # otherwise there is a thread already
+            try:
+                events: list[tuple[int, str]] = [*self.events.wait(MAX_WAIT)]
+                if now() >= checked_at + MAX_WAIT:
+                    checked_at = now()
+                    events += [(number, "check") for number in self._renewed.copy()]
+                for event in events:
+                    self._deliver(*event)
+                with contextlib.suppress(BaseException):  # of a log handler
+                    sync_debug_log()
+            finally:
+                self._running.release()
+            if not self._renewed:  # after the release: a lease that was added before it has started no thread
+                return
+
+    def _deliver(self, number: int, event: str) -> None:
+        if (entry := self._entries.get(number)) and (lease := entry()):
+            call_logged("Error renewing %r", lease, lease._on_event, event)
+
+
+_REGISTRIES: dict[int, Registry] = {}
+
+
+def call_logged(text: str, lease: object, function: Callable[..., object], *args: object) -> None:
+    """Call a function for which no caller waits, and log its error. Not even a log handler can make this raise."""
+    try:
+        function(*args)
+    except BaseException:
+        with contextlib.suppress(BaseException):
+            logger.exception(text, lease)
+
+
+def start_thread(target: Callable[[], object], name: str) -> None:
+    """Start a daemon thread, for which the interpreter does not wait at its end.
+
+    This is one call into C: an exception in the middle of :meth:`threading.Thread.start` can leave a thread that never
+    runs.
+
+    Raises:
+        RuntimeError: no thread can be started.
+    """
+    # Such a uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a thread wants it.
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        raise RuntimeError("can't start the thread that reports lost leases: start uWSGI with --enable-threads")
+    _thread.start_new_thread(_begin, (target, name))
+
+
+def _begin(target: Callable[[], object], name: str) -> None:
+    """Run ``target`` in another thread, which has a name. Signal handlers never interrupt this thread."""
+    try:
+        threading.Thread(target=target, name=name, daemon=True).start()
+    except RuntimeError:  # no other thread can be started
+        target()
+
+
+def _before_fork() -> None:
+    """Close unused connections. Stop the driver if it is the only other thread, since Python would warn of it."""
+    close_unused()  # first, since it may start the driver
+    prepare_fork(pause=threading.active_count() == 1)
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(before=_before_fork, after_in_parent=resume_driver, after_in_child=forget_parents)
+
+# At exit, renewed leases are released when no Python code can rely on them any more. `atexit` is too early: other
+# handlers, daemon threads and destructors run later. The interpreter frees the registry of codecs after all of them.
+# The name is unique, so that a second import does not free the guard of the first.
+codecs.register_error(f"redlock-exit-{now()}", cast("Any", ExitGuard().__eq__))

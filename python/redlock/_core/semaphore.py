@@ -1,0 +1,50 @@
+"""What the semaphores of threads and of asyncio have in common."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from redlock._core.block import Block
+from redlock._core.primitive import BasePrimitive, L
+from redlock._core.types import Encodable
+from redlock._redlock import Options, encode
+
+# Each try reads all permits, and the first waiters watch all of them.
+MAX_PERMITS = 1000
+
+
+class BaseSemaphore(BasePrimitive[L]):
+    """A semaphore hands out leases, and keeps none of them. Each is released through its own handle."""
+
+    def __init__(self, manager: Any, name: Encodable, permits: int, options: Options) -> None:
+        names = permit_names(name, permits)
+        self._names, self._permits = names[:1], names if permits > 1 else ()
+        super().__init__(manager, name, options)
+
+    def __repr__(self) -> str:
+        return f"<redlock.{type(self).__name__} object {self.name!r:.80}, permits={len(self._permits) or 1}>"
+
+    def _must_wait(self, deadline: float, block: Block | None) -> bool:  # noqa: ARG002
+        """An exit that is called directly cannot tell which permit is its own. So only one block may begin that way."""
+        if block and not block.is_paired and self._slot.lease:
+            remedy = "use with or an ExitStack, or keep the lease that acquire returns"
+            raise RuntimeError(f"{self!r} was entered by a direct call, and is entered again in this way: {remedy}")
+        return False
+
+    def _claim(self, lease: L, block: Block | None) -> bool:
+        return not block or block.is_paired or self._slot.claim(lease, lease._state)
+
+
+def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:
+    """Return the locks of a semaphore. The first is ``name`` itself, so a mutex is a semaphore with one permit.
+
+    Raises:
+        TypeError: ``permits`` is not an int, or ``name`` cannot be sent.
+        ValueError: ``permits`` is out of range.
+    """
+    if isinstance(permits, bool) or not isinstance(permits, int):
+        raise TypeError(f"permits must be an int, not {type(permits).__name__}: {permits!r:.80}")
+    if not 1 <= permits <= MAX_PERMITS:
+        raise ValueError(f"permits must be from 1 to {MAX_PERMITS}, not {permits}")
+    stem = encode("name", name)
+    others = (b"%s::rlpermit:%d" % (stem, number) for number in range(2, permits + 1))
+    return (name, *(each.decode() if isinstance(name, str) else each for each in others))

@@ -1,0 +1,67 @@
+"""The mutex, for threads."""
+
+from redlock._core.block import release_method
+from redlock._core.exceptions import check_available
+from redlock._core.mutex import BaseMutex
+from redlock._core.types import Seconds
+from redlock._redlock import Operation
+from redlock._threads.lease import Lease
+from redlock._threads.primitive import Primitive
+
+
+class Mutex(BaseMutex[Lease], Primitive):
+    """A distributed lock with the interface of :class:`threading.Lock`. :meth:`Redlock.mutex` makes it.
+
+    Threads and greenlets can share it. A forked child can use it, but inherits no hold. If nothing refers to it any
+    more while it is held, its lease expires, and a warning is logged.
+    """
+
+    __module__ = "redlock"
+
+    def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:  # noqa: FBT001, FBT002
+        """Take the lock. Without a timeout, this also waits for the end of an outage, and logs a warning.
+
+        Args:
+            blocking: whether to wait while another client holds it.
+            timeout: seconds to wait at most; -1 or ``None``: the ``timeout`` of this object, by default no limit.
+
+        Returns:
+            Whether it was acquired. ``False`` means that others hold it, or are ahead in the queue.
+
+        Raises:
+            QuorumUnavailable: no majority of the servers answered, or a majority refuses this client.
+            LockContended: the ``timeout`` of this object has ended a call that set no limit itself. As with
+                :class:`threading.Lock`, such a call never returns ``False``.
+            LockLost: the lease was lost before this call could return it, or the outer hold has lost it.
+            ValueError: another negative timeout, or a timeout without ``blocking``.
+            OverflowError: a timeout above :data:`threading.TIMEOUT_MAX`.
+        """
+        return self._acquire(blocking, timeout) is not None
+
+    @release_method
+    def release(self) -> None:
+        """End the hold that :meth:`acquire` has made. Any thread may do so, unless the mutex is reentrant.
+
+        Raises:
+            RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
+            LockLost: the lock was not held until now. The hold has ended all the same.
+        """
+        self._finish_release(self._let_go())
+
+    def locked(self) -> bool:
+        """Whether it is held through this object. If not, ask the servers whether another client holds it.
+
+        Raises:
+            QuorumUnavailable: no majority of the servers answered.
+        """
+        if self.lease:
+            return True
+        found = self._manager._route().run(Operation.inspect(self._manager, *self._names))
+        check_available(self.name, found, *found.permits)
+        return any(each.is_locked for each in (found, *found.permits))
+
+    @staticmethod
+    def _finish_release(ended: tuple[Lease, Operation | None]) -> None:
+        lease, release = ended
+        lease._send(release)
+        lease._raise_if_lost()

@@ -1,0 +1,353 @@
+"""The manager, for threads. It also has redlock-py's interface."""
+
+import functools
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, ParamSpec, TypeVar
+
+from redlock._clients.delegate import is_failure
+from redlock._clients.servers import Servers, redis_py
+from redlock._core.checks import check_finished, check_plain_function, suspending_kind
+from redlock._core.exceptions import LockContended, check_available
+from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, grace_before_force, holders, lock_of, views
+from redlock._core.types import (
+    Encodable,
+    Lock,
+    LockOptions,
+    Milliseconds,
+    Names,
+    Self,
+    ServerView,
+    SupportsSetEval,
+    SupportsUnlock,
+    Unpack,
+)
+from redlock._redlock import Operation, Options, is_unchanged, milliseconds
+from redlock._threads.lease import Lease
+from redlock._threads.mutex import Mutex
+from redlock._threads.route import Route
+from redlock._threads.semaphore import Semaphore
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class ThreadLockOptions(LockOptions, total=False):
+    """The options of :meth:`Redlock.mutex`."""
+
+    on_lost: Callable[[Lease], object] | None
+
+
+class Redlock(BaseRedlock):
+    """Makes distributed locks on one Redis server, or on a majority of several independent ones.
+
+    Threads can share a manager, and forked processes as well. Subclasses may change the class attributes, and override
+    :meth:`lock_instance`, :meth:`unlock_instance` and :meth:`get_unique_id`.
+
+    Attributes:
+        servers: for each server a redis-py client, or the client that was passed.
+        quorum: how many of them must grant a lock: ``N // 2 + 1``.
+        retry_count: how often :meth:`lock` tries.
+        retry_delay: the longest pause between two tries, in seconds.
+        prefix: the beginning of each name in Redis.
+        hooks: functions that are called around each operation, such as :func:`redlock.otel.hook`; see
+            :class:`redlock.instrumentation.Hook`.
+    """
+
+    __module__ = "redlock"  # where redlock-py has it: in tracebacks, logs and pickles
+
+    _listed: Sequence[Any] = ()  # the clients of the connection list, once they are made
+
+    def mutex(self, name: Names, *, reentrant: bool = False, **options: Unpack[ThreadLockOptions]) -> Mutex:
+        """Make a lock with the interface of :class:`threading.Lock`. It is also a decorator. This asks no server yet.
+
+        All times are seconds, or a ``timedelta``.
+
+        Args:
+            name: the name of the lock, which is its key in Redis, or a list of names that are taken together.
+            reentrant: as :class:`threading.RLock`: the thread, greenlet or task that holds this object may take it
+                again, and only it may release. Child tasks, copies of its context and forked children may not.
+            **options: see below.
+
+        Keyword Args:
+            ttl (float): how long the servers keep the lock if its holder dies; 30 by default.
+            timeout (float | None): how long to wait for the lock; by default there is no limit. The first try gets half
+                a second at least, so that a free lock is granted. 0 means one try, which does not wait for a holder,
+                but waits up to 5 seconds for servers that are silent.
+            renew (bool): whether the lock is renewed after each third of its ttl until it is released; true by default.
+            min_hold (float | None): how long after the grant the name stays taken, even if the lock is released or the
+                process is killed. The release does not wait for that.
+            max_hold (float | None): how long after the grant the lock ends, in case its holder hangs.
+            fencing (bool): whether to get a fencing token, :attr:`Lease.token`. With it, the protected resource can
+                refuse the writes of a holder that has lost the lock.
+            owner (str | None): a label for the holder, such as ``"worker-7"``, of 256 bytes at most. :meth:`inspect`
+                and ``redlock status`` show it.
+            on_lost (Callable[[Lease], object] | None): called once with the lease when it is lost, in a thread of its
+                own. That is before the validity ends, unless the interpreter is blocked.
+
+        Returns:
+            The mutex, which is not held.
+
+        Raises:
+            TypeError: an unknown option, a name or an option of a type that cannot be used, or an async ``on_lost``.
+            ValueError: a negative time, a ttl that leaves no validity, a renewed ttl of 1000 or more that is not a
+                ``timedelta``, the same name twice, ``min_hold`` above ``max_hold``, or ``max_hold`` or ``on_lost`` with
+                ``renew=False``.
+            FencingUnavailable: ``fencing`` with clients whose own methods are called.
+            NotImplementedError: ``renew`` or ``min_hold`` with an overridden ``lock_instance``.
+        """
+        return Mutex(self, name, _options(options), reentrant=reentrant)
+
+    def semaphore(self, name: Encodable, permits: int, **options: Unpack[ThreadLockOptions]) -> Semaphore:
+        """Make a lock for at most ``permits`` holders. It is also a decorator. Each permit is an ordinary lock.
+
+        Args:
+            name: the name of the first permit. The others are ``name::rlpermit:2`` and so on. :attr:`Lease.name` says
+                which one is held. Fencing tokens and ``min_hold`` apply to each permit by itself.
+            permits: from 1 to 1000. If clients disagree, the greatest number is the limit.
+            **options: those of :meth:`mutex`.
+
+        Returns:
+            The semaphore, which is not held.
+
+        Raises:
+            TypeError: ``permits`` is not an int, or as :meth:`mutex`.
+            ValueError: ``permits`` is out of range, or as :meth:`mutex`.
+        """
+        return Semaphore(self, name, permits, _options(options))
+
+    def skip_if_locked(
+        self, name: Names, **options: Unpack[ThreadLockOptions]
+    ) -> Callable[[Callable[P, R]], Callable[P, R | None]]:
+        """Decorate a function, so that a call runs it under the lock, or returns ``None`` if others hold the lock.
+
+        An outage raises :class:`QuorumUnavailable`. Every error of the function itself is raised, too.
+
+        Args:
+            name: as in :meth:`mutex`.
+            **options: those of :meth:`mutex`. Without a ``timeout``, a call tries once. With ``min_hold``, a job that
+                several hosts start at about the same time runs on only one of them.
+
+        Returns:
+            The decorator. It refuses the same functions as a mutex does.
+        """
+        mutex = Mutex(self, name, _options({**options, "timeout": options.get("timeout") or 0}))
+
+        def decorate(function: Callable[P, R]) -> Callable[P, R | None]:
+            check_plain_function(function)
+
+            @functools.wraps(function)
+            def wrapper(*args: P.args, **kwargs: P.kwargs) -> R | None:
+                lease = None
+                try:
+                    with mutex as lease:
+                        return check_finished(function, function(*args, **kwargs))
+                except LockContended:
+                    if lease:  # it is about another lock, which the function takes
+                        raise
+                return None
+
+            return wrapper
+
+        return decorate
+
+    def locked(self, name: Encodable) -> bool:
+        """Ask whether a client holds ``name``.
+
+        Returns:
+            Whether one holds it on a majority of the servers. This may change at any moment.
+
+        Raises:
+            QuorumUnavailable: no majority of the servers answered.
+            TypeError: a name of a type that cannot be sent.
+            NotImplementedError: as :meth:`inspect`.
+        """
+        found = self._route().run(Operation.inspect(self, name))
+        check_available(name, found)
+        return found.is_locked
+
+    def inspect(self, name: Encodable) -> list[ServerView]:
+        """Ask each server who holds ``name``.
+
+        Returns:
+            For each server a digest of the holder's key, the remaining time, and how many calls wait.
+
+        Raises:
+            TypeError: a name of a type that cannot be sent.
+            NotImplementedError: ``lock_instance`` is overridden, or a server is a client without ``get`` and
+                ``pttl``.
+        """
+        return views(self._route().run(Operation.inspect(self, name)))
+
+    def force_release(self, name: Encodable) -> bool:
+        """Release ``name``, although another client holds it. Use this only if the holder is known to be dead.
+
+        This looks up the holders' keys, and releases the locks that have them. Clients that wait for the lock are
+        woken. A holder that is still alive notices the loss at its next renewal or at its release.
+
+        Returns:
+            Whether a server had the lock.
+
+        Raises:
+            QuorumUnavailable: no majority of the servers answered. The others have released the lock.
+            TypeError: a name of a type that cannot be sent.
+            NotImplementedError: as :meth:`inspect`.
+        """
+        route = self._route()
+        found = route.run(Operation.inspect(self, name))
+        time.sleep(grace_before_force(found))
+        releases = [route.release(Operation.release(self, name, key)) for key in holders(found)]
+        check_available(name, found, *releases)
+        return any(each.reason is None for each in releases)
+
+    def __enter__(self) -> Self:
+        """Return the manager, which is closed at the end of the block. This takes no lock."""
+        self._check_open()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Close the manager."""
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections, unless another manager shares them. A second call does no harm.
+
+        No lock ends by this. Leases stay held and renewed, and they and plain locks can still be extended and released.
+        Calls in progress and pending releases go on. Their connections are closed afterwards.
+        To take a new lock raises ``RuntimeError``. Clients that you passed are not closed.
+        """
+        self._is_closed = True
+        if "_servers" in vars(self):
+            self._servers.engine.close()
+        for index, client in enumerate(self._listed):
+            if self._is_owned(index) and hasattr(client, "close"):
+                client.close()
+
+    # -- redlock-py's calls, in milliseconds ---------------------------------------------------------------------------
+
+    @functools.cached_property
+    def servers(self) -> list[Any]:
+        """The servers' clients. For plain URLs and dicts they are made when they are first used."""
+        if not self._items:
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute 'servers'")
+        self._listed = self._listed or redis_py().connect(self._items, redis_py().pristine_client)
+        if self._servers.clients is None:
+            self._servers.adopt(self._listed)
+        return list(self._listed)
+
+    def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
+        """Acquire ``resource`` for ``ttl`` milliseconds, with ``retry_count`` tries.
+
+        This asks all servers at once, and returns as soon as a majority has decided.
+
+        Args:
+            resource: the name of the lock, which is its key in Redis: text as utf-8, numbers as their repr; at most
+                64 MiB.
+            ttl: how long the servers keep the lock, in milliseconds. Less than 3 leaves no validity, and returns
+                ``False``.
+
+        Returns:
+            The lock, or ``False`` if others hold it or no majority answered. An outage is logged.
+
+        Raises:
+            TypeError: a resource or ttl of a type that cannot be sent.
+            ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
+        """
+        operation = Operation.lock(self, resource, ttl)
+        return lock_of(resource, operation, self._route().run(operation))
+
+    def unlock(self, lock: SupportsUnlock) -> None:
+        """Release a lock on every server. If it has expired or another client holds it, this does nothing.
+
+        Args:
+            lock: the result of :meth:`lock`, or any object with its ``resource`` and ``key``.
+
+        Raises:
+            AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
+            TypeError: a resource or key of a type that cannot be sent.
+            MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors. All other errors of
+                servers are logged.
+        """
+        self._route().release(Operation.release(self, lock.resource, lock.key))
+
+    def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
+        """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
+
+        Args:
+            lock: the result of :meth:`lock`, of this or another process, or any object with its ``resource`` and
+                ``key``.
+            ttl: the new ttl in milliseconds.
+
+        Returns:
+            The lock with its new validity; ``False`` if no majority still has it, or no majority answered. Then
+            it ends at its old deadline.
+
+        Raises:
+            AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
+            TypeError: a resource, key or ttl of a type that cannot be sent.
+            ValueError: a ttl that leaves no validity.
+            NotImplementedError: ``lock_instance`` is overridden.
+        """
+        operation = Operation.extend(self, lock.resource, lock.key, ttl)
+        return lock_of(lock.resource, operation, self._route().run(operation))
+
+    def lock_instance(self, server: SupportsSetEval, resource: Encodable, val: Encodable, ttl: int) -> object:
+        """Ask one server through its client. Subclasses may override this.
+
+        Returns:
+            A true value if the server granted the lock.
+
+        Raises:
+            ValueError: ``ttl`` is not an int.
+            redis.exceptions.RedisError: the server failed.
+        """
+        milliseconds(ttl)
+        return server.set(resource, val, nx=True, px=ttl)
+
+    def unlock_instance(self, server: SupportsSetEval, resource: Encodable, val: Encodable) -> None:
+        """Release the lock on one server through its client, and log errors. Subclasses may override this."""
+        try:
+            server.eval(self.unlock_script, 1, resource, val)
+            self._failing -= {id(server)}
+        except Exception as error:  # noqa: BLE001 - redlock-py's contract: an unlock does not raise
+            text, trace = str(error) or type(error).__name__, None if is_failure(error) else error
+            self._log_failure(id(server), (resource,), redis_py().name_of(server), text, trace)
+
+    # -- the way to the servers ----------------------------------------------------------------------------------------
+
+    def _connect(self) -> None:
+        self._servers = Servers.of_items(self._items, self._counters, self._guards, is_async=False)
+        self._listed = self._servers.clients or ()
+        if self._items and (self._listed or "servers" in vars(self) or type(self).servers is not _SERVERS):
+            self.servers = _SERVERS.func(self)
+
+    def _route(self) -> Route:
+        """Callers may change ``servers`` and replace methods at any time, so each call looks again."""
+        kind, own = type(self), self.__dict__
+        servers = self._servers if "_servers" in own else None
+        if servers is None or ((servers.clients is not None or "servers" in own) and self.servers != servers.clients):
+            replaced, servers = servers, Servers.of_clients(self.servers, self._counters, self._guards)
+            self._servers = servers
+            if replaced:
+                replaced.engine.close()
+        overridden: dict[str, Callable[..., Any]] = {}
+        if kind.lock_instance is not _LOCK_INSTANCE or "lock_instance" in own:
+            overridden["lock_instance"] = self.lock_instance
+        if kind.unlock_instance is not _UNLOCK_INSTANCE or "unlock_instance" in own:
+            overridden["unlock_instance"] = self.unlock_instance
+        if overridden or (not is_unchanged(servers.snapshot) and servers.is_patched()):
+            servers = servers.all_delegated(self.servers)
+        if kind.get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in own:
+            overridden["get_unique_id"] = self.get_unique_id
+        return Route(self, servers, overridden)
+
+
+_SERVERS: Any = Redlock.servers
+_LOCK_INSTANCE, _UNLOCK_INSTANCE = Redlock.lock_instance, Redlock.unlock_instance
+
+
+def _options(options: Any) -> Options:
+    made = Options(**options)
+    if made.on_lost is not None and (kind := suspending_kind(made.on_lost)):
+        raise TypeError(f"on_lost: {made.on_lost!r:.80} is {kind}, so a call would not run it")
+    return made

@@ -1,0 +1,49 @@
+"""Runs operations in the calling thread."""
+
+from redlock._clients.delegate import Delegate
+from redlock._core.exceptions import MultipleRedlockException
+from redlock._core.route import BaseRoute
+from redlock._redlock import Operation, Outcome
+
+
+class Route(BaseRoute):
+    """How the call of a thread reaches the servers."""
+
+    __slots__ = ()
+
+    def run(self, operation: Operation, *, is_reported: bool = True) -> Outcome:
+        """Run an operation within the hooks. Whatever raises or takes too long, no lock is left behind."""
+        try:
+            if self.hooks and is_reported:
+                with self.reported(operation):
+                    self.run(operation, is_reported=False)
+            else:
+                while step := operation.next_step():
+                    self.perform(step)
+            outcome = self.servers.engine.outcome(operation)
+            if outcome.reason:
+                self.perform(operation.cleanup())
+        except BaseException:
+            self.perform(operation.cleanup())
+            raise
+        return outcome
+
+    def release(self, operation: Operation) -> Outcome:
+        """Run a release, and log the servers on which it has failed."""
+        outcome: Outcome = self.manager._log_release(operation, self.run(operation))
+        return outcome
+
+    def perform(self, operation: Operation | None) -> None:
+        """Ask the servers, if there is an operation.
+
+        Raises:
+            MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
+        """
+        servers = self.servers
+        if operation and (servers.delegated or self.overridden):
+            delegate = Delegate(self, operation, servers.delegated_clients())
+            delegate.run()
+            if delegate.errors:
+                raise MultipleRedlockException(delegate.errors)
+        elif operation:
+            servers.engine.perform(operation)

@@ -1,0 +1,164 @@
+"""The manager, for asyncio."""
+
+import asyncio
+import functools
+from collections.abc import Callable, Coroutine
+from typing import Any, Literal, ParamSpec, TypeVar
+
+from redlock._clients.servers import Servers, redis_py
+from redlock._core.checks import check_async_function, check_finished
+from redlock._core.exceptions import LockContended, check_available
+from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, grace_before_force, holders, lock_of, views
+from redlock._core.types import (
+    Encodable,
+    Lock,
+    LockOptions,
+    Milliseconds,
+    Names,
+    Self,
+    ServerView,
+    SupportsUnlock,
+    Unpack,
+)
+from redlock._redlock import Operation, Options
+from redlock.aio.lease import AsyncLease
+from redlock.aio.loop_host import LoopHost
+from redlock.aio.mutex import AsyncMutex
+from redlock.aio.route import AsyncRoute
+from redlock.aio.semaphore import AsyncSemaphore
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class AsyncLockOptions(LockOptions, total=False):
+    """The options of :meth:`AsyncRedlock.mutex`."""
+
+    on_lost: Callable[[AsyncLease], object] | None
+
+
+class AsyncRedlock(BaseRedlock):
+    """Makes distributed locks for asyncio: :class:`redlock.Redlock` with coroutines.
+
+    Its locks exclude those of :class:`redlock.Redlock`. Several event loops can use a manager, also in several threads
+    at once. Each loop has one connection to each server, for any number of tasks.
+
+    Attributes:
+        quorum: how many servers must grant a lock: ``N // 2 + 1``.
+        retry_count: how often :meth:`lock` tries.
+        retry_delay: the longest pause between two tries, in seconds.
+        prefix: the beginning of each name in Redis.
+        hooks: as in :class:`redlock.Redlock`.
+    """
+
+    __module__ = "redlock"
+
+    def mutex(self, name: Names, *, reentrant: bool = False, **options: Unpack[AsyncLockOptions]) -> AsyncMutex:
+        """:meth:`Redlock.mutex` for asyncio, with the interface of :class:`asyncio.Lock`. ``on_lost`` may be async."""
+        return AsyncMutex(self, name, Options(**options), reentrant=reentrant)
+
+    def semaphore(self, name: Encodable, permits: int, **options: Unpack[AsyncLockOptions]) -> AsyncSemaphore:
+        """:meth:`Redlock.semaphore` for asyncio."""
+        return AsyncSemaphore(self, name, permits, Options(**options))
+
+    def skip_if_locked(
+        self, name: Names, **options: Unpack[AsyncLockOptions]
+    ) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], Callable[P, Coroutine[Any, Any, R | None]]]:
+        """:meth:`Redlock.skip_if_locked` for async functions."""
+        mutex = AsyncMutex(self, name, Options(**{**options, "timeout": options.get("timeout") or 0}))
+
+        def decorate(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R | None]]:
+            check_async_function(function)
+
+            @functools.wraps(function)
+            async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R | None:
+                lease = None
+                try:
+                    async with mutex as lease:
+                        return check_finished(function, await function(*args, **kwargs))
+                except LockContended:
+                    if lease:  # it is about another lock, which the function takes
+                        raise
+                return None
+
+            return wrapper
+
+        return decorate
+
+    async def locked(self, name: Encodable) -> bool:
+        """:meth:`Redlock.locked` for asyncio."""
+        found = await self._route().run(Operation.inspect(self, name))
+        check_available(name, found)
+        return found.is_locked
+
+    async def inspect(self, name: Encodable) -> list[ServerView]:
+        """:meth:`Redlock.inspect` for asyncio."""
+        return views(await self._route().run(Operation.inspect(self, name)))
+
+    async def force_release(self, name: Encodable) -> bool:
+        """:meth:`Redlock.force_release` for asyncio."""
+        route = self._route()
+        found = await route.run(Operation.inspect(self, name))
+        await asyncio.sleep(grace_before_force(found))
+        releases = [await route.release(Operation.release(self, name, key)) for key in holders(found)]
+        check_available(name, found, *releases)
+        return any(each.reason is None for each in releases)
+
+    async def __aenter__(self) -> Self:
+        """Return the manager, which is closed at the end of the block. This takes no lock."""
+        self._check_open()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        """Close the manager."""
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """:meth:`Redlock.close` for asyncio. Calls in progress and pending releases get up to a second here."""
+        self._is_closed = True
+        self._servers.engine.close()
+        await LoopHost.of(self._servers.engine).drain()
+        for index, client in self._clients.pop(asyncio.get_running_loop(), {}).items():
+            if self._is_owned(index):
+                await (getattr(client, "aclose", None) or client.close)()  # redis-py 5.0.0 has no aclose
+
+    # -- redlock-py's calls, in milliseconds ---------------------------------------------------------------------------
+
+    async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
+        """:meth:`Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind."""
+        operation = Operation.lock(self, resource, ttl)
+        return lock_of(resource, operation, await self._route().run(operation))
+
+    async def unlock(self, lock: SupportsUnlock) -> None:
+        """:meth:`Redlock.unlock` for asyncio. If it is cancelled, it releases the lock all the same."""
+        await self._route().release(Operation.release(self, lock.resource, lock.key))
+
+    async def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
+        """:meth:`Redlock.extend` for asyncio."""
+        operation = Operation.extend(self, lock.resource, lock.key, ttl)
+        return lock_of(lock.resource, operation, await self._route().run(operation))
+
+    # -- the way to the servers ----------------------------------------------------------------------------------------
+
+    def _connect(self) -> None:
+        self._servers = Servers.of_items(self._items, self._counters, self._guards, is_async=True)
+        self._clients: dict[asyncio.AbstractEventLoop, dict[int, Any]] = {}
+        self._new_clients()  # refuses synchronous ones
+
+    def _new_clients(self) -> dict[int, Any]:
+        """Return the clients that must be called, by the index of their server."""
+        return {
+            index: redis_py().connect([self._items[index]], redis_py().async_client)[0]
+            for index in self._servers.delegated
+        }
+
+    def _loop_clients(self) -> dict[int, Any]:
+        """Return them for the running loop, since redis-py's connections belong to one."""
+        loop = asyncio.get_running_loop()
+        for closed in [each for each in self._clients.copy() if each.is_closed()]:
+            self._clients.pop(closed, None)
+        return self._clients.get(loop) or self._clients.setdefault(loop, self._new_clients())
+
+    def _route(self) -> AsyncRoute:
+        is_overridden = type(self).get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in self.__dict__
+        return AsyncRoute(self, self._servers, {"get_unique_id": self.get_unique_id} if is_overridden else {})

@@ -1,0 +1,63 @@
+"""Runs operations in the running event loop."""
+
+from collections.abc import Awaitable
+
+from redlock._clients.delegate import Delegate
+from redlock._core.route import BaseRoute
+from redlock._redlock import Operation, Outcome
+from redlock.aio.loop_host import LoopHost
+
+
+class AsyncRoute(BaseRoute):
+    """How the call of a task reaches the servers."""
+
+    __slots__ = ()
+
+    async def run(
+        self, operation: Operation, started: Awaitable[None] | None = None, *, is_reported: bool = True
+    ) -> Outcome:
+        """Run an operation within the hooks. Whatever raises or takes too long, no lock is left behind.
+
+        ``started`` is the result of :meth:`start`, if that was called for this operation.
+        """
+        try:
+            if self.hooks and is_reported:
+                with self.reported(operation):
+                    await self.run(operation, started, is_reported=False)
+            elif started:
+                await started
+            else:
+                while step := operation.next_step():
+                    await self.perform(step)
+            outcome = self.servers.engine.outcome(operation)
+            if outcome.reason:
+                await self.perform(operation.cleanup())
+        except GeneratorExit:
+            operation.abandon()  # the coroutine is closed, so it cannot wait
+            raise
+        except BaseException:
+            await self.perform(operation.cleanup())
+            raise
+        return outcome
+
+    async def release(self, operation: Operation, started: Awaitable[None] | None = None) -> Outcome:
+        """Run a release, and log the servers on which it has failed."""
+        outcome: Outcome = self.manager._log_release(operation, await self.run(operation, started))
+        return outcome
+
+    async def perform(self, operation: Operation | None) -> None:
+        """Ask the servers, if there is an operation."""
+        if operation:
+            await LoopHost.of(self.servers.engine).run(operation, self._delegate(operation))
+
+    def start(self, release: Operation) -> Awaitable[None] | None:
+        """Send a release at once, and return what waits for the answers. Servers in memory need no loop for it."""
+        if self.servers.world:
+            Delegate(self, release, self.servers.delegated_clients()).run()
+            return None
+        return LoopHost.of(self.servers.engine).start_now(release, self._delegate(release))
+
+    def _delegate(self, operation: Operation) -> Delegate | None:
+        if self.servers.delegated or self.overridden:
+            return Delegate(self, operation, self.manager._loop_clients())
+        return None

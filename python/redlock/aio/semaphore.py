@@ -1,0 +1,23 @@
+"""The semaphore, for asyncio."""
+
+from collections.abc import Coroutine
+from typing import Any
+
+from redlock._core.semaphore import BaseSemaphore
+from redlock._core.types import Seconds
+from redlock.aio.acquisition import Acquisition
+from redlock.aio.lease import AsyncLease
+from redlock.aio.primitive import AsyncPrimitive
+
+
+class AsyncSemaphore(BaseSemaphore[AsyncLease], AsyncPrimitive):
+    """A distributed lock for a limited number of holders. :meth:`AsyncRedlock.semaphore` makes it.
+
+    Tasks can share it. It has no ``release``: each holder releases its own lease.
+    """
+
+    __module__ = "redlock"
+
+    def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> Coroutine[Any, Any, AsyncLease | None]:  # noqa: FBT001, FBT002
+        """:meth:`Semaphore.acquire` for asyncio: await it. If it is cancelled, it leaves no lock behind."""
+        return Acquisition(self._acquire(blocking, timeout))

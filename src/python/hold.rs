@@ -1,0 +1,205 @@
+//! `_redlock.Hold` and `_redlock.Slot`: who holds a lease, and which lease a mutex has.
+//!
+//! Each `with` block and each call of `acquire` has one hold on a lease. A lease has several holds only if a reentrant
+//! mutex is entered again, and it is released with its last hold. Each method changes the state in one step, so no
+//! signal handler and no other thread sees half of a change.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use pyo3::{PyTraverseError, PyVisit, intern};
+
+use crate::python::lease::{HoldId, LeaseState};
+use crate::python::operation::Operation;
+use crate::python::owner::{ContextToken, Runner};
+use crate::runtime::lock;
+
+/// The hold of one block or of one call of `acquire`. It exists before its lease, so an exception can always undo it.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct Hold {
+    id: HoldId,
+    lease: Mutex<Option<Py<LeaseState>>>,
+}
+
+#[pymethods]
+impl Hold {
+    #[new]
+    fn new(is_block: bool) -> Self {
+        static LAST: AtomicU64 = AtomicU64::new(0);
+        Self { id: HoldId { number: LAST.fetch_add(1, Ordering::Relaxed) + 1, is_block }, lease: Mutex::default() }
+    }
+
+    /// The hold that an exit ends if it is called directly: the newest one.
+    #[staticmethod]
+    fn last_of(lease: Py<LeaseState>) -> Option<Self> {
+        let id = lease.get().with_holds(|holds| holds.last().copied())??;
+        Some(Self { id, lease: Mutex::new(Some(lease)) })
+    }
+
+    /// Takes the place of the last hold of a call of `acquire`. Returns `false` if there is none.
+    fn take_over(&self, lease: Py<LeaseState>) -> bool {
+        let replace = |holds: &mut Vec<HoldId>| holds.iter_mut().rfind(|id| !id.is_block).map(|id| *id = self.id);
+        let is_taken = lease.get().with_holds(replace).flatten().is_some();
+        *lock(&self.lease) = is_taken.then_some(lease);
+        is_taken
+    }
+
+    /// Ends this hold. Returns the release of its lease, if no hold is left and no release has ended.
+    fn end(&self, py: Python<'_>) -> Option<Operation> {
+        let lease = lock(&self.lease).as_ref()?.clone_ref(py);
+        lease.get().end_holds(py, |id| *id == self.id)
+    }
+
+    /// Ends a hold that its caller did not get, so `min_hold` does not apply. It can then be used again.
+    fn undo(&self, py: Python<'_>) -> Option<Operation> {
+        let lease = lock(&self.lease).take()?;
+        if lease.get().with_holds(|holds| *holds == [self.id])? {
+            lease.get().reduce_min_hold(f64::INFINITY);
+        }
+        lease.get().end_holds(py, |id| *id == self.id)
+    }
+}
+
+impl Hold {
+    pub(super) const fn id(&self) -> HoldId {
+        self.id
+    }
+
+    pub(super) fn attach(&self, lease: Py<LeaseState>) {
+        *lock(&self.lease) = Some(lease);
+    }
+}
+
+/// Decorates a method whose body is `self._finish_release(self._let_go())`. A signal handler may raise before the first
+/// line of any Python function. So this binds the method to a callable that makes both calls from C.
+///
+/// It does not make them itself: `_finish_release` may run the caller's code, which must not run below a Rust frame.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct ReleaseMethod {
+    method: Py<PyAny>,
+    iter: Py<PyAny>,
+    map: Py<PyAny>,
+}
+
+#[pymethods]
+impl ReleaseMethod {
+    #[new]
+    fn new(py: Python<'_>, method: Py<PyAny>) -> PyResult<Self> {
+        let builtins = py.import("builtins")?;
+        Ok(Self { method, iter: builtins.getattr("iter")?.unbind(), map: builtins.getattr("map")?.unbind() })
+    }
+
+    /// Returns `map(owner._finish_release, iter(owner._let_go, ...)).__next__`.
+    fn __get__(&self, py: Python<'_>, owner: &Bound<'_, PyAny>, _class: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
+        if owner.is_none() {
+            return Ok(self.method.clone_ref(py));
+        }
+        let ends = self.iter.call1(py, (owner.getattr(intern!(py, "_let_go"))?, py.Ellipsis()))?;
+        self.map.call1(py, (owner.getattr(intern!(py, "_finish_release"))?, ends))?.getattr(py, intern!(py, "__next__"))
+    }
+}
+
+/// The place for the one lease of a mutex. It is taken for as long as that lease has a hold, also after a loss.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct Slot {
+    is_reentrant: bool,
+    last: Mutex<Option<Py<Occupant>>>,
+}
+
+#[pyclass(frozen, module = "redlock._redlock")]
+struct Occupant {
+    /// The `Lease` or `AsyncLease`.
+    lease: Py<PyAny>,
+    state: Py<LeaseState>,
+    /// The context that has acquired the lease, if the mutex is reentrant.
+    context: Option<ContextToken>,
+}
+
+#[pymethods]
+impl Occupant {
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.lease)?;
+        self.context.as_ref().map_or(Ok(()), |context| context.traverse(&visit))
+    }
+}
+
+impl Occupant {
+    fn is_held(&self) -> bool {
+        self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
+    }
+
+    /// Whether the caller may enter again. Several callers can share a thread, as the requests of a web server do in a
+    /// pool of threads, and tasks can share a context. So both must be the same.
+    fn is_owned_by_caller(&self, py: Python<'_>) -> PyResult<bool> {
+        let Some(context) = &self.context else { return Ok(false) };
+        Ok(self.state.get().owner.runner == Runner::current(py)? && context.is_current(py)?)
+    }
+}
+
+#[pymethods]
+impl Slot {
+    #[new]
+    fn new(is_reentrant: bool) -> Self {
+        Self { is_reentrant, last: Mutex::default() }
+    }
+
+    #[getter]
+    fn lease(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+        self.occupant(py).map(|occupant| occupant.get().lease.clone_ref(py))
+    }
+
+    /// Puts a lease that was just granted here. Returns `false` if another one is here.
+    fn claim(&self, py: Python<'_>, lease: Py<PyAny>, state: Py<LeaseState>) -> PyResult<bool> {
+        let context = self.is_reentrant.then(|| ContextToken::current(py)).transpose()?;
+        let mut occupant = Some(Py::new(py, Occupant { lease, state, context })?);
+        let mut last = lock(&self.last);
+        let is_free = !last.as_ref().is_some_and(|last| last.get().is_held());
+        if is_free {
+            std::mem::swap(&mut *last, &mut occupant);
+        }
+        drop(last); // first, since the end of a lease may run Python code
+        Ok(is_free)
+    }
+
+    /// Adds a hold to the lease and returns that, if the caller may enter again.
+    fn reenter(&self, py: Python<'_>, hold: &Hold) -> PyResult<Option<Py<PyAny>>> {
+        let Some(occupant) = self.occupant(py) else { return Ok(None) };
+        let occupant = occupant.get();
+        let add = |holds: &mut Vec<HoldId>| (!holds.is_empty()).then(|| holds.push(hold.id));
+        if !occupant.is_owned_by_caller(py)? || occupant.state.get().with_holds(add).flatten().is_none() {
+            return Ok(None);
+        }
+        hold.attach(occupant.state.clone_ref(py));
+        Ok(Some(occupant.lease.clone_ref(py)))
+    }
+
+    /// Ends the hold of the last call of `acquire`. Returns its lease, and the result of [`Hold::end`].
+    fn let_go(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
+        let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
+        let occupant = self.occupant(py).ok_or_else(|| refusal("it is not held"))?;
+        let (occupant, state) = (occupant.get(), occupant.get().state.get());
+        if self.is_reentrant && !occupant.is_owned_by_caller(py)? {
+            return Err(refusal(
+                "it is reentrant, and another thread, task or context holds it; a with block may end anywhere",
+            ));
+        }
+        let remove = |holds: &mut Vec<HoldId>| holds.iter().rposition(|id| !id.is_block).map(|last| holds.remove(last));
+        state
+            .with_holds(remove)
+            .flatten()
+            .ok_or_else(|| refusal("a with block holds it, and releases it at its end"))?;
+        Ok((occupant.lease.clone_ref(py), state.end_holds(py, |_| false)))
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        self.last.try_lock().map_or(Ok(()), |last| visit.call(&*last))
+    }
+}
+
+impl Slot {
+    fn occupant(&self, py: Python<'_>) -> Option<Py<Occupant>> {
+        lock(&self.last).as_ref().filter(|last| last.get().is_held()).map(|last| last.clone_ref(py))
+    }
+}

@@ -1,0 +1,126 @@
+//! `_redlock.Options`: the options of a mutex or a semaphore. They check themselves when they are made.
+
+use std::time::Duration;
+
+use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyDelta, PyDict, PyString};
+use pyo3::{PyTraverseError, PyVisit};
+
+use crate::python::arguments::{Object, duration, encode, shown, wrong_type};
+
+const NAMES: &str = "ttl, timeout, renew, min_hold, max_hold, fencing, owner, on_lost";
+
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
+
+/// A renewed lease has no use for a TTL this long. So a plain number from here on was meant as milliseconds.
+const SUSPICIOUS_TTL: Duration = Duration::from_secs(1000);
+
+/// In bytes. An owner is a label, such as a host and a process, and each server keeps it.
+const MAX_OWNER: usize = 256;
+
+/// `redlock.Redlock.mutex` documents the fields.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct Options {
+    pub(super) ttl: Duration,
+    #[pyo3(get)]
+    timeout: Option<f64>,
+    #[pyo3(get)]
+    pub(super) renew: bool,
+    pub(super) min_hold: Option<Duration>,
+    pub(super) max_hold: Option<Duration>,
+    #[pyo3(get)]
+    pub(super) fencing: bool,
+    /// What stands before the random part of each key.
+    pub(super) owner: Vec<u8>,
+    #[pyo3(get)]
+    on_lost: Option<Py<PyAny>>,
+}
+
+#[pymethods]
+impl Options {
+    #[new]
+    #[pyo3(signature = (**options))]
+    fn new(options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
+        let mut this = Self {
+            ttl: DEFAULT_TTL,
+            timeout: None,
+            renew: true,
+            min_hold: None,
+            max_hold: None,
+            fencing: false,
+            owner: Vec::new(),
+            on_lost: None,
+        };
+        let mut plain_ttl = None;
+        for (name, value) in options.into_iter().flatten() {
+            let (name, value) = (name.cast::<PyString>()?.to_str()?, &value);
+            let seconds = || match value.cast::<PyBool>() {
+                Ok(_) => Err(wrong_type(name, "a number of seconds or a timedelta", value)),
+                Err(_) => duration(name, value),
+            };
+            let time = || (!value.is_none()).then(seconds).transpose();
+            let flag = || value.extract().map_err(|_| wrong_type(name, "True or False", value));
+            match name {
+                "ttl" => {
+                    this.ttl = seconds()?;
+                    plain_ttl = (!value.is_instance_of::<PyDelta>()).then(|| value.clone());
+                }
+                "timeout" => this.timeout = time()?.map(|timeout| timeout.as_secs_f64()),
+                "renew" => this.renew = flag()?,
+                "min_hold" => this.min_hold = time()?,
+                "max_hold" => this.max_hold = time()?,
+                "fencing" => this.fencing = flag()?,
+                "owner" | "on_lost" if value.is_none() => {}
+                "owner" => this.owner = owner_label(value)?,
+                "on_lost" if value.is_callable() => this.on_lost = Some(value.clone().unbind()),
+                "on_lost" => return Err(wrong_type(name, "callable", value)),
+                _ => return Err(PyTypeError::new_err(format!("a lock has no option '{name}': expected {NAMES}"))),
+            }
+        }
+        if let Some(ttl) = plain_ttl.filter(|_| this.renew && this.ttl >= SUSPICIOUS_TTL) {
+            let why = "the unit is seconds, and a lock that is renewed needs no long ttl";
+            let remedy = format!("pass timedelta(seconds={ttl}) if you mean it");
+            return Err(PyValueError::new_err(format!("ttl={ttl} looks like milliseconds: {why}; {remedy}")));
+        }
+        this.check_together().map(|()| this)
+    }
+
+    /// Whether the engine has to change the TTL of a lock after its grant.
+    #[getter]
+    const fn changes_ttl(&self) -> bool {
+        self.renew || self.min_hold.is_some()
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.on_lost)
+    }
+}
+
+impl Options {
+    fn check_together(&self) -> PyResult<()> {
+        let mistake = match (self.min_hold, self.max_hold) {
+            (Some(least), Some(most)) if least > most => {
+                format!("min_hold must be at most max_hold ({most:?}), not {least:?}")
+            }
+            (_, most) if !self.renew && (most.is_some() || self.on_lost.is_some()) => {
+                "max_hold and on_lost are for locks that are renewed: leave out renew=False".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        Err(PyValueError::new_err(mistake))
+    }
+}
+
+/// The beginning of a key, which shows who holds the lock.
+fn owner_label(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
+    if !owner.is_instance_of::<PyString>() {
+        return Err(wrong_type("owner", "a str", owner));
+    }
+    let label = if owner.call_method0("isprintable")?.is_truthy()? { encode("owner", owner)? } else { Vec::new() };
+    if !(1..=MAX_OWNER).contains(&label.len()) {
+        let expected = format!("1 to {MAX_OWNER} bytes of printable text");
+        return Err(PyValueError::new_err(format!("owner must be {expected}, not {}", shown(owner))));
+    }
+    Ok([&label[..], b":"].concat())
+}
