@@ -20,7 +20,7 @@ QUIET = ("same-machine", "persistence", "version", "latency")  # checks that can
 
 @pytest.fixture
 def doctor(capsys):
-    """Run the doctor; return its exit code and its bad findings, each as check, level and master."""
+    """Run the doctor; return its exit code and its bad findings, each as check, level and server."""
 
     def ask(*words, ignore=QUIET):
         ignored = [word for name in ignore for word in ("--ignore", name)]
@@ -30,7 +30,7 @@ def doctor(capsys):
         bad = [each for each in facts["findings"] if each["level"] != "ok"]
         assert all(each["remedy"] for each in bad)
         assert all(each["why"] for each in bad if each["level"] != "unknown")
-        return caught.value.code, [(each["check"], each["level"], each["master"]) for each in bad]
+        return caught.value.code, [(each["check"], each["level"], each["server"]) for each in bad]
 
     return ask
 
@@ -44,7 +44,7 @@ def name(server):
 
 
 @pytest.mark.every_kind
-def test_doctor_finds_no_problem_with_three_good_masters(masters, kind, doctor):
+def test_doctor_finds_no_problem_with_three_good_servers(masters, kind, doctor):
     servers = masters(3)
     code, found = doctor(*places(servers))
     # Redis 6.2 has no ACL DRYRUN, but the doctor has tried a lock.
@@ -77,7 +77,7 @@ def test_doctor_with_read_only_writes_nothing(masters, doctor):
 
 
 @pytest.mark.parametrize("count", [1, 2, 4])
-def test_doctor_warns_of_a_bad_number_of_masters(masters, doctor, count):
+def test_doctor_warns_of_a_bad_number_of_servers(masters, doctor, count):
     assert doctor(*places(masters(count))) == (1, [("count", "warning", None)])
 
 
@@ -87,24 +87,24 @@ def test_doctor_finds_one_server_under_two_names(masters, doctor):
     assert (code, found) == (2, [("same-server", "wrong", None)])
 
 
-def test_doctor_warns_of_masters_on_one_machine(masters, doctor):
+def test_doctor_warns_of_servers_on_one_machine(masters, doctor):
     code, found = doctor(*places(masters(3)), ignore=QUIET[1:])
     assert (code, found) == (1, [("same-machine", "warning", None)])
 
 
-def test_doctor_finds_a_master_that_is_down(masters, doctor):
+def test_doctor_finds_a_server_that_is_down(masters, doctor):
     servers = masters(3)
     servers[1].kill()
     assert doctor(*places(servers)) == (2, [("reach", "wrong", name(servers[1]))])
 
 
-def test_doctor_finds_that_the_only_master_is_down(masters, doctor):
+def test_doctor_finds_that_the_only_server_is_down(masters, doctor):
     (server,) = masters(1)
     server.kill()
     assert doctor(server.url, ignore=("count",)) == (2, [("reach", "wrong", name(server))])
 
 
-def test_doctor_finds_a_master_that_hangs(masters, doctor):
+def test_doctor_finds_a_server_that_hangs(masters, doctor):
     servers = masters(3)
     servers[1].freeze()
     assert doctor(*places(servers)) == (2, [("reach", "wrong", name(servers[1]))])
@@ -116,7 +116,7 @@ def test_doctor_finds_a_wrong_password(spawn, doctor):
     assert (code, found) == (2, [("reach", "wrong", name(server))])
 
 
-def test_doctor_finds_a_master_that_is_a_replica(masters, doctor):
+def test_doctor_finds_a_server_that_is_a_replica(masters, doctor):
     servers = masters(3)
     servers[2].admin.replicaof(servers[1].host, str(servers[1].port))
     code, found = doctor(*places(servers), ignore=(*QUIET, "failover", "reach"))
@@ -136,7 +136,7 @@ def test_doctor_warns_of_replicas_that_sentinels_promote(capsys):
     assert caught.value.code == 1
     findings = json.loads(capsys.readouterr().out)["findings"]
     (found,) = [each for each in findings if each["check"] == "failover"]
-    assert (found["level"], found["master"], found["what"]) == (
+    assert (found["level"], found["server"], found["what"]) == (
         "warning",
         master,
         "fails over automatically to 1 replica",
@@ -165,14 +165,14 @@ def test_doctor_warns_of_memory_that_is_nearly_full(masters, doctor):
     assert (code, found) == (1, [("eviction", "warning", name(servers[0]))])
 
 
-def test_doctor_warns_of_masters_that_lose_keys_in_a_restart(spawn, doctor):
+def test_doctor_warns_of_servers_that_lose_keys_in_a_restart(spawn, doctor):
     servers = [spawn(), spawn(aof=True), spawn("--appendonly", "yes", "--appendfsync", "everysec")]
     code, found = doctor(*places(servers), ignore=("same-machine", "version", "latency"))
     expected = [("persistence", "warning", name(server)) for server in (servers[0], servers[2])]
     assert (code, found) == (1, expected)
 
 
-def test_doctor_finds_a_slow_master(masters, doctor, through):
+def test_doctor_finds_a_slow_server(masters, doctor, through):
     servers = masters(3)
     proxy = through(servers[2])
     proxy.delay = 0.05
@@ -269,7 +269,7 @@ def test_doctor_finds_a_certificate_that_is_not_verified(masters, fronts, author
 
 def judged(check, *masters, ttl=10_000):
     options = argparse.Namespace(ttl=ttl, ignore=[each for each in checks.CHECKS if each != check])
-    return [(each.level, each.master) for each in checks.judge(masters, options) if each.level != "ok"]
+    return [(each.level, each.server) for each in checks.judge(masters, options) if each.level != "ok"]
 
 
 @pytest.mark.parametrize("check", ["same-server", "role", "failover", "eviction", "persistence"])
@@ -279,13 +279,13 @@ def test_doctor_reports_what_info_does_not_contain_as_unknown(check):
 
 
 @pytest.mark.parametrize("offset, level", [(500, None), (-5_000, "warning"), (3_600_000, "wrong")])
-def test_clock_check_reports_a_master_with_a_wrong_clock(offset, level):
+def test_clock_check_reports_a_server_with_a_wrong_clock(offset, level):
     good = [Facts("a", offset_ms=1.0), Facts("b", offset_ms=-3.0)]
     bad = Facts("c", offset_ms=float(offset))
     assert judged("clock", *good, bad) == ([(level, "c")] if level else [])
 
 
-def test_clock_check_blames_this_machine_if_the_masters_agree():
+def test_clock_check_blames_this_machine_if_the_servers_agree():
     assert judged("clock", *(Facts(name, offset_ms=7_200_000.0) for name in "abc")) == [("wrong", "this machine")]
 
 
@@ -342,12 +342,12 @@ def test_doctor_prints_a_readable_report(masters, capsys, monkeypatch):
     assert caught.value.code == 2
     out = capsys.readouterr().out
     lines = out.splitlines()
-    assert lines[0].split() == ["MASTER", "SERVER", "ROLE", "AOF", "MEMORY", "FULL", "CLOCK", "P50", "P99"]
+    assert lines[0].split() == ["SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY", "FULL", "CLOCK", "P50", "P99"]
     first = lines.index("")
     assert lines[first + 1].startswith(f"wrong reach: {name(servers[2])} does not answer: ")
     assert lines[first + 2].startswith("    why: ")
     assert lines[first + 3].startswith("    do:  ")
-    # A finding that several masters share is printed once.
+    # A finding that several servers share is printed once.
     assert f"warning persistence: {name(servers[0])}, {name(servers[1])} has no append-only file" in lines
     assert "\x1b" not in out
 

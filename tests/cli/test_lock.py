@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import signal
@@ -13,6 +14,8 @@ import time
 import pytest
 
 import redlock
+from redlock._cli import parser
+from redlock._cli.servers import manager
 from redlock.cli import main
 from support.command import WORDS, Command, command, environment, redlock_, urls
 from support.locks import PROMPT, held, nothing_left
@@ -41,7 +44,7 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     assert (code, len(out), err) == (0, 23, "")
     assert redlock_(*urls(servers), "--quiet", "lock", "r", TTL, "--retry-count=0") == (1, "", "")
     assert redlock_(*urls(servers), "--quiet", "run", "r", "--", "echo", "no") == (75, "", "")
-    lost = "failed: no master held this lock with this key\n"
+    lost = "failed: no server held this lock with this key\n"
     assert redlock_(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
     servers[0].kill()
     servers[1].kill()
@@ -52,7 +55,7 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     ):
         code, out, err = redlock_(*urls(servers), "--quiet", *words)
         assert (code, out) == (3, "")
-        assert err.startswith("error: no majority of the masters answered\n  127.0.0.1:")
+        assert err.startswith("error: no majority of the servers answered\n  127.0.0.1:")
     code, out, err = redlock_("--quiet", "--redis", "http://h", "lock", "r", TTL)
     assert (code, out) == (2, "")
     assert err.startswith("error: ")
@@ -65,20 +68,20 @@ def test_lock_exits_with_1_if_another_client_holds_the_lock(masters):
 
 
 @pytest.mark.parametrize("words", [["lock", "r", TTL, "--retry-count=0"], ["unlock", "r", "key"]])
-def test_lock_and_unlock_exit_with_3_in_an_outage_and_list_each_master(masters, words):
+def test_lock_and_unlock_exit_with_3_in_an_outage_and_list_each_server(masters, words):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
     code, out, err = redlock_(*urls(servers), *words)
     assert (code, out) == (3, "")
     lines = err.splitlines()
-    assert lines[0] == "error: no majority of the masters answered"
+    assert lines[0] == "error: no majority of the servers answered"
     assert [line.split(": ")[0].strip() for line in lines[1:]] == [f"127.0.0.1:{server.port}/0" for server in servers]
     assert len(lines) == 4
     nothing_left(servers[2:])
 
 
-def test_lock_and_unlock_succeed_if_a_minority_of_masters_is_down(masters):
+def test_lock_and_unlock_succeed_if_a_minority_of_servers_is_down(masters):
     servers = masters(3)
     servers[0].kill()
     code, out, err = redlock_(*urls(servers), "lock", "r", TTL)
@@ -97,15 +100,15 @@ def test_names_do_not_depend_on_the_locale(masters):
 
 
 @pytest.mark.parametrize("key", ["wrong", "b'wrong'"])
-def test_unlock_exits_with_1_if_no_master_has_the_key(masters, key):
+def test_unlock_exits_with_1_if_no_server_has_the_key(masters, key):
     servers = masters(3)
     _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
-    assert redlock_(*urls(servers), "unlock", "r", key) == (1, "", "failed: no master held this lock with this key\n")
+    assert redlock_(*urls(servers), "unlock", "r", key) == (1, "", "failed: no server held this lock with this key\n")
     assert held(servers).count(out.strip().encode()) >= 2
 
 
 @pytest.mark.parametrize("separator", [" ", ",", "\n", ", \n"])
-def test_masters_are_read_from_the_environment(masters, separator):
+def test_servers_are_read_from_the_environment(masters, separator):
     servers = masters(3)
     env = {"REDLOCK_URLS": separator.join(server.url for server in servers)}
     code, out, _ = redlock_("lock", "r", TTL, env=env)
@@ -115,6 +118,19 @@ def test_masters_are_read_from_the_environment(masters, separator):
     nothing_left(servers)
 
 
+@pytest.mark.parametrize("scheme", ["redis", "rediss", "valkey", "valkeys"])
+def test_a_sentinel_url_keeps_its_commas(scheme):
+    env = {"REDLOCK_URLS": f"{scheme}+sentinel://127.0.0.1:1,127.0.0.1:2/service,{scheme}://127.0.0.1:3"}
+    code, out, _ = redlock_("--json", "status", "r", env=env)
+    names = [each["server"] for each in json.loads(out)["servers"]]
+    assert (code, names) == (3, ["sentinel(service)@127.0.0.1:1,127.0.0.1:2/0", "127.0.0.1:3/0"])
+
+
+def test_restart_guard_reaches_the_manager_in_seconds():
+    options = parser.build().parse_args(["--redis=redis://h", "lock", "r", TTL, "--restart-guard=1500ms"])
+    assert manager(options)._guards == redlock.Redlock(["redis://h"], restart_guard=1.5)._guards
+
+
 def test_redis_options_win_over_the_environment(masters):
     servers = masters(2)
     assert redlock_(*urls(servers[:1]), "lock", "r", TTL, env={"REDLOCK_URLS": servers[1].url})[0] == 0
@@ -122,22 +138,22 @@ def test_redis_options_win_over_the_environment(masters):
 
 
 @pytest.mark.parametrize("words", [["lock", "r", TTL], ["run", "r", "--", "echo", "no"], ["doctor"]])
-def test_no_masters_is_a_usage_error(words):
+def test_no_servers_is_a_usage_error(words):
     """Otherwise a cron job without its environment would run on each machine, with a lock on its own localhost."""
     code, out, err = redlock_(*words)
     assert (code, out) == (2, "")
-    assert err == "error: no masters: set REDLOCK_URLS, or give --redis URL for each of them, or --urls-file FILE\n"
+    assert err == "error: no servers: set REDLOCK_URLS, or give --redis URL for each of them, or --urls-file FILE\n"
 
 
 @pytest.mark.parametrize("empty", ["", "  ", " , "])
 def test_empty_redlock_urls_is_a_usage_error(empty):
     code, out, err = redlock_("lock", "r", TTL, env={"REDLOCK_URLS": empty})
     assert (code, out) == (2, "")
-    assert err == "error: REDLOCK_URLS is set, but names no master\n"
+    assert err == "error: REDLOCK_URLS is set, but names no server\n"
 
 
 @pytest.mark.parametrize("second", ["redis://127.0.0.1:{}/1", "redis://localhost:{}"], ids=["databases", "names"])
-def test_lock_warns_if_two_masters_are_the_same_server(masters, second):
+def test_lock_warns_if_two_servers_are_the_same_server(masters, second):
     (server,) = masters(1)
     words = ["--redis", server.url, "--redis", second.format(server.port), "lock", "r", TTL]
     warnings = [line for line in redlock_(*words)[2].splitlines() if line.startswith("warning: ")]
@@ -145,12 +161,18 @@ def test_lock_warns_if_two_masters_are_the_same_server(masters, second):
     assert f"127.0.0.1:{server.port}" in warnings[0]
 
 
-@pytest.mark.parametrize("retries, tries", [("0", 1), ("2", 3)])
-def test_retry_count_does_not_include_the_first_try(scripted, retries, tries):
+def test_retry_count_of_0_tries_once(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
-    words = ["lock", "r", TTL, f"--retry-count={retries}", "--retry-delay=1"]
-    assert redlock_("--redis", server.url, *words)[0] == 1
-    assert len(server.named("SET")) == tries
+    assert redlock_("--redis", server.url, "lock", "r", TTL, "--retry-count=0", "--retry-delay=1")[0] == 1
+    assert len(server.named("SET")) == 1
+
+
+def test_lock_retries_for_retry_count_times_retry_delay(scripted, run):
+    server = scripted(lambda command: NIL if command.name == "SET" else None)
+    start = time.monotonic()
+    assert run("--redis", server.url, "lock", "r", TTL, "--retry-count=2", "--retry-delay=500")[0] == 1
+    assert 1 <= time.monotonic() - start < 1.5
+    assert len(server.named("SET")) >= 2
 
 
 def test_retry_count_of_minus_1_waits_forever(masters):
@@ -168,7 +190,7 @@ def test_lock_with_endless_retries_survives_an_outage(masters):
     (server,) = masters(1)
     server.kill()
     with command(*urls([server]), "lock", "r", TTL, "--retry-count", "-1", "--retry-delay=10") as waiting:
-        assert waiting.stderr.readline() == "r: no majority of the masters answered; waiting\n"
+        assert waiting.stderr.readline().endswith("; still waiting for lock 'r'\n")
         server.start()
         key, err = waiting.communicate(timeout=60)
     assert (waiting.returncode, err) == (0, "ok\n")
@@ -192,7 +214,7 @@ def test_a_signal_while_waiting_leaves_no_key(masters, number):
     for server in servers[:2]:
         server.freeze()
     with command(*urls(servers), "lock", "r", "60s", "--retry-count=-1", "--retry-delay=10") as waiting:
-        assert waiting.stderr.readline() == "r: no majority of the masters answered; waiting\n"
+        assert waiting.stderr.readline().endswith("; still waiting for lock 'r'\n")
         wait_until(lambda: servers[2].get("r"))
         waiting.send_signal(number)
         assert waiting.communicate(timeout=60) == ("", "")
@@ -273,11 +295,11 @@ sys.exit(codes[0])
         (["--redis=redis://u:s3c", "ret@h", "status", "r"], "invalid choice: ...@h'"),
         (
             ["--redis", "redis://h", "--redis", "http://h", "lock", "r", "1s"],
-            "error: master 2 of 2: its scheme is none of",
+            "error: server 2 of 2: its scheme is none of",
         ),
         (
             ["--redis", "redis://h:port", "lock", "r", "1000"],
-            "error: master 1 of 1: its login, host or port cannot be read",
+            "error: server 1 of 1: its login, host or port cannot be read",
         ),
         (["--redis", "redis://h", "--redis", "redis://h", "lock", "r", "1000"], "listed twice"),
         (["--redis", "redis://h", "lock", "r", str(10**20)], "error: ttl must be at most"),
@@ -307,7 +329,7 @@ def test_help(words):
 
 def test_help_lists_exit_codes_and_environment_variables():
     _, out, _ = redlock_("--help")
-    assert "3 if no majority of the masters answered" in out
+    assert "3 if no majority of the servers answered" in out
     assert "REDLOCK_URLS" in out
 
 

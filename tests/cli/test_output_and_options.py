@@ -132,7 +132,7 @@ def test_json_of_lock_and_unlock(masters, decoded):
     assert 19_000 < facts["validity_ms"] < 20_000
     code, refused = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
     assert (code, refused["error"]) == (1, "not acquired")
-    assert {each["said"] for each in refused["masters"]} <= {"granted", "refused", "not asked", "not awaited"}
+    assert {each["said"] for each in refused["servers"]} <= {"granted", "refused", "not asked", "not awaited"}
     assert decoded(*urls(servers), "unlock", "r", "wrong")[1]["error"] == "not held"
     code, released = decoded(*urls(servers), "unlock", "r", facts["key"])
     assert (code, released["released"]) == (0, True)
@@ -143,21 +143,21 @@ def test_json_of_an_outage_and_of_a_bad_url(masters, decoded):
     for server in servers:
         server.kill()
     code, facts = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
-    assert (code, facts["error"]) == (3, "no majority of the masters answered")
-    assert [each["master"] for each in facts["masters"]] == [place(server) for server in servers]
+    assert (code, facts["error"]) == (3, "no majority of the servers answered")
+    assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
     code, facts = decoded("--redis", "http://h", "status", "r")
     assert code == 2
-    assert facts["error"].startswith("master 1 of 1: its scheme is none of")
+    assert facts["error"].startswith("server 1 of 1: its scheme is none of")
 
 
 def test_urls_are_read_from_a_file(masters, tmp_path, decoded):
     servers = masters(3)
     path = tmp_path / "urls"
-    path.write_text("# the masters\n" + "\n".join(server.url for server in servers))
+    path.write_text("# the servers\n" + "\n".join(server.url for server in servers))
     for words in (["--urls-file", str(path), "lock", "r", TTL], ["status", "r", "--urls-file", str(path)]):
         code, facts = decoded(*words)
         assert code == 0
-    assert len(facts["masters"]) == 3
+    assert len(facts["servers"]) == 3
 
 
 def test_urls_are_read_from_standard_input(masters):
@@ -185,10 +185,10 @@ def test_a_file_without_urls_is_a_usage_error(tmp_path, run, text):
     assert err.startswith("error: --urls-file: ")
 
 
-def test_masters_before_and_after_the_subcommand_are_combined(masters, decoded):
+def test_servers_before_and_after_the_subcommand_are_combined(masters, decoded):
     servers = masters(3)
     code, facts = decoded(*urls(servers[:1]), "status", "r", *urls(servers[1:]))
-    assert (code, len(facts["masters"])) == (1, 3)
+    assert (code, len(facts["servers"])) == (1, 3)
 
 
 def test_options_may_follow_the_subcommand(masters):
@@ -333,7 +333,7 @@ def test_url_instead_of_a_file_is_not_printed(run):
     "url",
     [
         f"redis://user:{CANARY} tail@h",
-        f"redis://user:{CANARY},tail@h",
+        f"redis://user:{CANARY},redis://tail@h",
         f"redis://user:{CANARY}/tail@h",
         "redis://user:12/7b1e@h",
         f"redis://user:{CANARY}@h:port",
@@ -351,6 +351,6 @@ def test_error_for_a_bad_url_does_not_contain_its_password(url, words):
     """The error names a bad item by its position in the list and quotes nothing from it."""
     code, out, err = redlock_(*words, env={"REDLOCK_URLS": f"redis://127.0.0.1:1 {url}"})
     assert (code, out) == (2, "")
-    assert re.match(r"error: master 2 of [23]: ", err)
+    assert re.match(r"error: server 2 of [23]: ", err)
     for piece in (CANARY, "7b1e", "tail", "user:", "Error", "__init__"):
         assert piece not in err

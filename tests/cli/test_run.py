@@ -209,7 +209,7 @@ def test_command_does_not_inherit_the_token_of_another_lock(masters):
 
 
 @pytest.mark.parametrize("options, seen", [([], True), (["--hide-urls"], False)])
-def test_command_gets_the_urls_of_the_masters_unless_they_are_hidden(masters, options, seen):
+def test_command_gets_the_urls_of_the_servers_unless_they_are_hidden(masters, options, seen):
     (server,) = masters(1)
     words = ["run", *options, "r", "--", "sh", "-c", "echo ${REDLOCK_URLS-none}"]
     expected = server.url if seen else "none"
@@ -222,7 +222,7 @@ def test_command_does_not_start_without_the_requested_token(spawn):
     url = f"redis://u:pw@127.0.0.1:{server.port}"
     code, out, err = redlock_("--redis", url, "run", "--fencing", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no fencing tokens at a majority of the masters\n")
+    assert err.startswith("error: no fencing tokens at a majority of the servers\n")
 
 
 # -- when `redlock run` does not get the lock --------------------------------------------------------------------------
@@ -260,14 +260,15 @@ def test_run_waits_for_its_turn_and_reports_it_once(masters, wait):
 
 
 @pytest.mark.parametrize("quiet", [[], ["--quiet"]])
-def test_run_reports_that_it_waits_for_the_masters(masters, quiet):
+def test_run_reports_that_it_waits_for_the_servers(masters, quiet):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
     with Run(servers, "echo done", "--wait=forever", *quiet) as run:
-        assert run.complaint() == "r: no majority of the masters answered; waiting\n"
-        for server in servers:
-            assert run.complaint().startswith(f"  127.0.0.1:{server.port}/0: ")
+        warning = run.complaint()
+        assert warning.endswith("; still waiting for lock 'r'\n")
+        for server in servers[:2]:
+            assert f"cannot connect to Redis at 127.0.0.1:{server.port}/0: " in warning
         for server in servers[:2]:
             server.start()
         assert run.finish() == (0, "done\n", "")
@@ -281,13 +282,13 @@ def test_run_inside_a_run_with_the_same_name_reports_the_conflict(masters, names
     assert redlock_(*words[len(WORDS) :], "true") == (75, "", "r: held by the `redlock run` around this one\n")
 
 
-def test_run_exits_with_3_in_an_outage_and_lists_each_master(masters):
+def test_run_exits_with_3_in_an_outage_and_lists_each_server(masters):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
     code, out, err = redlock_(*urls(servers), "run", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the masters answered\n")
+    assert err.startswith("error: no majority of the servers answered\n")
     assert len(err.splitlines()) == 4
     nothing_left(servers[2:])
 
@@ -696,14 +697,14 @@ def test_run_writes_json_to_stderr(masters):
     _, _, err = redlock_("--json", *urls(servers), "run", "r", "--", "true")
     facts = json.loads(err)
     assert (facts["error"], facts["name"]) == ("contended", "r")
-    assert [each["said"] for each in facts["masters"]] == ["refused"]
+    assert [each["said"] for each in facts["servers"]] == ["refused"]
 
 
 @pytest.mark.parametrize(
     "words, error",
     [
         (["run", "r", "--", "/nonexistent"], "/nonexistent: No such file or directory"),
-        (["--redis=http://h", "run", "r", "--", "true"], "master 2 of 2: its scheme is none of"),
+        (["--redis=http://h", "run", "r", "--", "true"], "server 2 of 2: its scheme is none of"),
     ],
 )
 def test_run_writes_one_json_object_to_stderr_after_an_error(masters, words, error):

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from redlock import Redlock
+from redlock._core.types import digest
 from support.command import command, urls
 from support.locks import nothing_left
 from support.servers import wait_until
@@ -25,14 +26,20 @@ def place(server):
 
 def test_status_shows_the_holder_and_the_remaining_time(masters, run, decoded):
     servers = masters(3)
-    with Redlock([server.url for server in servers]).acquire("r", 20_000) as lease:
+    with Redlock([server.url for server in servers]).mutex("r", ttl=20, renew=False) as lease:
         code, facts = decoded(*urls(servers), "status", "r")
-        assert (code, facts["name"], facts["held"], facts["holder"], facts["quorum"]) == (0, "r", True, lease.holder, 2)
+        assert (code, facts["name"], facts["held"], facts["holder"], facts["majority"]) == (
+            0,
+            "r",
+            True,
+            digest(lease.key),
+            2,
+        )
         assert 0 < facts["ttl_ms"] <= 20_000
-        assert [each["master"] for each in facts["masters"]] == [place(server) for server in servers]
+        assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
         code, out, err = run(*urls(servers), "status", "r")
         assert (code, err) == (0, "")
-        assert re.match(rf"r: held by {lease.holder}, \d+\.\ds left\n\nMASTER +HOLDER +LEFT\n", out)
+        assert re.match(rf"r: held by {digest(lease.key)}, \d+\.\ds left\n\nSERVER +HOLDER +LEFT\n", out)
         assert lease.key.decode() not in out
     nothing_left(servers)
     assert decoded(*urls(servers), "status", "r")[0] == 1
@@ -72,5 +79,5 @@ def test_status_exits_with_3_in_an_outage(masters, run, decoded):
         server.kill()
     code, facts = decoded(*urls(servers), "status", "r")
     assert (code, facts["held"]) == (3, None)
-    assert [each["error"] is None for each in facts["masters"]] == [False, False, True]
-    assert run(*urls(servers), "status", "r")[1].startswith("r: unknown: 1 of 3 masters answered\n")
+    assert [each["error"] is None for each in facts["servers"]] == [False, False, True]
+    assert run(*urls(servers), "status", "r")[1].startswith("r: unknown: 1 of 3 servers answered\n")

@@ -22,7 +22,7 @@ def test_unlock_with_force_needs_no_key(masters, run):
     run(*urls(servers), "lock", "r", TTL)
     assert run(*urls(servers), "unlock", "--force", "r") == (0, "", "ok\n")
     nothing_left(servers)
-    assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no master had this lock\n")
+    assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no server had this lock\n")
 
 
 @pytest.mark.parametrize("answer, code, end", [("y", 0, "ok\n"), ("", 1, "failed\n")])

@@ -8,6 +8,7 @@ import pytest
 
 from redlock import Redlock
 from redlock._cli import watch
+from redlock._core.types import digest
 from support.command import urls
 from support.locks import nothing_left
 
@@ -21,33 +22,33 @@ def place(server):
 # -- watch and bench ---------------------------------------------------------------------------------------------------
 
 
-def test_watch_shows_masters_and_locks(masters, run, decoded):
+def test_watch_shows_servers_and_locks(masters, run, decoded):
     servers = masters(3)
-    with Redlock([server.url for server in servers]).acquire("lock:one", 20_000, fencing=True) as lease:
+    with Redlock([server.url for server in servers]).mutex("lock:one", ttl=20, renew=False, fencing=True) as lease:
         servers[0].admin.set("lock:rest", "left behind", px=20_000)
         servers[0].admin.set("lock:no end", "not a lock")
         servers[0].admin.rpush("lock:list", "not a lock")
         servers[0].admin.set("other", "not asked for", px=20_000)
         code, facts = decoded(*urls(servers), "watch", "lock:*", "--count=1")
         assert code == 0
-        assert [each["master"] for each in facts["masters"]] == [place(server) for server in servers]
-        assert [each["error"] for each in facts["masters"]] == [None] * 3
+        assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
+        assert [each["error"] for each in facts["servers"]] == [None] * 3
         one, rest = facts["locks"]
-        assert (one["name"], one["holder"]) == ("lock:one", lease.holder)
-        assert one["masters"] >= 2
+        assert (one["name"], one["holder"]) == ("lock:one", digest(lease.key))
+        assert one["servers"] >= 2
         assert 0 < one["ttl_ms"] <= 20_000
-        assert (rest["name"], rest["holder"], rest["masters"]) == ("lock:rest", None, 1)
+        assert (rest["name"], rest["holder"], rest["servers"]) == ("lock:rest", None, 1)
         _, out, _ = run(*urls(servers), "watch", "--count=2", "--interval=10ms")
         assert out.count("lock:one") == 2
         assert lease.key.decode() not in out
 
 
-def test_watch_continues_if_one_master_is_down(masters, decoded):
+def test_watch_continues_if_one_server_is_down(masters, decoded):
     servers = masters(3)
     servers[1].kill()
     code, facts = decoded(*urls(servers), "watch", "--count=1")
     assert code == 0
-    assert [each["error"] is None for each in facts["masters"]] == [True, False, True]
+    assert [each["error"] is None for each in facts["servers"]] == [True, False, True]
 
 
 def test_watch_exits_with_3_without_a_majority(masters, run):
@@ -81,14 +82,14 @@ def test_watch_shows_no_more_locks_than_its_limit(masters, run):
     assert "... and " in out
 
 
-def test_watch_finds_each_lock_on_all_masters_if_there_are_more_than_its_limit(masters, decoded, monkeypatch):
+def test_watch_finds_each_lock_on_all_servers_if_there_are_more_than_its_limit(masters, decoded, monkeypatch):
     monkeypatch.setattr(watch, "BATCH", 10)
     servers = masters(3)
     for server in servers:
         for number in range(100):
             server.admin.set(f"lock:{number}", "key", px=20_000)
     _, facts = decoded(*urls(servers), "watch", "--count=1", "--limit=10")
-    assert {each["masters"] for each in facts["locks"]} == {3}
+    assert {each["servers"] for each in facts["locks"]} == {3}
 
 
 def test_bench_measures_and_leaves_no_keys(masters, run, decoded):
@@ -109,4 +110,4 @@ def test_bench_exits_with_3_in_an_outage(masters, run):
         server.kill()
     code, out, err = run(*urls(servers), "bench", "--time=100ms")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the masters answered\n  127.0.0.1:")
+    assert err.startswith("error: no majority of the servers answered\n  127.0.0.1:")

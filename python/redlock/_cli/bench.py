@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import secrets
 import time
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from redlock._cli import masters
+from redlock import LockContended, LockLost, QuorumUnavailable
+from redlock._cli import servers
 from redlock._cli.durations import format_duration, percentile
 from redlock._cli.locks import outage
 from redlock._cli.output import DONE, NOT_DONE, OUTAGE, Output, table, use_color
@@ -25,13 +27,15 @@ PERCENTS = (50, 90, 99, 100)
 def bench(options: argparse.Namespace) -> int:
     """Run ``redlock bench``."""
     out = Output(options)
-    manager = masters.manager(options, retry_count=1)
+    manager = servers.manager(options, retry_count=1)
     name = f"{options.name}-{secrets.token_hex(4)}"
-    first = manager.try_lock(name, TTL)
-    if first.lock:
-        manager.unlock(first.lock)
-    elif first.reason == "unavailable":
-        return outage(out, name, first)
+    try:
+        with manager.mutex(name, ttl=timedelta(milliseconds=TTL), timeout=0, renew=False):
+            pass
+    except QuorumUnavailable as error:
+        return outage(out, name, error.servers)
+    except (LockContended, LockLost):
+        pass  # the rounds below count such failures
     for _ in range(WARMING):
         _round(manager, name)
     times: dict[str, list[float]] = {step: [] for step in STEPS}
@@ -70,6 +74,6 @@ def _report(out: Output, manager: Redlock, times: dict[str, list[float]], failed
     rows = [(step, *(format_duration(figure) for figure in figures[step].values())) for step in STEPS]
     text = table(("", ">P50", ">P90", ">P99", ">MAX"), rows, color=use_color())
     rest = f"; {failed} failed: see `redlock doctor`" if failed else ""
-    names = masters.names(manager)
-    facts = {"masters": names, "rounds": count, "failed": failed, "ms": figures}
-    out.result(facts, f"{len(names)} masters, {count} rounds{rest}\n\n{text}")
+    names = servers.names(manager)
+    facts = {"servers": names, "rounds": count, "failed": failed, "ms": figures}
+    out.result(facts, f"{len(names)} servers, {count} rounds{rest}\n\n{text}")

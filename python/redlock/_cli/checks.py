@@ -1,4 +1,4 @@
-"""The checks of ``redlock doctor``: they turn facts into findings, and ask no master."""
+"""The checks of ``redlock doctor``: they turn facts into findings, and ask no server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     Level = Literal["ok", "unknown", "warning", "wrong"]
 
-# How long a round waits for a master that does not answer; see docs/design.md.
+# How long a round waits for a server that does not answer; see docs/design.md.
 ROUND_TIMEOUT_MS = 500
 CLOCK_WARNING_MS, CLOCK_WRONG_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
 # The last day with fixes. Redis: https://endoflife.date/redis; Valkey: three years from the first release of a minor
@@ -49,7 +49,7 @@ class Finding(NamedTuple):
     Attributes:
         check: the name of the check, for `--ignore`.
         level: how serious it is.
-        master: the master that it is about; ``None`` if it is about all.
+        server: the server that it is about; ``None`` if it is about all.
         what: what was found.
         why: why that matters.
         remedy: what to do about it.
@@ -57,7 +57,7 @@ class Finding(NamedTuple):
 
     check: str
     level: Level
-    master: str | None
+    server: str | None
     what: str
     why: str = ""
     remedy: str = ""
@@ -66,14 +66,14 @@ class Finding(NamedTuple):
 class Case(NamedTuple):
     """The input of the checks."""
 
-    masters: Sequence[Facts]
+    servers: Sequence[Facts]
     ttl_ms: int
     today: date
 
     @property
     def asked(self) -> list[Facts]:
-        """The masters that could be asked."""
-        return [each for each in self.masters if each.error is None]
+        """The servers that could be asked."""
+        return [each for each in self.servers if each.error is None]
 
 
 class Check(NamedTuple):
@@ -82,8 +82,8 @@ class Check(NamedTuple):
     Attributes:
         title: the finding if there is no problem.
         find: yields the problems.
-        needs: what must be known of a master: only its URL, or that it answers.
-        fields: the fields of INFO that it reads. ``find`` gets only masters that have them.
+        needs: what must be known of a server: only its URL, or that it answers.
+        fields: the fields of INFO that it reads. ``find`` gets only servers that have them.
     """
 
     title: str
@@ -92,9 +92,9 @@ class Check(NamedTuple):
     fields: tuple[str, ...] = ()
 
 
-def judge(masters: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
+def judge(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
     """Return all findings, the worst first. A check without problems has one finding that says so."""
-    case = Case(masters, options.ttl, date.today())  # noqa: DTZ011 - the local date is meant
+    case = Case(servers, options.ttl, date.today())  # noqa: DTZ011 - the local date is meant
     findings = []
     for name, check in CHECKS.items():
         if name not in options.ignore and (case.asked or check.needs == "url"):
@@ -105,42 +105,42 @@ def judge(masters: Sequence[Facts], options: argparse.Namespace) -> list[Finding
 
 def _findings(name: str, check: Check, case: Case) -> list[Finding]:
     known, found = [], []
-    for each in case.masters:
+    for each in case.servers:
         missing = [field for field in check.fields if field not in each.info]
         if missing and each.error is None:
             what = f"INFO has no {', '.join(missing)}" if each.info else "INFO is not allowed"
             found.append(_unknown(name, each, what))
         else:
             known.append(each)
-    found += check.find(case._replace(masters=known))
+    found += check.find(case._replace(servers=known))
     return found or [Finding(name, "ok", None, check.title)]
 
 
 def _reachable(case: Case) -> Iterator[Finding]:
-    for each in case.masters:
+    for each in case.servers:
         if each.error is not None:
             yield Finding(
                 "reach",
                 "wrong",
                 each.name,
                 f"does not answer: {each.error}",
-                "a master that does not answer has no vote, so fewer of the others may fail",
+                "a server that does not answer has no vote, so fewer of the others may fail",
                 "start it, open the network to it, or correct its URL and login",
             )
 
 
 def _count(case: Case) -> Iterator[Finding]:
-    count, least = len(case.masters), 3
-    quorum = majority(count)
-    why = f"a quorum is {quorum} of {count}: {count - quorum} may fail"
+    count, least = len(case.servers), 3
+    needed = majority(count)
+    why = f"a majority is {needed} of {count}: {count - needed} may fail"
     if count < least:
-        yield Finding("count", "warning", None, f"{count} of at least {least} masters", why, "use 3 or 5 masters")
+        yield Finding("count", "warning", None, f"{count} of at least {least} servers", why, "use 3 or 5 servers")
     elif count % 2 == 0:
         yield Finding(
             "count",
             "warning",
             None,
-            f"an even number of masters: {count}",
+            f"an even number of servers: {count}",
             f"{why}, as with {count - 1}; and two clients can get one half each",
             f"use {count - 1} or {count + 1}, and change one at a time",
         )
@@ -164,17 +164,17 @@ def _distinct(case: Case) -> Iterator[Finding]:
 
 def _machines(case: Case) -> Iterator[Finding]:
     by_host: dict[str, list[str]] = defaultdict(list)
-    for each in case.masters:
+    for each in case.servers:
         by_host["unix domain sockets" if each.host is None else each.host].append(each.name)
     for host, names in by_host.items():
-        if len(names) > 1 and not all(each.by_sentinels for each in case.masters if each.name in names):
+        if len(names) > 1 and not all(each.by_sentinels for each in case.servers if each.name in names):
             yield Finding(
                 "same-machine",
                 "warning",
                 None,
-                f"{len(names)} masters on one machine: {host}",
+                f"{len(names)} servers on one machine: {host}",
                 "they fail together",
-                "put each master on its own machine, rack or zone",
+                "put each server on its own machine, rack or zone",
             )
 
 
@@ -198,10 +198,10 @@ def _failover(case: Case) -> Iterator[Finding]:
             continue
         automatic = each.info.get("cluster_enabled") or each.sentinels or each.by_sentinels
         how = "fails over automatically to" if automatic else "has"
-        if len(case.masters) == 1:
+        if len(case.servers) == 1:
             remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
         else:
-            remedy = "remove the replicas: the other masters are the redundancy"
+            remedy = "remove the replicas: the other servers are the redundancy"
             remedy += "; turn the failover off" if automatic else ""
         yield Finding(
             "failover",
@@ -274,8 +274,8 @@ def _clocks(case: Case) -> Iterator[Finding]:
                 "wrong" if off > CLOCK_WRONG_MS else "warning",
                 name,
                 f"its clock is {format_duration(abs(offset - middle))} {'ahead' if offset > middle else 'behind'}",
-                "each master ends locks by its own clock: if that clock jumps, they end too early or too late",
-                "run an NTP client that corrects it slowly; clock_guard=True ignores masters whose clocks jump",
+                "each server ends locks by its own clock: if that clock jumps, they end too early or too late",
+                "run an NTP client that corrects it slowly; clock_guard=True ignores servers whose clocks jump",
             )
     for each in case.asked:
         if each.offset_ms is None:
@@ -295,7 +295,7 @@ def _latency(case: Case) -> Iterator[Finding]:
                 each.name,
                 f"is slow: p50 {format_duration(percentile(each.round_trips_ms, 50))}, p99 {format_duration(p99)}",
                 f"with a TTL of {format_duration(case.ttl_ms)}, a round waits up to {format_duration(timeout)} for a "
-                "master, and the lock is valid for less time",
+                "server, and the lock is valid for less time",
                 "move it nearer, check its SLOWLOG, or use a longer TTL",
             )
 
@@ -399,9 +399,9 @@ def _trial(case: Case) -> Iterator[Finding]:
 
 def _versions(case: Case) -> Iterator[Finding]:
     for each in case.asked:
-        if each.server is None:
+        if each.software is None:
             continue
-        product, version = each.server
+        product, version = each.software
         end = end_of_life(product, version)
         if end is not None and end < case.today:
             yield Finding(
@@ -410,7 +410,7 @@ def _versions(case: Case) -> Iterator[Finding]:
                 each.name,
                 f"{product} {version} gets no more fixes" + (f" since {end}" if end > date.min else ""),
                 "its bugs and security holes are not fixed",
-                "upgrade one master at a time, and wait for the longest TTL in between",
+                "upgrade one server at a time, and wait for the longest TTL in between",
             )
 
 
@@ -431,14 +431,14 @@ def _number(release: str) -> tuple[int, ...]:
 
 
 def _encryption(case: Case) -> Iterator[Finding]:
-    for each in case.masters:
+    for each in case.servers:
         if each.tls is False:
             yield Finding(
                 "tls",
                 "wrong",
                 each.name,
                 "its certificate is not verified",
-                "another machine on the network can pretend to be this master, and gets the password",
+                "another machine on the network can pretend to be this server, and gets the password",
                 "remove ssl_cert_reqs and ssl_check_hostname, and name your CA file in ssl_ca_certs",
             )
         elif each.tls is None and each.is_remote:
@@ -481,8 +481,8 @@ def _unknown(check: str, each: Facts, what: str) -> Finding:
 
 
 CHECKS = {
-    "reach": Check("all masters answer", _reachable, "url"),
-    "count": Check("a good number of masters", _count, "url"),
+    "reach": Check("all servers answer", _reachable, "url"),
+    "count": Check("a good number of servers", _count, "url"),
     "same-server": Check("all are different servers", _distinct, fields=("run_id",)),
     "same-machine": Check("all are on different machines", _machines, "url"),
     "role": Check("all are masters", _role, fields=("role",)),

@@ -28,19 +28,19 @@ def doctor(options: argparse.Namespace) -> int:
         raise ValueError(f"--ignore: no check {min(unknown)!r}; there are {', '.join(CHECKS)}")
     if options.read_only:
         options.ignore.append("trial")
-    masters = gather(options)
-    findings = judge(masters, options)
+    servers = gather(options)
+    findings = judge(servers, options)
     level = findings[0].level if findings else "ok"
-    facts = {"masters": [_facts(each) for each in masters], "findings": [each._asdict() for each in findings]}
-    Output(options).result({"level": level, **facts}, _format(masters, findings))
+    facts = {"servers": [_facts(each) for each in servers], "findings": [each._asdict() for each in findings]}
+    Output(options).result({"level": level, **facts}, _format(servers, findings))
     return {"wrong": WRONG, "ok": DONE}.get(level, WARNED)
 
 
 def _facts(each: Facts) -> dict[str, Any]:
-    product, version = each.server or (None, None)
+    product, version = each.software or (None, None)
     return {
-        "master": each.name,
-        "server": product,
+        "server": each.name,
+        "software": product,
         "version": version,
         "role": each.info.get("role"),
         "clock_offset_ms": each.offset_ms,
@@ -50,13 +50,13 @@ def _facts(each: Facts) -> dict[str, Any]:
     }
 
 
-def _format(masters: Sequence[Facts], findings: Sequence[Finding]) -> str:
+def _format(servers: Sequence[Facts], findings: Sequence[Finding]) -> str:
     color = use_color()
-    headings = ("MASTER", "SERVER", "ROLE", "AOF", "MEMORY FULL", ">CLOCK", ">P50", ">P99")
-    lines = [table(headings, map(_row, masters), color=color), ""]
-    same: dict[Finding, list[str]] = {}  # equal findings, with the masters that have them
+    headings = ("SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY FULL", ">CLOCK", ">P50", ">P99")
+    lines = [table(headings, map(_row, servers), color=color), ""]
+    same: dict[Finding, list[str]] = {}  # equal findings, with the servers that have them
     for each in findings:
-        same.setdefault(each._replace(master=None), []).append(each.master or "")
+        same.setdefault(each._replace(server=None), []).append(each.server or "")
     for each, names in same.items():
         light = colorize("●" if color else each.level, _COLORS[each.level], on=color)
         whose = ", ".join(filter(None, names))
@@ -73,4 +73,4 @@ def _row(each: Facts) -> tuple[str, ...]:
     clock = "?" if each.offset_ms is None else f"{each.offset_ms:+.1f}ms"
     full = str(info.get("maxmemory_policy", "?")) if info.get("maxmemory", 1) else "no limit"
     times = (format_duration(percentile(each.round_trips_ms, percent)) for percent in (50, 99))
-    return (each.name, " ".join(each.server or "?"), str(info.get("role", "?")), aof, full, clock, *times)
+    return (each.name, " ".join(each.software or "?"), str(info.get("role", "?")), aof, full, clock, *times)

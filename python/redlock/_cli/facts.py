@@ -1,4 +1,4 @@
-"""Collects facts about each master for ``redlock doctor``, with a redis-py client and a test lock."""
+"""Collects facts about each server for ``redlock doctor``, with a redis-py client and a test lock."""
 
 from __future__ import annotations
 
@@ -15,16 +15,15 @@ import redis
 from redis.connection import SSLConnection
 
 from redlock import Redlock
-from redlock._cli import masters
+from redlock._cli import servers
 from redlock._cli.probes import error_text, probes
-from redlock._redis_py.clients import name_of
+from redlock._clients.redis_py.clients import name_of
+from redlock._redlock import Operation
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
     from typing import TypeVar
-
-    from redlock import Attempt
 
     T = TypeVar("T")
 
@@ -55,7 +54,7 @@ NEEDED = {
 
 @dataclass
 class Facts:
-    """The facts about one master. A field is ``None`` or empty if the master could not be asked for it.
+    """The facts about one server. A field is ``None`` or empty if the server could not be asked for it.
 
     Attributes:
         name: its address.
@@ -91,7 +90,7 @@ class Facts:
 
     @property
     def is_remote(self) -> bool:
-        """Whether the master is on another machine."""
+        """Whether the server is on another machine."""
         if self.host is None or self.host == "localhost":
             return self.by_sentinels
         try:
@@ -100,7 +99,7 @@ class Facts:
             return True
 
     @property
-    def server(self) -> tuple[str, str] | None:
+    def software(self) -> tuple[str, str] | None:
         """The name of the server software, and its version."""
         if not self.info:
             return None
@@ -110,8 +109,8 @@ class Facts:
 
 
 def gather(options: argparse.Namespace) -> list[Facts]:
-    """Ask all masters at once. Only the round trips are measured one master after another."""
-    urls = masters.urls(options)
+    """Ask all servers at once. Only the round trips are measured one server after another."""
+    urls = servers.urls(options)
     clients = probes(urls, TIMEOUT)
     name = f"{options.name}-{secrets.token_hex(4)}"
     with ThreadPoolExecutor(len(clients)) as pool:
@@ -211,25 +210,23 @@ def _timed(question: Callable[[], T]) -> tuple[float | None, T | None]:
 
 
 def _try_lock(url: str, name: str, ttl: int) -> dict[str, str]:
-    """Acquire, extend and release a lock on one master.
+    """Acquire, extend and release a lock on one server.
 
     Returns:
-        The master's error for each step that failed.
+        The server's error for each step that failed.
     """
-    manager = Redlock([url])
-    locked = manager.try_lock(name, ttl)
-    if not locked.lock:
-        return {"lock": _error_of(locked)}
-    extended = manager.try_extend(locked.lock, ttl)
-    seen = manager.inspect(name)[0]
-    released = manager.try_unlock(locked.lock)
+    manager = Redlock([url], retry_count=1, retry_delay=0.001)
+    lock = Operation.lock(manager, name, ttl)
+    if error := _error_of(manager, lock):
+        return {"lock": error}
     replies = {
-        "extend": None if extended else _error_of(extended),
-        "inspect": seen.error,
-        "release": None if released else _error_of(released),
+        "extend": _error_of(manager, Operation.extend(manager, name, lock.key, ttl)),
+        "inspect": manager.inspect(name)[0].error,
+        "release": _error_of(manager, Operation.release(manager, name, lock.key)),
     }
     return {step: error for step, error in replies.items() if error is not None}
 
 
-def _error_of(attempt: Attempt) -> str:
-    return attempt.masters[0][1]
+def _error_of(manager: Redlock, operation: Operation) -> str | None:
+    outcome, answers = servers.ask(manager, operation)
+    return answers[0][1] if outcome.reason else None

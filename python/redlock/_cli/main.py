@@ -6,6 +6,7 @@ The key of an acquired lock goes to stdout and everything else to stderr. Exit c
 from __future__ import annotations
 
 import importlib
+import json
 import logging
 import os
 import signal
@@ -44,12 +45,14 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     level, log = logger.level, logging.StreamHandler() if options.verbose else _Log(Output(options))
     if options.verbose:
         log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        # `redlock lock` leaves its lock to expire on purpose.
+        log.addFilter(lambda record: "dropped without a release" not in record.getMessage())
         logger.setLevel(logging.DEBUG)
     logger.addHandler(logging.NullHandler())  # otherwise Python prints what is logged after the command
     logger.addHandler(log)
     try:
         code = _call(options)
-    except (Warning, CannotObtainLock, TypeError, ValueError) as error:
+    except (Warning, CannotObtainLock, TypeError, ValueError, OverflowError) as error:
         Output(options).error(str(error))
         code = USAGE
     except KeyboardInterrupt as interruption:
@@ -74,17 +77,22 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 class _Log(logging.Handler):
-    """Prints the warning that several masters are one server. The command itself reports everything else."""
+    """Prints the warnings of an outage during a wait, and of a server that is listed twice.
+
+    The command itself reports everything else.
+    """
 
     def __init__(self, out: Output) -> None:
         super().__init__()
-        self._out: Output | None = out
+        self._out, self._has_told_of_twins = out, False
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if self._out and ("are one server" in text or "several databases" in text):
+        if "; still waiting for lock " in text:
+            write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
+        elif not self._has_told_of_twins and ("are one server" in text or "several databases" in text):
             self._out.warn(f"warning: {text}")
-            self._out = None  # once
+            self._has_told_of_twins = True
 
 
 def _open_closed_streams() -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 DONE, NOT_DONE, USAGE, OUTAGE = 0, 1, 2, 3
 
 CONTENDED = "others hold it"
-NO_MAJORITY = "no majority of the masters answered"
+NO_MAJORITY = "no majority of the servers answered"
 
 _COLORS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1}
 
@@ -38,10 +38,10 @@ class Output:
         if not self.quiet:
             self.warn(text)
 
-    def warn(self, text: str, masters: Iterable[tuple[str, str]] = ()) -> None:
-        """Print a line to stderr that ``--quiet`` does not hide, and below it the answer of each master."""
+    def warn(self, text: str, servers: Iterable[tuple[str, str]] = ()) -> None:
+        """Print a line to stderr that ``--quiet`` does not hide, and below it the answer of each server."""
         if not self.json:
-            write("\n".join([text, *(f"  {master}: {reply}" for master, reply in masters)]), sys.stderr)
+            write("\n".join([text, *(f"  {server}: {reply}" for server, reply in servers)]), sys.stderr)
 
     def result(self, facts: dict[str, Any], text: str = "") -> None:
         """Print the result: ``facts`` with ``--json``, otherwise ``text``, unless it is empty."""
@@ -50,11 +50,11 @@ class Output:
         elif text:
             write(text, sys.stdout)
 
-    def error(self, text: str, masters: Sequence[tuple[str, str]] = (), **facts: Any) -> None:
-        """Print an error and the answer of each master: on stderr, or as JSON with the key ``error``."""
-        self.warn(f"error: {text}", masters)
+    def error(self, text: str, servers: Sequence[tuple[str, str]] = (), **facts: Any) -> None:
+        """Print an error and the answer of each server: on stderr, or as JSON with the key ``error``."""
+        self.warn(f"error: {text}", servers)
         if self.json:
-            self.result({"error": text, **facts, **({"masters": votes(masters)} if masters else {})})
+            self.result({"error": text, **facts, **({"servers": votes(servers)} if servers else {})})
 
 
 class CannotWriteError(Exception):
@@ -86,9 +86,9 @@ def as_in_shells(code: int) -> int:
     return code if code >= 0 else 128 - code
 
 
-def votes(masters: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
-    """Return the masters' answers for JSON."""
-    return [{"master": master, "said": reply} for master, reply in masters]
+def votes(servers: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
+    """Return the servers' answers for JSON."""
+    return [{"server": server, "said": reply} for server, reply in servers]
 
 
 def use_color(stream: TextIO | None = None) -> bool:

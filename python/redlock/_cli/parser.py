@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 DEMO = "demo"
 EPILOG = """
 environment:
-    REDLOCK_URLS  the masters' URLs, separated by whitespace or commas. It is used if there is no --redis and no
+    REDLOCK_URLS  the servers' URLs, separated by whitespace or commas. It is used if there is no --redis and no
                   --urls-file. Put URLs with passwords here or into a file, because all users of the machine can read
-                  arguments. Write a comma within a URL as %2C.
+                  arguments.
     NO_COLOR      if set, there are no colours. Colours are used only on a terminal.
 
 durations:
@@ -27,9 +27,9 @@ durations:
 
 exit codes:
     0 if the action succeeded
-    1 if it did not: others hold the lock, or no master held it with this key
+    1 if it did not: others hold the lock, or no server held it with this key
     2 if there was an error with the options
-    3 if no majority of the masters answered
+    3 if no majority of the servers answered
     `run`, `status`, `watch` and `doctor` have others: see their --help
 """
 
@@ -38,7 +38,7 @@ class Parser(argparse.ArgumentParser):
     """A parser that can leave the arguments after ``--`` unread, as ``options.command``, for another program."""
 
     runs_command = False
-    man_short_description = "distributed locks over N independent Redis masters"  # what argparse-manpage looks for
+    man_short_description = "distributed locks over N independent Redis servers"  # what argparse-manpage looks for
 
     def error(self, message: str) -> NoReturn:
         """Print an error and exit. If a URL is in the wrong place, the error does not contain its secrets.
@@ -79,7 +79,7 @@ def build() -> Parser:
     """Return the parser of the command. ``options.function`` names the module and the function to call."""
     parser = Parser(
         prog="redlock",
-        description="Distributed locks over N independent Redis masters.",
+        description="Distributed locks over N independent Redis servers.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=EPILOG,
     )
@@ -102,7 +102,7 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
         default=default,
         action="append",
         metavar="URL",
-        help="the URL of a master; repeat it for each master (default: REDLOCK_URLS)",
+        help="the URL of a server; repeat it for each server (default: REDLOCK_URLS)",
     )
     suppress = argparse.SUPPRESS
     parser.add_argument(
@@ -153,14 +153,14 @@ def _add_guards(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="count a master only when N of its replicas have the lock (default: 0)",
+        help="count a server only when N of its replicas have the lock (default: 0)",
     )
     parser.add_argument(
         "--restart-guard",
-        type=durations.ttl,
+        type=lambda text: durations.ttl(text) / 1000,
         default=False,
         metavar="TIME",
-        help="take no lock on a master for this time after its restart or failover: the longest TTL in use",
+        help="take no lock on a server for this time after its restart or failover: the longest TTL in use",
     )
 
 
@@ -173,9 +173,9 @@ def _add_owner(parser: argparse.ArgumentParser, default: str) -> None:
 # -- one lock ----------------------------------------------------------------------------------------------------------
 
 RUN = """
-Run a command while holding a lock. The lock is extended while the command runs, and released when it has ended.
+Run a command while holding a lock. The lock is renewed while the command runs, and released when it has ended.
 
-`redlock run` passes signals on to the command. If the lock is lost, because too few masters answer or another client
+`redlock run` passes signals on to the command. If the lock is lost, because too few servers answer or another client
 has taken it, the command and its child processes get SIGTERM shortly before the lock ends, and SIGKILL after
 --kill-after. The same happens when --max-hold is over, and if `redlock run` itself is killed. Background processes
 that are still running when the command ends continue without the lock.
@@ -190,7 +190,7 @@ environment of the command:
 exit codes:
     that of the command, or 128 + n if signal n ended it; 126 if it cannot be run, 127 if it cannot be found
     75 if others hold the lock, so the command was not run (see --conflict-exit-code)
-     3 if no majority of the masters answered, or has fencing tokens, so the command was not run
+     3 if no majority of the servers answered, or has fencing tokens, so the command was not run
     76 if the lock was lost while the command ran, or --max-hold was over
      2 if there was an error with the options
 
@@ -219,7 +219,7 @@ def _run(commands: Any) -> None:
         "--ttl",
         type=durations.ttl,
         default=10_000,
-        help="how long the masters keep the lock if this machine dies (default: 10s)",
+        help="how long the servers keep the lock if this machine dies (default: 10s)",
     )
     parser.add_argument(
         "-w",
@@ -277,7 +277,8 @@ def _run(commands: Any) -> None:
 LOCK = """
 Acquire a lock and print its key. The lock ends after VALIDITY, unless it is extended.
 
-To try only once, set --retry-count=0. To wait without a limit, set --retry-count=-1.
+To try only once, set --retry-count=0. To wait without a limit, set --retry-count=-1. Otherwise it waits for
+--retry-count times --retry-delay at most, and tries again as soon as the lock is released.
 
 examples:
     key=$(redlock lock nightly-report 60s) && make report; redlock unlock nightly-report "$key"
@@ -304,7 +305,7 @@ def _lock(commands: Any) -> None:
         "validity",
         type=durations.bare_ttl,
         metavar="VALIDITY",
-        help="how long the masters keep the lock: a duration, or milliseconds",
+        help="how long the servers keep the lock: a duration, or milliseconds",
     )
 
 
@@ -312,7 +313,7 @@ UNLOCK = """
 Release a lock.
 
 With --force, no key is needed. Use it only if you know that the holder is dead: if it is alive, it continues without
-the lock until it next extends it. On a terminal, `redlock` asks before it releases the lock.
+the lock until it next renews or extends it. On a terminal, `redlock` asks before it releases the lock.
 
 examples:
     redlock unlock nightly-report "$key"
@@ -336,21 +337,21 @@ def _extend(commands: Any) -> None:
         "ttl",
         type=durations.bare_ttl,
         metavar="TTL",
-        help="how long the masters keep the lock from now on: a duration, or milliseconds",
+        help="how long the servers keep the lock from now on: a duration, or milliseconds",
     )
 
 
 STATUS = """
-Show who holds a lock, for how much longer, and what each master knows about it.
+Show who holds a lock, for how much longer, and what each server knows about it.
 
-The holder is shown by its --owner, or by a digest of the key, which is `Lease.holder` in Python. The key itself is not
-shown, because any client that knows it can release the lock.
+The holder is shown by its --owner, or by a digest of the key. The key itself is not shown, because any client that
+knows it can release the lock.
 
 exit codes:
-    0 if a majority of the masters has the lock, or a permit of the semaphore, for one holder
+    0 if a majority of the servers has the lock, or a permit of the semaphore, for one holder
     1 if not: the lock is free, or it will be soon
     2 if there was an error with the options
-    3 if no majority of the masters answered
+    3 if no majority of the servers answered
 """
 
 
@@ -365,15 +366,15 @@ def _status(commands: Any) -> None:
 # -- all of them -------------------------------------------------------------------------------------------------------
 
 WATCH = """
-Show the masters and their locks, and update the tables until you press Ctrl-C.
+Show the servers and their locks, and update the tables until you press Ctrl-C.
 
-Every string key with a TTL is shown as a lock. If the masters have other such keys, give a pattern. SCAN finds the
-names, and reads all keys of a master. With --json, each update is one line.
+Every string key with a TTL is shown as a lock. If the servers have other such keys, give a pattern. SCAN finds the
+names, and reads all keys of a server. With --json, each update is one line.
 
 exit codes, with --count:
-    0 if a majority of the masters answered the last time
+    0 if a majority of the servers answered the last time
     2 if there was an error with the options
-    3 if no majority of the masters answered
+    3 if no majority of the servers answered
 
 examples:
     redlock watch 'lock:*'
@@ -388,7 +389,7 @@ def _positive(text: str) -> int:
 
 
 def _watch(commands: Any) -> None:
-    parser = _add(commands, "watch", "watch.watch", "show all masters and locks, and update the tables", WATCH)
+    parser = _add(commands, "watch", "watch.watch", "show all servers and locks, and update the tables", WATCH)
     parser.add_argument(
         "pattern", nargs="?", default="*", metavar="PATTERN", help="a pattern for names, as in KEYS (default: *)"
     )
@@ -402,9 +403,9 @@ def _watch(commands: Any) -> None:
 
 
 DOCTOR = """
-Find settings of the masters that can break locks in production, and say what to do about each.
+Find settings of the servers that can break locks in production, and say what to do about each.
 
-It reads INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. On each master, it also takes, extends and releases a
+It reads INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. On each server, it also takes, extends and releases a
 lock, unless --read-only is set. If it is not allowed to read something, it reports that as `unknown`.
 
 exit codes:
@@ -420,7 +421,7 @@ examples:
 
 def _doctor(commands: Any) -> None:
     parser = _add(commands, "doctor", "doctor.doctor", "find settings that can break locks in production", DOCTOR)
-    parser.add_argument("urls", nargs="*", metavar="URL", help="the URL of a master (default: see --redis)")
+    parser.add_argument("urls", nargs="*", metavar="URL", help="the URL of a server (default: see --redis)")
     parser.add_argument(
         "--ttl",
         type=durations.ttl,

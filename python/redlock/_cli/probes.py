@@ -1,4 +1,4 @@
-"""Clients of redis-py, for questions to the masters that are not about locks."""
+"""Clients of redis-py, for questions to the servers that are not about locks."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from redis.backoff import NoBackoff
 from redis.connection import AbstractConnection
 from redis.retry import Retry
 
-from redlock._cli.masters import checked
-from redlock._redis_py.clients import client, connect
+from redlock._cli.servers import checked
+from redlock._clients.redis_py.clients import client, connect
 
 
 def probes(given: list[str], timeout: float) -> list[Any]:
-    """Return redis-py clients of the masters, for questions that are not about locks.
+    """Return redis-py clients of the servers, for questions that are not about locks.
 
     Each command answers or raises within ``timeout`` seconds. The clients do not retry, which would take more than ten
-    seconds for a master that is down. They do not send CLIENT SETINFO, since each refusal would appear in the ACL LOG.
+    seconds for a server that is down. They do not send CLIENT SETINFO, since each refusal would appear in the ACL LOG.
 
     Args:
         given: their URLs.

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+import time
+from contextlib import suppress
+from datetime import timedelta
 from math import inf
 from typing import TYPE_CHECKING
 
-from redlock import CannotObtainLock, FencingUnavailable, LockContended
-from redlock._cli import masters
+from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
+from redlock._cli import servers
+from redlock._cli.locks import acquired, wait_for
 from redlock._cli.output import CONTENDED, NO_MAJORITY, OUTAGE, USAGE, Output, as_in_shells, votes
 from redlock._cli.process import POLL, Command, Signals, Terminal, guarded, is_foreign, send, terminate
+from redlock._core.types import digest
 from redlock._redlock import now
 
 if TYPE_CHECKING:
@@ -22,7 +27,8 @@ if TYPE_CHECKING:
 
 LOST = 76
 NOT_FOUND, NOT_RUNNABLE = 127, 126  # as in shells
-TRIES = 3  # as `redlock lock`: enough for contenders that split the votes, too few for all to run a short job in turn
+# Seconds between the three tries without --wait: too short for all machines to run a short job in turn.
+PAUSES = (0.15, 0.15)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -39,10 +45,10 @@ def run(options: argparse.Namespace) -> int:
     if os.name != "posix":
         out.error("run ends a command with all its processes, which works only on Linux and macOS, and in WSL")
         return USAGE
-    if options.urls_file == masters.STDIN:
+    if options.urls_file == servers.STDIN:
         out.error("--urls-file=- and run both want standard input")
         return USAGE
-    manager = masters.manager(options)
+    manager = servers.manager(options)
     # Start the guard first: it is forked, which is safe only while there is one thread.
     with guarded(options.kill_after) as guard, Signals() as signals:
         try:
@@ -53,61 +59,51 @@ def run(options: argparse.Namespace) -> int:
         try:
             code = _run_under(out, lease, options, signals, guard)
         finally:
-            lease.release()
+            with suppress(LockLost):  # the verdict tells of it
+                lease.release()
     return _verdict(out, lease, options, held_since, code)
 
 
 def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: Callable[[], None]) -> Lease:
     """Acquire the lease. If others hold it, say why this has to wait."""
 
-    def acquire(timeout: float | None = None, retry_count: int | None = None) -> Lease:
+    def take(timeout: float | None) -> Lease:
         semaphore = manager.semaphore(
-            masters.resource(options),
+            servers.lock_name(options),
             options.permits,
-            options.ttl,
+            ttl=timedelta(milliseconds=options.ttl),
+            timeout=timeout,
             min_hold=options.min_hold,
             max_hold=options.max_hold,
             on_lost=lambda _: wake(),
             fencing=options.fencing,
             owner=options.owner or f"{os.uname().nodename}:{os.getpid()}",
-            retry_count=retry_count,
         )
-        return semaphore._take(timeout)
+        return acquired(semaphore)
 
-    if not hasattr(options, "wait"):
-        return acquire(retry_count=TRIES)
-    start = now()
-    try:
-        return acquire(timeout=options.wait, retry_count=1)
-    except CannotObtainLock as error:
-        if options.wait == 0:
-            raise
-        text = f"{options.name}: {_why(manager, error)}; waiting"
-        if isinstance(error, LockContended):
-            out.say(text)
-        else:
-            out.warn(text, error.masters)
-    return acquire(timeout=None if options.wait is None else max(0.0, start + options.wait - now()))
+    if hasattr(options, "wait"):
+        return wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
+    for pause in PAUSES:
+        with suppress(LockContended, QuorumUnavailable):
+            return take(0)
+        time.sleep(pause)
+    return take(0)
 
 
-def _why(manager: Redlock, error: CannotObtainLock) -> str:
-    if isinstance(error, FencingUnavailable):
-        return "no fencing tokens at a majority of the masters"
-    if not isinstance(error, LockContended):
-        return NO_MAJORITY
+def _holder(manager: Redlock, options: argparse.Namespace) -> str:
     around = os.environ.get("REDLOCK_HOLDERS", "").split()
-    if around and any(each.holder in around for each in manager.inspect(error.resource)):
+    if around and any(each.holder in around for each in manager.inspect(servers.lock_name(options))):
         return "held by the `redlock run` around this one"
     return CONTENDED
 
 
 def _refused(out: Output, manager: Redlock, options: argparse.Namespace, error: CannotObtainLock) -> int:
-    why = _why(manager, error)
     if isinstance(error, LockContended):
-        out.say(f"{options.name}: {why}")
-        out.result({"error": "contended", "name": options.name, "masters": votes(error.masters)})
+        out.say(f"{options.name}: {_holder(manager, options)}")
+        out.result({"error": "contended", "name": options.name, "servers": votes(error.servers)})
         return int(options.conflict_exit_code)
-    out.error(why, error.masters, name=options.name)
+    why = "no fencing tokens at a majority of the servers" if isinstance(error, FencingUnavailable) else NO_MAJORITY
+    out.error(why, error.servers, name=options.name)
     return OUTAGE
 
 
@@ -143,7 +139,7 @@ def _supervise(
             guard.watch(command.group, kill_at + 1)
             _report_foreign(out, command, options.name)
         elif kill_at is None:
-            guard.watch(command.group, now() + lease.remaining / 1000)
+            guard.watch(command.group, now() + lease.remaining)
         if kill_at is not None and now() >= kill_at:
             command.send(signal.SIGKILL)
         if command.is_stopped:  # continue it only after the lease was checked
@@ -162,7 +158,7 @@ def _pause(lease: Lease, kill_at: float | None) -> float:
     """Return the seconds until the guard needs a new deadline, or until the command must be killed."""
     if kill_at is not None:
         return max(POLL, kill_at - now())
-    return max(lease.remaining / 4000, 0.01)
+    return max(lease.remaining / 4, 0.01)
 
 
 def _wait_for_rest(command: Command, signals: Signals, kill_at: float) -> None:
@@ -179,7 +175,7 @@ def _report_foreign(out: Output, command: Command, name: str) -> None:
 
 def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     key = lease.key.decode()
-    holders = f"{lease.holder} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
+    holders = f"{digest(lease.key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": key, "REDLOCK_HOLDERS": holders}
     environment.pop("REDLOCK_TOKEN", None)  # it may belong to a lock around this one
     if options.hide_urls:
@@ -188,13 +184,13 @@ def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
 
 
 def _verdict(out: Output, lease: Lease, options: argparse.Namespace, held_since: float, code: int) -> int:
-    if lease.released_in_time:
+    if not lease.lost:
         out.result({"name": options.name, "exit_code": as_in_shells(code), "lost": None})
         return code
     reason: str = lease.lost.reason or "expired"
     # The lease ends a little before `max_hold` is over, by a third of the TTL at most.
     longest = inf if options.max_hold is None else options.max_hold
-    if reason == "expired" and now() > held_since + longest - lease.ttl / 3000:
+    if reason == "expired" and now() > held_since + longest - min(options.ttl / 1000, longest) / 3:
         reason = "--max-hold is over"
     code = as_in_shells(code)
     out.warn(f"error: {options.name}: the lock was lost ({reason}); the command ended with {code}")

@@ -18,11 +18,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from redlock.demo.masters import Master, read, running_masters, server_binary
 from redlock.demo.score import STEPS, Phase, PlainView, Score, View
+from redlock.demo.servers import Server, read, running_servers, server_binary
 from redlock.demo.workers import Workers, handling
 
-REFRESH = 0.1  # seconds between two readings of the masters
+REFRESH = 0.1  # seconds between two readings of the servers
 MIN_SECONDS = 5
 MAX_WORKERS = 50
 
@@ -74,13 +74,13 @@ def _run(binary: str, options: argparse.Namespace) -> Score:
         stack.enter_context(handling(_exit, signal.SIGTERM, signal.SIGHUP))
         stack.enter_context(handling(signal.default_int_handler, signal.SIGINT))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="redlock-demo-")))
-        masters = stack.enter_context(running_masters(binary, directory))
-        workers = stack.enter_context(contextlib.closing(Workers(options.workers, masters, directory)))
+        servers = stack.enter_context(running_servers(binary, directory))
+        workers = stack.enter_context(contextlib.closing(Workers(options.workers, servers, directory)))
         # This runs first at the end: a second Ctrl-C must not interrupt the cleanup.
         stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
         workers.wait_ready()
-        with _view(score, masters, options) as view:
-            _play(workers, masters, score, view, options.seconds)
+        with _view(score, servers, options) as view:
+            _play(workers, servers, score, view, options.seconds)
         workers.stop()
         for section in workers.reports(timeout=5):
             score.add(section)
@@ -92,24 +92,24 @@ def _exit(signum: int, _frame: object) -> None:
     raise SystemExit(128 + signum)
 
 
-def _view(score: Score, masters: Sequence[Master], options: argparse.Namespace) -> View:
+def _view(score: Score, servers: Sequence[Server], options: argparse.Namespace) -> View:
     if not options.plain and sys.stdout.isatty():
         if importlib.util.find_spec("rich"):
-            view: View = importlib.import_module("redlock.demo.live").LiveView(score, masters, options.seconds)
+            view: View = importlib.import_module("redlock.demo.live").LiveView(score, servers, options.seconds)
             return view
         print("(for the live table: pip install 'redlock-rs[demo]')")
     return PlainView(score)
 
 
-def _play(workers: Workers, masters: Sequence[Master], score: Score, view: View, seconds: float) -> None:
+def _play(workers: Workers, servers: Sequence[Server], score: Score, view: View, seconds: float) -> None:
     start = time.monotonic()
     for number, step in enumerate(STEPS):
         score.phase = score.phases[number]
-        step.action(masters)
+        step.action(servers)
         view.begin(time.monotonic() - start, step)
         deadline = start + seconds * (number + 1) / len(STEPS)
         while time.monotonic() < deadline:
             for section in workers.reports(REFRESH):
                 score.add(section)
-            read(masters)
+            read(servers)
             view.update(time.monotonic() - start)

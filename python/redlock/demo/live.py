@@ -10,9 +10,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from redlock._types import Self
-from redlock.demo.masters import Master
+from redlock._core.types import Self
 from redlock.demo.score import Phase, Score, Step
+from redlock.demo.servers import Server
 
 STATES = {
     "up": Text("● up", "green"),
@@ -25,16 +25,16 @@ WIDTH = 80
 
 
 class LiveView:
-    """Shows masters, locks and phases in a table that is redrawn in place.
+    """Shows servers, locks and phases in a table that is redrawn in place.
 
     Args:
         score: the score to show.
-        masters: the masters to show.
+        servers: the servers to show.
         seconds: how long the whole demo takes.
     """
 
-    def __init__(self, score: Score, masters: Sequence[Master], seconds: float) -> None:
-        self._score, self._masters, self._seconds = score, masters, seconds
+    def __init__(self, score: Score, servers: Sequence[Server], seconds: float) -> None:
+        self._score, self._servers, self._seconds = score, servers, seconds
         self._text = ""
         # rich needs no thread for this, since the table changes only in `update`.
         self._live = Live(auto_refresh=False, redirect_stdout=False, redirect_stderr=False)
@@ -59,7 +59,7 @@ class LiveView:
 
     def _picture(self, elapsed: float) -> RenderableType:
         top = Table.grid(padding=(0, 3))
-        top.add_row(self._master_table(), self._lock_table())
+        top.add_row(self._server_table(), self._lock_table())
         body = Group(self._headline(elapsed), "", top, "", self._phase_table())
         return Panel(body, title="redlock demo", subtitle=self._tally(), width=WIDTH, padding=(1, 1))
 
@@ -70,12 +70,12 @@ class LiveView:
         line.add_row(Text(self._text, "bold"), ProgressBar(self._seconds, elapsed, width=24))
         return line
 
-    def _master_table(self) -> Table:
-        table = _table("master", "state   ", ">ping ms", ">keys")
-        for master in self._masters:
-            state, ping_ms, keys = master.reading
+    def _server_table(self) -> Table:
+        table = _table("server", "state   ", ">ping ms", ">keys")
+        for server in self._servers:
+            state, ping_ms, keys = server.reading
             ping = "" if ping_ms is None else f"{ping_ms:.2f}"
-            table.add_row(f"{master.number} :{master.port}", STATES[state], ping, "" if keys is None else str(keys))
+            table.add_row(f"{server.number} :{server.port}", STATES[state], ping, "" if keys is None else str(keys))
         return table
 
     def _lock_table(self) -> Table:

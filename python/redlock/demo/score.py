@@ -6,33 +6,33 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from redlock._cli.durations import percentile
-from redlock._types import Self
-from redlock.demo.masters import Master
+from redlock._core.types import Self
+from redlock.demo.servers import Server
 from redlock.demo.workers import Section
 
 
 class Step(NamedTuple):
-    """A change to the masters, and the phase that begins with it."""
+    """A change to the servers, and the phase that begins with it."""
 
     text: str
     title: str
-    action: Callable[[Sequence[Master]], None]
+    action: Callable[[Sequence[Server]], None]
 
 
-# The second master stays down for two steps, which is longer than any ttl. If it came back without its data while locks
+# The second server stays down for two steps, which is longer than any ttl. If it came back without its data while locks
 # that it had granted are still held, it could grant them again. This applies to every implementation of Redlock.
 STEPS = (
-    Step("five masters, all up", "all five up", lambda _: None),
-    Step("master 2 is killed (SIGKILL); its locks are gone", "one killed", lambda masters: masters[1].kill()),
-    Step("master 4 is frozen (SIGSTOP); it will never answer", "one killed, one frozen", lambda m: m[3].freeze()),
-    Step("master 2 is started again, empty", "one back, one frozen", lambda masters: masters[1].start()),
-    Step("master 4 goes on (SIGCONT)", "all five up again", lambda masters: masters[3].thaw()),
+    Step("five servers, all up", "all five up", lambda _: None),
+    Step("server 2 is killed (SIGKILL); its locks are gone", "one killed", lambda servers: servers[1].kill()),
+    Step("server 4 is frozen (SIGSTOP); it will never answer", "one killed, one frozen", lambda m: m[3].freeze()),
+    Step("server 2 is started again, empty", "one back, one frozen", lambda servers: servers[1].start()),
+    Step("server 4 goes on (SIGCONT)", "all five up again", lambda servers: servers[3].thaw()),
 )
 
 
 @dataclass
 class Phase:
-    """A part of the demo in which the same masters are up."""
+    """A part of the demo in which the same servers are up."""
 
     title: str
     sections: int = 0
@@ -100,7 +100,7 @@ class View(Protocol):
         """Show the step that begins."""
 
     def update(self, elapsed: float) -> None:
-        """Show changes of the score and of the masters' readings."""
+        """Show changes of the score and of the servers' readings."""
 
 
 class PlainView:

@@ -14,7 +14,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from redlock import Redlock
-from redlock.demo.masters import START_TIMEOUT, Master
+from redlock.demo.servers import START_TIMEOUT, Server
 
 LOCKS = ("ledger", "stock", "invoices")
 TTL = 1_000  # ms
@@ -32,12 +32,12 @@ class Section(NamedTuple):
     left: float
     clean: bool
     pair_ms: float
-    """How long it took to lock and unlock without contention just before: the cost of the quorum alone."""
+    """How long it took to lock and unlock without contention just before: the cost of the majority alone."""
 
 
 def _work(worker: int, urls: list[str], directory: str, pipe: Connection) -> None:
     """Enter critical sections until the demo says stop, with the interface of redlock-py."""
-    # Do not log which masters are down: the demo shows it.
+    # Do not log which servers are down: the demo shows it.
     logging.getLogger("redlock").addHandler(logging.NullHandler())
     dlm = Redlock(urls, retry_count=20, retry_delay=0.05)
     rng = random.Random(worker)  # noqa: S311 - which lock, and how long: not secret
@@ -83,13 +83,13 @@ def _critical_section(path: Path, me: str, hold: float) -> bool:
 class Workers:
     """The worker processes."""
 
-    def __init__(self, count: int, masters: Sequence[Master], directory: Path) -> None:
+    def __init__(self, count: int, servers: Sequence[Server], directory: Path) -> None:
         self._directory = directory
         self._pipes: list[Connection] = []
         self._processes: list[multiprocessing.process.BaseProcess] = []
         for name in LOCKS:
             (directory / name).write_text(f"0 {FREE}")
-        urls = [master.url for master in masters]
+        urls = [server.url for server in servers]
         # Each worker is a new process, not a fork. It ignores Ctrl-C from the start, since the demo tells it to stop.
         context = multiprocessing.get_context("spawn")
         with handling(signal.SIG_IGN, signal.SIGINT):

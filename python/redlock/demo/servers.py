@@ -1,4 +1,4 @@
-"""The masters of the demo, each a server process."""
+"""The servers of the demo, each a server process."""
 
 import contextlib
 import importlib.util
@@ -11,19 +11,19 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-MASTERS = 5
+SERVERS = 5
 START_TIMEOUT = 20.0  # seconds, since the machine may be busy
 
 
 class Reading(NamedTuple):
-    """The last answers of a master."""
+    """The last answers of a server."""
 
     state: str
     ping_ms: float | None = None
     keys: int | None = None
 
 
-class Master:
+class Server:
     """One server process. It uses only the loopback interface, and writes nothing but its log to disk.
 
     Args:
@@ -49,7 +49,7 @@ class Master:
         """Start the process without data. This does not wait until it answers."""
         options = {"port": self.port, "bind": "127.0.0.1", "save": "", "appendonly": "no", "dir": self._directory}
         arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
-        with (self._directory / f"master-{self.number}.log").open("ab") as log:
+        with (self._directory / f"server-{self.number}.log").open("ab") as log:
             # In its own session, so that Ctrl-C reaches only the demo, which then ends its servers.
             self._process = subprocess.Popen(  # noqa: S603 - our own server, our own arguments
                 [self._binary, *arguments], stdout=log, stderr=log, start_new_session=True
@@ -112,29 +112,29 @@ def server_binary() -> str | None:
 
 
 @contextlib.contextmanager
-def running_masters(binary: str, directory: Path, count: int = MASTERS) -> Iterator[list[Master]]:
+def running_servers(binary: str, directory: Path, count: int = SERVERS) -> Iterator[list[Server]]:
     """Run this number of servers, and kill them at the end.
 
     Raises:
         TimeoutError: not all of them answered within ``START_TIMEOUT``.
     """
-    masters = [Master(number, binary, directory) for number in range(1, count + 1)]
+    servers = [Server(number, binary, directory) for number in range(1, count + 1)]
     try:
-        for master in masters:
-            master.start()
+        for server in servers:
+            server.start()
         deadline = time.monotonic() + START_TIMEOUT
-        while not all(master.reading.state == "up" for master in masters):
+        while not all(server.reading.state == "up" for server in servers):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{binary}: not all of {count} servers answered within {START_TIMEOUT:g} s")
             time.sleep(0.02)
-            read(masters)
-        yield masters
+            read(servers)
+        yield servers
     finally:
-        for master in masters:
-            master.kill()
+        for server in servers:
+            server.kill()
 
 
-def read(masters: Sequence[Master]) -> None:
-    """Update the readings of all masters."""
-    for master in masters:
-        master.read()
+def read(servers: Sequence[Server]) -> None:
+    """Update the readings of all servers."""
+    for server in servers:
+        server.read()

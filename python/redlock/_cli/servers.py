@@ -1,4 +1,4 @@
-"""Finds out which masters a command uses, and connects to them."""
+"""Finds out which servers a command uses, and connects to them."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ import sys
 from pathlib import Path
 
 from redlock import Redlock
+from redlock._clients.servers import split_urls
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import argparse
 
+    from redlock._redlock import Operation, Outcome
+
 STDIN = "-"
 
-# A URL without options, TLS or escaped characters.
-_SCHEMES = ("redis", "rediss", "unix", "redis+unix", "redis+sentinel", "rediss+sentinel")
+_SCHEMES = (
+    *("redis", "rediss", "valkey", "valkeys", "unix", "redis+unix"),
+    *("redis+sentinel", "rediss+sentinel", "valkey+sentinel", "valkeys+sentinel"),
+)
 _UNREADABLE = (
     "its login, host or port cannot be read; in a login, a blank is %20, a comma %2C, / %2F, ? %3F, # %23, @ %40"
 )
@@ -25,7 +30,7 @@ _QUOTING = ("Port ", "Invalid IPv6", "netloc ", "'utf-8'")
 
 
 def urls(options: argparse.Namespace) -> list[str]:
-    """Return the masters' URLs from the arguments, from a file, or from the environment, in this order.
+    """Return the servers' URLs from the arguments, from a file, or from the environment, in this order.
 
     Raises:
         ValueError: there are none, or the file cannot be read.
@@ -37,15 +42,11 @@ def urls(options: argparse.Namespace) -> list[str]:
         return _from_file(options.urls_file)
     text = os.environ.get("REDLOCK_URLS")
     if text is None:
-        raise ValueError("no masters: set REDLOCK_URLS, or give --redis URL for each of them, or --urls-file FILE")
-    found = _split(text)
+        raise ValueError("no servers: set REDLOCK_URLS, or give --redis URL for each of them, or --urls-file FILE")
+    found = split_urls(text)
     if not found:
-        raise ValueError("REDLOCK_URLS is set, but names no master")
+        raise ValueError("REDLOCK_URLS is set, but names no server")
     return found
-
-
-def _split(text: str) -> list[str]:
-    return re.findall(r"[^\s,]+", text)
 
 
 def _from_file(path: str) -> list[str]:
@@ -53,14 +54,14 @@ def _from_file(path: str) -> list[str]:
         text = sys.stdin.read() if path == STDIN else Path(path).read_text()
     except OSError as error:
         raise ValueError(f"--urls-file: {error.strerror}") from None  # without the path: it may be a URL by mistake
-    found = [url for line in text.splitlines() if not line.lstrip().startswith("#") for url in _split(line)]
+    found = [url for line in text.splitlines() if not line.lstrip().startswith("#") for url in split_urls(line)]
     if not found:
         raise ValueError(f"--urls-file: no URL in {path}")
     return found
 
 
 def manager(options: argparse.Namespace, retry_count: float | None = None, retry_delay: float | None = None) -> Redlock:
-    """Return a manager of the masters.
+    """Return a manager of the servers.
 
     Args:
         options: the options of the command.
@@ -85,7 +86,7 @@ def checked(given: list[str]) -> list[str]:
     """
     for number, url in enumerate(given, 1):
         if what := _mistake(url):
-            raise ValueError(f"master {number} of {len(given)}: {what}")
+            raise ValueError(f"server {number} of {len(given)}: {what}")
     return given
 
 
@@ -106,11 +107,17 @@ def _mistake(url: str) -> str | None:
     return None
 
 
-def resource(options: argparse.Namespace) -> bytes:
+def lock_name(options: argparse.Namespace) -> bytes:
     """Return the name of the lock in the bytes that the user typed, so that it does not depend on the locale."""
     return os.fsencode(options.name)
 
 
+def ask(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
+    """Run an operation. Return its outcome and the answer of each server, which the public calls do not tell."""
+    outcome = manager._route().run(operation)
+    return outcome, list(zip(outcome.names, outcome.votes, strict=False))
+
+
 def names(manager: Redlock) -> list[str]:
-    """Return the masters' names: address and database, without secrets."""
-    return [each.name for each in manager.stats().masters]
+    """Return the servers' names: address and database, without secrets."""
+    return [each.name for each in manager.stats().servers]

@@ -1,0 +1,77 @@
+"""No wait of the command is silent, and it does not wait if that cannot help."""
+
+from __future__ import annotations
+
+import json
+import select
+import time
+
+import pytest
+
+from support.command import command, redlock_, urls
+from support.locks import occupy
+from support.servers import wait_until
+
+WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "--wait=forever", "--", "true"]}
+CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "no answer from Redis at 127.0.0.1:{}/0"}
+LIMIT = 1.5  # the second that is promised, and some time for a busy machine
+
+pytestmark = [pytest.mark.once, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
+
+
+def next_line(process, timeout):
+    assert select.select([process.stderr], [], [], timeout)[0], f"nothing on stderr within {timeout} s"
+    return process.stderr.readline()
+
+
+def check_warning(line, failed, fault):
+    assert line.startswith("warning: ")
+    assert line.endswith("; still waiting for lock 'r'\n")
+    for server in failed:
+        assert CAUSES[fault].format(server.port) in line
+
+
+@pytest.mark.parametrize("fault", CAUSES)
+def test_a_wait_that_begins_in_an_outage_says_so(masters, words, fault):
+    servers = masters(3)
+    for server in servers[:2]:
+        getattr(server, fault)()
+    connections = servers[2].info("total_connections_received")
+    with command(*urls(servers), "--quiet", *words) as waiting:
+        # The time that Python needs to start does not count.
+        wait_until(lambda: servers[2].info("total_connections_received") > connections, 60)
+        check_warning(next_line(waiting, LIMIT), servers[:2], fault)
+        for server in servers[:2]:
+            server.start() if fault == "kill" else server.thaw()
+        assert waiting.wait(timeout=60) == 0
+
+
+@pytest.mark.parametrize("fault", CAUSES)
+def test_an_outage_that_begins_during_a_wait_is_reported(masters, words, fault):
+    servers = masters(3)
+    occupy(servers, ttl=60_000)
+    with command(*urls(servers), *words) as waiting:
+        assert next_line(waiting, 60) == "r: others hold it; waiting\n"
+        time.sleep(1)
+        for server in servers[:2]:
+            getattr(server, fault)()
+        check_warning(next_line(waiting, LIMIT), servers[:2], fault)
+        assert waiting.poll() is None
+        waiting.terminate()
+
+
+def test_with_json_the_warning_is_a_line_of_json(words):
+    with command("--json", "--redis=redis://127.0.0.1:1", *words) as waiting:
+        assert json.loads(next_line(waiting, 60))["warning"].endswith("; still waiting for lock 'r'")
+        waiting.terminate()
+
+
+@pytest.mark.parametrize("login", ["", ":wrong@"])
+def test_a_refused_login_exits_with_3_at_once(spawn, words, login):
+    servers = [spawn(password="secret"), spawn(password="secret"), spawn()]
+    given = [f"redis://{login}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]
+    code, out, err = redlock_(*words, env={"REDLOCK_URLS": " ".join(given)})
+    assert (code, out) == (3, "")
+    assert err.startswith("error: no majority of the servers answered\n")
+    assert err.count("WRONGPASS" if login else "NOAUTH") == 2
+    assert "still waiting" not in err
