@@ -1,7 +1,8 @@
-"""The public interface as a whole: Hypothesis lets three clients do anything to one lock, on real servers.
+"""The public interface as a whole: Hypothesis lets callers do anything to one lock, on real servers.
 
-The simulation ends at the binding; this test includes the Python layer. ``STATEFUL_EXAMPLES=500`` runs more, and new,
-sequences. A step that does not apply does nothing: preconditions would make the sequences depend on timing.
+`Clients` has three managers with a lease each. `Callers` has threads or tasks that share one mutex or semaphore.
+The simulation ends at the binding; these tests include the Python layer. ``STATEFUL_EXAMPLES=500`` runs more, and
+new, sequences. A step that does not apply does nothing: preconditions would make the sequences depend on timing.
 """
 
 from __future__ import annotations
@@ -11,15 +12,18 @@ import contextlib
 import itertools
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from redlock import AsyncRedlock, CannotObtainLock, LockLost, Redlock
+from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, Redlock
 from support.faces import Blocking
+from support.locks import held, take
 from support.loop import LoopThread
 from support.servers import wait_until
 
@@ -28,7 +32,7 @@ NAMES = (f"r{number}" for number in itertools.count())
 
 CLIENTS = st.integers(0, 2)
 AGES = st.sampled_from([1, 1, 2, 3])  # 1 is the newest lease
-TTLS = st.sampled_from([30_000, 300]) | st.integers(20, 60_000)
+TTLS = st.sampled_from([30, 0.3]) | st.integers(20, 60_000).map(lambda ms: ms / 1000)
 PAUSES = st.sampled_from([0.02, 0.12, 0.35])
 TERMS = {"client": CLIENTS, "ttl": TTLS, "renews": st.booleans(), "max_hold": st.sampled_from([None, 0.3, 20])}
 
@@ -66,9 +70,9 @@ class Clients(RuleBasedStateMachine):
     @rule(**TERMS)
     def acquire(self, client, ttl, renews, max_hold):
         calls = [] if renews else None
-        terms = {"auto_extend": True, "max_hold": max_hold, "on_lost": lambda _: calls.append(None)} if renews else {}
+        terms = {"max_hold": max_hold, "on_lost": lambda _: calls.append(None)} if renews else {}
         with contextlib.suppress(CannotObtainLock):
-            lease = self.managers[client].acquire(self.name, ttl, timeout=0, **terms)
+            lease = take(self.managers[client], self.name, ttl=ttl, timeout=0, renew=renews, **terms)
             assert time.monotonic() >= self.dropped_until, "a dropped lease was released"
             for holder in self.holders:
                 holder.is_overtaken |= not holder.is_released
@@ -94,7 +98,7 @@ class Clients(RuleBasedStateMachine):
             try:
                 holder.lease.__exit__(None, None, None)
             except LockLost:
-                assert holder.is_forced or remaining < 10_000, "a healthy block raised"
+                assert holder.is_forced or remaining < 10, "a healthy block raised"
             else:
                 assert remaining, "a block outlasted its lease in silence"
                 assert not holder.is_overtaken, "another client had the lock, and the block ended in silence"
@@ -111,7 +115,11 @@ class Clients(RuleBasedStateMachine):
     @rule(age=AGES)
     def release(self, age):
         if holder := self.pick(age):
-            holder.lease.release()
+            remaining = holder.lease.remaining
+            try:
+                holder.lease.release()
+            except LockLost:
+                assert holder.is_forced or remaining < 10, "the release of a healthy lease raised"
             holder.is_released = True
             assert not holder.lease.remaining
 
@@ -120,7 +128,7 @@ class Clients(RuleBasedStateMachine):
         if self.holders and not self.holders[-1].is_inside:
             holder = self.holders.pop()
             if not holder.is_forced:
-                self.dropped_until = max(self.dropped_until, time.monotonic() + holder.lease.remaining / 1000)
+                self.dropped_until = max(self.dropped_until, time.monotonic() + holder.lease.remaining)
 
     @rule(takes_over=st.booleans(), **TERMS)
     def force_release(self, takes_over, **terms):
@@ -167,9 +175,9 @@ class Clients(RuleBasedStateMachine):
             start, remaining = time.monotonic(), holder.lease.remaining
             if remaining and not holder.is_forced:
                 found = [server.admin.pipeline().get(self.name).pttl(self.name).execute() for server in self.servers]
-                ttls = sorted(ttl if key == holder.lease.key else 0 for key, ttl in found)
-                assert ttls[1] >= remaining - (time.monotonic() - start) * 1000, "the masters end the lock too early"
-                assert start + remaining / 1000 <= (holder.hold_until or float("inf")), "valid beyond max_hold"
+                ttls = sorted(ttl / 1000 if key == holder.lease.key else 0 for key, ttl in found)
+                assert ttls[1] >= remaining - (time.monotonic() - start) - 0.001, "the masters end the lock too early"
+                assert start + remaining <= (holder.hold_until or float("inf")), "valid beyond max_hold"
 
     @invariant()
     def on_lost_is_called_once_for_each_loss(self):
@@ -183,11 +191,173 @@ class Clients(RuleBasedStateMachine):
         for proxy in itertools.chain(*self.routes):
             proxy.delay = proxy.delay_requests = 0
         for holder in self.holders:
-            holder.lease.release()
+            with contextlib.suppress(LockLost):
+                holder.lease.release()
 
 
-def test_no_sequence_of_calls_breaks_the_promises_of_a_lease(servers, through):
-    routes, loop = [[through(server) for server in servers] for _ in range(3)], LoopThread()
+class Thread:
+    """A thread that makes the calls that it is given."""
+
+    def __init__(self):
+        self._pool = ThreadPoolExecutor(1)
+
+    def call(self, function):
+        return self._pool.submit(function).result()
+
+    def begin_block(self, lock):
+        """Return the lease of a block, and the function that ends this block."""
+
+        def block():
+            with lock as lease:
+                yield lease
+
+        steps = block()
+        return self.call(lambda: next(steps)), lambda: next(steps, None)
+
+    def stop(self):
+        self._pool.shutdown()
+
+
+class Task:
+    """The same with a task. It outlives the cancellation that the loss of a block's lease causes."""
+
+    def __init__(self, loop):
+        self._loop, self._calls = loop, asyncio.Queue()
+        self._task = asyncio.run_coroutine_threadsafe(self._serve(), loop._started())
+
+    async def _serve(self):
+        while True:
+            with contextlib.suppress(asyncio.CancelledError):
+                function, result = await self._calls.get()
+                if function is None:
+                    return
+                while not result.done():
+                    try:
+                        result.set_result(await function())
+                    except asyncio.CancelledError:
+                        continue
+                    except Exception as error:  # noqa: BLE001 - the caller gets it
+                        result.set_exception(error)
+
+    def call(self, function):
+        async def submit():
+            self._calls.put_nowait((function, result := asyncio.get_running_loop().create_future()))
+            return function and await result
+
+        return self._loop.run(submit())
+
+    def begin_block(self, lock):
+        steps = None
+
+        async def block():
+            async with lock as lease:
+                yield lease
+
+        def begin():
+            nonlocal steps
+            return anext(steps := block())
+
+        return self.call(begin), lambda: anext(steps, None)
+
+    def stop(self):
+        self.call(None)
+        self._task.result()
+
+
+@dataclass(eq=False)
+class Hold:
+    """A block or a call of `acquire` that has not ended."""
+
+    caller: Any
+    lease: Any
+    end: Any
+
+
+class Callers(RuleBasedStateMachine):
+    def __init__(self, servers, kind, loop):
+        super().__init__()
+        urls = [f"{server.url}?socket_timeout=20" for server in servers]
+        self.servers, self.kind, self.operator = servers, kind, Redlock(urls)
+        self.new_caller = (lambda: Task(loop)) if loop else Thread
+        dlm, name = (AsyncRedlock if loop else Redlock)(urls), next(NAMES)
+        self.permits = 2 if kind == "semaphore" else 1
+        if kind == "semaphore":
+            self.lock = dlm.semaphore(name, self.permits, timeout=0)
+        else:
+            self.lock = dlm.mutex(name, reentrant=kind == "reentrant", timeout=0)
+        self.callers = [self.new_caller() for _ in range(3)]
+        self.holds, self.lost = [], []
+
+    def valid(self):
+        return {hold.lease for hold in self.holds if hold.lease not in self.lost}
+
+    def acquire(self, caller):
+        """Return the lease of a call of `acquire`, and the function that releases it."""
+        if self.kind == "semaphore":
+            lease = caller.call(self.lock.acquire)
+            return lease, lambda: lease.release()  # noqa: PLW0108 - looked up by the caller
+        caller.call(self.lock.acquire)
+        lease = self.lock.lease
+        return lease, lambda: self.lock.release()  # noqa: PLW0108
+
+    @rule(caller=CLIENTS, how=st.sampled_from(["block", "call", "child"]))
+    def take(self, caller, how):
+        """A child is a thread or a task that only acquires for its parent, as under `asyncio.wait_for`."""
+        caller, valid = self.callers[caller], self.valid()
+        if how == "child" and self.kind != "reentrant":
+            self.callers.append(self.new_caller())
+        worker = self.callers[-1] if how == "child" and self.kind != "reentrant" else caller
+        outer = [hold.lease for hold in self.holds if self.kind == "reentrant" and hold.caller is caller]
+        try:
+            lease, end = caller.begin_block(self.lock) if how == "block" else self.acquire(worker)
+        except LockContended:
+            assert not outer, "the holder could not enter again"
+            assert len(valid if self.kind == "semaphore" else self.holds) >= self.permits, "a free lock was refused"
+        except LockLost:
+            assert outer[0] in self.lost, "a healthy lease could not be entered again"
+        else:
+            assert lease is outer[0] if outer else lease not in valid and len(valid) < self.permits, "too many holders"
+            self.holds.append(Hold(caller, lease, end))
+
+    @rule(age=AGES)
+    def end(self, age):
+        if not self.holds:
+            return
+        hold = self.holds.pop(-min(age, len(self.holds)))
+        is_last = all(other.lease is not hold.lease for other in self.holds)
+        try:
+            hold.caller.call(hold.end)
+        except LockLost:
+            assert hold.lease in self.lost, "a holder was told of the loss of another"
+        else:
+            assert hold.lease not in self.lost or not is_last, "a lost hold ended in silence"
+        if is_last:
+            assert not hold.lease.remaining, "the hold has ended, but its lease goes on"
+            wait_until(lambda: hold.lease.key not in held(self.servers, hold.lease.name), what="the release")
+
+    @rule(age=AGES, caller=CLIENTS, how=st.sampled_from([None, "block", "call", "child"]))
+    def lose(self, age, caller, how):
+        if self.holds and (lease := self.holds[-age:][0].lease) not in self.lost:
+            assert self.operator.force_release(lease.name)
+            self.lost.append(lease)
+            if how:
+                self.take(caller, how)
+
+    @invariant()
+    def each_hold_has_its_own_lock_until_it_ends(self):
+        for lease in self.valid():
+            assert lease.remaining, "another hold has ended this lease"
+            assert held(self.servers, lease.name).count(lease.key) >= 2
+
+    def teardown(self):
+        for hold in reversed(self.holds):
+            with contextlib.suppress(LockLost):
+                hold.caller.call(hold.end)
+        for caller in self.callers:
+            caller.stop()
+
+
+def explore(machine, loop):
     options = settings(
         max_examples=EXAMPLES or 20,
         stateful_step_count=20,
@@ -198,6 +368,18 @@ def test_no_sequence_of_calls_breaks_the_promises_of_a_lease(servers, through):
         suppress_health_check=[HealthCheck.too_slow],
     )
     try:
-        run_state_machine_as_test(lambda: Clients(servers, routes, loop), settings=options)
+        run_state_machine_as_test(machine, settings=options)
     finally:
         loop.stop()
+
+
+def test_no_sequence_of_calls_breaks_the_promises_of_a_lease(servers, through):
+    routes, loop = [[through(server) for server in servers] for _ in range(3)], LoopThread()
+    explore(lambda: Clients(servers, routes, loop), loop)
+
+
+@pytest.mark.parametrize("lock", ["mutex", "reentrant", "semaphore"])
+@pytest.mark.parametrize("callers", ["threads", "tasks"])
+def test_callers_that_share_a_lock_end_only_their_own_holds(servers, lock, callers):
+    loop = LoopThread()
+    explore(lambda: Callers(servers, lock, loop if callers == "tasks" else None), loop)

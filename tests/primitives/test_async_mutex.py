@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 
 import pytest
 
 from redlock import AsyncRedlock, LockContended, LockLost
-from redlock.testing import MemoryMasters
+from redlock.testing import MemoryServers
 from support.locks import amanager, nothing_left
 from support.loops import run
 
@@ -24,7 +25,7 @@ def test_release_and_locked_need_no_await(servers):
         mutex.release()
         assert (mutex.locked(), await mutex.acquire(blocking=False)) == (False, True)
         await mutex.release()
-        with pytest.raises(RuntimeError, match="does not hold"):
+        with pytest.raises(RuntimeError, match="not held"):
             mutex.release()
         await mutex.acquire()
         mutex.release()  # and the loop ends
@@ -36,7 +37,7 @@ def test_release_and_locked_need_no_await(servers):
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_tasks_share_one_object(servers, permits, in_memory):
-    dlm = AsyncRedlock(MemoryMasters(), retry_delay=0.01) if in_memory else amanager(servers)
+    dlm = AsyncRedlock(MemoryServers(), retry_delay=0.01) if in_memory else amanager(servers)
     semaphore, inside, counts, full = dlm.semaphore("r", permits), set(), [], asyncio.Event()
 
     async def work():
@@ -85,7 +86,7 @@ def test_an_inner_release_without_await_does_not_hide_a_loss(masters):
 
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_loss_cancels_the_block(is_nested):
-    masters = MemoryMasters()
+    masters = MemoryServers()
     mutex = AsyncRedlock(masters).mutex("r", reentrant=True)
 
     async def block():
@@ -100,6 +101,18 @@ def test_a_loss_cancels_the_block(is_nested):
             await block()
         with pytest.raises(LockLost if is_nested else RuntimeError):
             await mutex.release()
+
+    run(main())
+
+
+def test_a_loss_that_an_inner_block_finds_at_its_end_is_no_cancellation(servers):
+    mutex = amanager(servers).mutex("r", reentrant=True, ttl=0.3, renew=False)
+
+    async def main():
+        with pytest.raises(LockLost):
+            async with mutex, mutex:
+                time.sleep(0.3)  # noqa: ASYNC251 - so that the loop does not see the loss first
+        await asyncio.sleep(0.01)
 
     run(main())
 

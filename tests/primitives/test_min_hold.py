@@ -7,9 +7,9 @@ import time
 import pytest
 
 from redlock import Lease, LockContended, LockLost, Redlock
-from redlock.testing import MemoryMasters
+from redlock.testing import MemoryServers
 from support.command import redlock_, urls
-from support.locks import manager, nothing_left
+from support.locks import manager, nothing_left, take
 from support.programs import Program
 from support.servers import ServerKind, wait_until
 
@@ -19,14 +19,14 @@ def left(servers):
     return sorted(server.admin.pttl("r") for server in servers)[len(servers) // 2] / 1000
 
 
-@pytest.mark.parametrize("ttl", [3000, 600_000])
+@pytest.mark.parametrize("ttl", [3, 600])
 def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
     dlm, start = face(servers), time.monotonic()
-    lease = dlm.acquire("r", ttl, min_hold=100, auto_extend=True)
+    lease = take(dlm, ttl=ttl, min_hold=100)
     lease.extend()
     time.sleep(0.1)
     lease.release()
-    assert (lease.released_in_time, lease.ttl) == (True, ttl)
+    assert not lease.lost
     assert 99.91 >= left(servers) >= 99.99 - (time.monotonic() - start)
     assert dlm.force_release("r")
     assert not dlm.locked("r")
@@ -34,14 +34,14 @@ def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
 
 def test_a_longer_grant_is_renewed_as_often_and_not_shortened(servers):
     dlm = manager(servers)
-    with dlm.mutex("r", 300, min_hold=100):
+    with dlm.mutex("r", ttl=0.3, min_hold=100):
         wait_until(lambda: dlm.stats().extended > 1)
         assert left(servers) > 80
 
 
-@pytest.mark.parametrize("ttl, end", [(3000, "os.kill(os.getpid(), 9)"), (3000, ""), (600_000, "")])
+@pytest.mark.parametrize("ttl, end", [(3, "os.kill(os.getpid(), 9)"), (3, ""), (600, "")])
 def test_the_end_of_the_process_does_not_free_the_name(servers, ttl, end):
-    source = f"mutex = Redlock(sys.argv[1:]).mutex('r', {ttl}, min_hold=100)\nmutex.acquire()\n{end}"
+    source = f"mutex = Redlock(sys.argv[1:]).mutex('r', ttl={ttl}, min_hold=100)\nmutex.acquire()\n{end}"
     with Program(source, *(server.url for server in servers)) as program:
         program.finish()
     assert 80 < left(servers) < 102
@@ -63,16 +63,16 @@ def test_the_release_still_finds_a_loss(masters):
 
 
 def test_a_grant_that_no_caller_got_is_released_at_once(servers, monkeypatch):
-    monkeypatch.setattr(Lease, "_renew", lambda *_: 1 / 0)
+    monkeypatch.setattr(Lease, "_start_renewal", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         manager(servers).mutex("r", min_hold=100).acquire()
     nothing_left(servers)
 
 
 def test_a_job_runs_once_in_a_period_of_the_masters_in_memory():
-    masters = MemoryMasters()
+    masters = MemoryServers()
     dlm = Redlock(masters)
-    job = dlm.synchronized("r", 30_000, timeout=0, auto_extend=True, min_hold=100)(masters.advance)
+    job = dlm.mutex("r", timeout=0, min_hold=100)(masters.advance)
     job(60)
     masters.advance(30)
     with pytest.raises(LockContended):

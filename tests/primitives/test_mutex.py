@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import LockContended, LockLost, QuorumUnavailable, Redlock, _mutex
-from redlock.testing import MemoryMasters
+import redlock
+from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock.testing import MemoryServers
 from support.locks import manager, nothing_left, occupy
 from support.programs import run
 from support.servers import wait_until
@@ -24,9 +26,9 @@ def in_thread(function, *arguments):
 def test_a_mutex_renews_itself_and_takes_the_options_of_a_lease(servers):
     dlm = manager(servers)
     with dlm.mutex("r", owner="me", fencing=True) as lease:
-        assert (lease.ttl, lease.key[:3], bool(lease.token)) == (30_000, b"me:", True)
+        assert (round(lease.remaining, -1), lease.key[:3], bool(lease.token)) == (30, b"me:", True)
         assert manager(servers).mutex("r").locked()
-    with dlm.mutex("r", 3000):
+    with dlm.mutex("r", ttl=3):
         wait_until(lambda: dlm.stats().extended)
     assert not dlm.locked("r")
 
@@ -39,7 +41,7 @@ def test_false_means_held_and_an_outage_raises(servers):
         mutex.acquire()  # nobody checks the result of this call
     with pytest.raises(LockContended), mutex:
         pass
-    with pytest.raises(RuntimeError, match="does not hold"):
+    with pytest.raises(RuntimeError, match="not held"):
         mutex.release()
     for server in servers[:2]:
         server.kill()
@@ -48,62 +50,48 @@ def test_false_means_held_and_an_outage_raises(servers):
             call()
 
 
-@pytest.mark.parametrize("call, options", [("mutex", {}), ("acquire", {"min_hold": 60})])
-def test_a_split_vote_is_no_reason_to_give_up(monkeypatch, call, options):
-    masters = MemoryMasters()
+@pytest.mark.parametrize("options", [{}, {"min_hold": 60, "renew": False}])
+def test_a_split_vote_is_no_reason_to_give_up(monkeypatch, options):
+    masters = MemoryServers()
     for rival, master in enumerate(masters[1:]):  # each gives its vote back while this caller does
         master.set("r", rival)
         monkeypatch.setattr(master, "eval", lambda *_, master=master: master.delete("r"))
-    with getattr(Redlock(masters), call)("r", 30_000, timeout=0, **options) as lease:
+    with Redlock(masters).mutex("r", timeout=0, **options) as lease:
         assert lease.remaining
 
 
 @pytest.mark.parametrize("options", [{"ttl": 0}, {"timeout": -2}, {"min_hold": -1}, {"min_hold": 2, "max_hold": 1}])
 def test_bad_options_are_refused_at_once(options):
     with pytest.raises(ValueError, match=next(iter(options))):
-        Redlock(MemoryMasters()).mutex("r", **options)
+        Redlock(MemoryServers()).mutex("r", **options)
 
 
 def test_an_unknown_option_is_refused_with_the_known_ones():
     with pytest.raises(TypeError, match=r"'blocking_timeout'.* timeout"):
-        Redlock(MemoryMasters()).mutex("r", blocking_timeout=5)
+        Redlock(MemoryServers()).mutex("r", blocking_timeout=5)
 
 
-def test_the_end_of_a_lost_hold_raises_and_leaves_the_next_holder_alone():
-    masters = MemoryMasters()
-    mutex = Redlock(masters).mutex("r")
-
-    def lose():
-        masters.lose("r")
-        assert in_thread(mutex.acquire)
-
-    with pytest.raises(LockLost), mutex:
-        lose()
-    mutex.release()
-    mutex.acquire()
-    lose()
-    with pytest.raises(LockLost):
-        mutex.release()
-    assert mutex.locked()
-    mutex.release()
-
-
-def test_only_its_own_thread_can_release_a_block_early(servers):
+def test_only_its_end_releases_a_block(servers):
     mutex = manager(servers).mutex("r")
-    with mutex, pytest.raises(RuntimeError, match="does not hold"):
-        in_thread(mutex.release)
-    with pytest.raises(LockLost, match="released"), mutex:
-        mutex.release()
-    with mutex:
-        mutex.release()
-        mutex.acquire()
+    for release in (mutex.release, lambda: in_thread(mutex.release)):
+        with mutex as lease:
+            with pytest.raises(RuntimeError, match="a with block holds it"):
+                release()
+            assert lease.remaining
     with contextlib.ExitStack() as stack:
         in_thread(stack.enter_context, mutex)
+    with contextlib.ExitStack() as stack:
+        mutex.acquire()
+        stack.push(mutex)
+    mutex.acquire()
+    with mutex.lease:
+        pass
+    assert not mutex.locked()
     nothing_left(servers)
 
 
 def test_a_mutex_that_is_dropped_while_held_expires(caplog):
-    masters = MemoryMasters()
+    masters = MemoryServers()
     dlm = Redlock(masters)
     assert dlm.mutex("r").acquire()
     assert "dropped" in caplog.text
@@ -113,7 +101,7 @@ def test_a_mutex_that_is_dropped_while_held_expires(caplog):
 
 
 def test_each_level_of_a_reentrant_mutex_learns_of_a_loss():
-    masters = MemoryMasters()
+    masters = MemoryServers()
     mutex = Redlock(masters).mutex("r", reentrant=True)
     mutex.acquire()
     with mutex as outer, mutex as inner:
@@ -128,28 +116,15 @@ def test_each_level_of_a_reentrant_mutex_learns_of_a_loss():
 
 def test_a_later_thread_or_another_greenlet_does_not_reenter():
     greenlet = pytest.importorskip("greenlet").greenlet
-    mutex = Redlock(MemoryMasters()).mutex("r", reentrant=True)
+    mutex = Redlock(MemoryServers()).mutex("r", reentrant=True)
     with mutex:
         assert greenlet(mutex.acquire).switch(blocking=False) is False
     assert [in_thread(lambda: mutex.acquire(blocking=False)) for _ in range(2)] == [True, False]
 
 
-def test_a_reentrant_block_that_ends_in_another_thread_raises():
-    mutex = Redlock(MemoryMasters()).mutex("r", reentrant=True)
-
-    def dependency():
-        with mutex:
-            yield
-
-    next(block := dependency())
-    with pytest.raises(RuntimeError, match="another thread"):
-        in_thread(next, block, None)
-    assert not mutex.locked()
-
-
 def test_a_direct_call_of_exit_does_not_end_the_hold_of_another_greenlet(monkeypatch):
     greenlet = pytest.importorskip("greenlet").greenlet
-    masters, leases = MemoryMasters(1), []
+    masters, leases = MemoryServers(1), []
     mutex, release = Redlock(masters).mutex("r"), masters[0].eval
 
     def release_and_switch(*arguments):
@@ -194,6 +169,8 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     servers = masters(1)
     mutex = manager(servers).mutex("r", reentrant=depth > 1, timeout=5)
 
+    package = os.path.dirname(redlock.__file__)  # noqa: PTH120 - compared as text
+
     def nest(levels):
         with mutex as lease:
             if levels > 1:
@@ -204,7 +181,7 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     def interrupt(frame, event, _):
         """Raise where the interpreter runs signal handlers."""
         nonlocal left
-        is_ours = frame.f_code.co_filename == _mutex.__file__ or frame.f_locals.get("self") is mutex
+        is_ours = frame.f_code.co_filename.startswith(package)
         if event in {"call", "return", "c_return"} and is_ours and frame.f_code.co_name != "<genexpr>":
             left -= 1
             if left == 0:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
-from redlock.testing import MemoryMasters
+from redlock.testing import MemoryServers
 from support.command import redlock_, urls
 from support.locks import manager, nothing_left, occupy
 from support.programs import Program
@@ -20,29 +20,26 @@ from support.servers import wait_until
 @pytest.mark.parametrize("fault", [None, "kill", "freeze"])
 def test_all_permits_and_no_more_are_granted(servers, fault):
     semaphore = manager(servers).semaphore("r", 5)
-    assert [semaphore.acquire(blocking=False) for _ in range(2)] == [True] * 2
-    assert not semaphore.locked()
+    leases = [semaphore.acquire(blocking=False) for _ in range(2)]
     wait_until(lambda: all(len(server.keys()) == 2 for server in servers))
     if fault:
         getattr(servers[0], fault)()
-    assert [semaphore.acquire(blocking=False) for _ in range(4)] == [True, True, True, False]
-    assert semaphore.locked()
-    assert not semaphore.acquire(timeout=0.1)
-    for _ in range(5):
-        semaphore.release()
-    with pytest.raises(RuntimeError):
-        semaphore.release()
+    leases += [semaphore.acquire(blocking=False) for _ in range(3)]
+    assert len({lease.name for lease in leases}) == 5
+    assert semaphore.acquire(blocking=False) is semaphore.acquire(timeout=0.1) is None
+    for lease in leases:
+        lease.release()
     nothing_left(servers[1:])
 
 
 def test_changing_majorities_make_no_further_permit():
-    masters = MemoryMasters()
+    masters = MemoryServers()
     semaphore, results = Redlock(masters).semaphore("r", 2), []
     for master in masters:
         master.fail()
         results.append(semaphore.acquire(blocking=False))
         master.recover()
-    assert results == [True, True, False]
+    assert [*map(bool, results)] == [True, True, False]
 
 
 def test_an_outage_raises(servers):
@@ -60,20 +57,21 @@ def test_callers_that_choose_the_same_permit_take_another(masters):
         return semaphore.acquire(blocking=False)
 
     with ThreadPoolExecutor(12) as pool:
-        assert all(pool.map(take, range(12)))
+        assert all([*pool.map(take, range(12))])
 
 
 def test_the_last_of_many_permits_is_found_with_one_round(masters):
     (server,) = masters(1)
     semaphore = manager([server]).semaphore("r", 100)
     server.admin.config_resetstat()
-    assert all(semaphore.acquire(blocking=False) for _ in range(100))
+    leases = [semaphore.acquire(blocking=False) for _ in range(100)]
+    assert all(leases)
     assert server.admin.info("commandstats")["cmdstat_set"]["calls"] == 100
 
 
 WAITER = """
 with Redlock(sys.argv[1:], retry_delay=0.01).semaphore("r", 2) as lease:
-    say(lease.resource)
+    say(lease.name)
 """
 
 
@@ -109,17 +107,18 @@ def test_the_permit_of_a_dead_holder_returns(servers):
     occupy(servers, "r", ttl=600_000)
     occupy(servers, "r::rlpermit:2", ttl=500)
     with manager(servers).semaphore("r", 2, timeout=10) as lease:
-        assert lease.resource == "r::rlpermit:2"
+        assert lease.name == "r::rlpermit:2"
 
 
 def test_the_greatest_number_is_the_limit():
-    dlm = Redlock(MemoryMasters(), prefix="app:")
+    dlm = Redlock(MemoryServers(), prefix="app:")
     few, many = dlm.semaphore(b"r", 2), dlm.semaphore("r", 3)
-    assert [each.acquire(blocking=False) for each in (few, few, few, many, many)] == [True, True, False, True, False]
+    leases = [each.acquire(blocking=False) for each in (few, few, few, many, many)]
+    assert [*map(bool, leases)] == [True, True, False, True, False]
 
 
 def test_blocks_that_end_in_any_order_release_their_own_permits():
-    semaphore = Redlock(MemoryMasters()).semaphore("r", 3)
+    semaphore = Redlock(MemoryServers()).semaphore("r", 3)
 
     def dependency():
         with semaphore as lease:
@@ -134,7 +133,7 @@ def test_blocks_that_end_in_any_order_release_their_own_permits():
 @pytest.mark.parametrize("permits, error", [(0, ValueError), (1001, ValueError), (2.0, TypeError)])
 def test_a_bad_number_is_refused(permits, error):
     with pytest.raises(error, match=f"permits must .*{permits}"):
-        Redlock(MemoryMasters()).semaphore("r", permits)
+        Redlock(MemoryServers()).semaphore("r", permits)
 
 
 def test_the_command_takes_a_permit_and_shows_the_holders(servers):

@@ -12,6 +12,7 @@ from redis.retry import Retry
 
 from redlock import AsyncRedlock, Redlock
 
+from .locks import atake, take
 from .loops import new_loop, run
 
 if TYPE_CHECKING:
@@ -53,6 +54,10 @@ class Driver:
         """A manager of these masters, with short pauses."""
         kind = AsyncRedlock if self.is_async else Redlock
         return kind([self._item(place) for place in places], 3, 0.02, **options)
+
+    def take(self, dlm: Any, name: object = "r", **options: Any) -> Any:
+        """The call that acquires a new mutex, and returns its lease."""
+        return (atake if self.is_async else take)(dlm, name, **options)
 
     def _item(self, place: Place) -> Any:
         return own_client(place, is_async=self.is_async) if self._calls_clients else place.url

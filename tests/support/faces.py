@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeAlias
 from unittest import mock
 
-from redlock import AsyncLease, AsyncRedlock, Redlock
-from redlock.aio import AsyncLoss
+from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncSemaphore, Redlock
+from redlock.aio.loss import AsyncLoss
 
 from .drivers import own_client
 from .locks import Place, amanager
@@ -19,16 +19,16 @@ from .loops import LONGEST, new_loop
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from typing_extensions import Self
-
 Face: TypeAlias = Callable[[Iterable[Place]], Any]  # makes a manager of these masters
+
+BLOCKED = AsyncLease, AsyncLoss, AsyncMutex, AsyncSemaphore
 
 
 class Blocking:
-    """A manager or lease of asyncio whose methods block: the loop runs each coroutine to its end.
+    """A manager, lock or lease of asyncio whose methods block: the loop runs each coroutine to its end.
 
     Args:
-        own: the manager, the lease, or its `lost`.
+        own: the manager, the lock, the lease, or its `lost`.
         run: runs a coroutine on the loop, and waits for its result.
     """
 
@@ -45,9 +45,9 @@ class Blocking:
         value = getattr(self._own, name)
         return functools.partial(self._call, value) if callable(value) else self._blocking(value)
 
-    def __enter__(self) -> Self:
-        self._run(self._own.__aenter__())
-        return self
+    def __enter__(self) -> Any:
+        entered = self._run(self._own.__aenter__())
+        return self if entered is self._own else self._blocking(entered)
 
     def __exit__(self, *error: object) -> None:
         self._run(self._own.__aexit__(*error))
@@ -57,7 +57,7 @@ class Blocking:
         return self._blocking(self._run(result) if isinstance(result, Coroutine) else result)
 
     def _blocking(self, value: Any) -> Any:
-        return Blocking(value, self._run) if isinstance(value, (AsyncLease, AsyncLoss)) else value
+        return Blocking(value, self._run) if isinstance(value, BLOCKED) else value
 
 
 class Interface:

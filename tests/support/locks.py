@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .servers import Server
 
 TTL = 20_000  # in ms; longer than any test, so a missing key was released and has not expired
+TTL_SECONDS = TTL / 1000  # the same for all calls but those of redlock-py
 PROMPT = 10.0  # in seconds; the limit for a call with dead or hanging masters on a slow machine, not a measurement
 
 
@@ -41,7 +42,7 @@ def amanager(places: Iterable[Place], retry_count: float = 3, retry_delay: float
 
 def is_native(dlm: Any) -> bool:
     """Whether the engine itself connects to all masters of a manager."""
-    return not dlm._route()[0].delegated
+    return not dlm._route().servers.delegated
 
 
 def held(servers: Iterable[Server], resource: str = "r") -> list[bytes | None]:
@@ -65,10 +66,24 @@ def occupy(servers: Iterable[Server], name: str = "r", value: str = "another", t
         server.admin.set(name, value, pxat=end)
 
 
-def refusal(dlm: Any, name: object = "r", **terms: Any) -> redlock.CannotObtainLock:
-    """Return the error of an ``acquire`` that must fail."""
+def take(dlm: Any, name: object = "r", **options: Any) -> Any:
+    """Acquire a new mutex, and return its lease. It raises if the ``timeout`` among the options ends the wait."""
+    mutex = dlm.mutex(name, **options)
+    mutex.acquire()
+    return mutex.lease
+
+
+async def atake(adlm: Any, name: object = "r", **options: Any) -> Any:
+    """Do the same with an asyncio manager."""
+    mutex = adlm.mutex(name, **options)
+    await mutex.acquire()
+    return mutex.lease
+
+
+def refusal(dlm: Any, name: object = "r", **options: Any) -> redlock.CannotObtainLock:
+    """Return the error of an acquisition that must fail."""
     with pytest.raises(redlock.CannotObtainLock) as caught:
-        dlm.acquire(name, TTL, **terms)
+        take(dlm, name, **options)
     return caught.value
 
 

@@ -28,6 +28,14 @@ def say(*words):
 def hear():
     return sys.stdin.readline().strip()
 
+def take(dlm, name="r", **options):
+    (mutex := dlm.mutex(name, **options)).acquire()
+    return mutex.lease
+
+async def atake(adlm, name="r", **options):
+    await (mutex := adlm.mutex(name, **options)).acquire()
+    return mutex.lease
+
 def fork():
     # Python 3.13 warns if other threads run during a fork. The engine has one while it has work left for the masters.
     end = time.monotonic() + 2

@@ -1,0 +1,219 @@
+"""No wait is silent, and no alarm is false."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from redlock import LockLost, QuorumUnavailable
+from support.locks import held, manager, nothing_left, occupy, take, warm
+from support.loop import free_port
+from support.programs import Program
+from support.proxy import Mode, syn_black_hole
+from support.servers import wait_until
+
+# -- waits -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["refused", "unknown host", "black hole", "frozen"])
+def outage(request, masters):
+    """The URL of a server that cannot be reached, and the beginning of the warning about it."""
+    if request.param == "refused":
+        yield f"redis://127.0.0.1:{(port := free_port())}", f"cannot connect to Redis at 127.0.0.1:{port}/0: "
+    elif request.param == "unknown host":
+        yield "redis://nowhere.invalid", " Redis at nowhere.invalid:6379/0"
+    elif request.param == "black hole":
+        with syn_black_hole() as port:
+            yield f"redis://127.0.0.1:{port}", f"no answer from Redis at 127.0.0.1:{port}/0"
+    else:
+        (server,) = masters(1)
+        server.freeze()
+        yield server.url, f"no answer from Redis at 127.0.0.1:{server.port}/0"
+
+
+CALLS = {
+    "mutex": "Redlock.from_url(url).mutex('invoices').acquire()",
+    "other thread": "threading.Thread(target=Redlock.from_url(url).mutex('invoices').acquire).start()",
+    "asyncio": "asyncio.run(AsyncRedlock.from_url(url).mutex('invoices').acquire())",
+    "lock": "Redlock([url], 10_000).lock('invoices', 30_000)",
+}
+
+
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+def test_a_call_without_a_majority_warns_while_it_waits(outage, call):
+    url, cause = outage
+    source = f"""
+        import asyncio
+        from redlock import AsyncRedlock
+        logging.getLogger("redlock").addFilter(lambda record: "waiting" in record.msg and say(record.getMessage()))
+        url = sys.argv[1]
+        {call}
+    """
+    with Program(source, url, timeout=4) as program:  # the first try alone may take five seconds
+        warning = program.hear()
+    assert cause in warning
+    assert warning.endswith("; still waiting for lock 'invoices'")
+
+
+def test_a_waiter_warns_once_for_each_outage(face, masters, caplog):
+    (server,) = masters(1)
+    occupy([server])
+    waiter = threading.Thread(target=lambda: take(face([server]), timeout=30).release())
+    waiter.start()
+    wait_until(lambda: server.admin.llen("r::rlqueue"))
+    assert not caplog.records
+    server.kill()
+    wait_until(lambda: "still waiting for lock 'r'" in caplog.text)
+    time.sleep(0.3)  # ten more tries
+    server.start()
+    waiter.join()
+    assert caplog.text.count("still waiting") == 1
+
+
+def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(face, servers, caplog):
+    occupy(servers)
+    servers[0].kill()
+    assert not face(servers).mutex("r").acquire(timeout=1)
+    assert "still waiting" not in caplog.text
+
+
+def test_a_wrong_password_ends_a_wait_at_once_but_lock_returns_false(interface, spawn, caplog):
+    server = spawn(password="right")
+    dlm = interface.manager([f"redis://:wrong@127.0.0.1:{server.port}"])
+    with pytest.raises(QuorumUnavailable, match=rf"127.0.0.1:{server.port}/0: it refused the login: WRONGPASS"):
+        dlm.mutex("r").acquire()
+    assert dlm.lock("r", 1000) is False
+    assert "WRONGPASS" in caplog.text
+
+
+def test_lock_returns_its_true_validity_after_a_slow_log_handler(servers):
+    class Slow(logging.Handler):
+        def emit(self, record):
+            time.sleep(1.2)
+
+    servers[2].kill()
+    logging.getLogger("redlock").addHandler(handler := Slow())
+    try:
+        lock, once = manager(servers).lock("r", 1000), manager(servers[::-1], retry_count=1)
+        asked = time.monotonic()
+        left = min(server.admin.pttl("r") for server in servers[:2])
+        assert 0 < lock.validity <= left + (time.monotonic() - asked) * 1000
+        assert once.lock("s", 1000) is False
+    finally:
+        logging.getLogger("redlock").removeHandler(handler)
+
+
+# -- a late or repeated answer is no loss ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("block", [0, 1.3])
+@pytest.mark.parametrize("delay", [0.08, 0.4])
+def test_a_late_answer_to_the_release_is_no_loss(face, masters, through, block, delay):
+    (server,) = masters(1)
+    proxy = through(server)
+    with face([proxy]).mutex("r") as lease:
+        time.sleep(block)
+        proxy.delay = delay
+        threading.Timer(0.02, setattr, (proxy, "delay", 0)).start()
+    assert not lease.lost
+    nothing_left([server])
+
+
+@pytest.mark.parametrize("then", ["reset", "close"])
+def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, masters, through, then):
+    (server,) = masters(1)
+    proxy = through(server)
+
+    def cut():
+        wait_until(lambda: not server.get("r"))
+        proxy.mode = Mode.PASS
+        getattr(proxy, then)()
+
+    with face([proxy]).mutex("r") as lease:
+        proxy.mode = Mode.SWALLOW_REPLIES
+        (cutter := threading.Thread(target=cut)).start()
+    cutter.join()
+    assert not lease.lost
+
+
+# -- a loss is never silent --------------------------------------------------------------------------------------------
+
+
+def test_a_loss_is_found_although_the_idle_connection_is_dead(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    with pytest.raises(LockLost), face([proxy]).mutex("r"):
+        time.sleep(1.1)
+        occupy([server])
+        proxy.forget()
+
+
+def test_a_loss_is_found_although_the_driver_sends_the_release_as_well(masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    dlm = manager([proxy])
+    for pause in (0.22, 0.26, 0.3, 0.34):
+        dlm.hooks = [lambda call, pause=pause: time.sleep(pause if call.operation == "release" else 0)]
+        with pytest.raises(LockLost), dlm.mutex(pause):
+            server.admin.delete(pause)
+            proxy.delay = 0.04
+
+
+def test_a_loss_is_found_although_the_answer_is_read_after_the_validity(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    with pytest.raises(LockLost), face([proxy]).mutex("r", ttl=1, renew=False) as lease:
+        occupy([server])
+        time.sleep(max(0, lease.remaining - 0.3))
+        proxy.delay = 0.4
+
+
+@pytest.mark.parametrize("late_set", ["arrives", "arrives and is extended", "is still on its way"])
+def test_a_forced_release_is_noticed_although_a_set_and_a_delete_are_late(face, servers, through, late_set):
+    late, forcing = through(servers[2]), through(servers[1])
+    # With the default timeout, the holder would give up on the connection and release what it has sent there.
+    holder = face([*servers[:2], SimpleNamespace(url=f"{late.url}?socket_timeout=5")])
+    operator = manager([servers[0], forcing, servers[2]])
+    warm(holder, servers)
+    warm(operator, servers)
+    late.delay_requests = 3 if late_set.startswith("arrives") else 60
+    with pytest.raises(LockLost), holder.mutex("r") as lease:
+        forcing.delay_requests = 60
+        assert operator.force_release("r")
+        with manager(servers).mutex("r", timeout=0):
+            assert held(servers)[1] == lease.key
+        if late_set.startswith("arrives"):
+            wait_until(lambda: held(servers)[1:] == [lease.key] * 2)
+        if "extended" in late_set:
+            lease.extend()
+
+
+@pytest.mark.parametrize("delay", [0, 0.02])
+@pytest.mark.parametrize("block", [0, 0.4])
+def test_one_server_that_forgets_is_no_loss_although_another_voted_late(face, servers, through, delay, block):
+    slow = through(servers[2])
+    dlm = face([*servers[:2], slow])
+    warm(dlm, servers)
+    slow.delay = delay
+    with dlm.mutex("r") as lease:
+        wait_until(lambda: all(held(servers)))
+        servers[0].admin.flushall()
+        time.sleep(block)
+    assert not lease.lost
+
+
+def test_a_very_late_vote_counts_after_it_was_checked(face, servers, through):
+    slow = through(servers[2])
+    dlm = face([*servers[:2], slow])
+    warm(dlm, servers)
+    slow.delay = 0.3
+    servers[0].admin.config_resetstat()
+    with dlm.mutex("r") as lease:
+        wait_until(lambda: "cmdstat_get" in servers[0].admin.info("commandstats"), what="the check")
+        time.sleep(0.1)
+        servers[0].admin.flushall()
+    assert not lease.lost

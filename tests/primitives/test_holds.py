@@ -1,0 +1,453 @@
+"""A hold ends only through its own handle, and at once."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import logging
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock.testing import MemoryServers
+from support.locks import amanager, awarm, held, manager, nothing_left
+from support.loops import run
+from support.programs import Program
+from support.servers import wait_until
+
+# -- whose hold ends ---------------------------------------------------------------------------------------------------
+
+
+def test_a_permit_is_released_through_its_own_lease(face, servers):
+    semaphore = face(servers).semaphore("r", 2)
+    outer, inner = semaphore.acquire(), semaphore.acquire()
+    inner.release()
+    inner.release()
+    assert outer.remaining
+    assert held(servers, outer.name).count(outer.key) >= 2
+    assert semaphore.acquire(blocking=False).name == inner.name
+    assert not hasattr(semaphore, "release")
+
+
+def test_tasks_that_acquire_in_child_tasks_end_their_own_holds(servers):
+    dlm, events = amanager(servers), []
+    mutex = dlm.mutex("r")
+
+    async def second():
+        await asyncio.create_task(mutex.acquire())
+        events.append("second holds it")
+        await mutex.release()
+
+    async def main():
+        await asyncio.create_task(mutex.acquire())
+        first = mutex.lease
+        await dlm.force_release("r")
+        task = asyncio.create_task(second())
+        await asyncio.wait([task], timeout=0.5)
+        events.append("first releases")
+        with pytest.raises(LockLost):
+            await mutex.release()
+        await task
+        assert first.lost
+
+    run(main())
+    assert events == ["first releases", "second holds it"]
+    assert dlm.stats().held == 0
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("how", ["forced", "released"])
+def test_a_mutex_has_no_second_lease_before_its_block_ends(servers, how, caplog):
+    dlm = manager(servers)
+    mutex = dlm.mutex("r")
+    with ThreadPoolExecutor(1) as pool:
+        with pytest.raises(LockLost), mutex as first:
+            dlm.force_release("r") if how == "forced" else first.release()
+            assert not pool.submit(mutex.acquire, timeout=0.1).result()
+            assert (mutex.lease, mutex.locked(), first.remaining) == (first, True, 0)
+            second = pool.submit(mutex.acquire)
+        assert second.result()
+    assert mutex.lease.remaining
+    mutex.release()
+    assert caplog.text.count("its holder has not released it") == 1
+
+
+def test_exit_stacks_that_close_in_any_order_release_their_own_permits():
+    semaphore = Redlock(MemoryServers()).semaphore("r", 3)
+    stacks = [contextlib.ExitStack() for _ in range(3)]
+    leases = [stack.enter_context(semaphore) for stack in stacks]
+    stacks[1].close()
+    assert [lease.remaining > 0 for lease in leases] == [True, False, True]
+    del stacks
+    gc.collect()
+    assert leases[0].remaining, "a stack that is dropped has not ended its block"
+
+
+def test_async_exit_stacks_that_close_in_any_order_release_their_own_permits():
+    semaphore = AsyncRedlock(MemoryServers()).semaphore("r", 3)
+
+    async def main():
+        stacks = [contextlib.AsyncExitStack() for _ in range(3)]
+        leases = [await stack.enter_async_context(semaphore) for stack in stacks]
+        await stacks[1].aclose()
+        assert [lease.remaining > 0 for lease in leases] == [True, False, True]
+
+    run(main())
+
+
+def test_a_semaphore_refuses_a_second_block_whose_exit_would_have_to_guess(interface):
+    semaphore = interface.manager(MemoryServers()).semaphore("r", 3)
+    lease = semaphore.__enter__()
+    with pytest.raises(RuntimeError, match="keep the lease that acquire returns"):
+        semaphore.__enter__()
+    other = semaphore.acquire()
+    semaphore.__exit__(None, None, None)
+    assert (lease.remaining, other.remaining > 0) == (0, True)
+    with pytest.raises(RuntimeError, match="not entered"):
+        semaphore.__exit__(None, None, None)
+
+
+def test_an_exit_that_is_only_looked_up_ends_no_hold():
+    mutex = Redlock(MemoryServers()).mutex("r")
+    leave = mutex.__exit__
+    lease = mutex.__enter__()
+    del leave
+    assert lease.remaining
+
+
+def test_an_exit_that_was_pushed_ends_the_hold_that_was_acquired_for_it():
+    dlm = Redlock(MemoryServers())
+    pushed, other = dlm.mutex("r", reentrant=True), dlm.semaphore("s", 1)
+    with pushed, contextlib.ExitStack() as stack:
+        pushed.acquire()
+        stack.push(pushed)
+        other.__enter__()
+    assert (dlm.locked("r"), dlm.locked("s")) == (False, True)
+    other.__exit__(None, None, None)
+    assert not dlm.locked("s")
+
+
+def test_a_signal_at_the_end_of_a_long_block_does_not_keep_the_lock(alarm):
+    """The instruction of such a statement has a prefix in Python 3.10."""
+    mutex = Redlock(MemoryServers()).mutex("r")
+    source = "with mutex:\n" + "    x = 1\n" * 200 + "    alarm()\n    x = -1 in SLOW"
+    with pytest.raises(Interrupt):
+        exec(source, {"mutex": mutex, "alarm": alarm, "SLOW": SLOW})
+    assert not mutex.locked()
+
+
+def test_a_grant_that_was_forced_before_its_caller_got_it_does_not_end_the_next_lease():
+    dlm, leases = Redlock(MemoryServers()), []
+    mutex = dlm.mutex("r")
+
+    @contextlib.contextmanager
+    def overtake(call):
+        yield
+        if not leases:
+            dlm.hooks = []
+            dlm.force_release("r")
+            assert mutex.acquire(blocking=False)
+            leases.append(mutex.lease)
+
+    dlm.hooks = [overtake]
+    assert not mutex.acquire(blocking=False)
+    assert leases[0].remaining
+
+
+def test_an_exit_that_a_wrapper_keeps_ends_each_block():
+    mutex = Redlock(MemoryServers()).mutex("r")
+    leave = mutex.__exit__
+    for _ in range(2):
+        mutex.__enter__()
+        leave(None, None, None)
+        assert not mutex.locked()
+
+
+# -- callers that share a thread ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_held_before", [False, True])
+def test_requests_that_share_a_thread_do_not_share_a_reentrant_mutex(has_held_before, caplog):
+    """FastAPI runs each step of a dependency in any thread of a pool, and in a copy of the request's context."""
+    mutex = Redlock(MemoryServers()).mutex("r", reentrant=True, timeout=0.05)
+    if has_held_before:
+        with mutex:
+            pass
+
+    def dependency():
+        with mutex:
+            yield
+
+    first = dependency()
+    contextvars.copy_context().run(next, first)
+    with pytest.raises(LockContended, match="held by others"):
+        contextvars.copy_context().run(next, dependency())
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, first, None).result()
+    assert not mutex.locked()
+    assert not caplog.records
+
+
+def test_neither_a_copy_of_the_context_nor_a_thread_in_the_same_context_enters_again():
+    mutex, context = Redlock(MemoryServers()).mutex("r", reentrant=True), contextvars.Context()
+    context.run(mutex.acquire)
+    with ThreadPoolExecutor(1) as pool:
+        assert not pool.submit(context.run, mutex.acquire, blocking=False).result()
+    assert not context.copy().run(mutex.acquire, blocking=False)
+    with pytest.raises(RuntimeError, match="another thread, task or context"):
+        context.copy().run(mutex.release)
+    assert context.run(mutex.acquire, blocking=False)
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("name", ["a", ["b", "a"]])
+def test_a_thread_that_waits_for_itself_is_told(servers, caplog, reentrant, name):
+    with manager(servers).mutex("a", reentrant=reentrant):
+        start = time.time()
+        with pytest.raises(LockContended, match="holds it itself"):
+            manager(servers).mutex(name, reentrant=reentrant, timeout=1.2).acquire()
+    (record,) = caplog.records
+    assert (record.levelno, "holds it itself" in record.message) == (logging.WARNING, True)
+    assert record.created < start + 1
+
+
+def test_a_task_that_waits_for_itself_is_told_and_other_tasks_are_not(servers, caplog):
+    dlm = amanager(servers)
+
+    async def main():
+        async with dlm.semaphore("r", 2), dlm.semaphore("r", 2):
+            assert not await asyncio.create_task(dlm.semaphore("r", 2).acquire(timeout=0.05))
+            assert not caplog.records
+            with pytest.raises(LockContended, match="holds it itself"):
+                await dlm.semaphore("r", 2, timeout=0.05).acquire()
+
+    run(main())
+    assert "holds it itself" in caplog.text
+
+
+# -- callers that cannot send the release ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("then", ["blocks", "stops"])
+@pytest.mark.parametrize("renew", [True, False])
+@pytest.mark.parametrize("handle", ["mutex", "lease"])
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_a_release_without_await_needs_no_running_loop(servers, then, renew, handle, in_memory):
+    memory = MemoryServers()
+    dlm = AsyncRedlock(memory) if in_memory else amanager(servers)
+    mutex, loop = dlm.mutex("r", renew=renew), asyncio.new_event_loop()
+
+    async def main():
+        await mutex.acquire()
+        (mutex if handle == "mutex" else mutex.lease).release()
+        loop.stop()
+        if then == "blocks":
+            nothing_left(servers)
+            assert not any(server.get("r") for server in memory)
+
+    task = loop.create_task(main())
+    loop.run_forever()
+    task.result()
+    nothing_left(servers)
+    assert not any(server.get("r") for server in memory)
+    run(asyncio.sleep(0.1), loop)
+
+
+def test_a_block_ends_when_its_loop_is_closed(servers):
+    mutex, loop = amanager(servers).mutex("r"), asyncio.new_event_loop()
+    loop.set_exception_handler(lambda *_: None)  # the task is destroyed while it is pending
+
+    async def block():
+        async with mutex:
+            loop.stop()
+            await asyncio.sleep(60)
+
+    task = loop.create_task(block())
+    loop.run_forever()
+    loop.close()
+    wait_until(lambda: not mutex.locked())
+    wait_until(lambda: not manager(servers).locked("r"))
+    task.get_coro().close()
+
+
+def test_a_block_goes_on_if_only_the_loop_of_its_grant_is_closed(servers):
+    dlm, stack = amanager(servers), contextlib.AsyncExitStack()
+    acquired = asyncio.run(dlm.semaphore("r", 1).acquire())
+    entered = asyncio.run(stack.enter_async_context(dlm.mutex("s")))
+
+    async def main():
+        async with acquired, stack:
+            await asyncio.sleep(2.2)  # the holders are checked each second
+            assert acquired.remaining
+            assert entered.remaining
+
+    run(main())
+
+
+def test_the_grant_of_a_coroutine_that_is_closed_is_released(servers):
+    async def main():
+        acquiring = amanager(servers).mutex("r").acquire()
+        await asyncio.wait([acquiring.send(None)])
+        wait_until(lambda: any(held(servers)))
+        acquiring.close()
+        await asyncio.to_thread(nothing_left, servers)
+
+    run(main())
+
+
+DAEMONS = """
+dlm = Redlock(sys.argv[2:])
+shared, turns = dlm.mutex("r"), threading.Semaphore(0)
+def work(number):
+    while True:
+        with dlm.mutex(f"r{number}") if sys.argv[1] == "own" else shared:
+            turns.release()
+            time.sleep({"long": 60, "short": 0.001, "own": 0}[sys.argv[1]])
+for number in range(4):
+    threading.Thread(target=work, args=(number,), daemon=True).start()
+for _ in range(1 if sys.argv[1] == "long" else 20):
+    turns.acquire()
+while sys.argv[1] == "long" and dlm.stats().waiting < 3:
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize("blocks", ["long", "short", "own"])
+def test_daemon_threads_leave_no_lock_when_the_process_ends(servers, blocks):
+    for _ in range(5):
+        with Program(DAEMONS, blocks, *(server.url for server in servers)) as program:
+            assert program.finish() == (0, "", "")
+        assert not any(manager(servers).locked(name) for name in ("r", "r0", "r1", "r2", "r3"))
+
+
+class Interrupt(Exception):  # noqa: N818 - as KeyboardInterrupt
+    pass
+
+
+@pytest.fixture
+def alarm():
+    """Has a signal handler raise in 20 ms. `-1 in slow` takes longer, and does not look for signals."""
+
+    def interrupt(*_):
+        raise Interrupt
+
+    if threading.current_thread() is not threading.main_thread():
+        pytest.skip("only the main thread runs signal handlers")
+    before = signal.signal(signal.SIGALRM, interrupt)
+    yield lambda: signal.setitimer(signal.ITIMER_REAL, 0.02)
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    signal.signal(signal.SIGALRM, before)
+
+
+SLOW = [0] * 10_000_000
+
+
+@pytest.mark.parametrize("end", ["block of lease", "block of mutex", "lease.release", "mutex.release"])
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_a_signal_in_the_last_statement_does_not_keep_the_lock(servers, alarm, end, in_memory):
+    dlm = Redlock(MemoryServers()) if in_memory else manager(servers)
+    mutex = dlm.mutex("r")
+    if end != "block of mutex":
+        mutex.acquire()
+    handle = mutex if "mutex" in end else mutex.lease
+    with pytest.raises(Interrupt) as caught:  # noqa: F841 - its traceback refers to everything
+        if end.startswith("block"):
+            with handle:
+                alarm()
+                _ = -1 in SLOW
+        else:
+            try:
+                alarm()
+                _ = -1 in SLOW
+            finally:
+                handle.release()
+    assert mutex.lease is None
+    wait_until(lambda: not dlm.locked("r"), 2)
+
+
+@pytest.mark.parametrize("handle", ["lease", "mutex"])
+def test_a_signal_in_the_last_statement_of_an_async_block_does_not_keep_the_lock(servers, alarm, handle):
+    dlm = amanager(servers)
+
+    async def main():
+        lock = dlm.mutex("r") if handle == "mutex" else await dlm.semaphore("r", 1).acquire()
+        with pytest.raises(Interrupt) as caught:  # noqa: F841
+            async with lock:
+                alarm()
+                _ = -1 in SLOW
+        await asyncio.to_thread(nothing_left, servers)
+
+    run(main())
+
+
+# -- clients with their own methods ------------------------------------------------------------------------------------
+
+
+def test_a_client_gets_the_same_name_of_a_permit_in_each_call(interface, servers):
+    clients = interface.clients(servers)
+    for client in clients:  # a namespace, as a wrapper would add it
+        own_set, own_eval = client.set, client.eval
+        client.set = lambda name, *rest, own=own_set, **options: own(f"app:{name}", *rest, **options)
+        client.eval = lambda script, count, name, *rest, own=own_eval: own(script, count, f"app:{name}", *rest)
+    semaphore = interface.manager(clients).semaphore("r", 2)
+    leases = [semaphore.acquire(), semaphore.acquire()]
+    wait_until(lambda: servers[0].keys() == {b"app:r", b"app:r::rlpermit:2"})
+    for lease in leases:
+        lease.release()
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("end", ["cancelled", "returns", "release without await"])
+def test_the_end_of_asyncio_run_waits_for_the_release_of_a_slow_client(servers, end):
+    class Client:
+        def __init__(self, server, delay=0):
+            self.admin, self.delay = server.admin, delay
+
+        async def set(self, *arguments, **options):
+            return self.admin.set(*arguments, **options)
+
+        async def eval(self, *arguments):
+            await asyncio.sleep(self.delay)
+            return self.admin.eval(*arguments)
+
+    mutex = AsyncRedlock([Client(servers[0]), Client(servers[1]), Client(servers[2], 0.2)]).mutex("r")
+
+    async def block():
+        async with mutex:
+            await asyncio.sleep(60 if end == "cancelled" else 0.05)
+
+    async def main():
+        task = asyncio.create_task(mutex.acquire() if end == "release without await" else block())
+        await asyncio.to_thread(wait_until, lambda: all(held(servers)))
+        if end != "cancelled":
+            await task
+        if end == "release without await":
+            mutex.release()
+
+    asyncio.run(main())
+    assert held(servers) == [None] * 3
+
+
+# -- a timeout bounds the whole call -----------------------------------------------------------------------------------
+
+
+def test_a_timeout_includes_the_wait_for_a_release_without_await(servers):
+    dlm = amanager(servers)
+    mutex = dlm.mutex("r")
+
+    async def main():
+        await awarm(dlm, servers)
+        await mutex.acquire()
+        for server in servers:
+            server.freeze()
+        mutex.release()  # waits for the servers for five seconds
+        with pytest.raises(QuorumUnavailable):
+            await asyncio.wait_for(mutex.acquire(timeout=0.6), 2)
+
+    run(main())

@@ -1,0 +1,181 @@
+"""One interface, in seconds, and the mistakes that it refuses."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import pickle
+from datetime import timedelta
+
+import pytest
+
+from redlock import AsyncRedlock, LockContended, QuorumUnavailable, Redlock
+from redlock.testing import MemoryServers
+from support.locks import take
+from support.loops import run
+from support.servers import wait_until
+
+both = pytest.mark.parametrize("make", [Redlock, AsyncRedlock])
+
+# -- from_url ----------------------------------------------------------------------------------------------------------
+
+
+@both
+@pytest.mark.parametrize(
+    "urls, names",
+    [
+        ("valkey://a", ["a:6379/0"]),
+        ("valkeys://a:1/2?socket_timeout=1", ["a:1/2"]),
+        (" redis://a,valkey://b, redis://c\nunix:///d.sock,", ["a:6379/0", "b:6379/0", "c:6379/0", "/d.sock/0"]),
+        ("valkey+sentinel://a:1,b:2/main,redis://c", ["sentinel(main)@a:1,b:2/0", "c:6379/0"]),
+    ],
+)
+def test_from_url_reads_one_url_or_several(make, urls, names):
+    dlm = make.from_url(urls, prefix="app:")
+    assert ([server.name for server in dlm.stats().servers], dlm.prefix) == (names, "app:")
+
+
+@both
+@pytest.mark.parametrize(
+    "urls, error",
+    [
+        (None, TypeError),
+        (["redis://a"], TypeError),
+        (" ", ValueError),
+        ("localhost:6379", ValueError),
+        ("redis://:secret@a,b", ValueError),
+        ("redis://a redis://a", ValueError),
+        ("memory:// redis://a", ValueError),
+    ],
+)
+def test_from_url_refuses_what_it_cannot_use(make, urls, error):
+    with pytest.raises(error) as caught:
+        make.from_url(urls)
+    assert "secret" not in str(caught.value)
+
+
+MODULE_LEVEL = Redlock.from_url("memory://")
+
+
+@pytest.mark.parametrize("_", range(2))
+def test_all_managers_in_memory_share_the_servers_of_the_fixture(redlock_servers, _):
+    lease = take(MODULE_LEVEL, timeout=0, renew=False, min_hold=600)
+    assert run(AsyncRedlock.from_url("memory://").locked("r"))
+    assert redlock_servers[0].get("r") == lease.key
+    lease.release()
+    redlock_servers[0].fail()
+
+
+# -- seconds -----------------------------------------------------------------------------------------------------------
+
+
+def test_times_are_seconds_and_an_extension_leaves_the_renewals_as_they_are(face, masters):
+    (server,) = masters(1)
+    dlm = face([server])
+    with dlm.mutex("r", ttl=30) as lease:
+        assert 20_000 < server.admin.pttl("r") <= 30_000
+        lease.extend(60)
+        assert 50 < lease.remaining < 60
+    with dlm.mutex("r", ttl=1.5) as lease:
+        lease.extend(60)
+        server.admin.pexpire("r", 1400)
+        renewals = dlm.stats().extended
+        wait_until(lambda: dlm.stats().extended > renewals + 1)
+        assert server.admin.pttl("r") <= 1500
+
+
+@both
+@pytest.mark.parametrize(
+    "name, options, error, remedy",
+    [
+        ("r", {"ttl": 30_000}, ValueError, r"seconds.*timedelta\(seconds=30000\)"),
+        ("r", {"ttl": 1000.0}, ValueError, "timedelta"),
+        ("r", {"ttl": None}, TypeError, "seconds or a timedelta"),
+        ("r", {"min_hold": True}, TypeError, "seconds or a timedelta"),
+        ("r", {"renew": "no"}, TypeError, "True or False"),
+        ("r", {"auto_extend": True}, TypeError, "'auto_extend'.*renew"),
+        ("r", {"retry_count": 3}, TypeError, "'retry_count'.*timeout"),
+        (("user", 7), {}, TypeError, "string, or a list"),
+        (print, {}, TypeError, "name must be"),
+    ],
+)
+def test_a_mistake_is_refused_when_the_lock_is_made(make, name, options, error, remedy):
+    dlm = make(MemoryServers())
+    for lock in (dlm.mutex, dlm.skip_if_locked):
+        with pytest.raises(error, match=remedy):
+            lock(name, **options)
+    with pytest.raises(error):
+        dlm.semaphore(name, 2, **options)
+
+
+@pytest.mark.parametrize("options", [{"ttl": timedelta(hours=1)}, {"ttl": 3600, "renew": False}])
+def test_a_long_ttl_that_is_meant_is_accepted(options):
+    with Redlock(MemoryServers()).mutex("r", **options) as lease:
+        assert lease.remaining > 3500
+
+
+@both
+def test_a_lock_object_is_neither_true_nor_false(make):
+    dlm = make(MemoryServers())
+    for lock in (dlm.mutex("r"), dlm.semaphore("r", 2)):
+        with pytest.raises(TypeError, match="use with, or call acquire"):
+            bool(lock)
+    with pytest.raises(TypeError):
+        dlm.mutex("r", 30)
+
+
+def test_an_acquisition_that_is_not_awaited_is_not_true():
+    dlm = AsyncRedlock(MemoryServers())
+    for lock in (dlm.mutex("r"), dlm.semaphore("r", 2)):
+        with pytest.raises(TypeError, match="await it"):
+            bool(lock.acquire())
+
+
+def test_nothing_can_be_pickled_but_a_manager_can_be_copied():
+    dlm = Redlock(MemoryServers())
+    with dlm.mutex("r") as lease:
+        for each in (dlm, AsyncRedlock(["redis://a"]), dlm.mutex("r"), dlm.semaphore("r", 2), lease):
+            with pytest.raises(TypeError, match="in each process"):
+                pickle.dumps(each)
+        assert copy.copy(dlm).locked("r")
+
+
+# -- decorators --------------------------------------------------------------------------------------------------------
+
+
+def test_an_async_wrapper_of_a_plain_function_can_be_decorated():
+    dlm = AsyncRedlock(MemoryServers())
+
+    @functools.wraps(len)
+    async def in_thread(text):
+        assert await dlm.locked("r")
+        return await asyncio.to_thread(len, text)
+
+    for decorate in (dlm.mutex("r"), dlm.semaphore("r", 1), dlm.skip_if_locked("r")):
+        assert run(decorate(in_thread)("abc")) == 3
+
+
+@both
+def test_skip_if_locked_skips_only_if_others_hold_its_own_lock(make):
+    servers = MemoryServers()
+    dlm, other = make(servers), Redlock(servers)
+
+    def job(inner):
+        with other.mutex(inner, timeout=0):
+            return "done"
+
+    async def async_job(inner):
+        return job(inner)
+
+    decorated = dlm.skip_if_locked("r")(job if make is Redlock else async_job)
+    call = decorated if make is Redlock else lambda inner: run(decorated(inner))
+    assert call("free") == "done"
+    with other.mutex("r"):
+        assert call("free") is None
+    with other.mutex("held"), pytest.raises(LockContended, match="'held'"):
+        call("held")
+    for server in servers:
+        server.fail()
+    with pytest.raises(QuorumUnavailable):
+        call("free")
