@@ -1,30 +1,25 @@
-"""Leases of `AsyncRedlock`: tasks, cancellation, and blocks that are cancelled when their lease is lost.
-
-`test_both_managers.py` has what `Redlock` has as well.
-"""
+"""What only the leases of `AsyncRedlock` have: tasks, cancellation, and blocks that a loss cancels."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import contextvars
-import functools
 import gc
 import itertools
 import sys
 import time
-import tracemalloc
 
 import pytest
 
-from redlock import AsyncLease, AsyncRedlock, LockContended, LockLost
+from redlock import AsyncLease, AsyncRedlock, LockLost
 from redlock._redlock import now
-from support.locks import PROMPT, TTL, amanager, awarm, flush, held, nothing_left, occupy
+from support.locks import PROMPT, TTL_SECONDS, amanager, atake, awarm, flush, held, nothing_left, occupy
 from support.loops import KINDS, Turns, new_loop, run
 from support.programs import Program
 from support.servers import wait_until
 
-SHORT = 300  # ms: a lease that expires within a test
+SHORT = 0.3  # seconds: a lease that expires within a test
 
 counts_cancellations = pytest.mark.skipif(sys.version_info < (3, 11), reason="tasks do not count cancellations")
 
@@ -43,30 +38,16 @@ def adlm(servers):
 
 
 def _in_time(call):
-    return asyncio.wait_for(call, TTL)
+    return asyncio.wait_for(call, PROMPT)
 
 
 # -- holding and releasing ---------------------------------------------------------------------------------------------
 
 
-def test_exception_in_the_block_is_not_replaced_by_a_loss_that_its_task_found(servers, adlm, loop):
-    async def main():
-        with pytest.raises(ZeroDivisionError):
-            async with adlm.acquire("r", TTL) as lease:
-                occupy(servers)
-                with pytest.raises(LockLost):
-                    await lease.extend()
-                1 / 0  # noqa: B018
-        flush(servers)
-
-    run(main(), loop)
-    nothing_left(servers)
-
-
 def test_acquire_that_is_never_awaited_causes_a_warning():
     adlm = AsyncRedlock(["redis://127.0.0.1:1"])
     with pytest.warns(RuntimeWarning, match="never awaited"):
-        forget(adlm.acquire("r", TTL))
+        forget(adlm.mutex("r").acquire())
 
 
 @pytest.mark.parametrize(
@@ -75,10 +56,10 @@ def test_acquire_that_is_never_awaited_causes_a_warning():
 )
 def test_acquire_returns_a_coroutine_that_can_run_as_a_task(adlm, servers, loop, begin):
     async def main():
-        found = await begin(adlm.acquire("r", TTL))
-        lease = found[0] if isinstance(found, list) else found
-        assert isinstance(lease, AsyncLease)
-        await lease.release()
+        mutex = adlm.mutex("r")
+        assert await begin(mutex.acquire()) in (True, [True])
+        assert isinstance(mutex.lease, AsyncLease)
+        await mutex.release()
 
     run(main(), loop)
     nothing_left(servers)
@@ -86,21 +67,21 @@ def test_acquire_returns_a_coroutine_that_can_run_as_a_task(adlm, servers, loop,
 
 def test_cancelled_acquire_task_leaves_no_lock(adlm, servers, loop):
     async def main():
-        held_by_us = await adlm.acquire("r", TTL)
-        task = asyncio.get_running_loop().create_task(adlm.acquire("r", TTL))
+        held_by_us = await atake(adlm, "r", ttl=TTL_SECONDS, renew=False)
+        task = asyncio.get_running_loop().create_task(adlm.mutex("r").acquire())
         await asyncio.sleep(0.05)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         await held_by_us.release()
-        await (await asyncio.wait_for(adlm.acquire("r", TTL), TTL)).release()
+        await (await asyncio.wait_for(atake(adlm), PROMPT)).release()
 
     run(main(), loop)
     nothing_left(servers)
 
 
 def test_acquire_that_is_closed_causes_no_warning(adlm, recwarn):
-    call = adlm.acquire("r", TTL)
+    call = adlm.mutex("r").acquire()
     call.close()
     del call
     gc.collect()
@@ -115,26 +96,30 @@ def forget(acquisition):
 # -- loss --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("harm", [flush, occupy, None], ids=["forgotten", "taken over", "outlived"])
-def test_loss_cancels_the_block_and_is_raised_at_its_end(servers, adlm, loop, harm):
+@pytest.mark.parametrize(
+    "harm, options",
+    [(flush, {}), (occupy, {}), (None, {"renew": False}), (None, {"max_hold": 0.5})],
+    ids=["forgotten", "taken over", "outlived", "max_hold"],
+)
+def test_loss_cancels_the_block_and_is_raised_at_its_end(servers, adlm, loop, harm, options):
     """The block is cancelled while the lease is still valid, or just when its validity ends."""
     told = []
 
     async def main():
         with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", SHORT, auto_extend=harm is not None) as lease:
+            async with adlm.mutex("r", ttl=SHORT, **options) as lease:
+                deadline = now() + options.get("max_hold", lease.remaining)
                 if harm:
                     harm(servers)
                 try:
                     await asyncio.sleep(60)
                 finally:
                     told.append(now())
-        assert caught.value.resource == "r"
+        assert caught.value.name == "r"
         assert caught.value.reason == ("taken over" if harm is occupy else "expired")
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
         assert lease.lost.is_set()
-        assert lease.released_in_time is False
-        assert told[0] < lease._state.expires_at + 0.2
+        assert told[0] < deadline + 0.2
         flush(servers)
         await asyncio.sleep(0.01)  # no cancellation is pending any more
         return "and on"
@@ -142,18 +127,19 @@ def test_loss_cancels_the_block_and_is_raised_at_its_end(servers, adlm, loop, ha
     assert run(main(), loop) == "and on"
 
 
-def test_holder_is_told_of_hanging_masters_before_validity_ends(servers, adlm, loop):
+def test_block_is_cancelled_before_its_validity_ends_if_the_servers_hang(servers, adlm, loop):
     async def main():
         await awarm(adlm, servers)
         with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", 900, auto_extend=True) as lease:
+            async with adlm.mutex("r", ttl=0.9) as lease:
                 await asyncio.sleep(0.05)
                 for server in servers:
                     server.freeze()
+                deadline = now() + lease.remaining
                 try:
                     await asyncio.sleep(60)
                 finally:
-                    assert now() < lease._state.expires_at
+                    assert now() < deadline
         assert caught.value.reason == "unavailable"
         for server in servers:
             server.thaw()
@@ -166,8 +152,8 @@ def test_loss_while_the_loop_is_blocked_is_raised_at_the_end_of_the_block(server
 
     async def main():
         with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", SHORT) as lease:
-                time.sleep(SHORT * 3 / 1000)  # noqa: ASYNC251 - this test needs a blocked loop
+            async with adlm.mutex("r", ttl=SHORT, renew=False) as lease:
+                time.sleep(SHORT * 3)  # noqa: ASYNC251 - this test needs a blocked loop
                 assert lease.lost.is_set()
                 with pytest.raises(LockLost):
                     lease.ensure()
@@ -181,7 +167,7 @@ def test_loss_while_the_loop_is_blocked_is_raised_at_the_end_of_the_block(server
 def test_another_cancellation_during_a_loss_is_not_swallowed(servers, adlm, loop):
     async def main():
         async def hold():
-            async with adlm.acquire("r", SHORT) as lease:
+            async with adlm.mutex("r", ttl=SHORT, renew=False) as lease:
                 try:
                     await asyncio.sleep(60)
                 finally:
@@ -202,7 +188,7 @@ def test_loss_leaves_the_cancellation_count_of_the_task_unchanged(servers, adlm,
     async def main():
         for ending in ("cancelled", "swallowed", "error"):
             with pytest.raises(ZeroDivisionError if ending == "error" else LockLost):
-                async with adlm.acquire("r", 100):
+                async with adlm.mutex("r", ttl=0.1, renew=False):
                     try:
                         await asyncio.sleep(60)
                     except asyncio.CancelledError:
@@ -212,24 +198,27 @@ def test_loss_leaves_the_cancellation_count_of_the_task_unchanged(servers, adlm,
                             raise
             assert asyncio.current_task().cancelling() == 0
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.05), adlm.acquire("r", TTL):
+            async with asyncio.timeout(0.05), adlm.mutex("r", ttl=TTL_SECONDS, renew=False):
                 await asyncio.sleep(60)
 
     run(main(), loop)
     nothing_left(servers)
 
 
-def test_block_is_not_cancelled_if_its_own_extend_raised_the_loss(servers, adlm, loop):
+@pytest.mark.parametrize("error", [LockLost, ZeroDivisionError])
+def test_block_is_not_cancelled_if_its_own_extend_raised_the_loss(servers, adlm, loop, error):
     async def main():
-        with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", TTL) as lease:
+        with pytest.raises(error) as caught:
+            async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 occupy(servers)
                 try:
                     await lease.extend()
-                except LockLost:
+                except LockLost as loss:
                     await asyncio.sleep(0.02)
-                    raise
-        assert caught.value.reason == "taken over"
+                    if error is LockLost:
+                        raise
+                    raise error from loss
+        assert (caught.value if error is LockLost else caught.value.__cause__).reason == "taken over"
         flush(servers)
 
     run(main(), loop)
@@ -242,7 +231,7 @@ def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(serv
     async def main():
         await awarm(adlm, servers)
         with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", TTL) as lease:
+            async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 occupy(servers)
                 for proxy in proxies:
                     proxy.delay = 0.2
@@ -268,13 +257,13 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_is_cancelled(servers
                 step()
 
         def lose():
-            lease._state.advance(TTL)
+            lease._state.advance(TTL_SECONDS)
             assert lease.lost
 
         task = asyncio.current_task()
         await awarm(adlm, servers)
         with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", TTL) as lease:
+            async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 for proxy in proxies:
                     proxy.delay = 0.2
                 asyncio.get_running_loop().call_later(0.05, strike)
@@ -294,7 +283,7 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, ad
 
     async def main():
         def lose():
-            lease._state.advance(TTL)
+            lease._state.advance(TTL_SECONDS)
             assert lease.lost
 
         @contextlib.contextmanager
@@ -303,9 +292,9 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, ad
             if call.operation == "extend":
                 asyncio.get_running_loop().call_soon(lose)
 
+        adlm.hooks = [lose_after]
         with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", TTL) as lease:
-                adlm.hooks = [lose_after]
+            async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 await lease.extend()
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
@@ -314,11 +303,11 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, ad
     run(main(), loop)
 
 
-@pytest.mark.parametrize("auto_extend", [False, True])
+@pytest.mark.parametrize("renew", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-def test_block_of_a_lease_that_is_already_lost_is_cancelled_at_once(servers, adlm, loop, auto_extend, waits):
+def test_block_of_a_lease_that_is_already_lost_is_cancelled_at_once(servers, adlm, loop, renew, waits):
     async def main():
-        lease = await adlm.acquire("r", TTL, auto_extend=auto_extend)
+        lease = await atake(adlm, "r", ttl=TTL_SECONDS, renew=renew)
         occupy(servers)
         with pytest.raises(LockLost):
             await lease.extend()
@@ -338,13 +327,19 @@ def test_wait_for_the_loss_can_be_cancelled_at_the_moment_it_ends(servers, adlm,
     """`asyncio.wait_for` of Python 3.10 and 3.11 would return the result instead."""
 
     async def main():
-        lease = await adlm.acquire("r", TTL)
-        waiting = asyncio.ensure_future(lease.lost.wait())
-        await asyncio.sleep(0.01)
-        await lease.release()
-        waiting.cancel()
-        await asyncio.wait([waiting])
-        assert waiting.cancelled()
+        for turns in itertools.count():  # of the loop, from the release to the cancellation
+            lease = await atake(adlm, "r", ttl=TTL_SECONDS, renew=False)
+            waiting = asyncio.ensure_future(lease.lost.wait())
+            await asyncio.sleep(0.01)
+            releasing = lease.release()
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            was_waiting = waiting.cancel()
+            await asyncio.wait([waiting, releasing])
+            if not was_waiting:
+                break
+            assert waiting.cancelled()
+        assert turns > 1
 
     run(main(), loop)
 
@@ -352,23 +347,10 @@ def test_wait_for_the_loss_can_be_cancelled_at_the_moment_it_ends(servers, adlm,
 # -- renewal -----------------------------------------------------------------------------------------------------------
 
 
-def test_auto_extend_keeps_a_lease_for_longer_than_its_ttl(servers, adlm, loop):
+def test_renewal_needs_no_block_and_leaves_no_task(servers, adlm, loop):
     async def main():
-        async with adlm.acquire("r", SHORT, auto_extend=True) as lease:
-            for _ in range(12):
-                await asyncio.sleep(SHORT / 3000)
-                lease.ensure()
-                assert await adlm.lock("r", TTL) is False
-        assert lease.released_in_time
-
-    run(main(), loop)
-    nothing_left(servers)
-
-
-def test_auto_extend_keeps_a_lease_without_a_block(servers, adlm, loop):
-    async def main():
-        lease = await adlm.acquire("r", SHORT, auto_extend=True)
-        await asyncio.sleep(SHORT * 3 / 1000)
+        lease = await atake(adlm, "r", ttl=SHORT)
+        await asyncio.sleep(SHORT * 3)
         lease.ensure()
         await lease.release()
         assert len(asyncio.all_tasks()) <= 2  # this task, and the one that waits for it
@@ -377,9 +359,28 @@ def test_auto_extend_keeps_a_lease_without_a_block(servers, adlm, loop):
     nothing_left(servers)
 
 
-def test_hundreds_of_leases_are_renewed_over_a_few_connections(servers, adlm, loop):
+def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by_hand(servers, through):
+    proxies = [through(server) for server in servers]
+
     async def main():
-        leases = await asyncio.gather(*(adlm_acquire(adlm, f"r{number}") for number in range(300)))
+        adlm = amanager(proxies)
+        async with adlm.mutex("r", ttl=2.7) as lease:
+            for proxy in proxies:
+                proxy.delay = 0.1
+            extension = asyncio.create_task(lease.extend())
+            await asyncio.sleep(0.05)  # the servers are asked, and their answers are on their way
+            time.sleep(2 * 2.7)  # noqa: ASYNC251 - as a careless handler does
+            await extension
+            lease.ensure(0.9 / 4)
+        assert not lease.lost
+
+    asyncio.run(main())
+    nothing_left(servers)
+
+
+def test_hundreds_of_tasks_with_renewed_leases_share_a_few_connections(servers, adlm, loop):
+    async def main():
+        leases = await asyncio.gather(*(atake(adlm, f"r{number}", ttl=2) for number in range(300)))
         await asyncio.sleep(2.5)
         for lease in leases:
             lease.ensure()
@@ -391,120 +392,35 @@ def test_hundreds_of_leases_are_renewed_over_a_few_connections(servers, adlm, lo
     nothing_left(servers)
 
 
-async def adlm_acquire(adlm, name):
-    return await adlm.acquire(name, 2000, auto_extend=True)
-
-
-def test_auto_extended_lease_takes_less_than_1800_bytes_of_python_memory(servers, adlm):
-    async def main():
-        first = await adlm.acquire("first", TTL, auto_extend=True)  # it also allocates what all leases share
-        tracemalloc.start()
-        try:
-            before, _ = tracemalloc.get_traced_memory()
-            leases = [await adlm.acquire(f"r{number}", TTL, auto_extend=True) for number in range(1000)]
-            gc.collect()  # otherwise reference cycles left by the calls count, too
-            after, _ = tracemalloc.get_traced_memory()
-        finally:
-            tracemalloc.stop()
-        for lease in [first, *leases]:
-            await lease.release()
-        assert (after - before) / len(leases) < 1800, "bytes of Python memory per lease"
-
-    run(main())
-    nothing_left(servers)
-
-
-def test_auto_extended_lease_survives_an_outage_shorter_than_its_ttl(servers, adlm, loop):
-    async def main():
-        await awarm(adlm, servers)
-        async with adlm.acquire("r", 2000, auto_extend=True) as lease:
-            for server in servers[1:]:
-                server.freeze()
-            await asyncio.sleep(1)
-            for server in servers[1:]:
-                server.thaw()
-            await asyncio.sleep(2)
-            lease.ensure()
-
-    run(main(), loop)
-    nothing_left(servers)
-
-
-def test_holder_can_also_extend_an_auto_extended_lease(servers, adlm, loop):
-    async def main():
-        async with adlm.acquire("r", TTL, auto_extend=True) as lease:
-            await lease.extend(SHORT)  # later renewals use this ttl
-            await asyncio.sleep(SHORT * 3 / 1000)
-            lease.ensure()
-            assert lease.ttl == SHORT < lease.remaining
-
-    run(main(), loop)
-    nothing_left(servers)
-
-
-def test_auto_extended_lease_expires_after_max_hold(servers, adlm, loop):
-    async def main():
-        start = now()
-        with pytest.raises(LockLost) as caught:
-            async with adlm.acquire("r", SHORT, auto_extend=True, max_hold=0.5):
-                await asyncio.sleep(60)
-        assert caught.value.reason == "expired"
-        assert 0.4 < now() - start < 5
-
-    run(main(), loop)
-    nothing_left(servers)
-
-
-def test_on_lost_can_be_a_function_or_async_and_may_raise(servers, adlm, loop, caplog):
-    told = []
-
-    async def later(lease):
-        await asyncio.sleep(0.01)
-        told.append(lease)
-
-    async def main():
-        leases = []
-        for on_lost in (told.append, later, lambda _: 1 / 0):
-            lease = await adlm.acquire(f"r{len(leases)}", SHORT, auto_extend=True, on_lost=on_lost)
-            leases.append(lease)
-        released = await adlm.acquire("r", SHORT, auto_extend=True, on_lost=told.append)
-        await released.release()
-        flush(servers)
-        await asyncio.sleep(1)
-        assert set(told) == set(leases[:2])
-        assert all(lease.lost.is_set() for lease in leases)
-
-    run(main(), loop)
-    assert "ZeroDivisionError" in caplog.text
-
-
-def test_on_lost_sees_the_context_variables_of_acquire(servers, adlm, loop):
+def test_on_lost_may_be_async_and_sees_the_context_variables_of_acquire(servers, adlm, loop):
     request = contextvars.ContextVar("request", default=None)
 
     async def main():
         seen = asyncio.Queue()
 
         async def later(_):
+            await asyncio.sleep(0.01)
             seen.put_nowait(request.get())
 
         for number, on_lost in enumerate([lambda _: seen.put_nowait(request.get()), later]):
             request.set(number)
-            lease = await adlm.acquire("r", SHORT, auto_extend=True, on_lost=on_lost)
+            lease = await atake(adlm, "r", ttl=SHORT, on_lost=on_lost)
             request.set(None)
             flush(servers)
             assert await asyncio.wait_for(seen.get(), PROMPT) == number
-            await lease.release()
+            with pytest.raises(LockLost):
+                await lease.release()
 
     run(main(), loop)
 
 
 def test_extend_that_races_with_the_release_leaves_no_key(servers, adlm, loop):
-    """The release comes at any moment of the extension, also if a master has lost the key and gets it again."""
+    """The release comes at any moment of the extension, also if a server has lost the key and gets it again."""
 
     async def main():
         await awarm(adlm, servers)
         for turn in range(200):
-            lease = await adlm.acquire("r", TTL)
+            lease = await atake(adlm, "r", ttl=TTL_SECONDS, renew=False)
             if turn % 2:
                 servers[turn % 3].admin.delete("r")
             extending = asyncio.ensure_future(lease.extend())
@@ -512,7 +428,9 @@ def test_extend_that_races_with_the_release_leaves_no_key(servers, adlm, loop):
                 await asyncio.sleep(0)
             if turn % 5 == 0:
                 extending.cancel()
-            await lease.release()
+            # If the key was deleted before the last server had granted it, the lease may count as lost.
+            with contextlib.suppress(LockLost) if turn % 2 else contextlib.nullcontext():
+                await lease.release()
             await asyncio.gather(extending, return_exceptions=True)
             assert held(servers).count(None) >= 2
             nothing_left(servers)
@@ -521,13 +439,13 @@ def test_extend_that_races_with_the_release_leaves_no_key(servers, adlm, loop):
     nothing_left(servers)
 
 
-def test_release_waits_for_an_extension_in_progress(servers, through, loop):
+def test_release_waits_for_an_extension_whose_caller_was_cancelled(servers, through, loop):
     proxies = [through(server) for server in servers]
     adlm = amanager(proxies)
 
     async def main():
         await awarm(adlm, servers)
-        async with adlm.acquire("r", TTL) as lease:
+        async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
             await asyncio.sleep(0.05)
             for proxy in proxies:
                 proxy.delay = 0.1
@@ -552,14 +470,14 @@ def test_release_during_an_extension_ends_without_free_descriptors(servers, thro
     from redlock import AsyncRedlock
 
     async def main():
-        lease = await AsyncRedlock(sys.argv[1:]).acquire("r", 3000, auto_extend=True)
+        lease = await atake(AsyncRedlock(sys.argv[1:]), "r", ttl=3)
         say("held")
         hear()
         most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, most[1]))
         await asyncio.wait_for(lease.release(), 20)
         resource.setrlimit(resource.RLIMIT_NOFILE, most)
-        say(lease.released_in_time)
+        say(not lease.lost)
 
     asyncio.run(main())
     """
@@ -589,12 +507,12 @@ def test_task_cancelled_at_any_suspension_point_leaves_no_lock(masters, loop, sc
     servers = masters(3)
 
     async def hold(adlm):
-        async with adlm.acquire(["r", "s"], TTL) as lease:
+        async with adlm.mutex(["r", "s"], ttl=TTL_SECONDS, renew=False) as lease:
             await lease.extend()
             await asyncio.sleep(0)
 
     async def free(servers):
-        for _ in range(40):  # a master that the round did not wait for takes a moment longer
+        for _ in range(40):  # a server that the round did not wait for takes a moment longer
             if held(servers) + held(servers, "s") == [None] * 6:
                 return
             await asyncio.sleep(0.005)
@@ -616,48 +534,7 @@ def test_task_cancelled_at_any_suspension_point_leaves_no_lock(masters, loop, sc
     nothing_left(servers)
 
 
-# -- the rest ----------------------------------------------------------------------------------------------------------
-
-
-def test_a_synchronized_function_holds_a_lease_while_it_runs(servers, adlm, loop):
-    @adlm.synchronized(lambda number, **_: f"job:{number}", TTL, timeout=0)
-    async def job(number, *, wait=0.0):
-        """Does it."""
-        assert await adlm.locked(f"job:{number}")
-        await asyncio.sleep(wait)
-        return number
-
-    async def main():
-        assert (job.__name__, job.__doc__) == ("job", "Does it.")
-        assert await asyncio.gather(job(1), job(2)) == [1, 2]
-        running = asyncio.ensure_future(job(3, wait=0.1))
-        await asyncio.sleep(0.05)
-        with pytest.raises(LockContended):
-            await job(3)
-        assert await running == 3
-
-    run(main(), loop)
-    nothing_left(servers)
-    with pytest.raises(TypeError, match=r"Redlock\.synchronized"):
-        adlm.synchronized("r", TTL)(lambda: None)
-
-
-def test_synchronized_accepts_decorated_functions_and_callable_objects(servers, adlm, loop):
-    async def job():
-        return await adlm.locked("r")
-
-    class Job:
-        async def __call__(self):
-            return await job()
-
-    decorated = functools.wraps(job)(lambda: job())  # noqa: PLW0108 - not an async function itself
-
-    async def main():
-        for each in (decorated, Job(), functools.partial(job)):
-            assert await adlm.synchronized("r", TTL)(each)()
-
-    run(main(), loop)
-    nothing_left(servers)
+# -- processes ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio itself hangs if a child exits its parent's task")
@@ -669,7 +546,7 @@ def test_forked_child_does_not_hold_its_parents_lease(masters):
     adlm = AsyncRedlock(sys.argv[1:])
 
     async def main():
-        async with adlm.acquire("r", 20000, auto_extend=True) as lease:
+        async with adlm.mutex("r", ttl=20) as lease:
             pid = os.fork()
             if pid == 0:
                 code = 0 if lease.lost.reason == "forked" and lease.remaining == 0 else 1
@@ -692,7 +569,7 @@ def test_forked_child_does_not_hold_its_parents_lease(masters):
     wait_until(lambda: not any(server.connections() for server in servers))
 
 
-# -- tasks cancelled twice, and dropped leases -------------------------------------------------------------------------
+# -- tasks that are cancelled again and again --------------------------------------------------------------------------
 
 
 def run_and_close(main):
@@ -710,7 +587,7 @@ def test_task_cancelled_again_and_again_during_an_extension_leaves_no_lock(serve
     proxies = [through(server) for server in servers]
 
     async def hold(adlm, entered):
-        async with adlm.acquire("r", TTL if by_hand else 3000, auto_extend=not by_hand) as lease:
+        async with adlm.mutex("r", ttl=TTL_SECONDS if by_hand else 3, renew=not by_hand) as lease:
             entered.set()
             for proxy in proxies:
                 proxy.delay = 0.15

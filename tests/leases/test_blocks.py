@@ -1,8 +1,8 @@
 """A block that ends without an exception has held its lock from its first line to its last."""
 
+from __future__ import annotations
+
 import asyncio
-import contextlib
-import functools
 import re
 import signal
 import threading
@@ -14,8 +14,8 @@ import pytest
 import valkey.asyncio
 
 from redlock import AsyncRedlock, LockContended, LockLost, Redlock
-from redlock.testing import MemoryMasters
-from support.locks import TTL, amanager, held, manager, nothing_left, occupy
+from redlock.testing import MemoryServers
+from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, held, manager, nothing_left, occupy, take
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -23,7 +23,7 @@ from support.servers import wait_until
 
 
 def test_released_lease_starts_no_second_block(face, servers):
-    lease = face(servers).acquire("r", TTL)
+    lease = take(face(servers), "r", ttl=TTL_SECONDS, renew=False)
     with lease:
         pass
     with pytest.raises(LockLost) as caught, lease:
@@ -32,27 +32,38 @@ def test_released_lease_starts_no_second_block(face, servers):
 
 
 def test_expired_lease_starts_no_block(face, servers):
-    lease = face(servers).acquire("r", 300)
+    lease = take(face(servers), "r", ttl=0.3, renew=False)
     time.sleep(0.3)
-    with pytest.raises(LockLost, match="ttl 300 ms"), lease:
+    with pytest.raises(LockLost, match=r"ttl 0\.3 s"), lease:
         pytest.fail("the block ran")
 
 
 def test_lease_has_one_block_at_a_time(face, servers):
-    with face(servers).acquire("r", TTL) as lease:
+    with face(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(RuntimeError, match="already in a with block"), lease:
             pytest.fail("its end would release the lock of the outer block")
         assert lease.remaining
 
 
-def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(face, servers):
-    with pytest.raises(LockLost, match="ttl 290 ms") as caught, face(servers).acquire("r", ttl=290):
-        time.sleep(0.5)
-    assert int(re.search(r"the block ran for (\d+) ms", str(caught.value))[1]) >= 500
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(servers, is_async):
+    """Only a real statement knows when its block began, so this does not use `face`."""
+
+    def block():
+        with manager(servers).mutex("r", ttl=0.29, renew=False):
+            time.sleep(0.5)
+
+    async def async_block():
+        async with amanager(servers).mutex("r", ttl=0.29, renew=False):
+            time.sleep(0.5)  # noqa: ASYNC251 - otherwise the block is cancelled sooner
+
+    with pytest.raises(LockLost, match=r"ttl 0\.29 s") as caught:
+        asyncio.run(async_block()) if is_async else block()
+    assert 0.5 <= float(re.search(r"the block ran for ([\d.]+) s", str(caught.value))[1]) < PROMPT
 
 
 def test_block_whose_lease_is_released_in_it_raises(face, servers):
-    with pytest.raises(LockLost) as caught, face(servers).acquire("r", TTL) as lease:
+    with pytest.raises(LockLost) as caught, face(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         lease.release()
     assert caught.value.reason == "released"
 
@@ -61,11 +72,11 @@ def test_block_whose_lease_is_released_in_it_raises(face, servers):
 def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, count, caplog):
     servers, told = masters(count), []
     dlm, other = face(servers), manager(servers)
-    with pytest.raises(LockLost), dlm.acquire("r", 30_000, auto_extend=True, on_lost=told.append) as lease:
+    with pytest.raises(LockLost), dlm.mutex("r", ttl=30, on_lost=told.append) as lease:
         wait_until(lambda: all(held(servers)))
         assert other.force_release("r")
         assert other.lock("r", TTL)
-    assert (len(told), lease.lost.is_set(), lease.released_in_time) == (1, True, False)
+    assert (len(told), lease.lost.is_set()) == (1, True)
     assert (dlm.stats().lost, dlm.stats().released) == (1, 0)
     assert caplog.text.count("is lost") == 1
 
@@ -73,14 +84,14 @@ def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, c
 def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(face, servers):
     servers[2].kill()  # its pending repair keeps one state for both releases
     dlm = face(servers)
-    with pytest.raises(LockLost), dlm.acquire("r", TTL):
+    with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         assert dlm.force_release("r")
         assert manager(servers).lock("r", TTL)
 
 
-def test_release_waits_for_the_master_that_decides_whether_the_lock_was_lost(face, servers, through):
+def test_release_waits_for_the_server_that_decides_whether_the_lock_was_lost(face, servers, through):
     slow = through(servers[2])
-    with pytest.raises(LockLost), face([*servers[:2], slow]).acquire("r", TTL):
+    with pytest.raises(LockLost), face([*servers[:2], slow]).mutex("r", ttl=TTL_SECONDS, renew=False):
         wait_until(lambda: all(held(servers)))
         occupy(servers[1:])
         slow.delay = 0.1
@@ -89,9 +100,9 @@ def test_release_waits_for_the_master_that_decides_whether_the_lock_was_lost(fac
 def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
     dlm = manager(servers)
     dlm.unlock_script = 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end'
-    with dlm.acquire("r", TTL) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         pass
-    assert lease.released_in_time
+    assert not lease.lost
 
 
 # -- a loss is one event -----------------------------------------------------------------------------------------------
@@ -99,7 +110,7 @@ def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
 
 def test_lost_is_true_only_after_a_loss(face, servers):
     dlm = face(servers)
-    healthy, expired = dlm.acquire("r", TTL), dlm.acquire("s", 300)
+    healthy, expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False), take(dlm, "s", ttl=0.3, renew=False)
     time.sleep(0.3)
     assert (bool(healthy.lost), bool(expired.lost)) == (False, True)
     healthy.release()
@@ -108,10 +119,11 @@ def test_lost_is_true_only_after_a_loss(face, servers):
 
 def test_stats_count_a_lease_that_has_expired_unseen(face, servers):
     dlm = face(servers)
-    lease = dlm.acquire("r", 300)
+    lease = take(dlm, "r", ttl=0.3, renew=False)
     time.sleep(0.3)
     assert (dlm.stats().held, dlm.stats().lost) == (0, 1)
-    lease.release()
+    with pytest.raises(LockLost):
+        lease.release()
     assert (dlm.stats().released, dlm.stats().lost) == (0, 1)
 
 
@@ -120,7 +132,7 @@ POLLING = {
         from redlock import LockLost
         told = []
         try:
-            with Redlock(sys.argv[1:]).acquire("r", 900, auto_extend=True, on_lost=told.append) as lease:
+            with Redlock(sys.argv[1:]).mutex("r", ttl=0.9, on_lost=told.append) as lease:
                 say("held")
                 while not lease.lost.is_set():
                     pass
@@ -132,7 +144,7 @@ POLLING = {
         from redlock import AsyncRedlock, LockLost
         async def main(told):
             try:
-                async with AsyncRedlock(sys.argv[1:]).acquire("r", 900, auto_extend=True, on_lost=told.append) as lease:
+                async with AsyncRedlock(sys.argv[1:]).mutex("r", ttl=0.9, on_lost=told.append) as lease:
                     say("held")
                     while not lease.lost.is_set():
                         pass
@@ -154,9 +166,9 @@ def test_on_lost_is_called_although_the_holder_notices_first(servers, source):
 
 
 def test_on_lost_is_called_for_each_loss_in_memory():
-    masters, told = MemoryMasters(), []
+    masters, told = MemoryServers(), []
     for count in range(1, 21):
-        with pytest.raises(LockLost), Redlock(masters).acquire("r", TTL, auto_extend=True, on_lost=told.append):
+        with pytest.raises(LockLost), Redlock(masters).mutex("r", ttl=TTL_SECONDS, on_lost=told.append):
             masters.lose("r")
         assert len(told) == count
 
@@ -164,25 +176,28 @@ def test_on_lost_is_called_for_each_loss_in_memory():
 def test_managers_share_one_thread_for_events(servers):
     before = threading.active_count()
     for _ in range(100):
-        with manager(servers).acquire("r", TTL, auto_extend=True):
+        with manager(servers).mutex("r", ttl=TTL_SECONDS):
             pass
     assert threading.active_count() <= before + 3
 
 
-@pytest.mark.parametrize("acquire", ["Redlock(urls).acquire('r', 500)", "asyncio.run(Async(urls).acquire('r', 500))"])
+@pytest.mark.parametrize(
+    "acquire", ["take(Redlock(urls), ttl=0.5, renew=False)", "asyncio.run(atake(Async(urls), ttl=0.5, renew=False))"]
+)
 def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(masters, acquire):
     (server,) = masters(1)
     source = f"""
         import asyncio, ctypes, redis
-        from redlock import AsyncRedlock as Async, _loop
+        from redlock import AsyncRedlock as Async
+        from redlock.aio import loop_host
         urls, stall = sys.argv[1:], lambda: ctypes.PyDLL(None).usleep(1_500_000)  # holds the GIL
         redis.from_url(urls[0]).set("r", "another", px=800)
         if "asyncio" in {acquire!r}:  # the loop is blocked between the grant and the next step of the task
-            def finish(call, outcome, finish=_loop._Call.finish):
-                _loop._Call.finish = finish
+            def finish(call, outcome, finish=loop_host._Call.finish):
+                loop_host._Call.finish = finish
                 stall()
                 finish(call, outcome)
-            _loop._Call.finish = finish
+            loop_host._Call.finish = finish
         else:
             threading.Timer(0.5, stall).start()
         say({acquire}.remaining > 0)
@@ -190,49 +205,15 @@ def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(maste
     assert run(source, server.url) == "True\n"
 
 
-# -- functions whose body runs later -----------------------------------------------------------------------------------
+# -- true results that are no grant ------------------------------------------------------------------------------------
 
 
 def generator():
     yield
 
 
-async def async_generator():
-    yield
-
-
 async def coroutine():
     pass
-
-
-DEFERRED = {
-    "contextmanager": contextlib.contextmanager(generator),
-    "asynccontextmanager": contextlib.asynccontextmanager(async_generator),
-    "generator": generator,
-    "async generator": async_generator,
-    "coroutine": coroutine,
-    "map": functools.partial(map, print, "ab"),
-    "future": Future,
-}
-
-
-@pytest.mark.parametrize("function", DEFERRED.values(), ids=DEFERRED)
-def test_synchronized_refuses_a_result_that_runs_after_the_release(servers, function):
-    @manager(servers).synchronized("r", TTL)
-    def hidden():
-        return function()
-
-    @amanager(servers).synchronized("r", TTL)
-    async def awaited():
-        return function()
-
-    for call in (hidden, lambda: asyncio.run(awaited())):
-        with pytest.raises(TypeError, match="after the release"):
-            call()
-    nothing_left(servers)
-
-
-# -- true results that are no grant ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("make", [Redlock, AsyncRedlock])
@@ -248,8 +229,8 @@ def test_synchronized_refuses_a_result_that_runs_after_the_release(servers, func
         "unix:///a.sock unix:///b.sock",
     ],
 )
-def test_several_masters_in_one_url_are_refused(make, url):
-    with pytest.raises(Warning, match="one item for each master") as caught:
+def test_several_servers_in_one_url_are_refused(make, url):
+    with pytest.raises(Warning, match="one item for each server") as caught:
         make([url])
     assert "secret" not in str(caught.value)
 
@@ -285,7 +266,7 @@ def test_reply_that_is_only_true_is_no_grant(servers, reply):
 
 def test_acquisition_that_is_not_awaited_is_not_true(servers):
     with pytest.raises(TypeError, match="await"):
-        bool(amanager(servers).acquire("r", TTL))
+        bool(amanager(servers).mutex("r").acquire())
 
 
 # -- units -------------------------------------------------------------------------------------------------------------
@@ -293,28 +274,26 @@ def test_acquisition_that_is_not_awaited_is_not_true(servers):
 
 def test_each_duration_may_be_a_timedelta(face, servers):
     dlm, second = face(servers), timedelta(seconds=1)
-    lease = dlm.acquire("r", 20 * second, timeout=second, retry_delay=second, auto_extend=True, max_hold=60 * second)
-    assert lease.ttl == 20_000
+    lease = take(dlm, "r", ttl=20 * second, timeout=second, max_hold=60 * second)
+    assert 15 < lease.remaining < 20
     lease.extend(40 * second)
     lease.ensure(30 * second)
-    with pytest.raises(LockLost, match="50000 ms"):
+    with pytest.raises(LockLost, match="50 s are needed"):
         lease.ensure(50 * second)
     lease.release()
-    lock = dlm.try_lock("r", 10 * second, timeout=second).lock
+    lock = dlm.lock("r", 10 * second)
     assert 5000 < lock.validity < 10_000
     assert 15_000 < dlm.extend(lock, 20 * second).validity < 20_000
-    assert 25_000 < dlm.try_extend(lock, 30 * second).lock.validity < 30_000
-    assert 5000 < dlm.lock("s", 10 * second).validity < 10_000
     occupy(servers, "t")
     with pytest.raises(LockContended):
-        dlm.acquire("t", second, timeout=second / 2)
+        take(dlm, "t", ttl=second, renew=False, timeout=second / 2)
     with pytest.raises(ValueError, match="timeout"):
-        dlm.acquire("t", second, timeout=-second)
+        take(dlm, "t", ttl=second, renew=False, timeout=-second)
 
 
 def test_settings_and_waits_take_a_timedelta():
-    masters, second = MemoryMasters(), timedelta(seconds=1)
-    lease = Redlock(masters, retry_delay=second, restart_guard=second).acquire("r", 60 * second)
+    masters, second = MemoryServers(), timedelta(seconds=1)
+    lease = take(Redlock(masters, retry_delay=second, restart_guard=second), "r", ttl=60 * second, renew=False)
     assert not lease.lost.wait(second / 100)
     masters.advance(60 * second)
     assert lease.lost.wait(second)

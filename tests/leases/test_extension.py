@@ -1,22 +1,32 @@
-"""An extension never shortens a lock, and never asks for more than `max_hold` allows."""
+"""An extension by hand. It never shortens a lock, and never asks for more than `max_hold` allows."""
 
 from __future__ import annotations
 
 import asyncio
+import pickle
 import time
 from types import SimpleNamespace
 
 import pytest
 
-from redlock import AsyncRedlock, Lock, Redlock
-from redlock.testing import MemoryMasters
+from redlock import AsyncRedlock, Lock, LockLost, Redlock
+from redlock._redlock import now
+from redlock.testing import MemoryServers
 from support.drivers import AsyncOwn, Own
 from support.faces import Blocking
-from support.locks import TTL, amanager, held, manager, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, flush, held, manager, nothing_left, occupy, take, warm
 from support.loop import LoopThread
 from support.servers import ServerKind, wait_until
 
-LONG = 600_000  # ms
+SHORT = 0.5  # seconds: a lease that expires within a test
+LONG = 600  # seconds
+
+
+@pytest.fixture
+def dlm(servers, face):
+    made = face(servers)
+    warm(made, servers)
+    return made
 
 
 @pytest.fixture(params=[Redlock, AsyncRedlock])
@@ -26,28 +36,211 @@ def flavor(request):
 
 @pytest.fixture(params=["native", "own methods", "memory"])
 def setting(request, flavor, servers):
-    """A manager of each kind, and a function that says how many milliseconds a quorum still keeps "r"."""
+    """A manager of each kind, and a function that says how many seconds a majority still keeps "r"."""
     loop = LoopThread()
     places, readers = [server.url for server in servers], [server.admin for server in servers]
     if request.param == "memory":
-        places = readers = MemoryMasters()
+        places = readers = MemoryServers()
     elif request.param == "own methods":
         places = [(Own if flavor is Redlock else AsyncOwn).from_url(url) for url in places]
-    yield Blocking(flavor(places), loop.run), lambda: sorted(reader.pttl("r") for reader in readers)[1]
+    yield Blocking(flavor(places), loop.run), lambda: sorted(reader.pttl("r") for reader in readers)[1] / 1000
     for client in places:
         if isinstance(client, AsyncOwn):
             loop.run(client.connection_pool.disconnect())
     loop.stop()
 
 
+# -- extending ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.every_kind
+def test_extend_sets_the_time_that_is_left(servers, dlm):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+        before = lease.remaining
+        lease.extend(2 * TTL_SECONDS)
+        assert before < TTL_SECONDS < lease.remaining
+        assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2
+        wait_until(lambda: all(server.admin.pttl("r") > TTL for server in servers))
+        for server in servers:
+            server.admin.pexpire("r", TTL // 4)
+        lease.extend()  # by the ttl of the lock, and not by that of the last extension
+        wait_until(lambda: all(TTL / 2 < server.admin.pttl("r") <= TTL for server in servers))
+
+
+def test_extend_raises_lock_lost_when_the_key_was_deleted(servers, dlm):
+    with pytest.raises(LockLost) as at_the_end, dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+        flush(servers)
+        with pytest.raises(LockLost, match="'r' is not held") as caught:
+            lease.extend()
+        assert (caught.value.reason, caught.value.name) == ("expired", "r")
+        assert lease.lost.reason == "expired"
+        assert lease.lost.is_set()
+        assert lease.remaining == 0
+    assert at_the_end.value.reason == "expired"
+    assert lease.lost
+    nothing_left(servers)
+
+
+def test_extend_raises_lock_lost_when_another_client_has_the_lock(servers, dlm):
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    occupy(servers)
+    with pytest.raises(LockLost) as caught:
+        lease.extend()
+    assert caught.value.reason == lease.lost.reason == "taken over"
+    assert lease.remaining == 0
+    with pytest.raises(LockLost):
+        lease.release()
+    assert lease.lost
+    assert held(servers) == [b"another"] * 3
+
+
+@pytest.mark.parametrize("known", [False, True])
+def test_takeover_of_two_servers_is_detected_while_the_third_is_down(servers, dlm, known):
+    lease = take(dlm, "r", ttl=TTL_SECONDS)
+    wait_until(lambda: held(servers) == [lease.key] * 3)
+    servers[0].kill()
+    if known:
+        dlm.unlock(dlm.lock("another", TTL))
+    occupy(servers[1:])
+    with pytest.raises(LockLost) as caught:
+        lease.extend()
+    assert caught.value.reason == lease.lost.reason == "taken over"
+    with pytest.raises(LockLost):
+        lease.release()
+
+
+def test_lease_on_several_names_is_lost_if_one_of_them_is(servers, dlm):
+    """The answers about the other names do not matter. Here, the user has no permission for them."""
+    lease = take(dlm, ["a", "b"], ttl=TTL_SECONDS, renew=False)
+    wait_until(lambda: held(servers, "a") == held(servers, "b") == [lease.key] * 3)
+    for server in servers:
+        server.admin.acl_setuser("default", reset=True, enabled=True, nopass=True, keys=["a"], categories=["+@all"])
+        server.admin.delete("a")
+    with pytest.raises(LockLost) as caught:
+        lease.extend()
+    assert caught.value.reason == "expired"
+
+
+def deadline(lease):
+    """Return two close moments between which the validity of a lease ends."""
+    before, remaining, after = now(), lease.remaining, now()
+    return before + remaining, after + remaining
+
+
+def test_failed_extension_leaves_the_lease_unchanged(servers, dlm):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+        wait_until(lambda: held(servers) == [lease.key] * 3)
+        for server in servers[1:]:
+            server.freeze()
+        earliest, latest = deadline(lease)
+        with pytest.raises(LockLost) as caught:
+            lease.extend()
+        assert caught.value.reason == "unavailable"
+        new_earliest, new_latest = deadline(lease)
+        assert max(earliest, new_earliest) <= min(latest, new_latest)
+        assert not lease.lost.is_set()
+        assert lease.remaining > 0
+        for server in servers[1:]:
+            server.thaw()
+
+        def extended():
+            try:
+                lease.extend()
+            except LockLost:
+                return False
+            return True
+
+        wait_until(extended)
+        assert deadline(lease)[0] > latest
+
+
+def test_extension_fails_without_a_loss_when_most_servers_are_down(servers, dlm):
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    for server in servers[1:]:
+        server.kill()
+    with pytest.raises(LockLost) as caught:
+        lease.extend()
+    assert caught.value.reason == "unavailable"
+    assert lease.remaining > TTL_SECONDS / 2
+
+
+def extend_in_vain(servers, lease, ttl):
+    """Extend while most servers are frozen. They execute the command when they resume."""
+    wait_until(lambda: held(servers) == [lease.key] * 3)
+    for server in servers[1:]:
+        server.freeze()
+    with pytest.raises(LockLost) as caught:
+        lease.extend(ttl)
+    assert caught.value.reason == "unavailable"
+
+
+def test_failed_extension_with_a_shorter_ttl_leaves_the_deadline(servers, dlm):
+    with dlm.mutex("r", ttl=6 * TTL_SECONDS, renew=False) as lease:
+        extend_in_vain(servers, lease, 3)
+        for server in servers[1:]:
+            server.thaw()
+        assert min(server.admin.pttl("r") for server in servers) >= 1000 * lease.remaining > TTL
+
+
+def test_expired_lease_cannot_be_extended(servers, dlm):
+    lease = take(dlm, "r", ttl=SHORT, renew=False)
+    wait_until(lease.lost.is_set)
+    with pytest.raises(LockLost) as caught:
+        lease.extend(TTL_SECONDS)
+    assert caught.value.reason == "expired"
+    wait_until(lambda: held(servers) == [None] * 3)
+
+
+def test_extension_fails_if_the_answers_arrive_after_the_deadline(servers, through, face):
+    """The extension reaches the servers in time, but their answers arrive after the old deadline."""
+    proxies = [through(server) for server in servers]
+    dlm = face(proxies)
+    warm(dlm, servers)
+    lease = take(dlm, "r", ttl=SHORT, renew=False)
+    for proxy in proxies:
+        proxy.delay = 1.0
+    with pytest.raises(LockLost):
+        lease.extend(TTL_SECONDS)
+    wait_until(lease.lost.is_set, PROMPT)
+    assert lease.lost.reason == "expired"
+
+
+@pytest.mark.parametrize("ttl, error", [(0, ValueError), (-1, ValueError), (2, ValueError), ("9", TypeError)])
+def test_extend_rejects_a_ttl_that_would_delete_the_key(servers, dlm, ttl, error):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+        wait_until(lambda: held(servers) == [lease.key] * 3)
+        with pytest.raises(error):
+            lease.extend(ttl if isinstance(ttl, str) else ttl / 1000)
+        with pytest.raises(error):
+            dlm.extend(Lock(1, "r", lease.key), ttl)
+        assert held(servers) == [lease.key] * 3
+
+
+def test_a_plain_lock_is_extended_by_any_manager(servers, face, dlm):
+    lock = dlm.lock("r", 500)
+    other = face(servers)
+    longer = other.extend(pickle.loads(pickle.dumps(lock)), TTL)
+    assert isinstance(longer, Lock)
+    assert (longer.resource, longer.key) == ("r", lock.key)
+    assert 500 < longer.validity < TTL
+    assert sum(server.admin.pttl("r") > 500 for server in servers) >= 2  # a new session may not reach all at first
+    assert all(each.extend(lock, TTL).validity > TTL / 2 for each in (dlm, manager(servers)))
+    other.unlock(longer)
+    assert other.extend(longer, TTL) is False
+    with pytest.raises(AttributeError, match="resource"):
+        other.extend(False, TTL)
+
+
+# -- an extension never shortens a lock, and keeps to max_hold ---------------------------------------------------------
+
+
 @pytest.mark.every_kind
 def test_shorter_ttl_does_not_shorten_a_lock(setting):
-    dlm, pttl = setting
-    with dlm.acquire("r", LONG) as lease:
-        lease.extend(TTL)
+    dlm, kept = setting
+    with dlm.mutex("r", ttl=LONG, renew=False) as lease:
+        lease.extend(TTL_SECONDS)
         assert dlm.extend(Lock(0, "r", lease.key), TTL)
-        assert pttl() >= lease.remaining > LONG / 2
-        assert lease.ttl == TTL
+        assert kept() >= lease.remaining > LONG / 2
 
 
 @pytest.mark.every_kind
@@ -56,7 +249,7 @@ def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through)
 
     async def main():
         dlm = amanager(proxies)
-        async with dlm.acquire("r", 3000, auto_extend=True) as lease:
+        async with dlm.mutex("r", ttl=3) as lease:
             for proxy in proxies:
                 proxy.delay = 0.05
             extension = asyncio.ensure_future(lease.extend(LONG))
@@ -67,7 +260,7 @@ def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through)
             before = dlm.stats().extended
             wait_until(lambda: dlm.stats().extended > before)
             await asyncio.wait([extension])
-            assert sorted(server.admin.pttl("r") for server in servers)[1] > max(LONG / 2, lease.remaining)
+            assert sorted(server.admin.pttl("r") for server in servers)[1] / 1000 > max(LONG / 2, lease.remaining)
             extension.exception()  # on a busy machine, its answers are read too late
 
     asyncio.run(main())
@@ -76,16 +269,16 @@ def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through)
 @pytest.mark.every_kind
 def test_renewal_does_not_undo_an_extension_by_another_manager(servers, face):
     dlm = face(servers)
-    with dlm.acquire("r", 2000, auto_extend=True) as lease:
-        assert manager(servers).extend(Lock(0, "r", lease.key), LONG)
+    with dlm.mutex("r", ttl=2) as lease:
+        assert manager(servers).extend(Lock(0, "r", lease.key), 1000 * LONG)
         wait_until(lambda: dlm.stats().extended >= 2)
-        assert sum(server.admin.pttl("r") > LONG / 2 for server in servers) >= 2
+        assert sum(server.admin.pttl("r") > 1000 * LONG / 2 for server in servers) >= 2
 
 
 @pytest.mark.every_kind
 def test_lease_is_renewed_at_maxmemory(spawn, face):
     server = spawn("--maxmemory-policy", "noeviction")
-    with face([server]).acquire("r", 1500, auto_extend=True) as lease:
+    with face([server]).mutex("r", ttl=1.5) as lease:
         server.admin.config_set("maxmemory", 1)
         time.sleep(2)
         assert not lease.lost.is_set()
@@ -97,48 +290,36 @@ def test_lease_keeps_its_first_ttl_without_scripts(spawn, face, caplog):
     server = spawn()
     server.admin.execute_command("ACL SETUSER", "locker", "on", ">pw", "~*", "+set", "+delifeq")
     dlm = face([SimpleNamespace(url=server.url.replace("://", "://locker:pw@"))])
-    with dlm.acquire("r", 1500, auto_extend=True) as lease:
-        for ttl in (1000, LONG):
-            with pytest.raises(ValueError, match=f"ttl {ttl} ms: the masters forbid scripts"):
+    with dlm.mutex("r", ttl=1.5) as lease:
+        for ttl in (1, LONG):
+            with pytest.raises(ValueError, match=f"by {ttl}s: the servers forbid scripts"):
                 lease.extend(ttl)
         assert dlm.extend(Lock(0, "r", lease.key), 1000) is False
         assert "eval" in caplog.text
         lease.extend()
         time.sleep(2)
         assert not lease.lost.is_set()
-        assert lease.ttl == 1500
+        assert 0 < server.admin.pttl("r") <= 1500
 
 
 def test_max_hold_caps_the_grant(setting):
-    dlm, pttl = setting
-    with dlm.acquire("r", LONG, auto_extend=True, max_hold=30) as lease:
+    dlm, kept = setting
+    with dlm.mutex("r", ttl=LONG, max_hold=30) as lease:
         time.sleep(0.2)
         assert not lease.lost.is_set()
-        assert 20_000 < lease.remaining <= lease.validity <= 30_000
-        assert pttl() <= 30_000
+        assert 20 < lease.remaining <= 30
+        assert kept() <= 30
 
 
 def test_max_hold_caps_an_extension(setting):
-    dlm, pttl = setting
-    with dlm.acquire("r", 5000, auto_extend=True, max_hold=30) as lease:
+    dlm, kept = setting
+    with dlm.mutex("r", ttl=5, max_hold=30) as lease:
         lease.extend(100 * LONG)
         time.sleep(0.2)
         assert not lease.lost.is_set()
-        assert 30_000 >= pttl() >= lease.remaining > 20_000
-
-
-def test_lease_lasts_nearly_until_max_hold(servers, face):
-    dlm = face(servers)
-    warm(dlm, servers)
-    start = time.monotonic()
-    lease = dlm.acquire("r", LONG, auto_extend=True, max_hold=2)
-    wait_until(lease.lost.is_set)
-    assert time.monotonic() - start > 1.8
-    assert lease.lost.reason == "expired"
-    wait_until(lambda: held(servers) == [None] * 3)
-    lease.release()
+        assert 30 >= kept() >= lease.remaining > 20
 
 
 def test_max_hold_must_leave_some_validity(servers, face):
-    with pytest.raises(ValueError, match="max_hold must leave some validity; 0 is 0 ms"):
-        face(servers).acquire("r", TTL, auto_extend=True, max_hold=0)
+    with pytest.raises(ValueError, match="max_hold must leave some validity; it is 0 ms"):
+        face(servers).mutex("r", ttl=TTL_SECONDS, max_hold=0)

@@ -1,26 +1,87 @@
 """Only the holder ends a lock early: not the garbage collector, not an exit handler, and not a fork."""
 
+from __future__ import annotations
+
 import gc
 import logging
 import textwrap
+import threading
 import time
+from unittest import mock
 
 import pytest
 
-from support.locks import held, manager, nothing_left
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, take, warm
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
+LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive a stall of the machine
 
-@pytest.mark.parametrize("auto_extend", [True, False])
-def test_dropped_lease_expires_with_a_warning(face, servers, caplog, auto_extend):
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_dropped_lease_expires_with_a_warning(face, servers, caplog, renew):
     dlm = face(servers)
-    end = time.monotonic() + dlm.acquire("r", 1500, auto_extend=auto_extend).remaining / 1000 - 0.3
+    end = time.monotonic() + take(dlm, "r", ttl=1.5, renew=renew).remaining - 0.3
     wait_until(lambda: gc.collect() is None or "was dropped" in caplog.text)
     assert [record.levelno for record in caplog.records if "was dropped" in record.message] == [logging.WARNING]
-    with manager(servers).acquire("r", 10_000, timeout=5):
+    with manager(servers).mutex("r", ttl=10, renew=False, timeout=5):
         assert time.monotonic() > end
     assert (dlm.stats().held, dlm.stats().lost, dlm.stats().released) == (0, 1, 0)
+
+
+def drop(lease):
+    """Drop a lease and return its warnings. The list must hold the only reference to it: `drop([lease])`."""
+    with mock.patch("redlock._core.registry.logger.warning") as warning:
+        lease.clear()
+        gc.collect()
+    return [call for call in warning.call_args_list if "dropped" in call.args[0]]
+
+
+def test_lease_dropped_during_its_renewal_expires(servers, through):
+    proxies = [through(server) for server in servers]
+    dlm = manager(proxies)
+    warm(dlm, servers)
+    leases = [take(dlm, "r", ttl=3 * LONG)]
+    for proxy in proxies:
+        proxy.delay = 0.1
+    time.sleep(LONG + 0.05)
+    drop(leases)
+    wait_until(lambda: dlm.stats().held == 0)
+    nothing_left(servers, 6 * LONG)
+    wait_until(lambda: "redlock-events" not in [thread.name for thread in threading.enumerate()])
+
+
+def test_dropped_leases_do_not_stop_the_renewal_of_others(servers):
+    dlm = manager(servers)
+    warm(dlm, servers)
+    with dlm.mutex("r", ttl=LONG) as lease:
+        for number in range(20):
+            drop([take(dlm, f"r{number}", ttl=LONG)])
+        time.sleep(2 * LONG)
+        lease.ensure()
+        assert dlm.stats().held == 1
+        assert set().union(*(server.keys() for server in servers)) <= {"r", b"r"}
+
+
+def test_dropping_a_released_lease_gives_no_warning(servers):
+    dlm = manager(servers)
+    warm(dlm, servers)
+    with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
+        leases = [lease]
+    del lease
+    assert drop(leases) == []
+
+
+def test_dropping_a_lost_lease_gives_no_warning(servers):
+    dlm = manager(servers)
+    warm(dlm, servers)
+    leases = [take(dlm, "r", ttl=LONG)]
+    for server in servers:
+        server.admin.set("r", "another", px=TTL)
+    assert leases[0].lost.wait(PROMPT)
+    assert drop(leases) == []
+    assert held(servers) == [b"another"] * 3
+    assert dlm.stats().held == 0
 
 
 # The program says "working" at a late moment of its end, and goes on when it hears a line.
@@ -38,8 +99,8 @@ LATE_WORK = {
     """,
 }
 ACQUIRE = {
-    "threads": "redlock.Redlock(sys.argv[1:]).acquire('r', 60_000, auto_extend=True)",
-    "asyncio": "asyncio.run(redlock.AsyncRedlock(sys.argv[1:]).acquire('r', 60_000, auto_extend=True))",
+    "threads": "(mutex := redlock.Redlock(sys.argv[1:]).mutex('r', ttl=60)).acquire()",
+    "asyncio": "asyncio.run((mutex := redlock.AsyncRedlock(sys.argv[1:]).mutex('r', ttl=60)).acquire())",
 }
 
 
@@ -53,11 +114,11 @@ work = eval("lambda: (write(1, b'working\\\\n'), read(0, 1))", {{"write": os.wri
 import redlock
 from redlock import Lock
 {"" if "atexit" in register else textwrap.dedent(register)}
-lease = {acquire}
+{acquire}
 """
     with Program(source, *(server.url for server in servers), prelude="") as program:
         assert program.hear() == "working"
-        assert not manager(servers).try_lock("r", 1000, timeout=0.2)
+        assert not manager(servers).mutex("r", ttl=1).acquire(timeout=0.2)
         program.say()
         assert program.finish() == (0, "", "")
     assert held(servers).count(None) >= 2
@@ -69,7 +130,7 @@ def test_lease_of_an_exit_handler_is_renewed(servers):
         dlm = Redlock(sys.argv[1:])
         @atexit.register
         def save():
-            with dlm.acquire("r", 900, auto_extend=True):
+            with dlm.mutex("r", ttl=0.9):
                 time.sleep(1.2)
             say("held")
     """
@@ -83,7 +144,7 @@ def test_lease_is_renewed_while_other_threads_fork_all_the_time(servers):
         def spawn():
             while time.monotonic() < end:
                 subprocess.run(["true"], preexec_fn=os.setsid)
-        with Redlock(sys.argv[1:]).acquire("r", 1500, auto_extend=True):
+        with Redlock(sys.argv[1:]).mutex("r", ttl=1.5):
             end = time.monotonic() + 2
             threads = [threading.Thread(target=spawn) for _ in range(16)]
             [thread.start() for thread in threads]

@@ -13,11 +13,12 @@ import time
 import pytest
 
 from redlock import AsyncRedlock, LockLost, Redlock
-from support.locks import amanager
+from support.locks import amanager, atake, take
 
 pytestmark = pytest.mark.once
 
-TTL = 90_000  # ms: the next extension is due after 30 s
+TTL = 90_000  # ms
+TTL_SECONDS = TTL / 1000
 SOON = 8.0  # seconds: usually one, but more on a slow machine
 
 
@@ -31,7 +32,7 @@ def url_list(servers):
 
 
 def test_a_thread_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
-    lease = Redlock(url_list(servers)).acquire("r", TTL)
+    lease = take(Redlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
     waiter = threading.Thread(target=lease.lost.wait, daemon=True)
     waiter.start()
     time.sleep(0.2)
@@ -44,7 +45,7 @@ def test_an_async_block_is_cancelled_at_once_after_a_suspend(servers):
     async def main():
         begin = time.monotonic()
         with pytest.raises(LockLost):
-            async with amanager(servers).acquire("r", TTL) as lease:
+            async with amanager(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 await asyncio.sleep(0.2)
                 suspend(lease)
                 await asyncio.sleep(25)
@@ -55,7 +56,7 @@ def test_an_async_block_is_cancelled_at_once_after_a_suspend(servers):
 
 def test_a_task_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
     async def main():
-        lease = await AsyncRedlock(url_list(servers)).acquire("r", TTL)
+        lease = await atake(AsyncRedlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
         waiting = asyncio.create_task(lease.lost.wait())
         await asyncio.sleep(0.2)
         suspend(lease)

@@ -1,13 +1,13 @@
-"""Leases of `Redlock`: threads, signals, forks and own hooks. `test_both_managers.py` has what asyncio has as well."""
+"""What only the leases of `Redlock` have: overridden methods, signal handlers, and forks."""
 
 from __future__ import annotations
 
 import asyncio
-import copy
-import functools
 import gc
 import os
-import pickle
+import signal
+import sys
+import textwrap
 import time
 import weakref
 
@@ -15,13 +15,11 @@ import pytest
 import redis
 
 import redlock
-from redlock import CannotObtainLock, LockContended, LockLost, MultipleRedlockException, QuorumUnavailable, Redlock
+from redlock import LockContended, MultipleRedlockException, QuorumUnavailable, Redlock
 from redlock._redlock import now
-from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy, refusal, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, occupy, refusal, take, warm
 from support.programs import Program, run
 from support.servers import wait_until
-
-SHORT = 500  # ms: a lease that expires within a test
 
 
 @pytest.fixture
@@ -40,20 +38,10 @@ def test_exception_in_the_with_block_is_not_masked_by_a_failing_release(servers)
             raise redis.RedisError
 
     dlm = Own([server.url for server in servers])
-    with pytest.raises(ZeroDivisionError), dlm.acquire("a", TTL):
+    with pytest.raises(ZeroDivisionError), dlm.mutex("a", ttl=TTL_SECONDS, renew=False):
         1 / 0  # noqa: B018
-    with pytest.raises(MultipleRedlockException), dlm.acquire("b", TTL):
+    with pytest.raises(MultipleRedlockException), dlm.mutex("b", ttl=TTL_SECONDS, renew=False):
         pass
-
-
-def test_releasing_an_expired_lease_logs_a_warning(servers, dlm, caplog):
-    with pytest.raises(LockLost), dlm.acquire("r", SHORT) as lease:
-        wait_until(lease.lost.is_set)
-        occupy(servers)
-    assert lease.released_in_time is False
-    assert lease.lost.reason == "expired"
-    assert "is lost" in caplog.text
-    assert held(servers) == [b"another"] * 3
 
 
 # -- waiting and failing -----------------------------------------------------------------------------------------------
@@ -70,7 +58,7 @@ def test_failed_acquire_keeps_no_reference_to_its_manager(servers, down):
     gc.disable()
     try:
         with pytest.raises(QuorumUnavailable if down else LockContended):
-            dlm.acquire("r", TTL, timeout=0)
+            take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
         del dlm
         assert alive() is None
     finally:
@@ -96,110 +84,23 @@ def test_timeout_ends_an_attempt_with_a_custom_key(servers):
 
 def test_timeout_with_custom_keys_is_not_reported_as_an_outage(servers, through):
     proxies = [through(server) for server in servers]
-    dlm = OwnKeys([proxy.url for proxy in proxies])
+    dlm = OwnKeys([proxy.url for proxy in proxies], retry_delay=0.001)
     warm(dlm, servers)
     occupy(servers)
     for proxy in proxies:
         proxy.delay = 0.05
-    assert refusal(dlm, timeout=1, retry_delay=0.001).reason == "timeout"
-
-
-@pytest.mark.parametrize("error", [LockContended, QuorumUnavailable])
-def test_outage_and_contention_are_subclasses_of_cannot_obtain_lock(error):
-    assert issubclass(error, CannotObtainLock)
-    assert error.__module__ == "redlock"
-
-
-def test_cannot_obtain_lock_errors_can_be_pickled_and_copied(servers, dlm):
-    occupy(servers)
-    error = refusal(dlm, timeout=0)
-    for made in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
-        assert type(made) is LockContended
-        assert (str(made), made.resource, made.reason, made.masters) == (str(error), "r", "contended", error.masters)
-    bare = pickle.loads(pickle.dumps(CannotObtainLock("no masters")))
-    assert (str(bare), bare.resource, bare.reason, bare.masters) == ("no masters", None, None, ())
+    assert refusal(dlm, timeout=1).reason == "timeout"
 
 
 def test_acquire_rejects_an_async_on_lost(servers, dlm):
     with pytest.raises(TypeError):
-        dlm.acquire("r", TTL, timeout=0, auto_extend=True, on_lost=asyncio.sleep)
+        take(dlm, "r", ttl=TTL_SECONDS, timeout=0, on_lost=asyncio.sleep)
     nothing_left(servers)
-
-
-# -- extending ---------------------------------------------------------------------------------------------------------
-
-
-def test_lock_lost_errors_can_be_pickled_and_copied(dlm):
-    lease = dlm.acquire("r", TTL)
-    lease.release()
-    with pytest.raises(LockLost) as caught:
-        lease.ensure()
-    for made in (pickle.loads(pickle.dumps(caught.value)), copy.copy(caught.value)):
-        assert (type(made), str(made)) == (LockLost, str(caught.value))
-        assert (made.resource, made.reason) == ("r", "released")
 
 
 def test_wait_for_the_lost_event_ends_at_its_timeout(dlm):
-    with dlm.acquire("r", TTL) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert lease.lost.wait(0.001) is False
-
-
-# -- functions ---------------------------------------------------------------------------------------------------------
-
-
-def test_a_synchronized_function_holds_a_lease_while_it_runs(servers, dlm):
-    @dlm.synchronized("r", TTL)
-    def job(value, *, more=0):
-        """Its own text."""
-        assert dlm.locked("r")
-        return value + more
-
-    assert job(1, more=2) == 3
-    assert (job.__name__, job.__doc__) == ("job", "Its own text.")
-    nothing_left(servers)
-
-
-def test_synchronized_can_compute_the_resource_from_the_arguments(servers, dlm):
-    @dlm.synchronized(lambda order, **_: f"order:{order}", TTL, timeout=0)
-    def ship(order, *, by="road"):
-        return [server.keys() for server in servers], by
-
-    keys, by = ship(7, by="sea")
-    assert {b"order:7"} in keys
-    assert by == "sea"
-    occupy(servers, "order:8")
-    with pytest.raises(LockContended):
-        ship(8)
-    ship(9)
-
-
-def test_synchronized_rejects_generators_and_async_functions(dlm):
-    async def asynchronous():
-        yield
-
-    async def coroutine():
-        pass
-
-    def generator():
-        yield
-
-    for function, hint in ((asynchronous, "AsyncRedlock"), (coroutine, "AsyncRedlock"), (generator, "in its body")):
-        called = type("Called", (), {"__call__": function})()
-        for each in (function, functools.partial(function), called):
-            with pytest.raises(TypeError, match=hint):
-                dlm.synchronized("r", TTL)(each)
-
-
-def test_synchronized_rejects_a_function_that_returns_a_coroutine(servers, dlm):
-    async def coroutine():
-        pass
-
-    hidden = functools.wraps(coroutine)(lambda: coroutine())  # noqa: PLW0108 - not an async function itself
-    with pytest.raises(TypeError, match="AsyncRedlock"):
-        dlm.synchronized("r", TTL)(hidden)()
-    nothing_left(servers)
-    run_through = functools.wraps(coroutine)(lambda: asyncio.run(coroutine()))
-    assert dlm.synchronized("r", TTL)(run_through)() is None
 
 
 # -- counting ----------------------------------------------------------------------------------------------------------
@@ -212,6 +113,165 @@ def test_stats_work_for_a_manager_made_without_its_constructor(dlm):
     assert other.stats().acquired == other.stats().released == 1
 
 
+# -- exceptions and releases in signal handlers ------------------------------------------------------------------------
+
+LIMIT = """
+import contextlib
+from redlock import LockLost
+
+class Limit(Exception):
+    pass
+
+def strike(*_):
+    raise Limit
+
+signal.signal(signal.SIGALRM, strike)
+"""
+
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_release_interrupted_while_it_waits_for_an_extension_is_completed(servers, through, renew):
+    proxies = [through(server) for server in servers]
+    with Program(
+        LIMIT
+        + textwrap.dedent("""
+            dlm = Redlock(sys.argv[2:])
+            dlm.unlock(dlm.lock("r", 20_000))
+            lease = take(dlm, "r", ttl=20, renew=sys.argv[1] == "True")
+            say("held")
+            hear()
+            def extend():
+                with contextlib.suppress(LockLost):
+                    lease.extend()
+            threading.Thread(target=extend).start()
+            time.sleep(0.1)
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
+            try:
+                lease.release()
+            except Limit:
+                say("struck")
+            hear()
+            say(dlm.stats().held, lease.lost.is_set(), lease.remaining)
+            """),
+        str(renew),
+        *(proxy.url for proxy in proxies),
+    ) as program:
+        assert program.hear() == "held"
+        for proxy in proxies:
+            proxy.delay = 0.15
+        program.say()
+        assert program.hear() == "struck"
+        nothing_left(servers)
+        program.say()
+        assert program.hear() == "0 False 0.0"
+        assert program.finish() == (0, "", "")
+
+
+def test_exception_from_a_signal_handler_during_a_renewal_leaves_no_keys(servers, through):
+    proxies = [through(server) for server in servers]
+    for proxy in proxies:
+        proxy.delay = 0.05
+    said = run(
+        LIMIT
+        + textwrap.dedent("""
+            dlm = Redlock(sys.argv[1:])
+            struck = 0
+            for turn in range(6):
+                try:
+                    with dlm.mutex(f"r{turn}", ttl=0.9):
+                        signal.setitimer(signal.ITIMER_REAL, 0.3 + 0.06 + turn / 50)
+                        time.sleep(0.36)  # in the middle of its renewal
+                    time.sleep(0.5)
+                except Limit:
+                    struck += 1
+            say(struck, dlm.stats().held)
+            """),
+        *(proxy.url for proxy in proxies),
+    )
+    assert int(said.split()[0]) > 0
+    assert said.split()[1] == "0"
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(servers, dlm, renew):
+    """The interpreter runs handlers when a function begins. The lookup of `release` is left out: it is no call yet."""
+
+    def strike(_frame, event, _argument):
+        nonlocal calls
+        calls += event == "call"
+        if calls == moment:
+            raise KeyError
+
+    before, moment, calls = sys.gettrace(), 0, 0
+    while calls >= moment:
+        moment, calls = moment + 1, 0
+        lease = take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
+        release = lease.release
+        sys.settrace(strike)
+        try:
+            release()
+        except KeyError:
+            pass
+        finally:
+            sys.settrace(before)
+        nothing_left(servers)
+        assert dlm.stats().held == 0
+    assert moment > 5
+
+
+def test_signal_handler_can_release_a_lease_while_its_thread_waits_for_the_loss(servers):
+    """The handler runs in the waiting thread, at any moment of the wait."""
+    said = run(
+        """
+        signal.signal(signal.SIGALRM, lambda *_: lease.release())
+        dlm = Redlock(sys.argv[1:])
+        rng = random.Random(1)
+        for turn in range(200):
+            lease = take(dlm, "r", ttl=20, renew=turn % 2 == 0)
+            signal.setitimer(signal.ITIMER_REAL, 1e-6 + rng.random() ** 2 * 40e-6)
+            lost = lease.lost.wait(0.2)  # a signal just before the wait does not interrupt it
+            assert (lost, lease._state.end_reason, dlm.stats().held) == (False, "released", 0), turn
+        say("done")
+        """,
+        *(server.url for server in servers),
+    )
+    assert said == "done\n"
+    nothing_left(servers)
+
+
+def test_signal_handler_can_release_a_lease_during_its_extension_and_raise(servers, through):
+    """One server has replied that it lost the lock. The extension would restore it there once a majority has agreed."""
+    proxies = [through(server) for server in servers]
+
+    def strike(*_):
+        for proxy in proxies:
+            proxy.delay = 0.0
+        lease.release()
+        raise KeyError
+
+    before = signal.signal(signal.SIGALRM, strike)
+    try:
+        dlm = Redlock([proxy.url for proxy in proxies])
+        warm(dlm, servers)
+        lease = take(dlm, "r", ttl=20, renew=False)
+        wait_until(lambda: held(servers) == [lease.key] * 3, what="the lock at all servers")
+        servers[0].admin.delete("r")
+        for proxy in proxies[1:]:
+            proxy.delay = 0.4
+        signal.setitimer(signal.ITIMER_REAL, 0.1)
+        with pytest.raises(KeyError):
+            try:
+                lease.extend()
+            finally:
+                signal.setitimer(signal.ITIMER_REAL, 0)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+    time.sleep(0.5)
+    nothing_left(servers)
+
+
 # -- processes ---------------------------------------------------------------------------------------------------------
 
 
@@ -222,7 +282,7 @@ def test_forked_child_does_not_hold_the_leases_of_its_parent(servers):
         """
         from redlock import LockLost
         dlm = Redlock(sys.argv[1:])
-        lease = dlm.acquire("r", 20_000)
+        lease = take(dlm, "r", ttl=20, renew=False)
         child = fork()
         if not child:
             facts = [lease.lost.is_set(), lease.lost.reason, lease.remaining, lease.lost.wait()]
@@ -232,25 +292,24 @@ def test_forked_child_does_not_hold_the_leases_of_its_parent(servers):
                 except LockLost as error:
                     facts.append(error.reason)
             lease.release()
-            dlm.unlock(lease)
             try:
                 with lease:
                     pass
             except LockLost as error:
                 facts.append(error.reason)
             say(*facts)
-            with dlm.acquire("child's", 20_000):
+            with dlm.mutex("child's", ttl=20, renew=False):
                 say("own")
             os._exit(0)
         os.waitpid(child, 0)
         say(lease.lost.is_set(), dlm.locked("r"))
         lease.release()
-        say(lease.released_in_time, dlm.locked("r"))
+        say(not lease.lost, dlm.locked("r"))
         """,
         *(server.url for server in servers),
     )
     assert said.splitlines() == [
-        "True forked 0 True forked forked forked",
+        "True forked 0.0 True forked forked forked",
         "own",
         "False True",
         "True False",
@@ -264,7 +323,7 @@ def test_ctrl_c_ends_a_waiting_acquire_and_leaves_no_keys(servers):
         dlm = Redlock(sys.argv[1:])
         say("waiting")
         try:
-            dlm.acquire("r", 20_000)
+            take(dlm, "r", ttl=20, renew=False)
         except KeyboardInterrupt:
             say("interrupted")
         """,

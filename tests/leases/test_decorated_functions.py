@@ -1,0 +1,136 @@
+"""A mutex as a decorator: the whole function runs while the lock is held."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+
+from redlock import LockContended
+from support.locks import amanager, manager, nothing_left
+
+
+@pytest.mark.parametrize("make", [manager, amanager])
+def test_decorated_function_holds_a_lease_while_it_runs(servers, make):
+    def job(value, *, more=0):
+        """Its own text."""
+        assert manager(servers).locked("r")
+        with ThreadPoolExecutor() as pool, pytest.raises(LockContended):
+            pool.submit(call, value).result()
+        return value + more
+
+    async def async_job(value, *, more=0):
+        """Its other text."""
+        return job(value, more=more)
+
+    def call(*args, **kwargs):
+        result = decorated(*args, **kwargs)
+        return result if make is manager else asyncio.run(result)
+
+    function = job if make is manager else async_job
+    decorated = make(servers).mutex("r", timeout=0)(function)
+    assert (decorated.__name__, decorated.__doc__) == (function.__name__, function.__doc__)
+    for value in range(2):
+        assert call(value, more=2) == value + 2
+        nothing_left(servers)
+
+
+def test_async_decorator_rejects_a_plain_function(servers):
+    with pytest.raises(TypeError, match="use a lock of Redlock"):
+        amanager(servers).mutex("r")(lambda: None)
+
+
+def test_async_decorator_accepts_decorated_functions_and_callable_objects(servers):
+    adlm = amanager(servers)
+
+    async def job():
+        return await adlm.locked("r")
+
+    class Job:
+        async def __call__(self):
+            return await job()
+
+    decorated = functools.wraps(job)(lambda: job())  # noqa: PLW0108 - not an async function itself
+
+    async def main():
+        for each in (decorated, Job(), functools.partial(job)):
+            assert await adlm.mutex("r")(each)()
+
+    asyncio.run(main())
+    nothing_left(servers)
+
+
+def test_decorator_rejects_generators_and_async_functions(servers):
+    async def asynchronous():
+        yield
+
+    async def coroutine():
+        pass
+
+    def generator():
+        yield
+
+    for function, hint in ((asynchronous, "AsyncRedlock"), (coroutine, "AsyncRedlock"), (generator, "in its body")):
+        called = type("Called", (), {"__call__": function})()
+        for each in (function, functools.partial(function), called):
+            with pytest.raises(TypeError, match=hint):
+                manager(servers).mutex("r")(each)
+
+
+def test_decorator_rejects_a_function_that_returns_a_coroutine(servers):
+    dlm = manager(servers)
+
+    async def coroutine():
+        pass
+
+    hidden = functools.wraps(coroutine)(lambda: coroutine())  # noqa: PLW0108 - not an async function itself
+    with pytest.raises(TypeError, match="AsyncRedlock"):
+        dlm.mutex("r")(hidden)()
+    nothing_left(servers)
+    run_through = functools.wraps(coroutine)(lambda: asyncio.run(coroutine()))
+    assert dlm.mutex("r")(run_through)() is None
+
+
+# -- functions whose body runs later -----------------------------------------------------------------------------------
+
+
+def generator():
+    yield
+
+
+async def async_generator():
+    yield
+
+
+async def coroutine():
+    pass
+
+
+DEFERRED = {
+    "contextmanager": contextlib.contextmanager(generator),
+    "asynccontextmanager": contextlib.asynccontextmanager(async_generator),
+    "generator": generator,
+    "async generator": async_generator,
+    "coroutine": coroutine,
+    "map": functools.partial(map, print, "ab"),
+    "future": Future,
+}
+
+
+@pytest.mark.parametrize("function", DEFERRED.values(), ids=DEFERRED)
+def test_decorator_refuses_a_result_that_runs_after_the_release(servers, function):
+    @manager(servers).mutex("r")
+    def hidden():
+        return function()
+
+    @amanager(servers).mutex("r")
+    async def awaited():
+        return function()
+
+    for call in (hidden, lambda: asyncio.run(awaited())):
+        with pytest.raises(TypeError, match="after the release"):
+            call()
+    nothing_left(servers)

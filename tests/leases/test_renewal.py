@@ -1,0 +1,566 @@
+"""Leases are renewed while their holder works, and are reported as lost in time if this fails.
+
+The driver renews them. It is a native thread of the engine that does not need the GIL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import gc
+import os
+import signal
+import sys
+import threading
+import time
+import tracemalloc
+from pathlib import Path
+
+import pytest
+
+from redlock import LockLost, QuorumUnavailable
+from redlock._redlock import now
+from support.faces import Blocking
+from support.locks import PROMPT, TTL, TTL_SECONDS, flush, held, manager, nothing_left, occupy, take, warm
+from support.programs import Program, run
+from support.servers import Server, wait_until
+
+SHORT = 0.6  # seconds: short enough for several renewals within a test
+LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive a stall of the machine
+
+
+@pytest.fixture
+def dlm(servers, face):
+    made = face(servers)
+    warm(made, servers)
+    return made
+
+
+def renewers():
+    return [thread for thread in threading.enumerate() if thread.name == "redlock-events"]
+
+
+def wait_for_no_renewer():
+    wait_until(lambda: not renewers(), what="the end of the renewer")
+
+
+def wait_for_one_renewer():
+    wait_until(lambda: len(renewers()) == 1, what="one renewer")
+
+
+def is_lost_soon(lease):
+    """Wait for the lost event, whose `wait` has no timeout in asyncio."""
+    if isinstance(lease, Blocking):
+        return lease._run(asyncio.wait_for(lease._own.lost.wait(), PROMPT))
+    return lease.lost.wait(PROMPT)
+
+
+# -- renewing ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.every_kind
+def test_a_slow_holder_keeps_its_lease(servers, dlm):
+    other = manager(servers, retry_count=1)
+    with dlm.mutex(["r", "s"], ttl=SHORT) as lease:
+        end = now() + 3 * SHORT
+        while now() < end:
+            assert other.lock("r", TTL) is False
+            assert dlm.lock("s", TTL) is False
+            lease.ensure()
+            time.sleep(0.02)
+    assert not lease.lost
+    assert dlm.stats().lost == 0
+    nothing_left(servers)
+
+
+def test_lease_is_renewed_while_c_code_holds_the_gil(servers, face):
+    """Neither a thread of Python nor an event loop runs meanwhile."""
+    with face(servers).mutex("r", ttl=0.9) as lease:
+        ctypes.PyDLL(None).usleep(2_700_000)  # it does not release the GIL
+        lease.ensure(0.9 / 4)
+        assert held(servers) == [lease.key] * 3
+    nothing_left(servers)
+
+
+def test_extension_by_hand_changes_no_later_renewal(dlm):
+    with dlm.mutex("r", ttl=SHORT) as lease:
+        for _ in range(50):
+            lease.extend()
+        lease.extend(2 * SHORT)
+        time.sleep(3 * SHORT)
+        assert 0 < lease.remaining < SHORT
+    with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
+        lease.extend(SHORT)
+        time.sleep(2 * SHORT)
+        lease.ensure(TTL_SECONDS / 2)
+
+
+def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
+    with dlm.mutex("r", ttl=4 * LONG) as lease:
+        wait_until(lambda: held(servers) == [lease.key] * 3)
+        for server in servers[1:]:
+            server.freeze()
+        wait_until(lambda: lease.remaining < 2 * LONG)
+        for server in servers[1:]:
+            server.thaw()
+        wait_until(lambda: lease.remaining > 2.7 * LONG)
+    assert not lease.lost
+
+
+def test_many_leases_are_renewed_in_parallel(servers, through, face):
+    """One after another, at 20 ms each, the renewals would take longer than the TTL."""
+    proxies = [through(server) for server in servers]
+    dlm = face(proxies)
+    warm(dlm, servers)
+    leases = [take(dlm, f"r{number}", ttl=2.7) for number in range(200)]
+    for proxy in proxies:
+        proxy.delay = 0.02
+    end = now() + 2 * 2.7
+    while now() < end:
+        time.sleep(0.1)
+        assert not [lease for lease in leases if lease.lost.is_set()]
+    assert dlm.stats().extended >= 200
+    assert dlm.stats().round_trip.count >= 200
+    for lease in leases:
+        lease.release()
+    nothing_left(servers)
+
+
+def test_renewed_lease_needs_little_memory(servers, dlm):
+    first = take(dlm, "first", ttl=TTL_SECONDS)  # allocates what all leases share
+    tracemalloc.start()
+    try:
+        before, _ = tracemalloc.get_traced_memory()
+        leases = [take(dlm, f"r{number}", ttl=TTL_SECONDS) for number in range(600)]
+        gc.collect()  # or reference cycles left by the calls would count too
+        after, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    for lease in [first, *leases]:
+        lease.release()
+    assert (after - before) / len(leases) < 1800, "bytes of Python memory per lease"
+    nothing_left(servers)
+
+
+# -- the threads that renew --------------------------------------------------------------------------------------------
+
+
+def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
+    wait_for_no_renewer()
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
+        assert renewers() == []
+    leases = [take(dlm, f"r{number}", ttl=SHORT) for number in range(20)]
+    wait_for_one_renewer()
+    assert renewers()[0].daemon
+    time.sleep(3 * SHORT)
+    assert [lease.lost.is_set() for lease in leases] == [False] * 20
+    for lease in leases:
+        assert len(renewers()) == 1
+        lease.release()
+    wait_for_no_renewer()
+    with dlm.mutex("r", ttl=SHORT):
+        wait_for_one_renewer()
+        time.sleep(2 * SHORT)
+    assert dlm.stats().lost == 0
+    wait_for_no_renewer()
+
+
+@pytest.mark.linux("/proc")
+def test_driver_thread_runs_only_while_it_is_needed(servers, face):
+    def is_there():
+        names = []
+        for task in Path("/proc/self/task").iterdir():
+            with contextlib.suppress(OSError):  # the thread has just ended
+                names.append((task / "comm").read_text().strip())
+        return "redlock-driver" in names
+
+    dlm = face(servers)
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
+        pass
+    wait_until(lambda: not is_there())
+    with dlm.mutex("r", ttl=TTL_SECONDS):
+        wait_until(is_there)
+    wait_until(lambda: not is_there(), timeout=30)
+
+
+# -- losing ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
+def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail):
+    told = []
+
+    def on_lost(lost):
+        told.append((lost, lost.lost.is_set(), now()))
+
+    with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=LONG, on_lost=on_lost) as lease:
+        for server in servers[1:]:
+            fail(server)
+        deadline = now() + lease.remaining
+        assert is_lost_soon(lease)
+        assert now() < deadline
+        assert lease.remaining == 0
+        wait_until(lambda: told)
+    assert caught.value.reason == lease.lost.reason == "unavailable"
+    ((who, was_set, moment),) = told
+    assert who is getattr(lease, "_own", lease)
+    assert was_set
+    assert moment < deadline
+    assert dlm.stats().lost == 1
+    wait_for_no_renewer()
+
+
+@pytest.mark.parametrize(
+    "harm, reason, text, left",
+    [(occupy, "taken over", "another client", b"another"), (flush, "expired", "no longer have it", None)],
+    ids=["taken over", "deleted"],
+)
+def test_lease_that_the_servers_no_longer_have_is_lost_at_once(servers, dlm, harm, reason, text, left):
+    with pytest.raises(LockLost, match=text), dlm.mutex("r", ttl=LONG) as lease:
+        harm(servers)
+        assert is_lost_soon(lease)
+        assert lease.lost.reason == reason
+    wait_until(lambda: held(servers) == [left] * 3, 2)
+
+
+def test_on_lost_is_called_only_for_a_loss_and_may_raise(servers, dlm, caplog):
+    told = []
+    leases = [take(dlm, "a", ttl=SHORT, on_lost=lambda _: 1 / 0), take(dlm, "b", ttl=SHORT, on_lost=told.append)]
+    take(dlm, "released", ttl=SHORT, on_lost=told.append).release()
+    flush(servers)
+    time.sleep(2 * SHORT)
+    assert [lease.name for lease in told] == ["b"]
+    assert all(lease.lost for lease in leases)
+    assert "ZeroDivisionError" in caplog.text
+
+
+def test_loss_of_a_lease_does_not_affect_other_leases(servers, dlm):
+    """Not even if its `on_lost` blocks."""
+    resume = threading.Event()
+    with dlm.mutex("b", ttl=LONG) as other:
+        lease = take(dlm, "a", ttl=LONG, on_lost=lambda _: resume.wait(PROMPT))
+        for server in servers:
+            server.admin.delete("a")
+        wait_until(lease.lost.is_set, PROMPT)
+        time.sleep(2 * LONG)
+        other.ensure()
+        resume.set()
+
+
+def test_short_lease_is_reported_lost_while_the_renewal_of_a_long_one_hangs(servers, dlm):
+    """No majority answers. The long lease is renewed first, which must not take longer than the short lease lasts."""
+    told, long_told = threading.Event(), threading.Event()
+    long = take(dlm, "long", ttl=5 * SHORT, on_lost=lambda _: long_told.set())
+    time.sleep(5 * SHORT / 3 - 0.15)  # until just before its renewal; that of the short one comes later
+    short = take(dlm, "short", ttl=SHORT, on_lost=lambda _: told.set())
+    for server in servers[1:]:
+        server.freeze()
+    assert told.wait(PROMPT)
+    assert short.lost.reason == "unavailable"  # not "expired": its validity had not ended yet
+    assert not long_told.is_set()
+    for server in servers[1:]:
+        server.thaw()
+    wait_until(lambda: long.remaining > 4 * SHORT)
+    long.release()
+    with pytest.raises(LockLost):
+        short.release()
+
+
+def test_stats_count_a_loss_that_is_found_by_a_renewal(servers, dlm):
+    before = dlm.stats()
+    lease = take(dlm, "r", ttl=SHORT)
+    flush(servers)
+    wait_until(lambda: dlm.stats().lost > before.lost)
+    with pytest.raises(LockLost):
+        lease.release()
+    after = dlm.stats()
+    assert (after.lost - before.lost, after.released - before.released, after.held) == (1, 0, 0)
+
+
+# -- max_hold ----------------------------------------------------------------------------------------------------------
+
+
+def test_lease_lasts_nearly_until_max_hold_and_no_longer_even_if_its_ttl_is(servers, dlm):
+    start = now()
+    with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=600, max_hold=2) as lease:
+        assert lease.remaining <= 2
+        assert is_lost_soon(lease)
+        assert now() - start > 1.8
+        nothing_left(servers)
+    assert caught.value.reason == lease.lost.reason == "expired"
+    assert dlm.stats().lost == 1
+
+
+def test_last_renewal_does_not_exceed_max_hold(servers, dlm):
+    with pytest.raises(LockLost), dlm.mutex("r", ttl=SHORT, max_hold=1.5) as lease:
+        assert is_lost_soon(lease)
+        assert lease.lost.reason == "expired"
+        assert max(server.admin.pttl("r") for server in servers) < 1000 * SHORT / 2
+        nothing_left(servers)
+
+
+# -- no renewal after the release --------------------------------------------------------------------------------------
+
+
+def test_lease_is_not_renewed_after_its_release(servers, dlm):
+    """The holder releases the lease just before, during and just after a renewal."""
+
+    def work(name):
+        for turn in range(60):
+            with contextlib.suppress(LockLost, QuorumUnavailable):  # a stall of the machine outlasts such a ttl
+                lease = take(dlm, name, ttl=(60 + turn) / 1000)
+                time.sleep((60 + turn) / 3000 + (turn % 9 - 4) / 10_000)  # until it is due, or a little before or after
+                lease.release()
+
+    threads = [threading.Thread(target=work, args=(f"r{number}",)) for number in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert not any(server.keys() for server in servers)
+    assert dlm.stats().extended > 0
+    wait_for_no_renewer()
+
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_release_waits_for_an_extension_in_progress(servers, through, face, renew):
+    proxies = [through(server) for server in servers]
+    dlm = face(proxies)
+    warm(dlm, servers)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
+    for proxy in proxies:
+        proxy.delay = 0.1
+
+    def extend():
+        with contextlib.suppress(LockLost):  # "released", if the release comes first
+            lease.extend()
+
+    extending = threading.Thread(target=extend)
+    extending.start()
+    time.sleep(0.05)
+    lease.release()
+    extending.join(PROMPT)
+    nothing_left(servers)
+    assert not lease.lost
+
+
+def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm):
+    for turn in range(30):
+        lease = take(dlm, "r", ttl=0.3)
+        stop = threading.Event()
+
+        def extend(lease=lease, stop=stop):
+            while not stop.is_set():
+                try:
+                    lease.extend()
+                except LockLost:
+                    return
+
+        threads = [threading.Thread(target=extend) for _ in range(2)]
+        for thread in threads:
+            thread.start()
+        time.sleep(0.1 + turn * 0.003)
+        lease.release()
+        assert lease.lost.is_set() is False
+        stop.set()
+        for thread in threads:
+            thread.join(PROMPT)
+            assert not thread.is_alive()
+        nothing_left(servers)
+
+
+# -- processes ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
+    """The child has lost the leases of its parent, and renews its own."""
+    said = run(
+        """
+        import warnings
+        warnings.simplefilter("ignore")  # Python warns about forks in a process with threads
+        dlm = Redlock(sys.argv[1:])
+        leases = [take(dlm, f"r{number}", ttl=0.6) for number in range(50)]
+        for turn in range(60):
+            child = os.fork()
+            if not child:
+                ok = all(lease.lost.reason == "forked" for lease in leases)
+                if turn % 10 == 0:
+                    with dlm.mutex(f"child{turn}", ttl=0.6) as own:
+                        time.sleep(0.7)
+                        ok = ok and own.remaining > 0
+                os._exit(0 if ok else 1)
+            time.sleep(0.02)
+            assert os.waitpid(child, 0)[1] == 0
+        say([lease.lost.reason for lease in leases if lease.lost.is_set()], dlm.stats().lost)
+        for lease in leases:
+            lease.release()
+        """,
+        *(server.url for server in servers),
+    )
+    assert said == "[] 0\n"
+    nothing_left(servers)
+
+
+def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(servers):
+    """The first check after it resumes already reports the loss. `on_lost` is called without any check."""
+    with Program(
+        """
+        import queue
+        from redlock import LockLost
+        dlm = Redlock(sys.argv[1:])
+        told = queue.Queue()
+        unchecked = take(dlm, "s", ttl=0.6, on_lost=lambda lost: told.put(lost.lost.reason))
+        try:
+            with dlm.mutex("r", ttl=0.5) as lease:
+                say("held")
+                hear()
+                say(lease.lost.is_set(), lease.remaining, lease.lost.reason)
+        except LockLost as error:
+            say(error.reason)
+        say(told.get())
+        """,
+        *(server.url for server in servers),
+    ) as program:
+        assert program.hear() == "held"
+        os.kill(program.pid, signal.SIGSTOP)
+        time.sleep(1.5)
+        program.say()
+        os.kill(program.pid, signal.SIGCONT)
+        assert program.hear() == "True 0.0 expired"
+        assert [program.hear(), program.hear()] == ["expired"] * 2
+        assert program.finish()[0] == 0
+
+
+def test_interpreter_exit_releases_renewed_leases_and_does_not_wait_for_their_thread(servers):
+    run(
+        """
+        dlm = Redlock(sys.argv[1:])
+        leases = [take(dlm, f"r{number}", ttl=60) for number in range(1000)]
+        short = take(dlm, "r", ttl=0.3)
+        time.sleep(0.7)
+        short.ensure()
+        """,
+        *(server.url for server in servers),
+        timeout=20,
+    )
+    nothing_left(servers)
+
+
+def test_exit_handler_can_hold_a_renewed_lease(servers):
+    """Since Python 3.12, exit handlers cannot start threads. The lease then lasts for its TTL."""
+    said = run(
+        """
+        import atexit
+        dlm = Redlock(sys.argv[1:])
+
+        @atexit.register
+        def at_exit():
+            with dlm.mutex("r", ttl=20) as lease:
+                lease.ensure(10)
+                lease.extend()
+                say(dlm.stats().held)
+            say(not lease.lost, dlm.stats().held)
+        """,
+        *(server.url for server in servers),
+    )
+    assert said == "1\nTrue 0\n"
+    nothing_left(servers)
+
+
+# -- no thread can be started ------------------------------------------------------------------------------------------
+
+
+# Limit the address space, so that the stack of another thread does not fit in.
+NO_THREADS = """
+        import resource
+        size = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
+        resource.setrlimit(resource.RLIMIT_AS, (size + (4 << 20), -1))
+        threading.stack_size(64 << 20)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="limits are the system's own")
+def test_acquire_releases_the_lock_if_the_renewer_thread_cannot_start(servers):
+    """No thread can be started, as when the limit of processes is reached."""
+    said = run(
+        """
+        dlm = Redlock(sys.argv[1:])
+        dlm.unlock(dlm.lock("r", 20_000))
+        """
+        + NO_THREADS
+        + """
+        try:
+            take(dlm, "r", ttl=20, on_lost=print)
+        except RuntimeError as error:
+            say(error)
+        say(dlm.stats().held)
+        with dlm.mutex("r", ttl=20, renew=False) as lease:
+            say(lease.lost.is_set())
+        """,
+        *(server.url for server in servers),
+    )
+    assert said.splitlines() == ["can't start new thread", "0", "False"]
+    nothing_left(servers)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="limits are the system's own")
+def test_loss_is_reported_without_starting_another_thread(servers):
+    with Program(
+        """
+        dlm = Redlock(sys.argv[1:])
+        lease = take(dlm, "r", ttl=0.6, on_lost=lambda lost: say(lost.lost.reason))
+        time.sleep(0.3)
+        """
+        + NO_THREADS
+        + """
+        say("held")
+        hear()
+        """,
+        *(server.url for server in servers),
+    ) as program:
+        assert program.hear() == "held"
+        for server in servers:
+            server.admin.set("r", "another", px=TTL)
+        assert program.hear() == "taken over"
+        program.say()
+        assert program.finish() == (0, "", "")
+
+
+# Root has no limit of threads, so the programs become a user who has no other processes. That user cannot read modules,
+# so the first call is made before.
+LIMITED = """
+import resource
+
+def limit_threads(count):
+    while len(os.listdir("/proc/self/task")) != count:
+        time.sleep(0.01)
+    resource.setrlimit(resource.RLIMIT_NPROC, (count, resource.getrlimit(resource.RLIMIT_NPROC)[1]))
+
+dlm = Redlock(sys.argv[1:])
+dlm.unlock(dlm.lock("r", 60_000))
+os.setuid(100_000 + os.getpid())
+"""
+can_be_limited = pytest.mark.skipif(
+    not sys.platform.startswith("linux") or os.getuid() != 0, reason="only root can become another user"
+)
+
+
+@can_be_limited
+def test_lock_is_released_if_the_driver_cannot_be_started(masters):
+    (server,) = masters(1)
+    said = run(
+        LIMITED
+        + """
+limit_threads(1)
+resource.setrlimit(resource.RLIMIT_NPROC, (2, 2))
+try:
+    take(dlm, "r", ttl=60)
+except RuntimeError as error:
+    say(error)
+""",
+        server.url,
+    )
+    assert said.startswith("can't start the thread that renews leases")
+    nothing_left([server])
