@@ -86,11 +86,11 @@ def now():
 
 path, until, seed, ttl, *urls = sys.argv[1:]
 chance, holds = random.Random(int(seed)), open(path + ".holds", "a", buffering=1)
-semaphore = Redlock(urls, retry_delay=0.05).semaphore("pool", {PERMITS}, int(ttl), timeout=1)
+semaphore = Redlock(urls, retry_delay=0.05).semaphore("pool", {PERMITS}, ttl=int(ttl) / 1000, timeout=1)
 while now() < float(until):
     with contextlib.suppress(CannotObtainLock, LockLost), semaphore as lease:
         start = now()
-        valid_until = start + lease.remaining / 1000
+        valid_until = start + lease.remaining
         time.sleep(chance.expovariate(10))
         end = now()
         holds.write("%f %f\\n" % (start, end if lease.remaining else min(end, valid_until)))

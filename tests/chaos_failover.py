@@ -49,7 +49,7 @@ def connect():
     if name == "redis-py":
         lock = client.lock(name, ttl, blocking=False)
         return lock.acquire, lambda _: lock.release()
-    guards = {"min_replicas": 1, "restart_guard": ttl * 1000} if name == "guarded" else {}
+    guards = {"min_replicas": 1, "restart_guard": ttl} if name == "guarded" else {}
     dlm = redlock.Redlock([client if name == "redlock-py" else url], 1, 0.001, **guards)
     return lambda: dlm.lock(name, ttl * 1000), dlm.unlock
 

@@ -25,7 +25,7 @@ import redis.sentinel
 import redlock
 import redlock.cli
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
-from redlock._redis_py import clients as redis_py_clients
+from redlock._clients.redis_py import clients as redis_py_clients
 from support.drivers import Own
 from support.locks import TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
@@ -105,8 +105,8 @@ def test_making_a_manager_does_not_connect(scripted):
     assert server.connections > 0
 
 
-def test_repr_shows_the_number_of_masters_and_the_quorum():
-    assert repr(Redlock(["redis://a", "redis://b", "redis://c"])) == "<Redlock over 3 masters, quorum 2>"
+def test_repr_shows_the_number_of_servers_and_the_quorum():
+    assert repr(Redlock(["redis://a", "redis://b", "redis://c"])) == "<Redlock over 3 servers, quorum 2>"
 
 
 @pytest.mark.parametrize("falsy", [0, None, 0.0, False])
@@ -152,17 +152,21 @@ def test_nan_as_retry_count_means_no_tries(scripted):
     assert server.commands == []
 
 
-@pytest.mark.parametrize("guard", [0, -5])
-def test_restart_guard_that_is_not_positive_raises_value_error(guard):
-    with pytest.raises(ValueError, match=f"restart_guard: expected a TTL of at least 1 ms, not {guard}"):
+@pytest.mark.parametrize(
+    "guard, text", [(0, ": expected a ttl of at least 0.001 seconds"), (-5, " must be seconds from 0 to 1000000000")]
+)
+def test_restart_guard_that_is_not_positive_raises_value_error(guard, text):
+    with pytest.raises(ValueError, match=f"restart_guard{text}, not {guard}"):
         Redlock(["redis://h"], restart_guard=guard)
 
 
-@pytest.mark.parametrize("name", ["retry_count", "retry_delay"])
-def test_retry_settings_given_as_text_raise_type_error(scripted, name):
+@pytest.mark.parametrize(
+    "name, expected", [("retry_count", "a number"), ("retry_delay", "a number of seconds or a timedelta")]
+)
+def test_retry_settings_given_as_text_raise_type_error(scripted, name, expected):
     server = scripted()
     dlm = Redlock([server.url], **{name: "3"})
-    with pytest.raises(TypeError, match=f"{name} must be a number, not str: '3'"):
+    with pytest.raises(TypeError, match=f"{name} must be {expected}, not str: '3'"):
         dlm.lock("r", TTL)
     assert server.commands == []
 
@@ -229,7 +233,7 @@ def test_changed_unlock_script_is_executed(masters, monkeypatch, where):
 
 def names(*items):
     """The names of a manager's masters, which are the addresses that the engine connects to."""
-    masters = Redlock(items)._masters
+    masters = Redlock(items)._servers
     assert not masters.delegated
     return masters.names
 
@@ -320,8 +324,8 @@ def test_client_object_is_kept_in_servers():
         ({"host": "h", "db": -1}, "db"),
         ({"host": "h", "ssl": True, "ssl_cert_reqs": "perhaps"}, "perhaps"),
         (b"\xff", "can't decode"),
-        (None, "a master is a URL, a dict or a client with set and eval, not NoneType"),
-        (6379, "a master is a URL, a dict or a client with set and eval, not int"),
+        (None, "a server is a URL, a dict or a client with set and eval, not NoneType"),
+        (6379, "a server is a URL, a dict or a client with set and eval, not int"),
         (["redis://h"], "not list"),
         (object(), "not object"),
     ],
@@ -335,7 +339,7 @@ def test_invalid_item_raises_warning(item, text):
 
 @pytest.mark.parametrize("instead", [{"host": "h"}, "redis://h", b"redis://h", redis.Redis("h")])
 def test_single_item_instead_of_a_list_raises_warning(instead):
-    with pytest.raises(Warning, match="expected a list of masters, not a single") as caught:
+    with pytest.raises(Warning, match="expected a list of servers, not a single") as caught:
         Redlock(instead)
     assert type(caught.value) is Warning
 

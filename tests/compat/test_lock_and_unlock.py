@@ -74,7 +74,7 @@ def test_lock_returns_false_and_logs_a_warning_during_an_outage(masters, manage,
         assert dlm.lock("r", TTL) is False
     said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     for server in servers[:2]:
-        assert any(str(server.port) in text and "gives no vote" in text for text in said)
+        assert any(str(server.port) in text and "it does not count for a majority" in text for text in said)
     assert held(servers[2:]) == [None]
 
 
@@ -89,7 +89,7 @@ def test_start_and_end_of_an_outage_are_logged_once(masters, manage, caplog):
         wait_until(lambda: dlm.lock("r", TTL))
         dlm.lock("r", TTL)
     said = [record.getMessage() for record in caplog.records]
-    assert len([text for text in said if "gives no vote" in text]) == 1
+    assert len([text for text in said if "it does not count for a majority" in text]) == 1
     assert len([text for text in said if "answers again" in text]) == 1
 
 
@@ -374,7 +374,7 @@ def test_release_logs_no_error_for_a_master_that_never_had_the_lock(masters, cap
 
 def _released_everywhere(dlm):
     dlm.unlock(dlm.lock("r", TTL))
-    return not dlm.stats().masters[0].failure and not dlm._failing
+    return not dlm.stats().servers[0].failure and not dlm._failing
 
 
 @pytest.mark.parametrize("between, logged", [(1, 2), (0, 2), (redis.TimeoutError(), 1)])

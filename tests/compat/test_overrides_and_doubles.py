@@ -219,7 +219,7 @@ def test_subclass_can_set_its_own_servers(masters):
     lock = dlm.lock("r", TTL)
     assert held(servers).count(lock.key) >= 2
     assert is_native(dlm)
-    assert repr(dlm) == "<Own over 3 masters, quorum 2>"
+    assert repr(dlm) == "<Own over 3 servers, quorum 2>"
 
 
 # -- test doubles ------------------------------------------------------------------------------------------------------
@@ -398,9 +398,9 @@ def test_newly_assigned_servers_are_used(masters, sequence):
     dlm.quorum = 2
     lock = dlm.lock("r", TTL)
     assert held(servers).count(lock.key) >= 2
-    engine = dlm._masters.engine
+    engine = dlm._servers.engine
     dlm.unlock(lock)
-    assert dlm._masters.engine is engine  # not created again for each call
+    assert dlm._servers.engine is engine  # not created again for each call
     nothing_left(servers)
 
 
@@ -471,6 +471,10 @@ def test_sentinel_client_asks_sentinel_for_the_master(masters):
 DOWN = redis.ConnectionError("refused")
 
 
+def no_vote(server, why):
+    return f"cannot use Redis at {server}: {why}; it does not count for a majority until it works"
+
+
 @pytest.mark.parametrize(
     "answers, is_acquired",
     [
@@ -512,8 +516,8 @@ def test_failing_release_does_not_prevent_the_other_releases(caplog):
     assert Redlock(fakes, 1).lock("r", 1000) is False
     assert [fake.names() for fake in fakes] == [["set", "eval"]] * 3
     assert [record.getMessage() for record in caplog.records] == [
-        "master Fake gives no vote: odd",
-        "master Fake gives no vote: refused",
+        no_vote("Fake", "odd"),
+        no_vote("Fake", "refused"),
     ]
 
 
@@ -551,7 +555,7 @@ def test_clock_keeps_running_while_the_machine_is_suspended():
 
 def test_error_without_text_is_logged_by_its_class_name(caplog):
     assert Redlock([Fake(answer=redis.TimeoutError())], 1).lock("r", 1000) is False
-    assert caplog.records[0].getMessage() == "master Fake gives no vote: TimeoutError"
+    assert caplog.records[0].getMessage() == no_vote("Fake", "TimeoutError")
 
 
 def test_log_names_a_server_by_its_address(caplog):
@@ -564,6 +568,6 @@ def test_log_names_a_server_by_its_address(caplog):
     assert dlm.lock("r", 1000) is False
     dlm.unlock(Lock(0, "r", "key"))
     assert [record.getMessage() for record in caplog.records] == [
-        "master h:7000/3 gives no vote: refused",
+        no_vote("h:7000/3", "refused"),
         "Error unlocking resource r in server h:7000/3: refused",
     ]

@@ -10,7 +10,7 @@ import redis
 import valkey.asyncio
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
-from support.locks import TTL, held, is_native, manager, nothing_left
+from support.locks import TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
 from support.servers import wait_until
@@ -52,7 +52,7 @@ def test_a_fence_in_a_cluster_is_in_the_slot_of_its_lock(cluster):
         plain = cluster.key_at(node)
         for key, fence in [(plain, f"{{{plain}}}::rlfence"), (f"{{{plain}}}.x", f"{{{plain}}}.x::rlfence")]:
             for each in (dlm, other):
-                with each.acquire(key, TTL, fencing=True) as lease:
+                with each.mutex(key, ttl=TTL_SECONDS, fencing=True, renew=False) as lease:
                     assert node.get(key) == lease.key
                     assert int(node.get(fence) or 0) == lease.token
                     tokens.append(lease.token)
@@ -62,7 +62,7 @@ def test_a_fence_in_a_cluster_is_in_the_slot_of_its_lock(cluster):
 
 def test_fencing_is_refused_if_the_fence_cannot_share_the_slot_of_the_lock(cluster):
     with pytest.raises(QuorumUnavailable, match="CROSSSLOT"):
-        manager([cluster]).acquire("a{b", TTL, timeout=0, fencing=True)
+        take(manager([cluster]), "a{b", ttl=TTL_SECONDS, timeout=0, fencing=True, renew=False)
     nothing_left(cluster.nodes)
 
 
@@ -299,7 +299,7 @@ def test_sentinel_and_cluster_clients_get_native_connections(watched, cluster, l
 def test_a_cluster_client_does_not_depend_on_its_first_node(cluster):
     places = [("127.0.0.1", 1), (cluster.nodes[0].host, cluster.nodes[0].port)]
     client = redis.asyncio.RedisCluster(startup_nodes=[redis.asyncio.cluster.ClusterNode(*each) for each in places])
-    assert run(AsyncRedlock([client]).try_lock("r", TTL)).lock.key == cluster.get("r")
+    assert run(AsyncRedlock([client], 1).lock("r", TTL)).key == cluster.get("r")
 
 
 def test_a_redis_py_cluster_client_follows_a_moved_slot(cluster):
@@ -381,7 +381,7 @@ def test_waiters_are_served_in_order_on_a_sentinel_service_and_a_cluster(request
     lock = manager(places).lock("r", TTL)
 
     def wait(name):
-        with manager(places).acquire("r", TTL):
+        with manager(places).mutex("r", ttl=TTL_SECONDS, renew=False):
             order.append(name)
             time.sleep(0.05)  # the next waiters move up meanwhile
 

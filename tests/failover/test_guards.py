@@ -10,7 +10,7 @@ import pytest
 
 from redlock import QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.locks import PROMPT, TTL, held
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, refusal, take
 from support.servers import wait_until
 from support.topology import replicate
 
@@ -31,7 +31,7 @@ def age(servers):
 @pytest.mark.every_kind
 def test_recently_started_masters_have_no_vote_with_restart_guard(masters):
     servers = masters(3)
-    holder = guarded(servers, 600_000)
+    holder = guarded(servers, 600)
     first = [server.info("run_id") for server in servers]
     # All three were started less than ten minutes ago.
     assert holder.lock("r", TTL) is False
@@ -43,7 +43,7 @@ def test_recently_started_masters_have_no_vote_with_restart_guard(masters):
 @pytest.mark.every_kind
 def test_restarted_master_votes_again_after_the_guard_time(spawn):
     server = spawn()
-    dlm = guarded([server], 1000)
+    dlm = guarded([server], 1)
     age([server])
     assert dlm.lock("a", 1000)
     server.restart()
@@ -56,17 +56,15 @@ def test_restarted_master_votes_again_after_the_guard_time(spawn):
 def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(spawn, caplog):
     servers = [spawn() for _ in range(3)]
     age(servers)
-    dlm = guarded(servers, 1000)
+    dlm = guarded(servers, 1)
     assert dlm.lock("a", 500)
     servers[0].restart()
     said = []
     for _ in range(20):
         dlm.quorum = 3
-        attempt = dlm.try_lock("b", 500)
-        assert not attempt
-        said += [vote for _, vote in attempt.masters]
+        said += [vote for _, vote in refusal(dlm, "b", ttl=0.5, timeout=0, renew=False).servers]
     assert "not relied on: it restarted, and may have forgotten locks" in map(str, said)
-    assert guarded(servers, 1000).lock("c", 500)
+    assert guarded(servers, 1).lock("c", 500)
     records = [record for record in caplog.records if "it restarted" in record.getMessage()]
     assert 1 <= len(records) <= 2  # one for each manager that noticed it
     assert f":{servers[0].port}/" in records[0].getMessage()
@@ -83,7 +81,7 @@ def test_restart_guard_lasts_for_the_longest_requested_ttl(spawn):
 def test_master_without_a_vote_still_releases_locks(spawn):
     server = spawn()
     age([server])
-    dlm = guarded([server], 500)
+    dlm = guarded([server], 0.5)
     lock = dlm.lock("a", TTL)
     assert lock is False  # the TTL is longer than the uptime of the master
     lock = dlm.lock("a", 600)
@@ -95,7 +93,7 @@ def test_master_without_a_vote_still_releases_locks(spawn):
 
 def test_restarted_master_with_appendfsync_always_keeps_its_vote(spawn):
     server = spawn(aof=True)
-    dlm = guarded([server], 600_000)
+    dlm = guarded([server], 600)
     lock = dlm.lock("r", TTL)
     assert lock
     server.restart()
@@ -106,13 +104,13 @@ def test_restarted_master_with_appendfsync_always_keeps_its_vote(spawn):
 def test_recently_started_master_with_appendfsync_everysec_has_no_vote(spawn):
     server = spawn(aof=True)
     server.admin.config_set("appendfsync", "everysec")
-    assert guarded([server], 600_000).lock("r", TTL) is False
+    assert guarded([server], 600).lock("r", TTL) is False
 
 
 def test_master_that_was_a_replica_has_no_vote_for_the_guard_time(spawn):
     server, other = spawn(), spawn()
     age([server])
-    dlm = guarded([server], 1500)
+    dlm = guarded([server], 1.5)
     assert dlm.lock("a", 1000)
     server.admin.replicaof(other.host, other.port)
     wait_until(lambda: dlm.lock("b", 1000) is False)
@@ -125,7 +123,7 @@ def test_master_that_was_a_replica_has_no_vote_for_the_guard_time(spawn):
 
 def lock_in_new_process(url, name):
     close_unused(used_too=True)
-    return Redlock([url], 1, 0.01, restart_guard=1500).lock(name, 1000)
+    return Redlock([url], 1, 0.01, restart_guard=1.5).lock(name, 1000)
 
 
 @pytest.mark.every_kind
@@ -172,7 +170,7 @@ def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn,
     if fault == "no INFO":
         proxy.script = lambda command: b"-ERR no\r\n" if command.name == "INFO" else forward(server, command)
     with pytest.raises(QuorumUnavailable, match="INFO" if fault == "no INFO" else "not relied on"):
-        dlm.acquire("r", TTL, timeout=0, fencing=fencing)
+        take(dlm, "r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False)
     assert held([server]) == [None]
 
 
@@ -182,7 +180,7 @@ def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):
     server.admin.replicaof("NO", "ONE")
     server.admin.acl_setuser("app", enabled=True, nopass=True, keys=["lock:*"], commands=["+@all"])
     url = server.url.replace("//", "//app:any@")
-    assert Redlock([url], restart_guard=1500).try_lock("lock:a", 1000, timeout=PROMPT)
+    assert Redlock([url], restart_guard=1.5).mutex("lock:a", ttl=1, renew=False).acquire(timeout=PROMPT)
     assert not lock_in_new_process(url, "lock:b")
 
 
@@ -190,7 +188,7 @@ def test_the_guard_time_is_not_cut_short_by_an_uptime_in_whole_seconds(spawn):
     time.sleep((0.7 - time.time()) % 1)
     begin, server = time.monotonic(), spawn()
     wait_until(lambda: server.info("uptime_in_seconds") >= 1)
-    assert guarded([server], 900).try_lock("r", 900, timeout=PROMPT)
+    assert guarded([server], 0.9).mutex("r", ttl=0.9, renew=False).acquire(timeout=PROMPT)
     assert time.monotonic() - begin > 0.9
 
 
@@ -200,7 +198,7 @@ def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):
     url = server.url.replace("//", "//app:any@")
     dlm = Redlock([url], 1, restart_guard=True)
     with pytest.raises(Exception, match="restart_guard needs the right to INFO"):
-        dlm.acquire("r", TTL, timeout=0)
+        take(dlm, "r", ttl=TTL_SECONDS, timeout=0, renew=False)
 
 
 @pytest.mark.parametrize("jump", [3600, -3600])
@@ -233,9 +231,9 @@ def test_clock_jump_is_logged_and_clock_guard_excludes_the_master(scripted, capl
 @pytest.mark.parametrize(
     "wrong, error",
     [
-        ({"restart_guard": "yes"}, "restart_guard: expected a bool or a TTL in milliseconds, not str"),
-        ({"restart_guard": 1.5}, "restart_guard: expected a bool or a TTL in milliseconds, not float"),
-        ({"restart_guard": None}, "restart_guard: expected a bool or a TTL in milliseconds, not NoneType"),
+        ({"restart_guard": "yes"}, "restart_guard: expected a bool or a ttl in seconds, not str"),
+        ({"restart_guard": [1.5]}, "restart_guard: expected a bool or a ttl in seconds, not list"),
+        ({"restart_guard": None}, "restart_guard: expected a bool or a ttl in seconds, not NoneType"),
         ({"min_replicas": True}, "min_replicas: expected an int, not bool: True"),
         ({"clock_guard": 1}, "clock_guard: expected a bool, not int"),
     ],
@@ -254,5 +252,5 @@ def test_guards_with_custom_clients_give_a_warning(guard):
         def eval(self, *_):
             return 1
 
-    with pytest.raises(Warning, match="restart_guard, clock_guard and min_replicas need masters given as URLs"):
+    with pytest.raises(Warning, match="restart_guard, clock_guard and min_replicas need servers given as URLs"):
         Redlock([Custom()], **guard)

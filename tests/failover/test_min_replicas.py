@@ -10,7 +10,7 @@ import pytest
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, QuorumUnavailable, Redlock
 from support.command import redlock_
 from support.drivers import Driver
-from support.locks import PROMPT, TTL, occupy
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, occupy, take
 from support.scripted import NIL, Act
 from support.servers import wait_until
 from support.topology import replicate
@@ -38,12 +38,13 @@ def test_a_grant_counts_only_if_the_replica_has_it(pair, host, fencing):
     master, replica = pair
 
     def calls(dlm):
-        lease = yield dlm.acquire("a", TTL, timeout=PROMPT, fencing=fencing)
-        assert replica.get("a") == lease.key
+        mutex = dlm.mutex("a", ttl=TTL_SECONDS, timeout=PROMPT, fencing=fencing, renew=False)
+        yield mutex.acquire()
+        assert replica.get("a") == mutex.lease.key
         replica.freeze()
         with pytest.raises(QuorumUnavailable, match=TOO_FEW):
-            yield dlm.acquire("b", TTL, timeout=0, fencing=fencing)
-        yield lease.release()
+            yield dlm.mutex("b", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False).acquire()
+        yield mutex.release()
         assert master.admin.mget("a", "b") == [None, None]
 
     Driver(host)([master], calls, min_replicas=1)
@@ -53,7 +54,7 @@ def test_a_refusal_needs_no_replica(spawn):
     master = spawn()
     occupy([master])
     with pytest.raises(LockContended):
-        manager(master).acquire("r", TTL, timeout=0)
+        take(manager(master), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
 
 
 @pytest.mark.parametrize(
@@ -62,14 +63,14 @@ def test_a_refusal_needs_no_replica(spawn):
 def test_a_server_without_wait_gives_no_vote(spawn, options):
     master = spawn(*options)
     with pytest.raises(QuorumUnavailable, match="min_replicas needs WAIT"):
-        manager(master).acquire("r", TTL, timeout=0)
+        take(manager(master), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
     assert not master.keys()
     assert Redlock([master.url]).lock("r", TTL)
 
 
 def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
     master, replica = pair
-    lease = manager(master).acquire("r", 1500, auto_extend=True)
+    lease = take(manager(master), "r", ttl=1.5)
     assert not lease.lost.wait(2)
     replica.freeze()
     assert lease.lost.wait(PROMPT)
@@ -78,7 +79,7 @@ def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
 def test_a_master_that_got_the_lock_later_does_not_count_without_its_replica(pair, spawn):
     second, late = spawn(), spawn()
     replicate(second, spawn())
-    lease = manager(pair[0], second, late).acquire("r", 1500, auto_extend=True)
+    lease = take(manager(pair[0], second, late), "r", ttl=1.5)
     late.admin.delete("r")
     wait_until(lambda: late.get("r") == lease.key)
     second.kill()
@@ -111,7 +112,7 @@ def test_a_grant_whose_connection_died_does_not_count(scripted):
 
     keys = []
     with pytest.raises(QuorumUnavailable, match="connection closed"):
-        manager(scripted(script)).acquire("r", TTL, timeout=0)
+        take(manager(scripted(script)), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
@@ -123,7 +124,7 @@ def test_a_token_of_the_second_round_needs_the_replica_too(scripted, replicas):
 
     accepted, confirmed = iter([0, 1]), iter([1, replicas])
     with contextlib.nullcontext() if replicas else pytest.raises(CannotObtainLock):
-        assert manager(scripted(script)).acquire("r", TTL, timeout=0, fencing=True).token
+        assert take(manager(scripted(script)), "r", ttl=TTL_SECONDS, timeout=0, fencing=True, renew=False).token
 
 
 def test_wait_is_sent_before_the_grant_arrives(pair, through):
@@ -142,7 +143,7 @@ def test_renewals_that_are_due_together_share_a_wait(pair):
 
     async def hold():
         dlm = AsyncRedlock([master.url], min_replicas=1)
-        leases = await asyncio.gather(*(dlm.acquire(name, 3000, auto_extend=True) for name in range(100)))
+        leases = await asyncio.gather(*(atake(dlm, name, ttl=3) for name in range(100)))
         master.admin.config_resetstat()
         await asyncio.sleep(3.1)
         assert not any(lease.lost.is_set() for lease in leases)

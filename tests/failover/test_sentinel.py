@@ -144,12 +144,12 @@ def test_hung_sentinels_delay_a_lock_only_briefly(masters, watched):
 def test_an_unusable_answer_of_a_sentinel_is_logged_with_its_address(scripted, caplog, answer, text):
     sentinel = scripted(lambda command: answer if command.name == "SENTINEL" else None)
     assert Redlock([sentinel_url(sentinel)], 1).lock("r", TTL) is False
-    assert f"sentinel {sentinel.host}:{sentinel.port} {text}" in caplog.text
+    assert f"sentinel {sentinel.host}:{sentinel.port}: it {text}" in caplog.text
 
 
 def test_a_sentinel_behind_a_plain_url_is_not_accepted_as_a_master(watched, caplog):
     assert manager(watched.sentinels[:1], retry_count=1).lock("r", TTL) is False
-    assert "is a sentinel, not a Redis master" in caplog.text
+    assert "is a sentinel, not a Redis server" in caplog.text
 
 
 # -- sentinels: the login ----------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ def test_the_log_names_a_service_together_with_its_sentinels(caplog, naming, spa
     sentinel = naming(server)
     server.kill()
     assert Redlock([sentinel_url(sentinel, query="/2")], 1).lock("r", TTL) is False
-    assert f"master sentinel({SERVICE})@{sentinel.host}:{sentinel.port}/2 gives no vote" in caplog.text
+    assert f"cannot connect to Redis at sentinel({SERVICE})@{sentinel.host}:{sentinel.port}/2: " in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, nothing_left
+from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
 from support.loop import free_port
 
 pytestmark = [pytest.mark.once, pytest.mark.check]
@@ -29,7 +29,7 @@ def twemproxy(tmp_path):
         servers = f"servers:\n   - {server.host}:{server.port}:1"
         config.write_text(f"pool:\n  listen: {address}\n  redis: true\n  timeout: 300\n  {servers}\n")
         processes.append(subprocess.Popen([program, "-c", config, "-a", "127.0.0.1", "-s", str(free_port())]))
-        Redlock([f"redis://{address}"]).acquire("ready", TTL, timeout=PROMPT).release()
+        take(Redlock([f"redis://{address}"]), "ready", ttl=TTL_SECONDS, timeout=PROMPT, renew=False).release()
         return f"redis://{address}"
 
     yield start
@@ -65,5 +65,5 @@ def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, t
 def test_min_replicas_says_what_the_proxy_lacks(spawn, twemproxy):
     server = spawn()
     with pytest.raises(QuorumUnavailable, match="WAIT"):
-        Redlock([twemproxy(server)], min_replicas=1).acquire("r", TTL, timeout=0)
+        take(Redlock([twemproxy(server)], min_replicas=1), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
     assert not server.keys()

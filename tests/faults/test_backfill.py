@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import TTL, amanager, held, manager, nothing_left, warm
+from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, take, warm
 from support.programs import run
 from support.proxy import Mode
 from support.servers import wait_until
@@ -74,20 +74,19 @@ def test_a_lock_reaches_a_master_after_the_lock_of_another_client_expires(server
 def test_a_fencing_token_reaches_a_master_that_wakes_up(servers):
     dlm = manager(servers)
     servers[2].freeze()
-    with dlm.acquire("r", TTL, fencing=True) as lease:
-        assert lease.masters[2][1] != "granted"
+    with dlm.mutex("r", ttl=TTL_SECONDS, fencing=True, renew=False) as lease:
         servers[2].thaw()
         wait_until(lambda: held(servers) == [lease.key] * 3)
-        wait_until(lambda: lease.masters[2][1] == "granted")
-        fences = [server.admin.get("r::rlfence") for server in servers]
-        assert fences[2] == fences[0]
+        wait_until(lambda: held(servers, "r::rlfence") == [b"%d" % lease.token] * 3)
+        servers[0].kill()
+        lease.extend()  # this needs the vote of the master that woke up
 
 
 def test_an_asyncio_lock_reaches_a_master_that_wakes_up(servers):
     async def main():
         adlm = amanager(servers)
         servers[2].freeze()
-        async with adlm.acquire("r", TTL) as lease:
+        async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
             servers[2].thaw()
             await asyncio.to_thread(wait_until, lambda: held(servers) == [lease.key] * 3)
         nothing_left(servers)
@@ -119,7 +118,7 @@ def test_a_lock_that_another_process_has_released_is_not_given_to_a_master_that_
 def test_a_lease_is_released_on_all_masters_of_a_changed_list(servers):
     servers[0].kill()
     dlm = manager(servers)
-    lease = dlm.acquire("r", TTL)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     dlm.servers = dlm.servers[1:]
     lease.release()
     nothing_left(servers[1:])
@@ -144,7 +143,7 @@ def test_an_extension_reaches_a_master_that_has_lost_the_lock(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
-    with dlm.acquire("r", TTL) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
         servers[2].admin.delete("r")
         proxies[2].delay = 0.2  # its answer comes after those of a quorum
@@ -237,7 +236,7 @@ def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
     warm(dlm, servers)
     servers[2].admin.config_set("min-replicas-to-write", 1)
     before, begin = commands(servers[2], "set"), time.monotonic()
-    with dlm.acquire("r", 600, auto_extend=True):
+    with dlm.mutex("r", ttl=0.6):
         time.sleep(5)
         asked, took = commands(servers[2], "set") - before, time.monotonic() - begin
     # The call itself, then attempts with pauses of up to a second, and each extension if it is a `SET`.

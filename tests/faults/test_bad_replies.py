@@ -8,7 +8,7 @@ import pytest
 
 from redlock import Lock, QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.locks import PROMPT, TTL, manager
+from support.locks import PROMPT, TTL, TTL_SECONDS, manager, take
 from support.scripted import NIL, OK, PUSH, Act, Late
 from support.servers import wait_until
 
@@ -106,7 +106,7 @@ def test_error_from_one_master_of_three_is_outvoted(scripted, name):
 def test_error_with_the_text_of_a_vote_is_reported_as_a_failure(scripted, text):
     servers = [scripted(always("SET", b"-" + text + b"\r\n")) for _ in range(3)]
     with pytest.raises(QuorumUnavailable) as caught:
-        manager(servers).acquire("r", TTL, timeout=0)
+        take(manager(servers), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
     said = [said for _, said in caught.value.failed]
     assert len(said) >= 2  # the call need not wait for the third
     assert set(said) == {text.decode()}

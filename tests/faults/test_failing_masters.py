@@ -14,7 +14,7 @@ import redis
 
 from redlock import Lock, QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.locks import PROMPT, TTL, held, is_held, manager, nothing_left, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_held, manager, nothing_left, take, warm
 from support.proxy import Mode, syn_black_hole
 from support.scripted import Late
 from support.servers import ServerKind, wait_until
@@ -296,7 +296,7 @@ def ask_twice_after(silence, dlm, name="r"):
 
     def ask():
         try:
-            dlm.acquire(name, TTL, timeout=0).release()
+            take(dlm, name, ttl=TTL_SECONDS, timeout=0, renew=False).release()
         except QuorumUnavailable:
             return False
         return True

@@ -11,9 +11,9 @@ import time
 import pytest
 
 from redlock import CannotObtainLock, LockLost, Redlock
-from redlock._loop import _Call
+from redlock.aio.loop_host import _Call
 from support.drivers import Own
-from support.locks import PROMPT, TTL, amanager, awarm, manager, nothing_left, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 
 pytestmark = pytest.mark.once
 
@@ -94,8 +94,8 @@ def test_logging_time_is_subtracted_from_the_validity_of_a_lock(degraded, handle
 
 def test_logging_time_is_subtracted_from_the_validity_of_a_lease(degraded, handler):
     handler(Slow(NAP))
-    with manager(degraded).acquire("r", TTL) as lease:
-        assert 0 < lease.validity <= TTL - DRIFT - NAP * 1000
+    with manager(degraded).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+        assert 0 < lease.remaining * 1000 <= TTL - DRIFT - NAP * 1000
 
 
 def test_logging_time_is_subtracted_from_the_validity_of_an_extension(masters, handler):
@@ -120,7 +120,7 @@ def test_lock_returns_false_if_the_lock_expires_during_logging(degraded, handler
 def test_acquire_raises_if_the_lease_expires_during_logging(degraded, handler):
     handler(Slow(NAP))
     with pytest.raises(CannotObtainLock):
-        manager(degraded).acquire("r", SHORT, timeout=0)
+        take(manager(degraded), "r", ttl=SHORT / 1000, timeout=0, renew=False)
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def test_async_calls_fail_if_the_lock_expires_while_the_event_loop_is_busy(maste
         busy()
         assert await adlm.lock("r", SHORT) is False
         with pytest.raises(CannotObtainLock):
-            await adlm.acquire("r", SHORT, timeout=0)
+            await atake(adlm, "r", ttl=SHORT / 1000, timeout=0, renew=False)
         assert await adlm.extend(lock, SHORT) is False
 
     servers = masters(3)
@@ -230,10 +230,10 @@ def test_holder_is_told_of_a_loss_even_if_a_log_handler_fails(masters, handler, 
     dlm = Redlock(clients) if is_own else manager(servers)
     warm(dlm, servers)
     handler(Failing(error))
-    with dlm.acquire("kept", LONG, auto_extend=True) as kept:
-        leases = [dlm.acquire(name, LONG, auto_extend=True, on_lost=told.put) for name in ("first", "second")]
+    with dlm.mutex("kept", ttl=LONG / 1000) as kept:
+        leases = [take(dlm, name, ttl=LONG / 1000, on_lost=told.put) for name in ("first", "second")]
         for lease in leases:
-            take_over(servers, lease.resource)
+            take_over(servers, lease.name)
             assert told.get(timeout=PROMPT) is lease
         time.sleep(2 * LONG / 1000)
         kept.ensure()
@@ -246,7 +246,7 @@ def test_async_block_is_cancelled_even_if_a_log_handler_fails(masters, handler):
 
     async def main():
         with pytest.raises(LockLost):
-            async with amanager(servers).acquire("r", LONG, auto_extend=True, on_lost=told.append) as lease:
+            async with amanager(servers).mutex("r", ttl=LONG / 1000, on_lost=told.append) as lease:
                 take_over(servers, "r")
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
@@ -259,7 +259,7 @@ def test_async_block_is_cancelled_even_if_a_log_handler_fails(masters, handler):
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
 def test_extend_raises_keyboard_interrupt_and_system_exit_from_logging(masters, handler, end):
     servers = masters(3)
-    lease = manager(servers).acquire("r", TTL)
+    lease = take(manager(servers), "r", ttl=TTL_SECONDS, renew=False)
     take_over(servers, "r")
     handler(Failing(end, "is lost"))
     with pytest.raises(end):

@@ -9,9 +9,9 @@ import time
 import pytest
 import redis
 
-from redlock import AsyncRedlock, Redlock
+from redlock import AsyncRedlock, Lock, Redlock
 from support import names
-from support.locks import TTL, amanager, awarm, held, is_held, manager, nothing_left, warm
+from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, is_held, manager, nothing_left, take, warm
 from support.programs import run
 from support.proxy import syn_black_hole
 from support.scripted import Act
@@ -64,8 +64,8 @@ def test_connecting_to_distant_masters_continues_over_several_calls(masters, far
 
 def test_connecting_to_distant_masters_continues_over_the_tries_of_one_call(masters, far):
     servers = masters(3)
-    lease = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)]).acquire("r", TTL, timeout=10)
-    lease.release()
+    dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)])
+    take(dlm, ttl=TTL_SECONDS, timeout=10, renew=False).release()
     nothing_left(servers)
 
 
@@ -84,7 +84,8 @@ def test_connecting_to_distant_masters_works_in_an_event_loop(masters, far):
     servers = masters(3)
 
     async def main():
-        async with AsyncRedlock([proxy.url for proxy in far(servers)]).acquire("r", TTL, timeout=10):
+        adlm = AsyncRedlock([proxy.url for proxy in far(servers)])
+        async with adlm.mutex("r", ttl=TTL_SECONDS, timeout=10, renew=False):
             pass
 
     asyncio.run(main())
@@ -215,12 +216,12 @@ def test_extend_works_after_the_network_dropped_idle_connections(forgotten):
 def test_renewal_works_after_the_network_dropped_idle_connections(forgotten):
     """The thread that extends leases has its own connections. They are idle for two seconds each time."""
     dlm, servers, forget = forgotten
-    with dlm.acquire("r", 6000, auto_extend=True) as lease:
+    with dlm.mutex("r", ttl=6) as lease:
         wait_until(lambda: dlm.stats().extended)
         forget()
         before = dlm.stats().extended
         wait_until(lambda: dlm.stats().extended > before)
-        assert is_held(servers, lease)
+        assert is_held(servers, Lock(0, lease.name, lease.key))
     nothing_left(servers)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.locks import TTL, held
+from support.locks import TTL, TTL_SECONDS, held
 
 
 @pytest.mark.parametrize("fencing", [False, True])
@@ -10,7 +10,7 @@ def test_a_lease_works_on_a_server_that_is_always_slow(face, masters, through, f
     servers = masters(1)
     proxy = through(servers[0])
     proxy.delay = 0.6
-    with face([proxy]).acquire("r", TTL, timeout=0, fencing=fencing) as lease:
-        lease.extend(3 * TTL)
+    with face([proxy]).mutex("r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False) as lease:
+        lease.extend(3 * TTL_SECONDS)
         assert servers[0].admin.pttl("r") > TTL
     assert held(servers) == [None]

@@ -12,7 +12,7 @@ import pytest
 import redlock
 from redlock import AsyncRedlock, FencingUnavailable, LockLost, QuorumUnavailable
 from redlock.fencing import FencedResource, StaleToken
-from support.locks import PROMPT, TTL, manager, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, take, warm
 from support.servers import ServerKind, wait_until
 
 FENCE = b"r::rlfence"
@@ -24,8 +24,8 @@ def connected(servers):
     return dlm
 
 
-def acquire(dlm, *resources, tries=1, fencing=True):
-    return dlm.acquire(resources or "r", TTL, retry_count=tries, fencing=fencing)
+def acquire(dlm, *names, timeout=0, fencing=True):
+    return take(dlm, list(names) or "r", ttl=TTL_SECONDS, renew=False, timeout=timeout, fencing=fencing)
 
 
 def fences(servers, name=FENCE):
@@ -54,7 +54,7 @@ def test_a_release_does_not_delete_the_fence(servers, dlm):
 def test_tokens_grow_from_holder_to_holder(servers):
     tokens = []
     for dlm in (connected(servers), connected(servers)) * 20:
-        held = acquire(dlm, tries=50)
+        held = acquire(dlm, timeout=PROMPT)
         tokens.append(held.token)
         held.release()
     assert tokens == sorted(set(tokens))
@@ -106,7 +106,7 @@ def test_fenced_and_unfenced_callers_exclude_one_another(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_several_resources_get_one_token_greater_than_all_their_fences(servers, dlm):
+def test_several_names_get_one_token_greater_than_all_their_fences(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
         server.admin.set("b::rlfence", ahead)
@@ -119,7 +119,7 @@ def test_several_resources_get_one_token_greater_than_all_their_fences(servers, 
 
 
 @pytest.mark.every_kind
-def test_none_of_several_resources_is_held_if_one_is_taken(servers, dlm):
+def test_none_of_several_names_is_held_if_one_is_taken(servers, dlm):
     first = acquire(dlm, b"b")
     with pytest.raises(redlock.LockContended):
         acquire(dlm, b"a", b"b", b"c")
@@ -141,8 +141,8 @@ def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, den
     dlm = connected(servers)
     start = time.monotonic()
     with pytest.raises(redlock.FencingUnavailable) as caught:
-        acquire(dlm, tries=1000)
-    votes = [vote for _, vote in caught.value.masters]
+        acquire(dlm, timeout=2 * PROMPT)
+    votes = [vote for _, vote in caught.value.servers]
     assert sum(vote.startswith("no fencing") for vote in votes) >= 2
     assert time.monotonic() - start < PROMPT
     assert not any(server.get("r") for server in servers)
@@ -193,7 +193,7 @@ def test_competing_clients_get_tokens_in_the_order_of_their_locks(servers):
         dlm = connected(servers)
         for _ in range(15):
             try:
-                held = acquire(dlm, tries=1000)
+                held = acquire(dlm, timeout=2 * PROMPT)
             except redlock.CannotObtainLock as error:
                 errors.append(error)
                 return
@@ -222,37 +222,37 @@ def dlm(servers):
 
 @pytest.mark.every_kind
 def test_a_lease_has_a_token_only_if_fencing_is_requested(dlm):
-    with dlm.acquire("r", TTL) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert lease.token is None
     tokens = []
     for _ in range(3):
-        with dlm.acquire("r", TTL, fencing=True) as lease:
+        with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
             tokens.append(lease.token)
     assert tokens == sorted(set(tokens))
 
 
 def test_extending_a_lease_keeps_its_token(dlm):
-    with dlm.acquire("r", TTL, fencing=True) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
         token = lease.token
-        lease.extend(2 * TTL)
+        lease.extend(2 * TTL_SECONDS)
         assert lease.token == token
 
 
 def test_a_lease_of_several_names_has_one_token(servers, dlm):
-    with dlm.acquire(["a", "b"], TTL, fencing=True) as lease:
+    with dlm.mutex(["a", "b"], ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
         assert fences(servers, "a::rlfence").count(lease.token) >= 2
         assert fences(servers, "b::rlfence").count(lease.token) >= 2
         token = lease.token
-    with dlm.acquire("b", TTL, fencing=True) as lease:
+    with dlm.mutex("b", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
         assert lease.token > token
 
 
 def test_a_late_write_of_an_expired_holder_is_refused(dlm):
     """This is the purpose of fencing: the holder believes that it still has the lock."""
     resource = FencedResource("")
-    stopped = dlm.acquire("r", 100, fencing=True)
+    stopped = take(dlm, "r", ttl=0.1, renew=False, fencing=True)
     resource.write("its own", stopped.token)
-    with dlm.acquire("r", TTL, timeout=PROMPT, fencing=True) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT, fencing=True) as lease:
         resource.write("taken over", lease.token)
         with pytest.raises(StaleToken):
             resource.write("late", stopped.token)
@@ -265,20 +265,20 @@ def test_a_late_write_of_an_expired_holder_is_refused(dlm):
 def test_a_fenced_lease_without_the_rights_raises_fencing_unavailable(servers):
     without_rights(servers, "-time")
     dlm = manager(servers)
-    with pytest.raises(FencingUnavailable, match="no fencing token for 'r'") as caught:
-        dlm.acquire("r", TTL, fencing=True)
+    with pytest.raises(FencingUnavailable, match="no fencing token for lock 'r'") as caught:
+        take(dlm, "r", ttl=TTL_SECONDS, renew=False, fencing=True)
     error = pickle.loads(pickle.dumps(caught.value))
-    assert (error.resource, error.reason) == ("r", "unavailable")
-    assert sum(vote.startswith("no fencing: ") for _, vote in error.masters) >= 2
+    assert (error.name, error.reason) == ("r", "unavailable")
+    assert sum(vote.startswith("no fencing: ") for _, vote in error.servers) >= 2
     assert dlm.stats().unavailable == 1
-    dlm.acquire("r", TTL).release()
+    take(dlm, "r", ttl=TTL_SECONDS, renew=False).release()
 
 
 def test_a_fenced_lease_raises_quorum_unavailable_if_masters_are_down(servers, dlm):
     for server in servers:
         server.kill()
     with pytest.raises(QuorumUnavailable):
-        dlm.acquire("r", TTL, timeout=0, fencing=True)
+        take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0, fencing=True)
 
 
 def test_fencing_is_unavailable_with_custom_client_objects(servers):
@@ -293,17 +293,19 @@ def test_fencing_is_unavailable_with_custom_client_objects(servers):
             return self._client.eval(*args)
 
     with pytest.raises(FencingUnavailable, match="own methods"):
-        redlock.Redlock([OwnClient(server) for server in servers]).acquire("r", TTL, fencing=True)
+        take(
+            redlock.Redlock([OwnClient(server) for server in servers]), "r", ttl=TTL_SECONDS, renew=False, fencing=True
+        )
     assert not any(server.get("r") for server in servers)
 
 
 def test_stats_count_all_tokens_and_those_granted_at_once(servers, dlm):
-    dlm.acquire("r", TTL, fencing=True).release()
+    take(dlm, "r", ttl=TTL_SECONDS, renew=False, fencing=True).release()
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
         server.admin.set(FENCE, ahead)
-    dlm.acquire("r", TTL, timeout=PROMPT, fencing=True).release()
-    dlm.acquire("r", TTL, timeout=PROMPT).release()
+    take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT, fencing=True).release()
+    take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT).release()
     stats = dlm.stats()
     assert (stats.fenced, stats.fenced_at_once) == (2, 1)
 
@@ -313,7 +315,7 @@ def test_fencing_works_with_an_overridden_get_unique_id(servers):
         def get_unique_id(self):
             return "mine"
 
-    with OwnKeys([server.url for server in servers]).acquire("r", TTL, fencing=True) as lease:
+    with OwnKeys([server.url for server in servers]).mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
         assert lease.key == b"mine"
         assert fences(servers).count(lease.token) >= 2
 
@@ -324,7 +326,7 @@ def test_concurrent_asyncio_leases_get_increasing_tokens(servers):
         tokens = []
 
         async def work():
-            async with dlm.acquire("r", TTL, fencing=True) as lease:
+            async with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
                 tokens.append(lease.token)
 
         await asyncio.gather(*(work() for _ in range(20)))
@@ -340,7 +342,7 @@ def test_an_asyncio_lease_without_the_rights_raises_fencing_unavailable(servers)
     without_rights(servers, "-time")
 
     async def main():
-        await AsyncRedlock([server.url for server in servers]).acquire("r", TTL, fencing=True)
+        await atake(AsyncRedlock([server.url for server in servers]), "r", ttl=TTL_SECONDS, renew=False, fencing=True)
 
     with pytest.raises(FencingUnavailable):
         asyncio.run(main())

@@ -27,7 +27,7 @@ import redlock
 from redlock import AsyncRedlock, CannotObtainLock, Lock, LockContended
 from redlock._redlock import close_unused
 from support.drivers import Own
-from support.locks import PROMPT, TTL, amanager, awarm, held, is_held, manager, nothing_left
+from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, held, is_held, manager, nothing_left
 from support.loops import KINDS, Turns, new_loop, run
 from support.programs import Program
 from support.programs import run as run_program
@@ -158,7 +158,7 @@ def test_minority_of_dead_or_hung_masters_only_causes_log_warnings(masters, loop
             await adlm.unlock(lock)
 
     def complaints():
-        return [record.message for record in caplog.records if "no vote" in record.message]
+        return [record.message for record in caplog.records if "does not count for a majority" in record.message]
 
     with caplog.at_level(logging.WARNING, "redlock"):
         run(main(), loop)
@@ -287,7 +287,7 @@ def test_a_failed_release_is_logged(masters, loop, caplog):
 def test_repr_works_for_a_manager_whose_constructor_raised():
     """Debuggers and error trackers show the object that such a constructor leaves behind."""
     for made in (AsyncRedlock.__new__(AsyncRedlock), redlock.Redlock.__new__(redlock.Redlock)):
-        assert repr(made) == f"<{type(made).__name__} over 0 masters, quorum None>"
+        assert repr(made) == f"<{type(made).__name__} over 0 servers, quorum None>"
 
 
 # -- masters -----------------------------------------------------------------------------------------------------------
@@ -350,7 +350,7 @@ def test_unsupported_masters_raise_a_warning(item):
 
 def test_restart_guard_excludes_recently_started_masters(masters, loop):
     servers = masters(3)
-    adlm = AsyncRedlock([server.url for server in servers], 1, restart_guard=600_000)
+    adlm = AsyncRedlock([server.url for server in servers], 1, restart_guard=600)
 
     async def main():
         assert await adlm.lock("r", TTL) is False  # all three were started less than ten minutes ago
@@ -369,7 +369,7 @@ def test_constructor_refuses_invalid_masters_as_the_sync_manager_does():
     with pytest.raises(Warning) as caught:
         AsyncRedlock(["redis://:canary@a:port"])
     assert "canary" not in str(caught.value)
-    assert repr(AsyncRedlock(["redis://a", "redis://b"])) == "<AsyncRedlock over 2 masters, quorum 2>"
+    assert repr(AsyncRedlock(["redis://a", "redis://b"])) == "<AsyncRedlock over 2 servers, quorum 2>"
 
 
 def test_importing_the_package_does_not_import_asyncio():
@@ -595,7 +595,7 @@ def test_connections_close_when_their_pool_leaves_the_cache(masters, loop_kind):
         return asyncio.get_running_loop().run_in_executor(None, wait_until, lambda: connections() == [[], [], []])
 
     async def main():
-        lease = await amanager(servers).acquire("r", TTL)
+        lease = await atake(amanager(servers), "r", ttl=TTL_SECONDS, renew=False)
         close_unused()
         await asyncio.sleep(0.2)
         assert [len(each) for each in connections()] == [1, 1, 1]
@@ -641,7 +641,7 @@ def test_call_can_be_closed_without_a_loop_after_its_grant(masters, loop):
     """Another exception in the place of GeneratorExit would make a caller that retries spin forever."""
 
     async def acquire():
-        await amanager(masters(1)).acquire("r", TTL)
+        await atake(amanager(masters(1)), "r", ttl=TTL_SECONDS, renew=False)
 
     async def until_granted():
         await asyncio.wait([call.send(None)])
@@ -658,7 +658,7 @@ def test_task_leaves_the_queue_when_its_loop_is_closed(masters, loop):
     lock = dlm.lock("r", TTL)
 
     async def main():
-        task = asyncio.ensure_future(amanager(servers).acquire("r", TTL))
+        task = asyncio.ensure_future(atake(amanager(servers), "r", ttl=TTL_SECONDS, renew=False))
         await asyncio.to_thread(wait_until, lambda: any(view.waiting for view in dlm.inspect("r")))
         await loop.shutdown_default_executor()  # its thread may still refer to the loop
         return task
@@ -980,12 +980,12 @@ def test_short_timeout_is_kept_while_a_longer_one_is_pending(masters, loop):
     adlm = amanager(servers, retry_delay=2.0)
 
     async def main():
-        async with adlm.acquire("r", TTL):
-            waiting = asyncio.ensure_future(adlm.acquire("r", TTL).__aenter__())
+        async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False):
+            waiting = asyncio.ensure_future(atake(adlm, "r", ttl=TTL_SECONDS, renew=False))
             start = time.monotonic()
             for _ in range(20):
                 with pytest.raises(LockContended):
-                    await adlm.acquire("r", TTL, timeout=0.05)
+                    await atake(adlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0.05)
             assert time.monotonic() - start < PROMPT
         await (await waiting).release()
 

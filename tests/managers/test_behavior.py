@@ -8,11 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import FencingUnavailable, LockContended, LockLost, QuorumUnavailable
-from redlock.testing import MemoryMasters
-from support.locks import PROMPT, TTL, held, is_native
+from redlock._core.types import digest
+from redlock.testing import MemoryServers
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, refusal, take
 from support.servers import wait_until
 
-SHORT = 1500  # ms
+SHORT = 1.5  # seconds
 
 
 @pytest.fixture(params=["URLs", "own methods", "mixed", "memory"])
@@ -23,7 +24,7 @@ def how(request):
 @pytest.fixture
 def stores(how, servers):
     """A client of each master, with which the test reads and changes its keys."""
-    return MemoryMasters() if how == "memory" else [server.admin for server in servers]
+    return MemoryServers() if how == "memory" else [server.admin for server in servers]
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def all_have(stores, key, name="r"):
 def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
     lock = dlm.lock("r", TTL)
     all_have(stores, lock.key)
-    assert dlm.try_lock("r", TTL).reason == "contended"
+    assert refusal(dlm, timeout=0).reason == "contended"
     dlm.unlock(lock._replace(key=b"another"))
     assert dlm.locked("r")
     assert TTL < dlm.extend(lock, 2 * TTL).validity < 2 * TTL
@@ -54,29 +55,33 @@ def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
     all_have(stores, None)
     stats = dlm.stats()
     assert (stats.acquired, stats.contended, stats.extended, stats.released) == (1, 1, 1, 1)
-    assert dlm.try_extend(lock, TTL).reason == dlm.try_unlock(lock).reason == "expired"
+    calls = []
+    dlm._own.hooks = [calls.append]
+    assert dlm.extend(lock, TTL) is False
+    dlm.unlock(lock)
+    assert [call.outcome for call in calls] == ["expired", "expired"]
 
 
-def test_lease_has_all_of_its_resources_or_none(dlm, stores):
-    with dlm.acquire(["a", "b"], TTL) as lease:
+def test_lease_has_all_of_its_names_or_none(dlm, stores):
+    with dlm.mutex(["a", "b"], ttl=TTL_SECONDS, renew=False) as lease:
         all_have(stores, lease.key, "b")
-        assert {view.holder for view in dlm.inspect("b")} == {lease.holder}
-        lease.extend(2 * TTL)
+        assert {view.holder for view in dlm.inspect("b")} == {digest(lease.key)}
+        lease.extend(2 * TTL_SECONDS)
         wait_until(lambda: all(store.pttl(name) > TTL for store in stores for name in "ab"))
         with pytest.raises(LockContended):
-            dlm.acquire(["b", "c"], TTL, timeout=0)
+            take(dlm, ["b", "c"], ttl=TTL_SECONDS, renew=False, timeout=0)
     for name in "abc":
         all_have(stores, None, name)
 
 
 @pytest.mark.parametrize("value, reason", [(None, "expired"), (b"another", "taken over")])
 def test_extension_does_not_bring_a_lost_lease_back(dlm, stores, value, reason):
-    lease = dlm.acquire("r", TTL)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     all_have(stores, lease.key)
     for store in stores:
         store.set("r", value, px=TTL) if value else store.delete("r")
     with pytest.raises(LockLost) as caught:
-        lease.extend(2 * TTL)
+        lease.extend(2 * TTL_SECONDS)
     assert caught.value.reason == reason
     assert all(store.get("r") == value and store.pttl("r") <= TTL for store in stores)
 
@@ -85,17 +90,17 @@ def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
     kill(0)
     for _ in range(3):
         dlm.unlock(dlm.extend(dlm.lock("r", TTL), TTL))
-    assert caplog.text.count("gives no vote") == 1
+    assert caplog.text.count("it does not count for a majority") == 1
     kill(2)
-    assert dlm.try_lock("r", TTL).reason == "unavailable"
+    assert refusal(dlm, timeout=0).reason == "unavailable"
     with pytest.raises(QuorumUnavailable):
         dlm.locked("r")
     all_have(stores[1:2], None)
-    assert [master.errors > 0 for master in dlm.stats().masters] == [True, False, True]
+    assert [master.errors > 0 for master in dlm.stats().servers] == [True, False, True]
 
 
 def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, stores):
-    with dlm.acquire("r", SHORT, auto_extend=True) as lease:
+    with dlm.mutex("r", ttl=SHORT) as lease:
         for store in stores:
             store.delete("r")
             all_have(stores, lease.key)
@@ -103,7 +108,7 @@ def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, stores):
 
 
 def test_renewed_lease_is_lost_as_unavailable_without_a_majority(dlm, how, stores, kill):
-    lease = dlm.acquire("r", SHORT, auto_extend=True)
+    lease = take(dlm, "r", ttl=SHORT)
     kill(0)
     kill(2)
     if how == "memory":
@@ -124,12 +129,13 @@ def test_lock_makes_the_pauses_of_redlock_py(dlm, stores):
 
 def test_waiting_callers_hold_the_lock_one_at_a_time(dlm):
     def work(number):
-        with dlm.acquire("r", TTL, timeout=PROMPT, retry_delay=0.02):
+        with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT):
             steps.append(number)
             time.sleep(0.005)
             steps.append(number)
 
     steps = []
+    dlm._own.retry_delay = 0.02
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(12)))
     assert steps[::2] == steps[1::2]
@@ -137,7 +143,7 @@ def test_waiting_callers_hold_the_lock_one_at_a_time(dlm):
 
 def test_fencing_tokens_grow_or_are_refused(dlm, how):
     def token():
-        with dlm.acquire("r", TTL, fencing=True) as lease:
+        with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
             return lease.token
 
     if how in {"URLs", "memory"}:
@@ -152,7 +158,7 @@ def test_keys_and_unlock_script_of_the_caller_are_used(dlm, how, stores):
     dlm._own.get_unique_id = lambda: "mine"
     if how != "memory":
         dlm._own.unlock_script = 'return redis.call("append", KEYS[1], " no more")'
-    with dlm.acquire("r", TTL) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         all_have(stores, b"mine")
         lease.extend()
     all_have(stores, None if how == "memory" else b"mine no more")

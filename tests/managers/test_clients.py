@@ -13,10 +13,11 @@ import pytest
 import redis.asyncio
 import valkey.asyncio
 
-from redlock import AsyncRedlock, LockLost, Redlock, _sync
-from redlock.testing import MemoryMasters
+from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
+from redlock._threads.primitive import Primitive
+from redlock.testing import MemoryServers
 from support.drivers import AsyncOwn, Own
-from support.locks import TTL, held, is_native, manager, nothing_left, occupy
+from support.locks import TTL, TTL_SECONDS, atake, held, is_native, manager, nothing_left, occupy, refusal, take
 from support.loops import run
 from support.programs import run as run_program
 from support.servers import wait_until
@@ -34,17 +35,20 @@ def test_client_whose_settings_can_be_read_does_not_wait_for_a_minority(servers,
     dlm = interface.manager([subclass(host=server.host, port=server.port) for server in servers])
     assert is_native(dlm)
     getattr(servers[0], fault)()
-    assert dlm.try_lock("x", 3000, timeout=1).lock
-    with dlm.acquire("r", 1500, auto_extend=True):
+    take(dlm, "x", ttl=3, renew=False, timeout=1).release()
+    with dlm.mutex("r", ttl=1.5):
         wait_until(lambda: dlm.stats().extended > 1)
 
 
 def test_tls_settings_are_read(servers, interface, subclass, fronts, authority, other_authority):
     port = fronts(servers[0], authority.server).port
-    for trusted, reason in ((other_authority, "unavailable"), (authority, None)):
+    for trusted in (other_authority, authority):
         dlm = interface.manager([subclass(host="127.0.0.1", port=port, ssl=True, ssl_ca_certs=trusted.ca)])
         assert is_native(dlm)
-        assert dlm.try_lock("r", TTL).reason == reason
+        if trusted is authority:
+            take(dlm, timeout=0).release()
+        else:
+            assert refusal(dlm, timeout=0).reason == "unavailable"
 
 
 @pytest.mark.parametrize("method", ["set", "execute_command"])
@@ -118,7 +122,7 @@ def test_slow_client_does_not_cost_the_votes_of_native_masters(servers):
         raise redis.TimeoutError
 
     dlm = Redlock([SimpleNamespace(set=slow, eval=slow), *(f"{each.url}?socket_timeout=0.5" for each in servers[1:])])
-    with dlm.acquire("r", TTL, timeout=0) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=0) as lease:
         lease.extend()
     nothing_left(servers)
 
@@ -126,10 +130,9 @@ def test_slow_client_does_not_cost_the_votes_of_native_masters(servers):
 def test_lease_acquired_with_patched_methods_works_without_the_patch(servers):
     dlm = manager(servers)
     with mock.patch.object(redis.Redis, "set", autospec=True, side_effect=redis.Redis.set):
-        lease = dlm.acquire("r", TTL)
-        other = dlm.acquire("s", TTL)
-    lease.extend(2 * TTL)
-    # This is the engine's first call. It does not wait for a master that connects after the quorum has answered.
+        lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+        other = take(dlm, "s", ttl=TTL_SECONDS, renew=False)
+    lease.extend(2 * TTL_SECONDS)
     assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2
     lease.release()
     wait_until(lambda: held(servers) == [None] * 3)
@@ -141,9 +144,9 @@ def test_lease_acquired_with_patched_methods_works_without_the_patch(servers):
 
 
 def test_exception_between_the_grant_and_the_lease_leaves_no_keys(servers, monkeypatch):
-    monkeypatch.setattr(_sync, "Lease", mock.Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(Primitive, "_lease_class", mock.Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
-        Prefixed([server.admin for server in servers]).acquire("r", TTL)
+        take(Prefixed([server.admin for server in servers]), "r", ttl=TTL_SECONDS, renew=False)
     nothing_left(servers)
 
 
@@ -159,7 +162,7 @@ class Prefixed(Redlock):
 
 def test_custom_lock_instance_allows_only_acquire_and_release(servers):
     dlm = Prefixed([server.url for server in servers])
-    with dlm.acquire("r", TTL) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert held(servers, "lock:r") == [lease.key] * 3
         with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
             lease.extend()
@@ -167,7 +170,7 @@ def test_custom_lock_instance_allows_only_acquire_and_release(servers):
             dlm.locked("r")
     nothing_left(servers)
     with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
-        dlm.acquire("r", TTL, auto_extend=True)
+        take(dlm, "r", ttl=TTL_SECONDS)
     nothing_left(servers)
 
 
@@ -194,10 +197,13 @@ def test_hung_client_neither_delays_a_quorum_nor_outlasts_a_timeout():
         clients = [Gated(store) for store in stores]
         adlm, gate = AsyncRedlock(clients), asyncio.Event()
         clients[0].gate = gate
-        async with adlm.acquire("r", 450, timeout=0) as lease:  # it would expire in a wait for that client
+        async with adlm.mutex(
+            "r", ttl=0.45, renew=False, timeout=0
+        ) as lease:  # it would expire in a wait for that client
             await lease.extend()
         clients[1].gate = gate
-        assert not (await asyncio.wait_for(adlm.try_lock("r", TTL, timeout=0.2), 3)).lock
+        with pytest.raises(QuorumUnavailable):
+            await asyncio.wait_for(atake(adlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0.2), 3)
         with pytest.raises(asyncio.TimeoutError):
             await asyncio.wait_for(adlm.lock("s", TTL), 0.1)
         clients[0].gate = clients[1].gate = None  # a release that did not wait for its `set` would overtake it now
@@ -205,7 +211,7 @@ def test_hung_client_neither_delays_a_quorum_nor_outlasts_a_timeout():
         gate.set()
         await adlm.aclose()
 
-    stores = MemoryMasters()
+    stores = MemoryServers()
     run(main())
     assert held(stores) + held(stores, "s") == [None] * 6
 
@@ -220,13 +226,13 @@ def test_hung_client_does_not_get_a_connection_for_each_lock():
             assert client.gate.wait.call_count < 100  # the size of redis-py's pool
             gate.set()
 
-    stores = MemoryMasters()
+    stores = MemoryServers()
     run(main())
 
 
 def test_one_hung_extension_does_not_block_later_calls():
     async def main():
-        client, gate = Gated(MemoryMasters()[0]), asyncio.Event()
+        client, gate = Gated(MemoryServers()[0]), asyncio.Event()
         adlm = AsyncRedlock([client])
         lock = await adlm.lock("r", TTL)
         client.gate = gate
@@ -258,7 +264,7 @@ def test_manager_that_calls_clients_works_in_several_loops_one_after_another(ser
 
     for turn in range(3):
         say(asyncio.run(main()))
-    say(sum(master.errors for master in adlm.stats().masters))
+    say(sum(master.errors for master in adlm.stats().servers))
     """
     said = run_program(OWN_CLIENTS + dedent(source), *(str(server.port) for server in servers))
     assert said.split() == ["True"] * 3 + ["0"]
@@ -271,7 +277,7 @@ def test_release_that_has_begun_when_the_loop_ends_is_completed(servers):
     async def main(steps):
         adlm = AsyncRedlock(masters, 1)
         lock = await adlm.lock(f"a{steps}", 20000)
-        leases = [await adlm.acquire(f"{kept}{steps}", 20000, auto_extend=kept) for kept in (False, True)]
+        leases = [await adlm.semaphore(f"{kept}{steps}", 1, ttl=20, renew=kept).acquire() for kept in (False, True)]
         tasks = [asyncio.ensure_future(each) for each in (adlm.unlock(lock), *(lease.release() for lease in leases))]
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -292,7 +298,7 @@ def test_call_that_the_end_of_the_loop_cancels_leaves_no_key(steps):
             await asyncio.sleep(0)
         return task
 
-    stores = MemoryMasters()
+    stores = MemoryServers()
     task = asyncio.run(main())
     assert not task.cancelled() or (held(stores) == [None] * 3 and not asyncio.all_tasks(task.get_loop()))
 

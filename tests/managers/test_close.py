@@ -11,7 +11,7 @@ import redis
 
 from redlock import Redlock
 from support.drivers import Own
-from support.locks import TTL, amanager, awarm, held, manager, nothing_left, refusal, warm
+from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, manager, nothing_left, refusal, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 
@@ -30,7 +30,7 @@ def disconnected(servers):
 
 def test_close_ends_the_connections_of_callers_waiters_and_renewals(face, servers):
     dlm = face(servers)
-    with dlm.acquire("r", 1500, auto_extend=True):
+    with dlm.mutex("r", ttl=1.5):
         refusal(dlm, timeout=0.1)
         wait_until(lambda: dlm.stats().extended)
     close(dlm)
@@ -55,7 +55,7 @@ def test_connections_stay_until_the_last_manager_is_closed(face, masters):
 
 def test_locks_outlive_close_and_can_be_released(face, servers):
     dlm = face(servers)
-    lock, lease = dlm.lock("plain", TTL), dlm.acquire("r", 1500, auto_extend=True)
+    lock, lease = dlm.lock("plain", TTL), take(dlm, "r", ttl=1.5)
     with lease:
         close(dlm)
         time.sleep(2)
@@ -66,12 +66,18 @@ def test_locks_outlive_close_and_can_be_released(face, servers):
     disconnected(servers)
 
 
-@pytest.mark.parametrize("method", ["lock", "try_lock", "acquire"])
+@pytest.mark.parametrize("method", ["lock", "new mutex", "old mutex", "old semaphore"])
 def test_a_closed_manager_takes_no_lock(face, servers, method):
     dlm = face(servers)
+    calls = {
+        "lock": lambda: dlm.lock("r", TTL),
+        "new mutex": lambda: take(dlm),
+        "old mutex": dlm.mutex("r").acquire,
+        "old semaphore": dlm.semaphore("r", 2).acquire,
+    }
     close(dlm)
     with pytest.raises(RuntimeError, match="is closed: make a new manager"):
-        getattr(dlm, method)("r", TTL)
+        calls[method]()
 
 
 @pytest.mark.parametrize("is_released", [False, True])
@@ -135,7 +141,7 @@ def test_a_manager_for_each_block_needs_few_descriptors(face, servers, closes):
     counts = []
     for _ in range(60):
         dlm = face(servers)
-        with dlm.acquire("r", TTL, auto_extend=True):
+        with dlm.mutex("r", ttl=TTL_SECONDS):
             counts.append(len(os.listdir("/proc/self/fd")))  # noqa: PTH208
         if closes:
             close(dlm)

@@ -11,7 +11,7 @@ import pytest
 from redlock import Redlock
 from redlock._redlock import sync_debug_log
 from support.command import redlock_, urls
-from support.locks import TTL
+from support.locks import TTL, TTL_SECONDS, take
 from support.programs import run
 from support.servers import wait_until
 
@@ -25,7 +25,7 @@ def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(face, s
     with caplog.at_level(logging.DEBUG, "redlock"):
         server.restart()
         lock = dlm.lock("r\n%s", TTL)
-        assert not dlm.try_lock("r\n%s", TTL)
+        assert not dlm.mutex("r\n%s").acquire(blocking=False)
         dlm.unlock(lock)
     assert dlm.lock("later", TTL)
     for text in ('lock "r\\n%s": round begins', "connected to", "Granted", "Refused", "not acquired", "Released"):
@@ -35,18 +35,20 @@ def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(face, s
 
 
 def test_renewals_and_repairs_are_logged_without_a_further_call(face, servers, caplog):
-    with face(servers).acquire("r", 3000, auto_extend=True):
+    with face(servers).mutex("r", ttl=3):
         caplog.set_level(logging.DEBUG, "redlock")
         wait_until(lambda: 'renew "r"' in caplog.text and 'extend "r": extended' in caplog.text)
         servers[0].admin.delete("r")
-        wait_until(lambda: f'repair lock "r": master {servers[0].host}:{servers[0].port}' in caplog.text)
+        wait_until(lambda: f'repair lock "r": server {servers[0].host}:{servers[0].port}' in caplog.text)
 
 
 def test_a_call_that_waits_logs_its_rounds(face, masters, caplog):
     (server,) = masters(1)
     server.admin.set("r", "another")
     caplog.set_level(logging.DEBUG, "redlock")
-    waiter = threading.Thread(target=lambda: face([server]).acquire("r", TTL, timeout=30).release())
+    waiter = threading.Thread(
+        target=lambda: take(face([server]), "r", ttl=TTL_SECONDS, renew=False, timeout=30).release()
+    )
     waiter.start()
     wait_until(lambda: "Refused" in caplog.text)
     server.admin.delete("r")

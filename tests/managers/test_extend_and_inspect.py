@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from redlock import Lock, LockContended
-from redlock._types import digest
-from support.locks import PROMPT, TTL, held, manager, nothing_left
+from redlock import Lock, LockContended, LockLost
+from redlock._core.types import digest
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, refusal, take
 from support.servers import wait_until
 
 
@@ -28,10 +28,11 @@ def test_extending_renews_the_ttl_and_returns_the_new_validity(servers, dlm):
 
 @pytest.mark.every_kind
 def test_extending_does_not_recreate_a_lock_that_a_quorum_has_lost(servers, dlm):
-    lock = dlm.acquire([b"r"], TTL)
+    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     for server in servers[:2]:
         server.admin.delete("r")
-    assert not dlm.extend(lock, TTL)
+    with pytest.raises(LockLost):
+        lock.extend()
     assert lock.lost.reason == "expired"
     assert held(servers)[:2] == [None, None]
 
@@ -40,13 +41,16 @@ def test_extending_does_not_recreate_a_lock_that_a_quorum_has_lost(servers, dlm)
 def test_extending_does_not_change_the_lock_of_another_holder(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
-    assert dlm.try_extend(Lock(0, "r", "mine"), 10 * TTL).reason == "taken over"
+    calls = []
+    dlm.hooks = [calls.append]
+    assert dlm.extend(Lock(0, "r", "mine"), 10 * TTL) is False
+    assert [call.outcome for call in calls] == ["taken over"]
     assert all(server.admin.pttl("r") <= TTL for server in servers)
 
 
 @pytest.mark.every_kind
 def test_extending_restores_a_valid_lock_on_a_master_that_lost_it(servers, dlm):
-    lock = dlm.acquire([b"r"], TTL)
+    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[0].admin.delete("r")
     # The master's answer may come too late, after those of the quorum. So the test asks until it comes in time.
     for _ in range(200):
@@ -57,7 +61,7 @@ def test_extending_restores_a_valid_lock_on_a_master_that_lost_it(servers, dlm):
 
 
 def test_extending_does_not_restore_a_lock_that_may_have_expired(servers, dlm):
-    lock = dlm.acquire([b"r"], TTL)
+    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[0].admin.delete("r")
     for _ in range(50):
         dlm.extend(Lock(0, "r", lock.key), TTL)
@@ -65,7 +69,7 @@ def test_extending_does_not_restore_a_lock_that_may_have_expired(servers, dlm):
 
 
 def test_a_minority_that_is_down_does_not_stop_an_extension(servers, dlm):
-    lock = dlm.acquire([b"r"], TTL)
+    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[2].kill()
     assert dlm.extend(Lock(0, "r", lock.key), TTL)
     servers[1].kill()
@@ -73,26 +77,27 @@ def test_a_minority_that_is_down_does_not_stop_an_extension(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_several_resources_are_taken_together_and_released_together(servers, dlm):
-    lock = dlm.acquire([b"a", b"b", b"c"], TTL)
+def test_several_names_are_taken_together_and_released_together(servers, dlm):
+    lock = take(dlm, [b"a", b"b", b"c"], ttl=TTL_SECONDS, renew=False)
     wait_until(lambda: {server.get(name) for server in servers for name in "abc"} == {lock.key})
     lock.release()
     nothing_left(servers)
 
 
-def test_several_resources_are_taken_all_or_none(servers, dlm):
+def test_several_names_are_taken_all_or_none(servers, dlm):
     for server in servers:
         server.admin.set("b", "another", px=TTL)
     with pytest.raises(LockContended):
-        dlm.acquire(["a", "b", "c"], TTL, timeout=0)
+        take(dlm, ["a", "b", "c"], ttl=TTL_SECONDS, renew=False, timeout=0)
     assert all(server.keys() == {b"b"} for server in servers)
 
 
-def test_several_resources_are_extended_all_or_not_at_all(servers, dlm):
-    lock = dlm.acquire([b"a", b"b"], TTL)
+def test_several_names_are_extended_all_or_not_at_all(servers, dlm):
+    lock = take(dlm, [b"a", b"b"], ttl=TTL_SECONDS, renew=False)
     for server in servers:
         server.admin.delete("b")
-    assert not dlm.extend(lock, TTL)
+    with pytest.raises(LockLost):
+        lock.extend()
     assert lock.lost.reason == "expired"
 
 
@@ -120,11 +125,11 @@ def test_a_timeout_bounds_the_rounds_and_the_pauses(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
     begin = time.monotonic()
-    assert dlm.try_lock("r", TTL, timeout=0.3).reason == "contended"
+    assert refusal(dlm, timeout=0.3).reason == "timeout"
     assert 0.3 <= time.monotonic() - begin < PROMPT
 
 
 def test_a_lock_that_becomes_free_within_the_timeout_is_taken(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=200)
-    assert dlm.try_lock("r", TTL, timeout=PROMPT)
+    take(dlm, timeout=PROMPT).release()

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
+from redlock._core.types import digest
 from support.drivers import Driver
-from support.locks import TTL, held, manager, nothing_left
+from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left
 from support.servers import wait_until
 
 # -- owner -------------------------------------------------------------------------------------------------------------
@@ -14,17 +15,17 @@ from support.servers import wait_until
 
 def test_the_masters_show_the_owner_of_a_lock(driver, servers):
     def calls(dlm):
-        lease = yield dlm.acquire("r", TTL, owner="worker-7")
+        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="worker-7")
         assert all(key.startswith(b"worker-7:") for key in held(servers) if key)
         seen = yield dlm.inspect("r")
         assert {each.owner for each in seen if each.holder} == {"worker-7"}
-        assert {each.holder for each in seen if each.holder} == {lease.holder}
+        assert {each.holder for each in seen if each.holder} == {digest(lease.key)}
         yield lease.extend()
         yield lease.release()
-        attempt = yield dlm.try_lock("r", TTL, owner="wörker")
-        assert attempt.lock.key.startswith("wörker:".encode())
+        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="wörker")
+        assert lease.key.startswith("wörker:".encode())
         assert "wörker" in {each.owner for each in (yield dlm.inspect("r"))}
-        yield dlm.unlock(attempt.lock)
+        yield lease.release()
 
     driver(servers, calls)
     nothing_left(servers)
@@ -45,7 +46,7 @@ def test_each_acquire_with_an_owner_has_its_own_key(driver, servers):
     def calls(dlm):
         keys = set()
         for _ in range(3):
-            lease = yield dlm.acquire("r", TTL, owner="me")
+            lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="me")
             keys.add(lease.key)
             yield lease.release()
         assert len(keys) == 3
@@ -65,7 +66,17 @@ def test_each_acquire_with_an_owner_has_its_own_key(driver, servers):
 @pytest.mark.parametrize("make", [Redlock, AsyncRedlock])
 def test_an_invalid_owner_is_rejected(make, owner, kind, text):
     with pytest.raises(kind, match=text):
-        make(["redis://h"]).acquire("r", TTL, owner=owner)
+        make(["redis://h"]).mutex("r", owner=owner)
+
+
+def test_mutex_uses_the_key_of_an_overridden_get_unique_id(servers):
+    class Keyed(Redlock):
+        def get_unique_id(self):
+            return "own"
+
+    with Keyed([server.url for server in servers]).mutex("r", timeout=0):
+        assert held(servers).count(b"own") >= 2
+    nothing_left(servers)
 
 
 def test_asyncio_manager_uses_the_keys_of_an_overridden_get_unique_id(masters):
@@ -104,7 +115,7 @@ def test_prefix_is_added_to_names_in_redis_only(driver, servers):
         assert (yield dlm.locked("r"))
         assert (yield dlm.extend(lock, TTL)).resource == "r"
         yield dlm.unlock(lock)
-        lease = yield dlm.acquire(["a", "b"], TTL)
+        lease = yield driver.take(dlm, ["a", "b"], ttl=TTL_SECONDS, renew=False)
         assert held(servers, "app:a").count(lease.key) >= 2
         yield lease.extend()
         yield lease.release()
@@ -144,20 +155,21 @@ def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(driver, servers):
 
 def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):
     def calls(dlm):
-        lease = yield dlm.acquire("r", TTL)
+        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False)
         while None in held(servers):
             yield dlm.locked("r")  # an event loop must run, or the last master never gets the lock
         assert manager(servers).force_release("r")
         with pytest.raises(LockLost):
             yield lease.extend()
-        yield lease.release()
+        with pytest.raises(LockLost):
+            yield lease.release()
 
     driver(servers, calls)
     nothing_left(servers)
 
 
-def test_auto_extend_does_not_restore_a_lock_after_a_forced_release(servers):
-    with pytest.raises(LockLost), manager(servers).acquire("r", 600, auto_extend=True) as lease:
+def test_renewal_does_not_restore_a_lock_after_a_forced_release(servers):
+    with pytest.raises(LockLost), manager(servers).mutex("r", ttl=0.6) as lease:
         wait_until(lambda: None not in held(servers), what="every master has it")
         assert manager(servers).force_release("r")
         assert lease.lost.wait(10)

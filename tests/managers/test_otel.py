@@ -19,7 +19,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from redlock import CannotObtainLock, Lock, LockContended, QuorumUnavailable, Redlock, otel
 from support import loops
-from support.locks import TTL, amanager, manager, nothing_left, warm
+from support.locks import TTL, TTL_SECONDS, amanager, atake, manager, nothing_left, take, warm
+from support.scripted import NIL
 from support.servers import wait_until
 
 
@@ -57,32 +58,33 @@ def dlm(servers):
 
 def test_span_shows_the_outcome_of_an_acquire(servers, dlm):
     collected = Collected(dlm)
-    with dlm.acquire("r", TTL):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         (span,) = collected.spans()
         assert span.name == "redlock.acquire"
-        asked = {"redlock.resource": "r", "redlock.ttl_ms": TTL, "redlock.attempts": 1}
+        asked = {"redlock.name": "r", "redlock.ttl": TTL_SECONDS, "redlock.attempts": 1}
         assert span.attributes == {**asked, "redlock.outcome": "acquired"}
         assert span.status.is_ok or span.status.is_unset
         with pytest.raises(LockContended):
-            dlm.acquire("r", TTL, timeout=0)
+            take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
     for server in servers[1:]:
         server.kill()
     with pytest.raises(QuorumUnavailable):
-        dlm.acquire("r", TTL, timeout=0)
+        take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
     _, contended, unavailable = collected.spans()
     assert contended.attributes["redlock.outcome"] == "contended"
     assert not contended.status.is_ok
     assert unavailable.attributes["redlock.outcome"] == "unavailable"
     votes = [event for event in unavailable.events if event.name == "redlock.vote"]
-    assert [event.attributes["redlock.master"] for event in votes] == [f"127.0.0.1:{s.port}/0" for s in servers[1:]]
+    assert [event.attributes["redlock.server"] for event in votes] == [f"127.0.0.1:{s.port}/0" for s in servers[1:]]
 
 
-def test_span_shows_how_often_the_masters_were_asked(servers, dlm):
+def test_span_shows_how_often_the_masters_were_asked(scripted):
+    server = scripted(lambda command: NIL if command.name == "SET" else None)
+    dlm = manager([server], retry_count=3, retry_delay=0.001)
     collected = Collected(dlm)
-    with dlm.acquire("r", TTL), pytest.raises(LockContended):
-        dlm.acquire("r", TTL, retry_count=3, retry_delay=0)
-    refused, _ = sorted(collected.spans(), key=lambda span: span.attributes["redlock.outcome"], reverse=True)
-    assert refused.attributes["redlock.attempts"] == 3
+    assert dlm.lock("r", TTL) is False
+    (refused,) = collected.spans()
+    assert refused.attributes["redlock.attempts"] == len(server.named("SET")) == 3
 
 
 def test_span_and_hook_show_the_place_in_the_queue(servers, dlm):
@@ -91,7 +93,7 @@ def test_span_and_hook_show_the_place_in_the_queue(servers, dlm):
     other = manager(servers)
     lock = other.lock("r", TTL)
     with ThreadPoolExecutor(1) as waiting:
-        lease = waiting.submit(dlm.acquire, "r", TTL)
+        lease = waiting.submit(lambda: take(dlm, "r", ttl=TTL_SECONDS, renew=False))
         wait_until(lambda: any(view.waiting for view in other.inspect("r")))
         other.unlock(lock)
         lease.result().release()
@@ -103,7 +105,7 @@ def test_gauge_shows_how_many_leases_are_held(dlm):
     collected = Collected(dlm)
     before = collected.metrics()
     assert before["redlock.held",] == 0
-    with dlm.acquire("r", TTL), dlm.acquire("s", TTL):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False), dlm.mutex("s", ttl=TTL_SECONDS, renew=False):
         assert dlm.lock("r", TTL) is False
         assert collected.metrics()["redlock.held",] == 2
     after = collected.metrics()
@@ -126,7 +128,7 @@ def test_metrics_are_sums_over_all_managers_even_if_one_is_gone(servers):
     """Otherwise a counter would decrease."""
     first, second = manager(servers), manager(servers)
     collected = Collected(first, second)
-    leases = [second.acquire(f"r{number}", TTL) for number in range(5)]
+    leases = [take(second, f"r{number}", ttl=TTL_SECONDS, renew=False) for number in range(5)]
     assert first.lock("s", TTL)
     before = collected.metrics()
     assert (before["redlock.held",], before["redlock.calls", "acquired"]) == (5, 6)
@@ -145,18 +147,18 @@ with otel.hook()(Call("acquire", [b"r"])):
 """
 
 
-def test_bytes_resource_can_be_traced_if_python_runs_with_bb():
+def test_bytes_name_can_be_traced_if_python_runs_with_bb():
     assert subprocess.check_output([sys.executable, "-bb", "-c", BYTES], text=True) == "traced\n"
 
 
-def test_asyncio_manager_can_be_instrumented(servers):
-    adlm = amanager(servers)
+def test_asyncio_manager_can_be_instrumented(masters):
+    adlm = amanager(masters(1))  # with more servers, a try whose votes may be split is repeated
     collected = Collected(adlm)
 
     async def main():
-        async with adlm.acquire("r", TTL):
+        async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False):
             with pytest.raises(LockContended):
-                await adlm.acquire("r", TTL, timeout=0)
+                await atake(adlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
             assert collected.metrics()["redlock.held",] == 1
 
     loops.run(main())
@@ -184,24 +186,24 @@ def raise_in(moment, dlm):
 
 
 @pytest.mark.parametrize("moment", ["on_start", "on_end"])
-@pytest.mark.parametrize("auto_extend", [False, True])
-def test_exception_in_a_span_processor_leaves_no_lease(servers, dlm, moment, auto_extend):
+@pytest.mark.parametrize("renew", [False, True])
+def test_exception_in_a_span_processor_leaves_no_lease(servers, dlm, moment, renew):
     raise_in(moment, dlm)
     with pytest.raises(KeyboardInterrupt):
-        dlm.acquire("r", TTL, auto_extend=auto_extend)
+        take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
     nothing_left(servers)
     assert dlm.stats().held == 0
 
 
 @pytest.mark.parametrize("moment", ["on_start", "on_end"])
-@pytest.mark.parametrize("auto_extend", [False, True])
-def test_exception_in_a_span_processor_leaves_no_asyncio_lease(servers, moment, auto_extend):
+@pytest.mark.parametrize("renew", [False, True])
+def test_exception_in_a_span_processor_leaves_no_asyncio_lease(servers, moment, renew):
     adlm = amanager(servers)
     raise_in(moment, adlm)
 
     async def main():
         with pytest.raises(KeyboardInterrupt):
-            await adlm.acquire("r", TTL, auto_extend=auto_extend)
+            await atake(adlm, "r", ttl=TTL_SECONDS, renew=renew)
         assert adlm.stats().held == 0
 
     loops.run(main())
@@ -243,38 +245,38 @@ def test_hook_is_called_for_every_operation(servers, make):
     def hook(call):
         assert call.outcome is None
         yield
-        seen.append((call.operation, *call.resources, call.ttl, call.outcome, call.attempts > 0))
+        seen.append((call.operation, *call.names, call.ttl, call.outcome, call.attempts > 0))
 
     dlm = make(servers)
     dlm.hooks = [lambda _: None, hook]
 
     async def main():
         lock = await dlm.lock("r", TTL)
-        assert not await dlm.try_lock("r", TTL)
+        assert not await dlm.mutex("r", ttl=TTL_SECONDS).acquire(blocking=False)
         await dlm.extend(lock, TTL + 1)
         await dlm.unlock(lock)
         await dlm.unlock(lock)
-        async with dlm.acquire(["r", "s"], TTL) as lease:
+        async with dlm.mutex(["r", "s"], ttl=TTL_SECONDS, renew=False) as lease:
             await lease.extend()
 
     def call():
         lock = dlm.lock("r", TTL)
-        assert not dlm.try_lock("r", TTL)
+        assert not dlm.mutex("r", ttl=TTL_SECONDS).acquire(blocking=False)
         dlm.extend(lock, TTL + 1)
         dlm.unlock(lock)
         dlm.unlock(lock)
-        with dlm.acquire(["r", "s"], TTL) as lease:
+        with dlm.mutex(["r", "s"], ttl=TTL_SECONDS, renew=False) as lease:
             lease.extend()
 
     loops.run(main()) if make is amanager else call()
     assert seen == [
-        ("acquire", "r", TTL, "acquired", True),
-        ("acquire", "r", TTL, "contended", True),
-        ("extend", "r", TTL + 1, "extended", False),
+        ("acquire", "r", TTL_SECONDS, "acquired", True),
+        ("acquire", "r", TTL_SECONDS, "contended", True),
+        ("extend", "r", (TTL + 1) / 1000, "extended", False),
         ("release", "r", None, "released", False),
         ("release", "r", None, "expired", False),
-        ("acquire", "r", "s", TTL, "acquired", True),
-        ("extend", "r", "s", TTL, "extended", False),
+        ("acquire", "r", "s", TTL_SECONDS, "acquired", True),
+        ("extend", "r", "s", TTL_SECONDS, "extended", False),
         ("release", "r", "s", None, "released", False),
     ]
 
@@ -290,7 +292,7 @@ def test_lock_that_expires_while_a_hook_runs_is_refused(servers, driver):
         dlm.hooks = [slow]
         assert (yield dlm.lock("r", 100)) is False
         with pytest.raises(CannotObtainLock):
-            yield dlm.acquire("r", 100, timeout=0)
+            yield driver.take(dlm, "r", ttl=0.1, renew=False, timeout=0)
         assert (yield dlm.extend(lock, 100)) is False
 
     driver(servers, calls)
@@ -302,10 +304,10 @@ def test_hook_that_raises_before_a_release_leaves_no_lock(servers, driver):
             raise ZeroDivisionError
 
     def calls(dlm):
+        dlm.hooks = [hook]  # a lease keeps the hooks of its grant
         lock = yield dlm.lock("a", TTL)
-        lease = yield dlm.acquire("b", TTL)
-        kept = yield dlm.acquire("c", TTL, auto_extend=True)
-        dlm.hooks = [hook]
+        lease = yield driver.take(dlm, "b", ttl=TTL_SECONDS, renew=False)
+        kept = yield driver.take(dlm, "c", ttl=TTL_SECONDS)
         for release in (lambda: dlm.unlock(lock), lease.release, kept.release):
             with pytest.raises(ZeroDivisionError):
                 yield release()

@@ -9,12 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, Redlock
-from support.locks import nothing_left, warm
+from support.locks import atake, nothing_left, take, warm
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
 TTL = 60_000  # ms: longer than these tests take on a slow machine
+TTL_SECONDS = TTL / 1000
 
 
 def test_thousands_of_fenced_calls_at_once_keep_their_connection(masters, through):
@@ -25,10 +26,12 @@ def test_thousands_of_fenced_calls_at_once_keep_their_connection(masters, throug
 
     async def main():
         adlm = AsyncRedlock([f"{proxy.url}?socket_timeout=20"], 1)
-        async with adlm.acquire("warm", TTL, fencing=True):
+        async with adlm.mutex("warm", ttl=TTL_SECONDS, renew=False, fencing=True):
             pass
         proxy.delay = 0.1
-        leases = await asyncio.gather(*(adlm.acquire(name, TTL, fencing=True) for name in names))
+        leases = await asyncio.gather(
+            *(atake(adlm, name, ttl=TTL_SECONDS, renew=False, fencing=True) for name in names)
+        )
         assert all(lease.token for lease in leases)
         await asyncio.gather(*(lease.release() for lease in leases))
 
@@ -45,7 +48,7 @@ def test_acquiring_100_000_names_in_one_call_leaves_no_key(masters):
     warm(dlm, servers)
     names = [f"r{number}" for number in range(100_000)]
     with contextlib.suppress(CannotObtainLock):
-        dlm.acquire(names, TTL, retry_count=1).release()
+        take(dlm, names, ttl=TTL_SECONDS, renew=False, timeout=0).release()
     # If a server needs longer than a round, it gets its releases over a connection that the client has given up.
     wait_until(lambda: [server.admin.dbsize() for server in servers] == [0, 0, 0], what="the end of all keys")
     nothing_left(servers)
@@ -67,6 +70,6 @@ def test_unlocks_of_threads_at_the_same_time_are_all_counted(masters):
     first, second = dlm.lock("first", TTL), dlm.lock("second", TTL)
     with ThreadPoolExecutor(1) as other:
         # The other thread unlocks while this one is in its call.
-        dlm.hooks = [lambda call: other.submit(dlm.unlock, second).result() if "first" in call.resources else None]
+        dlm.hooks = [lambda call: other.submit(dlm.unlock, second).result() if "first" in call.names else None]
         dlm.unlock(first)
     assert dlm.stats().released == 2

@@ -66,7 +66,7 @@ def test_an_outage_is_logged_once_for_all_managers(masters, caplog):
     servers = masters(1)
     servers[0].kill()
     assert [manager(servers, 1).lock("r", TTL) for _ in range(3)] == [False] * 3
-    assert caplog.text.count("gives no vote") == 1
+    assert caplog.text.count("it does not count for a majority") == 1
 
 
 @pytest.mark.parametrize("options", ["client_name=other", "socket_timeout=3", "db=1", "protocol=2"])
@@ -98,10 +98,10 @@ def test_failure_of_a_master_is_known_to_all_its_managers(masters):
     warm(one, servers)
     servers[0].kill()
     pair(one)
-    wait_until(lambda: one.stats().masters[0].failure)
-    failure = one.stats().masters[0].failure
-    assert [dlm.stats().masters[0].failure for dlm in (other, manager(servers))] == [failure, failure]
-    assert manager(servers).stats().masters[0].errors == 0, "a new manager counts its own errors"
+    wait_until(lambda: one.stats().servers[0].failure)
+    failure = one.stats().servers[0].failure
+    assert [dlm.stats().servers[0].failure for dlm in (other, manager(servers))] == [failure, failure]
+    assert manager(servers).stats().servers[0].errors == 0, "a new manager counts its own errors"
 
 
 def test_close_unused_closes_connections_that_no_manager_uses(three):
@@ -166,7 +166,7 @@ def test_clients_are_created_on_first_access(three):
     dlm = manager(servers)
     pair(dlm)
     assert "servers" not in vars(dlm)
-    with mock.patch("redlock._masters.Engine", side_effect=AssertionError("the masters are the same")):
+    with mock.patch("redlock._clients.servers.Engine", side_effect=AssertionError("the masters are the same")):
         assert [type(client) for client in dlm.servers] == [redis.Redis] * 3
         assert dlm.servers is dlm.servers
         pair(dlm)
@@ -309,7 +309,7 @@ def test_outage_logged_by_a_manager_with_client_objects_is_logged_again(masters,
     mixed.lock("r", TTL)
     caplog.clear()
     assert alone.lock("r", TTL) is False
-    assert "gives no vote" in caplog.text
+    assert "it does not count for a majority" in caplog.text
 
 
 def test_event_loop_keeps_few_unused_connections(masters):

@@ -14,10 +14,10 @@ import sys, typing, inspect
 import redlock
 for kind in sys.argv[1].split():
     kind = getattr(redlock, kind)
-    names = sys.argv[2:] or [name for name in vars(kind) if not name.startswith("_")]
+    names = sys.argv[2:] or [name for name in dir(kind) if not name.startswith("_")]
     for name in names:
-        method = vars(kind)[name]
-        method = getattr(method, "fget", method)
+        method = getattr(kind, name)
+        method = getattr(method, "fget", getattr(method, "__func__", method))
         if inspect.isfunction(method):
             hints = typing.get_type_hints(method)
             assert set(hints) == set(method.__annotations__), name
@@ -48,7 +48,7 @@ def test_annotations_of_all_classes_can_be_evaluated_in_any_order(names):
     assert run(HINTS, " ".join(names)) == "evaluated"
 
 
-@pytest.mark.parametrize("name", ["lock", "acquire", "inspect"])
+@pytest.mark.parametrize("name", ["lock", "mutex", "semaphore", "skip_if_locked", "inspect"])
 def test_annotations_of_one_method_can_be_evaluated_first(name):
     assert run(HINTS, "Redlock", name) == "evaluated"
 
@@ -56,9 +56,10 @@ def test_annotations_of_one_method_can_be_evaluated_first(name):
 def test_evaluated_annotations_name_the_public_types():
     program = """
 import typing, redlock
-from redlock import Lease, Lock, Redlock
+from redlock import Lease, Lock, Mutex, Redlock
 assert typing.get_type_hints(Redlock.lock)["return"] == Lock | typing.Literal[False]
-assert typing.get_type_hints(Redlock.acquire)["return"] is Lease
+assert typing.get_type_hints(Redlock.mutex)["return"] is Mutex
+assert typing.get_type_hints(Mutex.__enter__)["return"] is Lease
 assert typing.get_type_hints(redlock.AsyncRedlock.extend)["return"] == Lock | typing.Literal[False]
 assert typing.get_type_hints(Redlock.__init__)["clock_guard"] is bool
 print("the same")

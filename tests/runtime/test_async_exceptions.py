@@ -26,22 +26,23 @@ rng = random.Random(seed)
 class Limit(Exception):
     pass
 
-# An exception between `acquire` and its block drops the lease. It is left to expire, which must be logged.
+# A lease that is dropped without a release is logged. No exception may cause that in a `with` statement.
 dropped = []
 logging.getLogger("redlock").addFilter(lambda record: "dropped" in record.msg and dropped.append(record.args[0]))
 
 dlm = Redlock(urls, 1000, 0.02)
-kept = dlm.acquire("kept", 2500, auto_extend=True)  # held during the whole test, which takes longer than the TTL
+kept = dlm.mutex("kept", ttl=2.5)  # held during the whole test, which takes longer than the TTL
+kept.acquire()
 
 def work(name, kind):
     '''What a job does. A lease that is not extended, and a lock, may be left for their TTLs, which are short.'''
     if kind < 6:
-        with dlm.acquire(name, 20_000, auto_extend=True) as lease:
+        with dlm.mutex(name, ttl=20) as lease:
             lease.ensure()
             if kind == 1:
                 lease.extend()
     elif kind == 6:
-        with dlm.acquire(name, 300):
+        with dlm.mutex(name, ttl=0.3, renew=False):
             pass
     elif lock := dlm.lock(name, 300):
         dlm.unlock(lock)
@@ -67,21 +68,19 @@ def wait_until(condition, what):
             sys.exit(1)
         time.sleep(0.01)
 
-kept.ensure()
+kept.lease.ensure()
 wait_until(lambda: dlm.stats().held == 1, "no lease held but one")
 start = time.process_time()
 time.sleep(1.5)
 busy = time.process_time() - start
 if busy > 0.75:
     say("busy:", busy)
-kept.ensure()
-with dlm.acquire("after", 1000, auto_extend=True) as lease:
+kept.lease.ensure()
+with dlm.mutex("after", ttl=1) as lease:
     time.sleep(1.2)
     lease.ensure()
 kept.release()
-assert len(dropped) < struck / 2
-for name in dropped:
-    dlm.force_release(name)
+assert not dropped, dropped
 wait_until(lambda: threading.active_count() == 1, "no thread left")
 say(struck)
 hear()

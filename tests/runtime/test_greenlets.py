@@ -280,18 +280,19 @@ say(os.waitpid(child, 0)[1])
     nothing_left(servers)
 
 
-def test_auto_extended_lease_is_kept_while_greenlets_run(program, masters):
+def test_renewed_lease_is_kept_while_greenlets_run(program, masters):
     """The thread that handles renewals is a greenlet here, too. A wait for the loss lets the others run."""
     servers = masters(3)
     count, lost, in_time, told = program(
         """
-with Ticking() as ticking, dlm.acquire("r", 600, auto_extend=True) as lease:
+with Ticking() as ticking, dlm.mutex("r", ttl=0.6) as lease:
     sleep(1.5)
     lease.ensure()
     lost = lease.lost.wait(0.1)
-say(ticking.count, lost, lease.released_in_time)
-short = dlm.acquire("s", 300)
-say(short.lost.wait())
+say(ticking.count, lost, not lease.lost)
+short = dlm.mutex("s", ttl=0.3, renew=False)
+short.acquire()
+say(short.lease.lost.wait())
 """,
         servers,
     )
@@ -306,7 +307,7 @@ import resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
 say(bool(dlm.lock("r", 500)))
-with dlm.acquire("r", 20_000, auto_extend=True):
+with dlm.mutex("r", ttl=20):
     sleep(0.1)
 """
     assert program(source, servers) == ["True"]

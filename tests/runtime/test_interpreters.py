@@ -301,6 +301,11 @@ def test_16_threads_share_one_lease(servers):
     dlm = Redlock(sys.argv[1:])
     losses = queue.Queue()
 
+    def take(name):
+        mutex = dlm.mutex(name, ttl=60, on_lost=losses.put)
+        mutex.acquire()
+        return mutex.lease
+
     def extend():
         try:
             for _ in range(10):
@@ -310,12 +315,12 @@ def test_16_threads_share_one_lease(servers):
         return "held"
 
     for _ in range(5):
-        lease = dlm.acquire("r", 60_000, auto_extend=True, on_lost=losses.put)
+        lease = take("r")
         assert set(in_16_threads(extend)) == {"held"}
         in_16_threads(lease.release)
-        assert lease.released_in_time
+        assert not lease.lost and not lease.remaining
 
-    lease = dlm.acquire("taken", 60_000, auto_extend=True, on_lost=losses.put)
+    lease = take("taken")
     for server in dlm.servers:
         server.set("taken", "by another")
     assert set(in_16_threads(extend)) == {"lost"}

@@ -20,9 +20,10 @@ from pathlib import Path
 import pytest
 from fakeredis import TcpFakeServer
 
-from redlock import AsyncRedlock, LockContended, LockLost, Redlock
+from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 
 TTL = 20_000
+TTL_SECONDS = TTL / 1000
 SHORT_TTL = 1000
 REAL_MASTERS = os.environ.get("TEST_MASTERS", "").split()
 IS_WINDOWS = sys.platform == "win32"
@@ -54,7 +55,7 @@ def test_a_lock_excludes_others_until_it_is_released(urls):
     for _ in range(20):
         lock = dlm.lock("r", TTL)
         assert lock
-        assert not other.try_lock("r", TTL)
+        assert not other.mutex("r", ttl=TTL_SECONDS).acquire(blocking=False)
         dlm.unlock(lock)
 
 
@@ -64,7 +65,7 @@ def test_the_engine_takes_the_keepalive_options_of_this_system(urls):
     options = {getattr(socket, name): 9 for name in names}
     port = int(urls[0].rpartition(":")[2])
     dlm = Redlock([{"port": port, "socket_keepalive": True, "socket_keepalive_options": options}])
-    assert not dlm._masters.delegated
+    assert not dlm._servers.delegated
     assert dlm.lock("keepalive", TTL)
 
 
@@ -75,22 +76,22 @@ def test_a_lock_needs_only_a_majority(urls, fault):
         if fault == "hung":
             broken.listen()
         url = f"redis://127.0.0.1:{broken.getsockname()[1]}"
-        with Redlock([url, *urls[:2]]).acquire(fault, TTL, timeout=60):
+        with Redlock([url, *urls[:2]]).mutex(fault, ttl=TTL_SECONDS, timeout=60, renew=False):
             pass
-        assert not Redlock([url, urls[0]]).try_lock(fault, SHORT_TTL)
+        assert not Redlock([url, urls[0]], 1).lock(fault, SHORT_TTL)
 
 
 def test_threads_wait_and_get_the_lock_one_after_another(urls):
     dlm, holders, seen = Redlock(urls), [], []
 
     def work(number):
-        with dlm.acquire("crowd", TTL, timeout=60):
+        with dlm.mutex("crowd", ttl=TTL_SECONDS, timeout=60, renew=False):
             holders.append(number)
             time.sleep(0.01)
             seen.append(list(holders))
             holders.remove(number)
 
-    with dlm.acquire("crowd", TTL):
+    with dlm.mutex("crowd", ttl=TTL_SECONDS, renew=False):
         threads = [threading.Thread(target=work, args=(number,)) for number in range(8)]
         for thread in threads:
             thread.start()
@@ -103,35 +104,36 @@ def test_threads_wait_and_get_the_lock_one_after_another(urls):
 
 def test_a_lease_is_extended_for_longer_than_its_ttl(urls):
     dlm = Redlock(urls)
-    with dlm.acquire("lease", SHORT_TTL, auto_extend=True) as lease:
+    with dlm.mutex("lease", ttl=SHORT_TTL / 1000) as lease:
         time.sleep(3 * SHORT_TTL / 1000)
         lease.ensure()
         with pytest.raises(LockContended):
-            dlm.acquire("lease", TTL, timeout=0)
-    assert lease.released_in_time
+            dlm.mutex("lease", ttl=TTL_SECONDS, timeout=0).acquire()
+    assert not lease.lost
 
 
 def test_the_holder_learns_of_a_lost_lease(urls):
     dlm, lost = Redlock(for_redis_py(urls)), threading.Event()
-    with pytest.raises(LockLost), dlm.acquire("lost", 3000, auto_extend=True, on_lost=lambda _: lost.set()):
+    with pytest.raises(LockLost), dlm.mutex("lost", ttl=3, on_lost=lambda _: lost.set()):
         for server in dlm.servers:
             server.set("lost", "another holder")
         assert lost.wait(30)
 
 
 def test_a_process_ends_although_its_lease_is_renewed(urls):
-    program = f"import redlock; lease = redlock.Redlock({urls}).acquire('exit', 3000, timeout=30, auto_extend=True)"
+    program = f"import redlock; mutex = redlock.Redlock({urls}).mutex('exit', ttl=3, timeout=30); mutex.acquire()"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
-    Redlock(urls).acquire("exit", TTL, timeout=30).release()
+    with Redlock(urls).mutex("exit", ttl=TTL_SECONDS, timeout=30):
+        pass
 
 
 def test_ctrl_c_ends_a_wait(urls):
     dlm = Redlock(urls)
-    with dlm.acquire("taken", TTL):
+    with dlm.mutex("taken", ttl=TTL_SECONDS, renew=False):
         threading.Timer(0.3, _thread.interrupt_main).start()
         start = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
-            dlm.acquire("taken", TTL, timeout=60)
+            dlm.mutex("taken", ttl=TTL_SECONDS, timeout=60).acquire()
         assert time.monotonic() - start < 5
 
 
@@ -143,14 +145,14 @@ def test_tasks_exclude_each_other_in_every_event_loop(urls, make_loop):
 
         async def work():
             nonlocal held
-            async with adlm.acquire("tasks", TTL, timeout=60):
+            async with adlm.mutex("tasks", ttl=TTL_SECONDS, timeout=60, renew=False):
                 held += 1
                 assert held == 1
                 await asyncio.sleep(0.01)
                 held -= 1
 
         await asyncio.gather(*(work() for _ in range(8)))
-        async with adlm.acquire("lease", SHORT_TTL, auto_extend=True) as lease:
+        async with adlm.mutex("lease", ttl=SHORT_TTL / 1000) as lease:
             await asyncio.sleep(3 * SHORT_TTL / 1000)
             lease.ensure()
 
@@ -186,7 +188,7 @@ def test_command_locks_and_unlocks(urls):
 )
 def test_commands_that_report(urls, words, shown):
     """On Windows, a pipe has an encoding that lacks most letters."""
-    with Redlock(urls).acquire("seen-ł", 5 * TTL):
+    with Redlock(urls).mutex("seen-ł", ttl=5 * TTL_SECONDS, renew=False):
         done = redlock(for_redis_py(urls), *words.split())
     assert not done.stderr
     assert shown in done.stdout.lower()
@@ -198,5 +200,5 @@ def test_unsupported_features_are_refused_on_windows(urls):
         refused = redlock(urls, *arguments)
         assert refused.returncode == 2
         assert "works only on" in refused.stderr
-    attempt = Redlock(["unix:///tmp/redis"]).try_lock("r", TTL)
-    assert "Unix sockets do not work on Windows" in str(attempt.masters)
+    with pytest.raises(QuorumUnavailable, match="Unix sockets do not work on Windows"):
+        Redlock(["unix:///tmp/redis"]).mutex("r").acquire(blocking=False)

@@ -296,10 +296,10 @@ def test_calls_import_no_modules(masters):
     lock = dlm.lock("r", 20000)
     dlm.lock("r", 20000), dlm.locked("r"), dlm.extend(lock, 20000)
     try:
-        dlm.acquire("r", 20000, timeout=0)
+        dlm.mutex("r", ttl=20, timeout=0, renew=False).acquire()
     except CannotObtainLock:
         dlm.unlock(lock)
-    with dlm.acquire("r", 20000, auto_extend=True, fencing=True) as lease:
+    with dlm.mutex("r", ttl=20, fencing=True) as lease:
         lease.extend()
     dlm.stats()
     say(set(sys.modules) - before)
@@ -488,7 +488,8 @@ def test_forked_child_closes_the_connections_of_its_parents_driver(masters):
     import warnings
     warnings.simplefilter("ignore")  # about the driver
     dlm = Redlock(sys.argv[1:], 3)
-    lease = dlm.acquire("parent", 900, auto_extend=True)
+    mutex = dlm.mutex("parent", ttl=0.9)
+    mutex.acquire()
     say("held")
     hear()
     if os.fork():
@@ -520,7 +521,7 @@ def test_worker_with_the_process_id_of_a_dead_ancestor_can_wait_for_a_lock(maste
 
     def work():
         try:
-            dlm.acquire("r", 20000, timeout=0.1)
+            dlm.mutex("r", ttl=20, timeout=0.1, renew=False).acquire()
         except LockContended:
             say("refused")
 
@@ -530,7 +531,8 @@ def test_worker_with_the_process_id_of_a_dead_ancestor_can_wait_for_a_lock(maste
         hear()
         sys.exit()
     dlm = Redlock(sys.argv[2:])
-    lease = dlm.acquire("r", 20000, auto_extend=True)
+    mutex = dlm.mutex("r", ttl=20)
+    mutex.acquire()
     number = os.getpid()
     if os.fork():
         os._exit(0)
@@ -815,7 +817,7 @@ def test_asynchronous_exception_ends_the_wait_of_a_thread(masters, thread, call)
         RAISE
         + """
     dlm = Redlock(sys.argv[3:], 1000, 600)
-    calls = {"lock": lambda: dlm.lock("r", 20000), "acquire": lambda: dlm.acquire("r", 20000, timeout=1000)}
+    calls = {"lock": lambda: dlm.lock("r", 20000), "acquire": dlm.mutex("r", ttl=20, timeout=1000).acquire}
 
     def work():
         say("waiting")

@@ -22,12 +22,13 @@ import os, time
 from redlock import Redlock
 
 dlm = Redlock(os.environ["MASTERS"].split())
-leader = dlm.acquire("leader", 1500, auto_extend=True)
+leader = dlm.mutex("leader", ttl=1.5)
+leader.acquire()
 
 def application(environ, respond):
     respond("200 OK", [])
     try:
-        with dlm.acquire("r", 1500, auto_extend=True, on_lost=print if "on_lost" in environ["PATH_INFO"] else None):
+        with dlm.mutex("r", ttl=1.5, on_lost=print if "on_lost" in environ["PATH_INFO"] else None):
             time.sleep(0.6)
     except RuntimeError as error:
         return [str(error).encode()]

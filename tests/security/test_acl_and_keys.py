@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, nothing_left
+from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
 from support.programs import Program
 from support.servers import ServerKind, wait_until
 from support.tls import TlsFront
@@ -100,7 +100,7 @@ def test_a_login_is_not_in_logs_warnings_reprs_pickles_or_output(masters, said, 
     dlm.unlock(lock or FORGED)
     with pytest.raises(AttributeError) as caught:
         dlm.unlock(False)
-    shown = [repr(dlm), repr(dlm._masters.engine), repr(pickle.dumps(lock)), with_locals(caught.value)]
+    shown = [repr(dlm), repr(dlm._servers.engine), repr(pickle.dumps(lock)), with_locals(caught.value)]
     assert_secret(said(), *shown, *capfd.readouterr(), *(str(warning.message) for warning in recwarn))
     assert "lock:a" in said() or state == "right"  # so there was a log to search
     dlm.servers[0].close()
@@ -143,7 +143,7 @@ def test_a_login_is_not_in_a_dump_of_all_threads(masters):
         program.interrupt(faulthandler_signal())
         program.interrupt()
         _, out, err = program.finish()
-    assert "_sync.py" in err
+    assert "_threads/redlock.py" in err
     # The login is in the program's arguments, but only because this test put it there.
     assert_secret(out, err)
 
@@ -309,7 +309,7 @@ def test_the_documented_rights_suffice(masters, kind, said, rights):
         assert lock
         dlm.unlock(lock)
         assert server.keys() == set()
-    assert "gives no vote" not in said()
+    assert "does not count for a majority" not in said()
     log = denied(server)
     assert set(log) == expected_denials(kind, rights)
     assert set(log.values()) == {1}
@@ -331,9 +331,9 @@ def test_the_documented_rights_suffice_for_leases(masters, kind, caplog):
     (rights,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", DOCUMENT)
     (server,) = masters(1)
     dlm = rights_user(server, rights)
-    lease = dlm.acquire("lock:a", TTL)
+    lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
     with ThreadPoolExecutor(1) as waiting:
-        other = waiting.submit(dlm.acquire, "lock:a", TTL, timeout=PROMPT)
+        other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
         wait_until(lambda: server.info("tracking_total_keys") > 0)
         lease.extend()
         assert dlm.locked("lock:a")
@@ -353,7 +353,7 @@ def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
     (server,) = masters(1)
     dlm = rights_user(server, rights)
     lock = dlm.lock("lock:a", TTL)
-    assert not dlm.try_lock("lock:a", TTL, timeout=0.3)
+    assert not dlm.mutex("lock:a", ttl=TTL_SECONDS, renew=False).acquire(timeout=0.3)
     with contextlib.suppress(QuorumUnavailable):
         dlm.locked("lock:a")
     dlm.unlock(lock)
@@ -453,9 +453,9 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
     assert names == ["HELLO", "HELLO", "EVAL", "INFO", "TIME", "SET", *release[0], "SET", *release[1]]
 
     def talk_more():
-        lease = dlm.acquire("lock:a", TTL)
+        lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
         with ThreadPoolExecutor(1) as waiting:
-            other = waiting.submit(dlm.acquire, "lock:a", TTL, timeout=PROMPT)
+            other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
             wait_until(lambda: server.info("tracking_total_keys") > 0)
             lease.extend()
             assert dlm.force_release("lock:a")

@@ -143,13 +143,13 @@ def test_provider_error_is_reported_for_its_master_without_its_text(three, caplo
             lock = dlm.lock("r", TTL)
             assert lock
             # The others are a quorum, so the lock did not wait for this master.
-            wait_until(lambda: dlm.stats().masters[0].failure)
+            wait_until(lambda: dlm.stats().servers[0].failure)
             dlm.unlock(lock)
-    failure = dlm.stats().masters[0].failure
+    failure = dlm.stats().servers[0].failure
     assert text in failure
     assert text in caplog.text
     assert "canary" not in caplog.text + failure
-    assert [each.failure for each in dlm.stats().masters[1:]] == [None, None]
+    assert [each.failure for each in dlm.stats().servers[1:]] == [None, None]
 
 
 def test_hanging_provider_delays_only_its_own_master(three):
@@ -253,7 +253,7 @@ def tick():
 spawn(tick)
 items = [{{"host": "127.0.0.1", "port": int(port), "credential_provider": Slow()}} for port in sys.argv[1:]]
 dlm = Redlock(items, 100, 0.02)
-print(bool(dlm.lock("r", 20_000)), dlm.stats().masters[0].failure)
+print(bool(dlm.lock("r", 20_000)), dlm.stats().servers[0].failure)
 """
     done = run_bare(program, *(str(server.port) for server in servers))
     assert done == "True None"
@@ -273,10 +273,11 @@ class Tokens(redis.CredentialProvider):
         return ("{USER}", "first")
 items = [{{"host": "127.0.0.1", "port": int(port), "credential_provider": Tokens()}} for port in sys.argv[1:]]
 dlm = Redlock(items, 100, 0.02)
-taken = []
+mutex, taken = dlm.mutex("r", ttl=20, timeout=20, renew=False), []
 def wait():
     try:
-        taken.append(dlm.acquire("r", 20_000, timeout=20))
+        mutex.acquire()
+        taken.append(mutex.lease)
     except Exception as error:
         taken.append(error)
 lock = dlm.lock("r", 20_000)

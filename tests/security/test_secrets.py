@@ -15,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock import Lock, Redlock
-from redlock._redis_py.clients import endpoint_of
+from redlock._clients.redis_py.clients import endpoint_of
 from support.locks import TTL
 
 CANARY = "canary-5f3a"
@@ -52,8 +52,8 @@ FORMS = range(9)
 
 def shown(dlm):
     """All texts that a log or a debugger would show of a manager and its parts, except those of redis-py."""
-    masters = dlm._masters
-    parts = [dlm, masters, masters.engine, *masters.names, *map(endpoint_of, dlm.servers)]
+    servers = dlm._servers
+    parts = [dlm, servers, servers.engine, *servers.names, *map(endpoint_of, dlm.servers)]
     return "\n".join(f"{part!r} {part!s}" for part in parts)
 
 
@@ -67,7 +67,7 @@ def test_lock_and_unlock_reveal_no_password(spawn, said, capsys, form, state):
     lock = dlm.lock("r", TTL)
     dlm.unlock(lock or Lock(0, "r", b"key"))
     assert bool(lock) is (state == "right")
-    assert ("gives no vote" in said()) is (state != "right")
+    assert ("does not count for a majority" in said()) is (state != "right")
     everything = said() + shown(dlm) + repr(pickle.dumps(lock)) + "".join(capsys.readouterr())
     assert CANARY not in everything
     for client in dlm.servers:
@@ -139,7 +139,7 @@ def test_command_line_reveals_no_password(spawn, where):
             check=False,
         )
         assert done.returncode == 3
-        assert "no majority of the masters answered" in done.stderr
+        assert "no majority of the servers answered" in done.stderr
         assert CANARY not in done.stdout + done.stderr
 
 

@@ -351,7 +351,7 @@ def test_a_lease_is_renewed_over_tls(masters, fronts, mounted, authority):
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=authority.ca)
     dlm = Redlock([mutual(front, mounted(authority))])
-    with dlm.acquire("r", 2000, auto_extend=True) as lease:
+    with dlm.mutex("r", ttl=2) as lease:
         wait_until(lambda: dlm.stats().extended > 1)
         lease.ensure()
 

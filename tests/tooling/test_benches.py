@@ -25,3 +25,22 @@ def test_benchmark_waiters_take_turns(masters, library):
     assert all(answer["turns"]), answer
     turns = sorted(turn for each in answer["turns"] for turn in each)
     assert all(freed <= held for (_, freed), (held, _) in itertools.pairwise(turns))
+
+
+@pytest.mark.parametrize("library", ["redlock", "block"])
+def test_benchmark_pairs_succeed(masters, library):
+    command = [sys.executable, WORKER, library, *[server.url for server in masters(3)]]
+    done = subprocess.run(command, check=True, input="pairs 60 5\n", capture_output=True, text=True)
+    _, answer = map(json.loads, done.stdout.splitlines())
+    assert (len(answer["pairs"]), answer["failed"]) == (5, {})
+
+
+@pytest.mark.parametrize("library", ["redlock", "redlock-asyncio"])
+def test_benchmark_leases_have_their_ttl_in_milliseconds_and_are_renewed(masters, library):
+    (server,) = masters(1)
+    command = [sys.executable, WORKER, library, server.url]
+    done = subprocess.run(command, check=True, input="keep 2 3000\nwatch 2.5\n", capture_output=True, text=True)
+    _, kept, seen = map(json.loads, done.stdout.splitlines())
+    assert kept == {"leases": 2}
+    assert seen["renewals"] >= 2
+    assert seen["lost"] == 0

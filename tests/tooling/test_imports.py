@@ -38,7 +38,7 @@ def test_imports_have_no_cycle():
     for name, path in MODULES.items():
         statements = ast.walk(ast.parse(path.read_text()))
         graph[name] = {each for statement in statements for each in imported(statement)}
-    assert graph["redlock"] > {"redlock._sync"}
+    assert graph["redlock"] > {"redlock._threads.redlock"}
     TopologicalSorter(graph).prepare()  # raises CycleError if there is a cycle
 
 

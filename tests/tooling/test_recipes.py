@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from support.locks import TTL, manager
+from support.locks import TTL_SECONDS, manager
 from support.pages import blocks, placed
 from support.servers import wait_until
 
@@ -196,7 +196,7 @@ def test_endpoints_return_409_for_a_held_lock_and_503_in_an_outage(masters, tmp_
             return [answer.status_code for answer in threads.map(browser.post, ["/orders/7/send", "/orders/8/print"])]
 
         assert answers() == [200, 200]
-        with manager(servers).acquire(["order:7", "order:8"], TTL, auto_extend=True):
+        with manager(servers).mutex(["order:7", "order:8"], ttl=TTL_SECONDS):
             assert answers() == [409, 409]
         for server in servers[1:]:
             server.kill()
@@ -207,7 +207,7 @@ SETTINGS = """
 ALLOWED_HOSTS = ["*"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
 INSTALLED_APPS = ["books"]
-REDLOCK_MASTERS = ["redis://a:6379", "redis://b:6379", "redis://c:6379"]
+REDLOCK_SERVERS = ["redis://a:6379", "redis://b:6379", "redis://c:6379"]
 ROOT_URLCONF = "shop"
 """
 SHOP = """
@@ -231,7 +231,7 @@ def project(masters, tmp_path):
     servers = masters(3)
     module(tmp_path / "settings.py", servers, SETTINGS)
     chosen = 'os.environ["DJANGO_SETTINGS_MODULE"] = "settings"'
-    module(tmp_path / "shop.py", servers, chosen, "Redlock(settings.REDLOCK_MASTERS)", "def ship", SHOP)
+    module(tmp_path / "shop.py", servers, chosen, "Redlock(settings.REDLOCK_SERVERS)", "def ship", SHOP)
     module(tmp_path / "books/management/commands/close_books.py", servers, "class Command", "close_books = work")
     return servers
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal
@@ -14,8 +16,9 @@ from typing_extensions import assert_type
 
 from redlock import (
     AsyncLease,
+    AsyncMutex,
     AsyncRedlock,
-    Attempt,
+    AsyncSemaphore,
     CannotObtainLock,
     FencingUnavailable,
     Histogram,
@@ -23,19 +26,23 @@ from redlock import (
     Lock,
     LockContended,
     LockLost,
-    MasterStats,
-    MasterView,
     MultipleRedlockException,
+    Mutex,
     QuorumUnavailable,
     Redlock,
+    Semaphore,
+    ServerStats,
+    ServerView,
     Stats,
     __version__,
 )
 from redlock.cli import main
 from redlock.fencing import FencedResource, StaleToken
-from redlock.testing import MemoryMasters
+from redlock.instrumentation import Call
+from redlock.testing import MemoryServers
 
 version: str = __version__
+SECOND = timedelta(seconds=1)
 
 # -- creating a manager ------------------------------------------------------------------------------------------------
 
@@ -46,6 +53,16 @@ Redlock(connection_list=[OrderedDict(host="a")], retry_count=2.5, retry_delay=1)
 Redlock(None)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 Redlock([6379])  # type: ignore[list-item]  # pyright: ignore[reportArgumentType]
 Redlock(["redis://a"], "3")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+assert_type(Redlock.from_url("redis://a, redis://b"), Redlock)
+Redlock.from_url("redis://a", retry_count=3, retry_delay=SECOND, prefix="app:")
+Redlock.from_url("redis://a", restart_guard=1.5, clock_guard=True, min_replicas=1)
+Redlock.from_url(["redis://a"])  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+Redlock.from_url("redis://a", clock_guard="yes")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+Redlock.from_url("redis://a", ttl=30)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+with Redlock.from_url("memory://") as entered:
+    assert_type(entered, Redlock)
+entered.close()
 
 
 class OwnClient:
@@ -100,122 +117,176 @@ manager.unlock(Lock(validity=0, resource="resource", key=b"key"))
 manager.unlock("resource")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
-# -- leases ------------------------------------------------------------------------------------------------------------
+assert_type(manager.extend(Lock(0, "resource", "key"), 1000), Lock | Literal[False])
+manager.extend(False, 1000)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
-with manager.acquire("resource", 1000) as lease:
+# -- mutexes and leases ------------------------------------------------------------------------------------------------
+
+with manager.mutex("name") as lease:
     assert_type(lease, Lease)
-    assert_type(lease.remaining, int)
-    assert_type(lease.validity, int)
-    assert_type(lease.ttl, int)
+    assert_type(lease.remaining, float)
+    assert_type(lease.key, bytes)
     assert_type(lease.token, int | None)
-    assert_type(lease.holder, str)
-    assert_type(lease.masters, Sequence[tuple[str, str]])
-    assert_type(lease.released_in_time, bool | None)
     assert_type(lease.lost.is_set(), bool)
+    assert_type(lease.lost.wait(), bool)
     assert_type(lease.lost.wait(1.5), bool)
     assert_type(lease.lost.reason, Literal["expired", "taken over", "unavailable", "forked", "released"] | None)
+    label: str = lease.name
+    if lease.lost:
+        lease.release()
     lease.extend()
-    lease.extend(2000)
-    lease.extend(ttl=2000)
+    lease.extend(2)
+    lease.extend(seconds=SECOND)
+    lease.extend("2")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     lease.ensure()
-    lease.ensure(500)
+    lease.ensure(0.5)
+    lease.ensure(SECOND)
     lease.remaining = 5  # type: ignore[misc]  # pyright: ignore[reportAttributeAccessIssue]
-lease.release()
-manager.unlock(lease)
+assert_type(lease.release(), None)
+manager.unlock(lease)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+manager.extend(lease, 1000)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
 def on_lost(lost: Lease) -> None: ...
 
 
-manager.acquire(["a", b"b", 3], ttl=1000, timeout=5)
 names: list[str] = ["a", "b"]
-manager.acquire(names, 1000)
-manager.acquire(("a", "b"), 1000, timeout=None, retry_count=3, retry_delay=0.1)
-manager.acquire("resource", 1000, auto_extend=True, max_hold=3600, on_lost=on_lost)
-assert_type(manager.acquire("resource", 1000, fencing=True).token, int | None)
-manager.acquire("resource", 1000, 5)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-manager.acquire("resource")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-manager.acquire({"a"}, 1000)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-manager.acquire("resource", 1000, on_lost=lambda: None)  # type: ignore[arg-type, misc]  # pyright: ignore[reportArgumentType]
+manager.mutex(names)
+manager.mutex(["a", b"b", 3], ttl=1.5, timeout=5)
+manager.mutex("name", ttl=SECOND, timeout=SECOND, min_hold=SECOND, max_hold=SECOND)
+manager.mutex("name", timeout=None, min_hold=None, max_hold=None, owner=None, on_lost=None)
+manager.mutex("name", reentrant=True, renew=True, fencing=True, owner="worker-7", on_lost=on_lost)
+manager.mutex("name", on_lost=lambda lost: assert_type(lost, Lease))
+manager.mutex("name", 30)  # type: ignore[arg-type, call-arg]  # pyright: ignore[reportCallIssue]
+manager.mutex("name", retry_count=3)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+manager.mutex("name", ttl=None)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+manager.mutex(("a", "b"))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+manager.mutex({"a"})  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+manager.mutex("name", on_lost=lambda: None)  # type: ignore[arg-type, misc]  # pyright: ignore[reportArgumentType]
 
-assert_type(manager.extend(Lock(0, "resource", "key"), 1000), Lock | Literal[False])
-assert_type(manager.extend(lease, 1000), Lock | Literal[False])
-manager.extend(False, 1000)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-
-attempt = manager.try_lock("resource", 1000)
-assert_type(attempt, Attempt)
-assert_type(attempt.lock, Lock | None)
-assert_type(attempt.reason, Literal["contended", "taken over", "expired", "unavailable"] | None)
-assert_type(attempt.masters, tuple[tuple[str, str], ...])
-assert_type(attempt.failed, tuple[tuple[str, str], ...])
-manager.try_lock("resource", 1000, timeout=None, retry_count=3, retry_delay=0.1)
-manager.try_lock(["a", "b"], 1000)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-attempt.masters = ()  # type: ignore[misc]  # pyright: ignore[reportAttributeAccessIssue]
-if attempt.lock:
-    assert_type(manager.try_extend(attempt.lock, 1000), Attempt)
-    assert_type(manager.try_unlock(attempt.lock), Attempt)
-manager.try_unlock(attempt.lock)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-
-assert_type(manager.locked("resource"), bool)
-for view in manager.inspect("resource"):
-    assert_type(view, MasterView)
-    assert_type(view.holder, str | None)
-    assert_type(view.ttl_ms, int | None)
-    assert_type(view.error, str | None)
+mutex = manager.mutex("name")
+assert_type(mutex, Mutex)
+assert_type(mutex.acquire(), bool)
+assert_type(mutex.acquire(blocking=False), bool)
+assert_type(mutex.acquire(timeout=SECOND), bool)
+assert_type(mutex.locked(), bool)
+assert_type(mutex.lease, Lease | None)
+assert_type(mutex.release(), None)
+mutex.lease = None  # type: ignore[misc]  # pyright: ignore[reportAttributeAccessIssue]
+context: AbstractContextManager[Lease] = mutex
+with ExitStack() as stack:
+    assert_type(stack.enter_context(mutex), Lease)
 
 
-@manager.synchronized("nightly", ttl=60_000, timeout=0)
+def ends_in_its_block() -> int:
+    """A block swallows no exception, so nothing comes after it."""
+    with mutex:
+        return 1
+
+
+# -- semaphores --------------------------------------------------------------------------------------------------------
+
+semaphore = manager.semaphore("name", 3, ttl=10, timeout=SECOND, on_lost=on_lost)
+assert_type(semaphore, Semaphore)
+with semaphore as permit:
+    assert_type(permit, Lease)
+assert_type(semaphore.acquire(), Lease | None)
+if taken := semaphore.acquire(timeout=5):
+    with taken as permit:
+        assert_type(permit, Lease)
+release: object = semaphore.release  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue]
+manager.semaphore("name")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+manager.semaphore("name", 3, reentrant=True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+manager.semaphore(["a", "b"], 3)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+# -- decorators --------------------------------------------------------------------------------------------------------
+
+
+@manager.mutex("nightly", ttl=60, timeout=0)
 def nightly(count: int, *, label: str = "") -> float:
     return count / len(label)
 
 
-assert_type(nightly(5, label="five"), float)
-nightly("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-
-
-def name_of(order: int) -> str:
-    return f"order:{order}"
-
-
-@manager.synchronized(name_of, 1000, auto_extend=True)
+@manager.semaphore("ships", 3)
 def ship(order: int) -> None: ...
 
 
+@manager.skip_if_locked("report", min_hold=300, on_lost=on_lost)
+def report(count: int) -> str:
+    return str(count)
+
+
+class Service:
+    """Methods can be decorated."""
+
+    @manager.mutex("service")
+    def run(self, count: int) -> int:
+        return count
+
+    @manager.skip_if_locked(["a", "b"])
+    def try_to_run(self, count: int) -> int:
+        return count
+
+
+assert_type(nightly(5, label="five"), float)
+nightly("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 ships: Callable[[int], None] = ship
+assert_type(report(5), str | None)
+report("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+assert_type(Service().run(5), int)
+assert_type(Service().try_to_run(5), int | None)
+manager.skip_if_locked(report)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+manager.skip_if_locked("name", reentrant=True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+
+# -- questions, hooks and exceptions -----------------------------------------------------------------------------------
+
+assert_type(manager.locked("name"), bool)
+assert_type(manager.force_release("name"), bool)
+for view in manager.inspect("name"):
+    assert_type(view, ServerView)
+    assert_type(view.server, str)
+    assert_type(view.holder, str | None)
+    assert_type(view.ttl_ms, int | None)
+    assert_type(view.error, str | None)
 
 stats = manager.stats()
 assert_type(stats, Stats)
 assert_type(stats.acquired, int)
 assert_type(stats.fenced_at_once, int)
 assert_type(stats.wait, Histogram)
-assert_type(stats.masters, tuple[MasterStats, ...])
+assert_type(stats.servers, tuple[ServerStats, ...])
 stats.acquired = 0  # type: ignore[misc]  # pyright: ignore[reportAttributeAccessIssue]
 
+
+def hook(call: Call) -> None:
+    assert_type(call.ttl, float | None)
+    assert_type(len(call.names), int)
+
+
+manager.hooks = [hook]
+hook(Call("acquire", ["name"], 1.5))
+
 try:
-    manager.acquire("resource", 1000)
+    mutex.acquire()
 except LockContended as contended:
     assert_type(contended.reason, Literal["contended", "timeout", "unavailable"] | None)
-    assert_type(contended.masters, Sequence[tuple[str, str]])
+    assert_type(contended.servers, Sequence[tuple[str, str]])
+    label = contended.name
 except FencingUnavailable as unfenced:
-    assert_type(unfenced.masters, Sequence[tuple[str, str]])
+    assert_type(unfenced.failed, Sequence[tuple[str, str]])
 except QuorumUnavailable as unavailable:
     caught: CannotObtainLock = unavailable
 except LockLost as loss:
     assert_type(loss.reason, Literal["expired", "taken over", "unavailable", "forked", "released"])
+    label = loss.name
 
 # -- asyncio -----------------------------------------------------------------------------------------------------------
 
 
-async def mutexes(dlm: Redlock, adlm: AsyncRedlock) -> None:
-    with dlm.mutex("r", reentrant=True, min_hold=1, on_lost=lambda lost: lost.release()) as lease:
-        assert_type(lease, Lease)
-    async with adlm.semaphore("r", 3, timeout=timedelta(seconds=1)) as permit:
-        assert_type(permit, AsyncLease)
-    assert_type(await adlm.mutex("r").acquire(), bool)
+async def told(lease: AsyncLease) -> None: ...
 
 
-async def asynchronously() -> None:
-    """The calls that are awaited, and those that are not."""
+async def plain_locks() -> None:
     adlm = AsyncRedlock(["redis://a", {"host": "b"}, redis.Redis(), redis.asyncio.Redis()], retry_count=3)
     lock = await adlm.lock("resource", 1000)
     assert_type(lock, Lock | Literal[False])
@@ -223,34 +294,80 @@ async def asynchronously() -> None:
     if lock:
         await adlm.unlock(lock)
         assert_type(await adlm.extend(lock, 1000), Lock | Literal[False])
-        assert_type(await adlm.try_extend(lock, 1000), Attempt)
-        assert_type(await adlm.try_unlock(lock), Attempt)
-    assert_type(await adlm.try_lock("resource", 1000, timeout=5), Attempt)
-    async with adlm.acquire(["a", b"b"], 1000, timeout=5, auto_extend=True, on_lost=told) as lease:
+    await adlm.aclose()
+
+
+async def questions() -> None:
+    async with AsyncRedlock.from_url("redis://a", prefix="app:") as adlm:
+        assert_type(adlm, AsyncRedlock)
+        assert_type(await adlm.locked("name"), bool)
+        assert_type(await adlm.force_release("name"), bool)
+        assert_type(await adlm.inspect("name"), list[ServerView])
+        assert_type(adlm.stats(), Stats)
+
+
+async def mutexes(adlm: AsyncRedlock) -> None:
+    """The calls that are awaited, and those that are not."""
+    async with adlm.mutex(["a", b"b"], ttl=10, timeout=5, reentrant=True, on_lost=told) as lease:
         assert_type(lease, AsyncLease)
-        assert_type(lease.remaining, int)
+        assert_type(lease.remaining, float)
+        assert_type(lease.token, int | None)
         assert_type(lease.lost.is_set(), bool)
         assert_type(await lease.lost.wait(), bool)
-        lease.ensure(500)
-        await lease.extend(2000)
-    lease = await adlm.acquire("resource", ttl=1000)
-    assert_type(lease, AsyncLease)
-    await lease.release()
-    await adlm.unlock(lease)
-    assert_type(await adlm.locked("resource"), bool)
-    assert_type(await adlm.inspect("resource"), list[MasterView])
-    assert_type(adlm.stats(), Stats)
+        lease.ensure(0.5)
+        await lease.extend(SECOND)
+    lease.release()
+    assert_type(await lease.release(), None)
+    await adlm.unlock(lease)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    adlm.mutex("name", on_lost=lambda lost: assert_type(lost, AsyncLease))
+    adlm.mutex("name", on_lost=on_lost)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    manager.mutex("name", on_lost=told)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
-    @adlm.synchronized("nightly", ttl=60_000)
+    mutex = adlm.mutex("name")
+    assert_type(mutex, AsyncMutex)
+    assert_type(await mutex.acquire(), bool)
+    assert_type(await mutex.acquire(blocking=False), bool)
+    assert_type(await asyncio.create_task(mutex.acquire(timeout=SECOND)), bool)
+    assert_type(mutex.locked(), bool)
+    assert_type(mutex.lease, AsyncLease | None)
+    mutex.release()
+    assert_type(await mutex.release(), None)
+    async with AsyncExitStack() as stack:
+        assert_type(await stack.enter_async_context(mutex), AsyncLease)
+
+
+async def semaphores(adlm: AsyncRedlock) -> int:
+    semaphore = adlm.semaphore("name", 3, timeout=SECOND)
+    assert_type(semaphore, AsyncSemaphore)
+    assert_type(await semaphore.acquire(), AsyncLease | None)
+    if taken := await semaphore.acquire(blocking=False):
+        async with taken as permit:
+            assert_type(permit, AsyncLease)
+    async with semaphore as permit:
+        assert_type(permit, AsyncLease)
+        return 1  # a block swallows no exception, so nothing comes after it
+
+
+async def decorators(adlm: AsyncRedlock) -> None:
+    @adlm.mutex("nightly", ttl=60)
     async def job(count: int) -> float:
         return count / 2
 
+    @adlm.semaphore("exports", 3)
+    async def export(*, path: str) -> bytes:
+        return path.encode()
+
+    @adlm.skip_if_locked("report", min_hold=300, on_lost=told)
+    async def hourly(count: int) -> str:
+        return str(count)
+
     assert_type(await job(5), float)
+    assert_type(await asyncio.create_task(export(path="a")), bytes)
+    assert_type(await hourly(5), str | None)
     await job("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    adlm.synchronized("nightly", ttl=60_000)(nightly)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-
-
-async def told(lease: AsyncLease) -> None: ...
+    await hourly("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    adlm.mutex("nightly")(nightly)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    adlm.skip_if_locked("nightly")(nightly)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
 # -- subclasses --------------------------------------------------------------------------------------------------------
@@ -274,6 +391,7 @@ class Own(Redlock):
 
 
 Own(["redis://a"]).lock("resource", 1000)
+assert_type(Own.from_url("redis://a"), Own)
 
 # -- fencing -----------------------------------------------------------------------------------------------------------
 
@@ -287,12 +405,15 @@ try:
 except StaleToken as stale:
     assert_type((stale.token, stale.greatest), tuple[int, int])
 
-# -- masters in memory -------------------------------------------------------------------------------------------------
+# -- servers in memory -------------------------------------------------------------------------------------------------
 
-memory = MemoryMasters(3, skip_waits=True)
+memory = MemoryServers(3, skip_waits=True)
 Redlock(memory).lock("resource", 1000)
 AsyncRedlock(memory[:1])
 memory.advance(1.5)
+memory.lose("name")
+memory.reset()
+assert_type(MemoryServers.shared(), MemoryServers)
 memory[0].fail(redis.TimeoutError())
 assert_type(memory[0].get("resource"), bytes | None)
 

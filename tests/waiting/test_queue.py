@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from redlock import AsyncRedlock, LockContended, Redlock
-from support.locks import PROMPT, TTL, manager, nothing_left, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, nothing_left, take, warm
 from support.programs import Program, run
 from support.scripted import NIL, OK, Act
 from support.servers import wait_until
@@ -48,7 +48,7 @@ class Waiter(threading.Thread):
         self.start()
 
     def run(self):
-        with self.dlm.acquire(self.resource, TTL):
+        with self.dlm.mutex(self.resource, ttl=TTL_SECONDS, renew=False):
             self.order.append(self.label)
             time.sleep(0.05)  # the next waiters move up meanwhile
 
@@ -56,7 +56,7 @@ class Waiter(threading.Thread):
 WAITS = """
 dlm = Redlock(sys.argv[1:])
 say("begins")
-with dlm.acquire("r", 20_000):
+with dlm.mutex("r", ttl=20, renew=False):
     say("holds")
 """
 
@@ -90,11 +90,11 @@ def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through
     for proxy in proxies:
         proxy.delay = 0.1  # so that it does not win by chance
     warm(dlm, servers)
-    with dlm.acquire("r", TTL):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         waiter = Waiter(proxies, "waiter", order)
         wait_until(lambda: waiting(servers) == 1)
     for _ in range(8):
-        with dlm.acquire("r", TTL):
+        with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
             order.append("loop")
             time.sleep(0.25)
     waiter.join(PROMPT)
@@ -118,11 +118,11 @@ def test_hand_overs_leave_no_tracked_keys_on_the_server(spawn, face):
     def take_turns(name):
         dlm = face([SimpleNamespace(url=f"{server.url}?client_name={name}")])
         for _ in range(30):
-            with dlm.acquire("r", TTL):
+            with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
                 time.sleep(0.005)
 
     with ThreadPoolExecutor(4) as threads:
-        with face([server]).acquire("r", TTL):
+        with face([server]).mutex("r", ttl=TTL_SECONDS, renew=False):
             turns = threads.map(take_turns, range(4))
             wait_until(lambda: waiting([server]) == 4)
         list(turns)
@@ -133,7 +133,7 @@ def test_threads_tasks_and_processes_share_one_queue(servers):
     lock, order = manager(servers).lock("r", TTL), []
 
     async def task():
-        async with AsyncRedlock([server.url for server in servers]).acquire("r", TTL):
+        async with AsyncRedlock([server.url for server in servers]).mutex("r", ttl=TTL_SECONDS, renew=False):
             order.append("task")
 
     thread = Waiter(servers, "thread", order)
@@ -157,7 +157,7 @@ def test_a_waiter_that_gives_up_leaves_the_queue(servers):
     others = [Waiter(servers, name, []) for name in range(2)]
     wait_until(lambda: waiting(servers) == 2)
     with pytest.raises(LockContended):
-        manager(servers).acquire("r", TTL, timeout=0.3)
+        take(manager(servers), "r", ttl=TTL_SECONDS, timeout=0.3, renew=False)
     assert manager(servers).lock("r", TTL) is False
     wait_until(lambda: waiting(servers) == 2)
     manager(servers).unlock(lock)
@@ -170,7 +170,7 @@ def test_a_task_that_is_cancelled_leaves_the_queue(servers):
 
     async def scenario():
         managers = [apart(servers, name, AsyncRedlock) for name in range(3)]
-        tasks = [asyncio.create_task(adlm.acquire("r", TTL, timeout=60).__aenter__()) for adlm in managers]
+        tasks = [asyncio.create_task(atake(adlm, ttl=TTL_SECONDS, timeout=60, renew=False)) for adlm in managers]
         await asyncio.to_thread(wait_until, lambda: waiting(servers) == 3)
         [task.cancel() for task in tasks]
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -198,7 +198,7 @@ FOUR_WAIT = """
 dlm = Redlock(sys.argv[1:])
 
 def work():
-    with dlm.acquire("r", 20_000):
+    with dlm.mutex("r", ttl=20, renew=False):
         say("holds")
 
 threads = [threading.Thread(target=work) for _ in range(4)]
@@ -269,7 +269,7 @@ def test_commands_per_hand_over_do_not_grow_with_the_number_of_waiters(servers):
         def work(name):
             dlm = apart(servers, name)
             while len(held) < turns:
-                with dlm.acquire("r", TTL):
+                with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
                     held.append(None)
                     time.sleep(0.001)
 
@@ -298,10 +298,10 @@ def test_stats_and_inspect_show_the_number_of_waiters(servers):
 def test_a_holder_that_locks_again_goes_to_the_end_of_the_queue(servers):
     """It does not have to be woken, so it would otherwise always be the first to ask."""
     order, dlm = [], manager(servers)
-    with dlm.acquire("r", TTL):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         waiters = [Waiter(servers, name, order, dlm) for name in range(3)]
         wait_until(lambda: dlm.stats().waiting == 3)
-    with dlm.acquire("r", TTL):
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         order.append("again")
     [waiter.join(PROMPT) for waiter in waiters]
     assert order.index("again") == 3
@@ -331,7 +331,7 @@ def test_callers_that_want_several_names_do_not_block_a_free_one(servers):
     lock, order = dlm.lock("z", TTL), []
     waiters = [Waiter(servers, name, order, dlm, resource=["a", "z"]) for name in range(2)]
     wait_until(lambda: dlm.stats().waiting == 2)
-    with dlm.acquire("a", TTL, timeout=PROMPT):
+    with dlm.mutex("a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
         assert order == []
     dlm.unlock(lock)
     [waiter.join(PROMPT) for waiter in waiters]
@@ -348,7 +348,7 @@ def test_a_waiter_joins_the_queue_later_if_its_master_is_busy(scripted):
         return NIL if command.name == "SET" and len(server.named("RPUSH")) <= 3 else None
 
     server = scripted(script)
-    with manager([server]).acquire("r", TTL, timeout=PROMPT):
+    with manager([server]).mutex("r", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
         pass
 
 
@@ -383,7 +383,7 @@ def test_a_waiter_finds_its_place_while_the_queue_moves(scripted):
         return tickets(*[b"other"] * (48 - first), *own, b"later")
 
     server = scripted(script)
-    with manager([server]).acquire("r", TTL, timeout=PROMPT):
+    with manager([server]).mutex("r", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
         assert len(server.named("LPOS")) == 1
 
 
@@ -419,7 +419,7 @@ def test_waiting_works_without_a_queue_and_this_is_logged_once(servers, caplog):
     lock = manager(servers).lock("r", TTL)
     timer = threading.Timer(0.3, manager(servers).unlock, [lock])
     timer.start()
-    with Redlock(urls).acquire("r", TTL, timeout=PROMPT):
+    with Redlock(urls).mutex("r", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
         pass
     assert caplog.text.count("keeps no queue") == 1
     nothing_left(servers)
@@ -431,7 +431,7 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
 dlm, held = Redlock(sys.argv[1:]), []
 
 def work():
-    with dlm.acquire("r", 20_000):
+    with dlm.mutex("r", ttl=20, renew=False):
         held.append(len(os.listdir("/proc/self/fd")))
 
 lock = dlm.lock("r", 20_000)

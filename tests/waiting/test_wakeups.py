@@ -12,7 +12,7 @@ import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
 from redlock._redlock import now
-from support.locks import PROMPT, TTL, manager, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, warm
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -26,12 +26,14 @@ class Waiter(threading.Thread):
     def __init__(self, servers, query="", timeout=30.0, dlm=None) -> None:
         super().__init__(daemon=True)
         self.dlm = dlm or Redlock([server.url + query for server in servers])
+        self.dlm.retry_delay = NEVER
+        self.mutex = self.dlm.mutex("r", ttl=TTL_SECONDS, renew=False)
         self.timeout = timeout
         self.outcome = None
         self.start()
 
     def run(self):
-        self.outcome = self.dlm.try_lock("r", TTL, timeout=self.timeout, retry_delay=NEVER)
+        self.outcome = self.mutex.acquire(timeout=self.timeout)
 
     def took_it(self):
         self.join(PROMPT)
@@ -111,7 +113,7 @@ def test_a_release_on_one_of_three_masters_does_not_wake_the_waiter(servers):
     before = servers[1].info("total_commands_processed")
     servers[0].admin.delete("r")
     waiter.join(PROMPT)
-    assert waiter.outcome.reason == "contended"
+    assert waiter.outcome is False
     # This is the test's own command. The waiter has not started a round.
     assert servers[1].info("total_commands_processed") - before <= 1
 
@@ -190,7 +192,7 @@ def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):
     lock = hold(servers)
     dlm = Redlock(as_user(servers, "-pttl"), 3, 0.01)
     assert dlm.lock("r", TTL) is False
-    assert "no vote" not in caplog.text
+    assert "does not count for a majority" not in caplog.text
     dlm.unlock(lock)
     assert dlm.lock("r", TTL)
 
@@ -217,10 +219,11 @@ def test_a_call_without_pauses_lets_other_tasks_run(servers):
             ticks += 1
 
     async def scenario():
-        adlm = AsyncRedlock([server.url for server in servers], restart_guard=600_000)
+        adlm = AsyncRedlock([server.url for server in servers], restart_guard=600)
+        adlm.retry_delay = 0
         other = asyncio.create_task(tick())
         with pytest.raises(QuorumUnavailable):
-            await adlm.acquire("r", TTL, timeout=2.0, retry_delay=0).__aenter__()
+            await atake(adlm, "r", ttl=TTL_SECONDS, timeout=2.0, renew=False)
         other.cancel()
 
     asyncio.run(scenario())

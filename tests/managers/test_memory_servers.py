@@ -1,4 +1,4 @@
-"""Tests of in-memory masters: they answer like real servers, and their clock can be moved without waiting."""
+"""Tests of servers in memory: they answer like real servers, and their clock can be moved without waiting."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from redlock import (
     Redlock,
 )
 from redlock._redlock import EXTEND_SCRIPT
-from redlock.testing import MemoryMaster, MemoryMasters
-from support.locks import PROMPT, TTL
+from redlock.testing import MemoryServer, MemoryServers
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, take
 from support.loops import run
 from support.servers import wait_until
 
@@ -34,7 +34,7 @@ AN_HOUR = 3600.0
 def clients(request):
     """One client for each master, in memory or on a real server."""
     if request.param == "in memory":
-        return MemoryMasters(3)
+        return MemoryServers(3)
     return [server.admin for server in request.getfixturevalue("masters")(3)]
 
 
@@ -55,10 +55,16 @@ def result():
     run(asyncio.sleep(0), loop)  # ends the remaining tasks, and closes the loop
 
 
+@pytest.fixture
+def lease_of(result):
+    """Return a function that takes a mutex of either kind of manager, and returns its lease."""
+    return lambda dlm, name, **options: result((take if isinstance(dlm, Redlock) else atake)(dlm, name, **options))
+
+
 # -- the same as on real servers ---------------------------------------------------------------------------------------
 
 
-def test_memory_masters_reply_like_real_servers(clients):
+def test_memory_servers_reply_like_real_servers(clients):
     client = clients[0]
     release, extend = Redlock.unlock_script, EXTEND_SCRIPT
     assert client.set("r", b"key", nx=True, px=TTL) is True
@@ -91,108 +97,110 @@ def test_keys_expire_by_themselves(clients):
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_lock_expires_when_the_clock_is_moved(redlock_masters, manager, result):
-    dlm = manager(redlock_masters, 1)
+def test_a_lock_expires_when_the_clock_is_moved(redlock_servers, manager, result):
+    dlm = manager(redlock_servers, 1)
     assert result(dlm.lock("r", 10_000))
-    redlock_masters.advance(9)
+    redlock_servers.advance(9)
     assert result(dlm.lock("r", 10_000)) is False
-    redlock_masters.advance(2)
+    redlock_servers.advance(2)
     assert result(dlm.lock("r", 10_000))
     with pytest.raises(ValueError, match="seconds"):
-        redlock_masters.advance(-1)
+        redlock_servers.advance(-1)
 
 
-def test_remaining_time_of_a_lease_shrinks_when_the_clock_is_moved(redlock_masters, manager, result):
-    lease = result(manager(redlock_masters).acquire("r", 10_000))
-    redlock_masters.advance(4)
-    assert 1000 < lease.remaining < 6000
+def test_remaining_time_of_a_lease_shrinks_when_the_clock_is_moved(redlock_servers, manager, result, lease_of):
+    lease = lease_of(manager(redlock_servers), "r", ttl=10, renew=False)
+    redlock_servers.advance(4)
+    assert 1 < lease.remaining < 6
     lease.ensure()
     result(lease.extend())
-    assert lease.remaining > 6000
-    redlock_masters.advance(10)
+    assert lease.remaining > 6
+    redlock_servers.advance(10)
     assert lease.lost.reason == "expired"
     with pytest.raises(LockLost):
         lease.ensure()
     with pytest.raises(LockLost):
         result(lease.extend())
-    result(lease.release())
-    assert lease.released_in_time is False
+    with pytest.raises(LockLost):
+        result(lease.release())
+    assert lease.lost
 
 
 @pytest.fixture
 def _no_second_look(monkeypatch):
     """Otherwise, a wait for a loss checks the clock each second."""
-    monkeypatch.setattr("redlock._sync.MAX_WAIT", AN_HOUR)
-    monkeypatch.setattr("redlock.aio.MAX_WAIT", AN_HOUR)
+    monkeypatch.setattr("redlock._threads.latch.MAX_WAIT", AN_HOUR)
+    monkeypatch.setattr("redlock.aio.lease.MAX_WAIT", AN_HOUR)
 
 
 @pytest.mark.usefixtures("_no_second_look")
-def test_moving_the_clock_ends_a_wait_for_the_loss(redlock_masters):
-    lease = Redlock(redlock_masters).acquire("r", 60_000)
-    threading.Timer(0.05, redlock_masters.advance, (61,)).start()
+def test_moving_the_clock_ends_a_wait_for_the_loss(redlock_servers):
+    lease = take(Redlock(redlock_servers), "r", ttl=60, renew=False)
+    threading.Timer(0.05, redlock_servers.advance, (61,)).start()
     start = time.monotonic()
     assert lease.lost.wait(30)
     assert time.monotonic() - start < PROMPT
 
 
 @pytest.mark.usefixtures("_no_second_look")
-@pytest.mark.parametrize("auto_extend", [False, True])
-def test_the_block_of_a_lost_lease_is_cancelled(redlock_masters, auto_extend, result):
+@pytest.mark.parametrize("renew", [False, True])
+def test_the_block_of_a_lost_lease_is_cancelled(redlock_servers, renew, result):
     async def work():
-        async with AsyncRedlock(redlock_masters).acquire("r", 60_000, auto_extend=auto_extend):
-            for master in redlock_masters:
-                master.fail()
-            redlock_masters.advance(61)
+        async with AsyncRedlock(redlock_servers).mutex("r", ttl=60, renew=renew):
+            for server in redlock_servers:
+                server.fail()
+            redlock_servers.advance(61)
             await asyncio.sleep(AN_HOUR)
 
     with pytest.raises(LockLost) as caught:
         result(asyncio.wait_for(work(), PROMPT))
-    assert caught.value.reason == ("unavailable" if auto_extend else "expired")
+    assert caught.value.reason == ("unavailable" if renew else "expired")
 
 
-def test_a_lease_is_renewed_while_the_clock_is_moved(redlock_masters, manager, result):
-    dlm = manager(redlock_masters, 1)
-    lease = result(dlm.acquire("r", 10_000, auto_extend=True))
-    redlock_masters[0].fail()
+def test_a_lease_is_renewed_while_the_clock_is_moved(redlock_servers, manager, result, lease_of):
+    dlm = manager(redlock_servers, 1)
+    lease = lease_of(dlm, "r", ttl=10)
+    redlock_servers[0].fail()
     for _ in range(3):
-        redlock_masters.advance(AN_HOUR)
-        assert lease.remaining > 8000
+        redlock_servers.advance(AN_HOUR)
+        assert lease.remaining > 8
         assert result(dlm.lock("r", 10_000)) is False
     result(lease.release())
-    assert lease.released_in_time
+    assert not lease.lost
 
 
 @pytest.mark.parametrize("how", ["outage", "forgotten", "taken over"])
-def test_a_holder_is_told_of_its_loss(redlock_masters, manager, how, result):
+def test_a_holder_is_told_of_its_loss(redlock_servers, manager, how, result, lease_of):
     lost = []
-    lease = result(manager(redlock_masters).acquire("r", 10_000, auto_extend=True, on_lost=lost.append))
+    lease = lease_of(manager(redlock_servers), "r", ttl=10, on_lost=lost.append)
     if how == "outage":
-        for master in redlock_masters[:2]:
-            master.fail()
-        redlock_masters.advance(11)
+        for server in redlock_servers[:2]:
+            server.fail()
+        redlock_servers.advance(11)
     elif how == "forgotten":
-        redlock_masters.lose("r")
+        redlock_servers.lose("r")
     else:
-        for master in redlock_masters:
-            master.set("r", "another", px=TTL)
-        redlock_masters.advance(0)
+        for server in redlock_servers:
+            server.set("r", "another", px=TTL)
+        redlock_servers.advance(0)
     with pytest.raises(LockLost) as caught:
         lease.ensure()
     assert caught.value.reason == {"outage": "unavailable", "forgotten": "expired"}.get(how, how)
     wait_until(lambda: result(asyncio.sleep(0)) or lost == [lease])
-    result(lease.release())
+    with pytest.raises(LockLost):
+        result(lease.release())
 
 
-def test_lock_of_a_manager_with_a_prefix_can_be_lost(redlock_masters, manager, result):
-    dlm = manager(redlock_masters, 1, prefix="app:")
+def test_lock_of_a_manager_with_a_prefix_can_be_lost(redlock_servers, manager, result):
+    dlm = manager(redlock_servers, 1, prefix="app:")
     assert result(dlm.lock("r", TTL))
-    redlock_masters.lose("r")
+    redlock_servers.lose("r")
     assert result(dlm.lock("r", TTL))
 
 
-def test_lease_without_auto_extend_finds_its_loss_when_it_is_extended(redlock_masters, manager, result):
-    lease = result(manager(redlock_masters).acquire("r", 10_000))
-    redlock_masters.lose("r")
+def test_lease_without_renewal_finds_its_loss_when_it_is_extended(redlock_servers, manager, result, lease_of):
+    lease = lease_of(manager(redlock_servers), "r", ttl=10, renew=False)
+    redlock_servers.lose("r")
     lease.ensure()
     with pytest.raises(LockLost):
         result(lease.extend())
@@ -201,108 +209,108 @@ def test_lease_without_auto_extend_finds_its_loss_when_it_is_extended(redlock_ma
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-def test_waits_can_be_skipped(redlock_masters, manager, result):
-    redlock_masters.skip_waits = True
-    dlm = manager(redlock_masters)
-    result(dlm.acquire("r", 60_000))
+def test_waits_can_be_skipped(redlock_servers, manager, result, lease_of):
+    redlock_servers.skip_waits = True
+    dlm = manager(redlock_servers)
+    lease_of(dlm, "r", ttl=60, renew=False)
     start = time.monotonic()
     assert result(dlm.lock("r", TTL)) is False
     with pytest.raises(LockContended) as caught:
-        result(dlm.acquire("r", TTL, timeout=40))
+        lease_of(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=40)
     assert caught.value.reason == "timeout"
-    assert result(dlm.acquire("r", TTL))  # after the other lease has expired
+    assert lease_of(dlm, "r", ttl=TTL_SECONDS, renew=False)  # after the other lease has expired
     assert time.monotonic() - start < 40
 
 
-def test_auto_extended_lease_survives_skipped_waits(manager, result):
-    dlm = manager(MemoryMasters(skip_waits=True))
-    lease = result(dlm.acquire("r", 1000, auto_extend=True))
+def test_renewed_lease_survives_skipped_waits(manager, result, lease_of):
+    dlm = manager(MemoryServers(skip_waits=True))
+    lease = lease_of(dlm, "r", ttl=1)
     with pytest.raises(LockContended):
-        result(dlm.acquire("r", 1000, timeout=30))
+        lease_of(dlm, "r", ttl=1, renew=False, timeout=30)
     lease.ensure()
     result(lease.release())
 
 
-def test_waiting_acquire_succeeds_after_the_release(redlock_masters):
-    dlm = Redlock(redlock_masters, retry_delay=0.01)
-    lease = dlm.acquire("r", TTL)
+def test_waiting_acquire_succeeds_after_the_release(redlock_servers):
+    dlm = Redlock(redlock_servers, retry_delay=0.01)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     threading.Timer(0.05, lease.release).start()
-    assert dlm.acquire("r", TTL, timeout=PROMPT)
+    assert take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT)
 
 
-# -- masters that are down ---------------------------------------------------------------------------------------------
+# -- servers that are down ---------------------------------------------------------------------------------------------
 
 
-def test_locks_work_while_a_minority_of_masters_is_down(redlock_masters, manager, result):
-    dlm = manager(redlock_masters, 1)
-    redlock_masters[1].fail()
+def test_locks_work_while_a_minority_of_masters_is_down(redlock_servers, manager, result, lease_of):
+    dlm = manager(redlock_servers, 1)
+    redlock_servers[1].fail()
     assert result(dlm.lock("r", TTL))
-    redlock_masters[2].fail(redis.TimeoutError("too slow"))
+    redlock_servers[2].fail(redis.TimeoutError("too slow"))
     assert result(dlm.lock("s", TTL)) is False
     with pytest.raises(QuorumUnavailable) as caught:
-        result(dlm.acquire("s", TTL, timeout=0))
+        lease_of(dlm, "s", ttl=TTL_SECONDS, renew=False, timeout=0)
     assert caught.value.failed == [("memory-2", "connection refused"), ("memory-3", "too slow")]
-    for master in redlock_masters:
-        master.recover()
+    for server in redlock_servers:
+        server.recover()
     assert result(dlm.lock("r", TTL)) is False
     assert result(dlm.lock("s", TTL))
 
 
-def test_fencing_tokens_increase_from_holder_to_holder(redlock_masters, manager, result):
+def test_fencing_tokens_increase_from_holder_to_holder(redlock_servers, manager, result, lease_of):
     tokens = []
     for down in (None, 0, 1, 2, None):
         if down is not None:
-            redlock_masters[down].fail()
-        lease = result(manager(redlock_masters).acquire("r", TTL, fencing=True))
+            redlock_servers[down].fail()
+        lease = lease_of(manager(redlock_servers), "r", ttl=TTL_SECONDS, renew=False, fencing=True)
         tokens.append(lease.token)
-        for master in redlock_masters:
-            master.recover()
+        for server in redlock_servers:
+            server.recover()
         result(lease.release())
     assert tokens == sorted(set(tokens))
-    assert result(manager(redlock_masters).acquire("r", TTL)).token is None
+    assert lease_of(manager(redlock_servers), "r", ttl=TTL_SECONDS, renew=False).token is None
 
 
 # -- what managers accept ----------------------------------------------------------------------------------------------
 
 
-def test_settings_for_real_masters_are_accepted(redlock_masters, manager, result):
-    dlm = manager(redlock_masters, restart_guard=True, clock_guard=True)
+def test_settings_for_real_masters_are_accepted(redlock_servers, manager, result):
+    dlm = manager(redlock_servers, restart_guard=True, clock_guard=True)
     assert result(dlm.lock("r", TTL))
-    assert [master.name for master in dlm.stats().masters] == ["memory-1", "memory-2", "memory-3"]
+    assert [server.name for server in dlm.stats().servers] == ["memory-1", "memory-2", "memory-3"]
 
 
-def test_memory_master_refuses_unknown_scripts(redlock_masters):
+def test_memory_server_refuses_unknown_scripts(redlock_servers):
     with pytest.raises(NotImplementedError, match="only the scripts of redlock"):
-        redlock_masters[0].eval("return 1", 0)
+        redlock_servers[0].eval("return 1", 0)
 
 
-def test_memory_masters_from_different_lists_give_no_fencing_tokens():
-    dlm = Redlock([MemoryMasters(1)[0], MemoryMasters(1)[0]])
+def test_memory_servers_from_different_lists_give_no_fencing_tokens():
+    dlm = Redlock([MemoryServers(1)[0], MemoryServers(1)[0]])
     assert dlm.lock("r", TTL)
     with pytest.raises(FencingUnavailable):
-        dlm.acquire("s", TTL, fencing=True)
+        take(dlm, "s", ttl=TTL_SECONDS, renew=False, fencing=True)
 
 
-def test_fakeredis_is_accepted(manager, result):
+def test_fakeredis_is_accepted(manager, result, lease_of):
     """Its scripts need `fakeredis[lua]`."""
     pytest.importorskip("lupa")
     kind = fakeredis.FakeRedis if manager is Redlock else fakeredis.FakeAsyncRedis
     dlm = manager([kind(server=fakeredis.FakeServer()) for _ in range(3)], 1)
+    lease = lease_of(dlm, "r", ttl=TTL_SECONDS, renew=False)
     with pytest.raises(LockContended):
-        lease = result(dlm.acquire("r", TTL))
-        result(dlm.acquire("r", TTL, timeout=0))
+        lease_of(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
     result(lease.extend())
     result(lease.release())
-    assert lease.released_in_time
+    assert not lease.lost
     assert result(dlm.lock("r", TTL))
 
 
 # -- the plugin --------------------------------------------------------------------------------------------------------
 
 
-def test_redlock_masters_fixture_is_new_for_each_test(redlock_masters):
-    assert [type(master) for master in redlock_masters] == [MemoryMaster] * 3
-    assert not any(master.get("r") for master in redlock_masters)
+def test_redlock_servers_fixture_is_reset_for_each_test(redlock_servers):
+    assert [type(server) for server in redlock_servers] == [MemoryServer] * 3
+    assert not any(server.get("r") for server in redlock_servers)
 
 
 def test_unused_pytest_plugin_does_not_import_redis_py():
@@ -319,4 +327,4 @@ def test_program_can_import_redlock_before_it_starts_pytest(tmp_path):
     """pytest warns about plugins that were imported too early. This can fail only with an installed wheel."""
     code = "import redlock, pytest; pytest.main(['-W', 'error', '--fixtures', '-p', 'no:cacheprovider'])"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, capture_output=True, text=True)
-    assert "redlock_masters" in done.stdout
+    assert "redlock_servers" in done.stdout

@@ -1,0 +1,112 @@
+"""A mutex without a timeout waits for the end of an outage, but not for servers that refuse this client."""
+
+from __future__ import annotations
+
+import contextlib
+import socketserver
+import ssl
+import threading
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from redlock import QuorumUnavailable
+from support.locks import PROMPT, nothing_left
+from support.servers import wait_until
+
+pytestmark = pytest.mark.once
+
+AT_ONCE = 3.0  # seconds; the limit on a slow machine, not a measurement
+
+
+def start(call):
+    """Return the future of a call. It runs in a daemon thread, so that an endless wait only fails the test."""
+    future = Future()
+
+    def run():
+        try:
+            future.set_result(call())
+        except QuorumUnavailable as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+@pytest.fixture
+def assert_refused(interface, masters):
+    """Checks that a mutex gives up at once if two of three servers refuse it, and says which they are and why."""
+
+    def check(places, urls, reason):
+        (willing,) = masters(1)
+        mutex = interface.manager([*urls, willing.url]).mutex("r")
+        with pytest.raises(QuorumUnavailable) as caught:
+            start(mutex.acquire).result(AT_ONCE)
+        failed = dict(caught.value.failed)
+        for name in (f"{place.host}:{place.port}/0" for place in places):
+            assert reason in failed[name]
+            assert f"{name}: {failed[name]}" in str(caught.value)
+        assert "canary" not in str(caught.value)
+        nothing_left([willing])
+
+    return check
+
+
+@pytest.mark.parametrize(
+    "login, protocol, reason",
+    [(":canary@", 3, "WRONGPASS"), (":canary@", 2, "authentication failed"), ("", 3, "NOAUTH"), ("", 2, "NOAUTH")],
+)
+def test_a_wrong_or_missing_password_ends_the_wait(assert_refused, spawn, login, protocol, reason):
+    servers = [spawn(password="right") for _ in range(2)]
+    assert_refused(servers, [f"redis://{login}{each.host}:{each.port}?protocol={protocol}" for each in servers], reason)
+
+
+def test_a_name_outside_the_key_pattern_ends_the_wait(assert_refused, spawn):
+    servers = [spawn("--user", "locker", "on", ">canary", "~lock:*", "+@all") for _ in range(2)]
+    assert_refused(servers, [each.url.replace("//", "//locker:canary@") for each in servers], "NOPERM")
+
+
+def test_an_untrusted_server_certificate_ends_the_wait(assert_refused, spawn, fronts, authority, other_authority):
+    places = [fronts(spawn(), other_authority.server) for _ in range(2)]
+    assert_refused(places, [f"{each.url}?ssl_ca_certs={authority.ca}" for each in places], "UnknownIssuer")
+
+
+@contextlib.contextmanager
+def demanding_a_certificate(authority):
+    """Refuse each handshake with an alert, as Redis does. The fixture `fronts` would only close the connection."""
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
+    context.load_cert_chain(authority.server)
+    context.verify_mode = ssl.CERT_REQUIRED
+
+    def refuse(connection, *_):
+        with contextlib.suppress(OSError):
+            context.wrap_socket(connection, server_side=True).close()
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), refuse) as server:
+        server.daemon_threads = True
+        start(lambda: server.serve_forever(0.01))
+        try:
+            yield SimpleNamespace(host="127.0.0.1", port=server.server_address[1])
+        finally:
+            server.shutdown()
+
+
+def test_a_missing_client_certificate_ends_the_wait(assert_refused, authority):
+    with demanding_a_certificate(authority) as one, demanding_a_certificate(authority) as two:
+        urls = [f"rediss://{each.host}:{each.port}?ssl_ca_certs={authority.ca}" for each in (one, two)]
+        assert_refused([one, two], urls, "CertificateRequired")
+
+
+def test_a_server_with_too_many_clients_is_waited_for(interface, spawn):
+    server = spawn()
+    wait_until(lambda: server.info("connected_clients") == 1)
+    server.admin.config_set("maxclients", 1)
+    mutex = interface.manager([server.url]).mutex("r")
+    call = start(mutex.acquire)
+    wait_until(lambda: call.done() or server.info("rejected_connections") >= 3, PROMPT)
+    assert not call.done()
+    server.admin.config_set("maxclients", 100)
+    assert call.result(PROMPT)
+    with mutex.lease:
+        assert server.get("r") == mutex.lease.key
