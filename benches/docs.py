@@ -19,8 +19,8 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent
 IMAGES = ROOT / "docs" / "img"
 ALT = {
-    "pairs": "Lock and unlock with healthy masters: microseconds for each library and number of masters.",
-    "faults": "Lock and unlock with one master slow, hung or dead: milliseconds for each library.",
+    "pairs": "Lock and unlock with healthy servers: microseconds for each library and number of servers.",
+    "faults": "Lock and unlock with one server slow, hung or dead: milliseconds for each library.",
     "crowd": "Pairs a second by the number of threads that share one manager, for each library.",
     "waiters": "Grants a second of one lock by the number of threads that want it, for each library.",
     "hand-over": "From the unlock until a waiting process holds the lock: milliseconds for each library.",
@@ -28,9 +28,9 @@ ALT = {
 NOTES = {
     "waiters": """\
 Each waiter holds the lock for 2 ms and asks again at once. "Each got" has the grants of the waiters with the fewest and
-with the most of them. Commands are counted on all masters, with those that scripts run.""",
+with the most of them. Commands are counted on all servers, with those that scripts run.""",
     "leases": """\
-Each lease is renewed at every third of its TTL. The way to each master leads through a proxy in a process of its own,
+Each lease is renewed at every third of its TTL. The way to each server leads through a proxy in a process of its own,
 which shares the processors with what is measured. CPU is that of the process that holds the leases, for a renewal.
 Of the bytes by which it grew for a lease, those beside Python's objects are the engine's and the allocators'.""",
 }

@@ -347,7 +347,7 @@ def _memory(bench: Bench, library: Library) -> Record:
 
 
 def block(bench: Bench) -> Iterator[list[Record]]:
-    """Measure an empty block with ``auto_extend``, beside lock and unlock. Only ours."""
+    """Measure an empty block of a mutex, beside lock and unlock. Only ours."""
     plain = [library for library in ours() if library.adapter == "redlock"]
     with (
         setting(bench.kind, bench.effort.usual) as masters,

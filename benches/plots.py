@@ -59,7 +59,7 @@ def adapt(svg: str) -> str:
 def _pairs(results: Results) -> Figure:
     records = results.where(lambda record: (record.scenario, record.condition) == ("pairs", "healthy"))
     panels = {f"N = {size}": [r for r in records if r.masters == size] for size in sorted({r.masters for r in records})}
-    return _panels("lock and unlock, healthy masters", panels)
+    return _panels("lock and unlock, healthy servers", panels)
 
 
 def _faults(results: Results) -> Figure:

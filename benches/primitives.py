@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from redlock import Redlock
 
@@ -15,6 +15,8 @@ from .setting import Condition, setting
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
+
+    from redlock import Lease
 
     from .measures import Bench
 
@@ -43,7 +45,8 @@ def _beside_lease(bench: Bench, scenario: str, condition: Condition, permits: in
     with setting(bench.kind, bench.effort.usual, condition) as masters, Redlock(masters.urls) as dlm:
         masters.strike()
         ours = dlm.mutex("bench:ours") if permits == 1 else dlm.semaphore("bench:ours", permits)
-        locks: list[Lock] = [lambda: ours, lambda: dlm.acquire("bench:lease", 30_000, auto_extend=True)]
+        single = dlm.semaphore("bench:lease", 1)
+        locks: list[Lock] = [lambda: ours, lambda: cast("Lease", single.acquire())]
         _, *turns = [[turn(lock) for lock in locks] for _ in range(bench.effort.turns + 1)]
     times, control = zip(*turns, strict=True)
     record = Record(scenario, condition.value, masters.size, 1, OURS if permits == 1 else f"{permits} permits", "µs")

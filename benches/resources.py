@@ -32,9 +32,9 @@ MEASURES = ("locks so far", "threads", "descriptors", "servers, KiB", "tracked k
 
 
 def new_managers(urls: list[str]) -> Iterator[object]:
-    """A new manager for each short block with `auto_extend`."""
+    """A new manager for each short block of a mutex."""
     while True:
-        with Redlock(urls).acquire("r", 5000, auto_extend=True):
+        with Redlock(urls).mutex("r", ttl=5):
             time.sleep(0.002)
         yield True
 
@@ -50,9 +50,9 @@ def left_to_expire(urls: list[str]) -> Iterator[object]:
 
 def hand_overs(urls: list[str]) -> Iterator[object]:
     """Four processes pass one lock on."""
-    manager = Redlock(urls)
+    mutex = Redlock(urls).mutex("r", ttl=5, renew=False)
     while True:
-        with manager.acquire("r", 5000):
+        with mutex:
             time.sleep(0.002)
         yield True
 

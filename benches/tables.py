@@ -22,7 +22,7 @@ TITLES = {
     "waiting": "{callers} waiters (processes: {processes}) while the lock is held, N = {masters}",
     "leases": "{callers} leases with a TTL of {ttl} s are kept, {condition}, N = {masters}",
     "memory": "memory of a process in which one caller locks and unlocks, N = {masters}; MiB",
-    "block": "an empty block with auto_extend, N = {masters}; microseconds",
+    "block": "an empty block beside lock and unlock, N = {masters}; microseconds",
     "mutex": "an empty block of a mutex, N = {masters}; microseconds",
     "free permit": "until a free permit is held, 5 ms away each way, N = {masters}; microseconds",
     "busy permits": "{callers} threads hold one of 10 permits for 50 ms each, N = {masters}",
@@ -97,7 +97,7 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
     ),
     "waiting": (
         MEDIAN[0],
-        ("CPU of a master, %", lambda record: number(record.median)),
+        ("CPU of a server, %", lambda record: number(record.median)),
         ("of the busiest", lambda record: number(record.worst)),
         ("commands/s", lambda record: number(record.rate)),
         ("CPU of a waiter, µs/s", lambda record: number(record.cpu)),
@@ -205,13 +205,13 @@ def ratios(results: Results) -> list[Row]:
     def of(scenario: str, contender: str) -> list[Record]:
         return results.where(lambda r: (r.scenario, r.contender, r.condition) == (scenario, contender, "healthy"))
 
-    rows: list[Row] = [("redlock-rs", "masters", "ratio")]
+    rows: list[Row] = [("redlock-rs", "servers", "ratio")]
     for text, records, column in (
         *[
             (f"time to lock and unlock, beside {name}", of("pairs", name), "ours")
             for name in ("redlock-py", RAW, BASELINE)
         ],
-        ("time for a block with `auto_extend`, beside lock and unlock", of("block", OURS), "times"),
+        ("time for an empty `with` block, beside lock and unlock", of("block", OURS), "times"),
         ("time from process start to the first lock, beside redlock-py", of("first lock", "redlock-py"), "ours"),
         ("pairs a second of {} asyncio tasks, beside one task", of("crowd", f"{OURS} asyncio")[-1:], "times"),
     ):

@@ -32,7 +32,7 @@ import threading
 import time
 import tracemalloc
 from collections import Counter
-from functools import partial
+from functools import cache, partial
 from hashlib import sha1
 from importlib import import_module as _import
 from importlib.metadata import PackageNotFoundError, version
@@ -40,7 +40,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
 
 T = TypeVar("T")
 
@@ -92,8 +92,18 @@ def by_manager(manager: Any, ttl: int, **more: Any) -> Library:
 
 
 def by_lease(manager: Any, **more: Any) -> Library:
-    """Use the leases of this library instead of `lock` and `unlock`."""
-    return Library(lambda resource: manager.acquire(resource, TTL * 1000), lambda lease: lease.release(), **more)
+    """Use leases of this library that are not renewed, instead of `lock` and `unlock`."""
+    if is_baseline(manager):
+        return Library(lambda resource: manager.acquire(resource, TTL * 1000), lambda lease: lease.release(), **more)
+    lock = cache(
+        lambda resource: manager.semaphore(resource, 1, ttl=TTL, renew=False)
+    )  # a mutex that returns its lease
+    return Library(lambda resource: lock(resource).acquire(), lambda lease: lease.release(), **more)
+
+
+def is_baseline(manager: Any) -> bool:
+    """Whether this is a manager of the fixed earlier commit, which has other calls for leases, in milliseconds."""
+    return not hasattr(manager, "mutex")
 
 
 def by_object(make: Callable[[str], Any]) -> Library:
@@ -128,12 +138,23 @@ def leases_asyncio(urls: Sequence[str]) -> Library:
 
 
 def block(urls: Sequence[str]) -> Library:
-    """Do what ``with manager.acquire(..., auto_extend=True)`` does."""
-    acquire = _import("redlock").Redlock(list(urls)).acquire
-    return Library(
-        lambda resource: acquire(resource, TTL * 1000, auto_extend=True).__enter__(),
-        lambda lease: lease.__exit__(None, None, None),
+    """Run an empty block of a mutex, which is made once for each resource. The baseline uses a renewed lease."""
+    manager = _import("redlock").Redlock(list(urls))
+    make = (
+        (lambda resource: manager.acquire(resource, TTL * 1000, auto_extend=True))
+        if is_baseline(manager)
+        else cache(lambda resource: manager.mutex(resource, ttl=TTL))
     )
+
+    def statement(resource: str) -> Iterator[None]:
+        with make(resource):
+            yield
+
+    def enter(resource: str) -> Iterator[None]:
+        next(steps := statement(resource))
+        return steps
+
+    return Library(enter, lambda steps: next(steps, None))
 
 
 def pottery(urls: Sequence[str]) -> Library:
@@ -149,7 +170,7 @@ def redis_py(urls: Sequence[str]) -> Library:
         ValueError: there is more than one master.
     """
     if len(urls) > 1:
-        raise ValueError("one master only")
+        raise ValueError("one server only")
     client = _client(urls[0])
     return by_object(lambda resource: client.lock(resource, timeout=TTL))
 
@@ -434,9 +455,13 @@ class Worker:
         return {"leases": len(self._leases)}
 
     async def _take(self, leases: float, ttl: float) -> None:
+        manager = self._library.manager
         while len(self._leases) < leases:
             name = f"{self._resource}:{len(self._leases)}"
-            lease = self._library.manager.acquire(name, int(ttl), auto_extend=True)
+            if is_baseline(manager):
+                lease = manager.acquire(name, int(ttl), auto_extend=True)
+            else:  # only the lease is kept, and not the object that it came from
+                lease = manager.semaphore(name, 1, ttl=ttl / 1000).acquire()
             self._leases.append(await lease if self._library.awaits else lease)
 
     def rest(self, seconds: float) -> dict[str, int]:
