@@ -93,7 +93,7 @@ docs: docs-site docs-rust ## this project's site, into target/site, and the engi
 
 docs-site: .venvs/docs/.installed # fails on any warning, for example about a dead link
 	$(BIN)/python docs/figures.py
-	NO_MKDOCS_2_WARNING=1 .venvs/docs/bin/mkdocs build --quiet
+	NO_MKDOCS_2_WARNING=1 .venvs/docs/bin/mkdocs build
 	! grep -rohE '(src|<link[^>]+href)="?(https?:)?//' target/site --include=*.html | grep -v canonical # nothing from other hosts
 
 man: dev ## man pages of the command, into target/man
@@ -126,7 +126,7 @@ lint-actions: .venvs/actionlint/.installed # the workflows of GitHub Actions; ne
 	$(BIN)/zizmor --offline --quiet --pedantic .github
 
 lint-words: .venv/.check # spelling
-	$(BIN)/codespell --ignore-words-list=wronly --skip='*.so,__pycache__,tests/fuzz_corpus,tests/vendor' \
+	$(BIN)/codespell --ignore-words-list=asend,wronly --skip='*.so,__pycache__,tests/fuzz_corpus,tests/vendor' \
 		*.md *.toml .ci .github benches docs examples python src tests
 
 # These run in a copy of the package with mistakes that the simulation must find: tests/simulation/planted.diff.
