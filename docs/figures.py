@@ -79,15 +79,15 @@ class Figure:
 
 
 def one_round() -> Figure:
-    """Draw one round at five masters, one of which hangs."""
-    figure = Figure(760, 380, "One round: all masters are asked at once, three of five decide, one hangs")
+    """Draw one round at five servers, one of which hangs."""
+    figure = Figure(760, 380, "One round: all servers are asked at once, three of five decide, one hangs")
     start, decided, end, client = 150, 340, 720, 60
     figure.text(20, client + 5, "client")
     figure.line(start - 20, client, end, client, INK)
     replies = [("a", 250, "OK"), ("b", 290, "OK"), ("c", decided, "OK"), ("d", 420, "OK, too late"), ("e", 0, "")]
     for row, (name, back, reply) in enumerate(replies):
         y = 110 + row * 36
-        figure.text(20, y + 5, f"master {name}")
+        figure.text(20, y + 5, f"server {name}")
         figure.line(start - 20, y, end, y, dash="2 4")
         reached = start + 30 + row * 4
         figure.arrow(start, client, reached, y, INK)
@@ -113,31 +113,31 @@ def one_round() -> Figure:
 
 
 def majorities() -> Figure:
-    """Draw two majorities, which always have a master in common."""
-    figure = Figure(760, 190, "Two majorities of five masters share one, which grants the lock to only one client")
+    """Draw two majorities, which always have a server in common."""
+    figure = Figure(760, 190, "Two majorities of five servers share one, which grants the lock to only one client")
     for index, name in enumerate("abcde"):
         x = 150 + index * 115
         shared = name == "c"
         figure.box(x - 38, 72, 76, 46, HELD if index < 3 else NOTE, BAD if shared else FAINT)
-        figure.text(x, 92, f"master {name}", anchor="middle", size=13)
+        figure.text(x, 92, f"server {name}", anchor="middle", size=13)
         figure.text(x, 110, "key of A" if index < 3 else "key of B", GOOD if index < 3 else INK, "middle", 12)
     figure.line(112, 52, 418, 52, GOOD, 3)
     figure.text(265, 42, "client A has 3 of 5, and holds the lock", GOOD, "middle")
     figure.line(342, 140, 648, 140, BAD, 3, "6 4")
-    figure.text(495, 164, "client B needs 3, but master c has refused", BAD, "middle")
+    figure.text(495, 164, "client B needs 3, but server c has refused", BAD, "middle")
     return figure
 
 
 def lease() -> Figure:
-    """Draw a lease that is extended, and lost in the end."""
-    figure = Figure(760, 280, "A lease is extended at each third of its TTL, and given up before its validity ends")
+    """Draw a lease that is renewed, and lost in the end."""
+    figure = Figure(760, 280, "A lease is renewed at each third of its TTL, and given up before its validity ends")
     left, third, top = 60, 110, 60
-    figure.text(left, 30, "auto_extend: one extension at each third of the TTL", INK)
+    figure.text(left, 30, "one renewal at each third of the TTL", INK)
     for row in range(3):
         x, y = left + row * third, top + row * 34
         figure.box(x, y, 3 * third - 10, 20, HELD)
         figure.box(x + 3 * third - 10, y, 10, 20, NOTE)
-        figure.text(x + 6, y + 15, "acquired" if row == 0 else "extended", GOOD, size=12)
+        figure.text(x + 6, y + 15, "acquired" if row == 0 else "renewed", GOOD, size=12)
         figure.line(x, y, x, 220, FAINT, 1, "2 4")
     last = left + 2 * third
     expires, lost = last + 3 * third - 10, last + 3 * third - 46
@@ -209,7 +209,7 @@ def layers() -> Figure:
         ("python/redlock", "the interface: names, types, exceptions, logging, the command", NOTE),
         ("src/python", "the binding: converts arguments, results and errors", NOTE),
         ("src/host", "waits: with poll(2), or in an event loop. No other layer waits", HELD),
-        ("src/engine", "acquire, extend, release and inspect on N masters, as async functions", HELD),
+        ("src/engine", "acquire, extend, release and inspect on N servers, as async functions", HELD),
         ("src/master", "one server: connection, login, health; redis-rs for the protocol", HELD),
         ("src/wire", "the commands, what their replies mean, and where a lock was sent", PURE),
         ("src/net", "byte streams: sockets and TLS", HELD),

@@ -6,7 +6,7 @@ import re
 
 import griffe
 
-_ROLE = re.compile(r":(?:attr|class|exc|func|meth|mod):<code>~?(?:redlock\.)?(?:_\w+\.)?")
+_ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):<code>~?(?:redlock\.)?(?:_\w+\.)*")
 
 
 def on_page_content(html: str, **_: object) -> str:

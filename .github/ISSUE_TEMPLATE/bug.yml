@@ -21,7 +21,7 @@ body:
     id: versions
     attributes:
       label: Versions
-      description: "`redlock --version`, `python -VV`, the masters' `INFO server`, the operating system"
+      description: "`redlock --version`, `python -VV`, the servers' `INFO server`, the operating system"
     validations: {required: true}
   - type: dropdown
     id: drop-in
