@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import threading
+import time
 
 import pytest
 
@@ -59,6 +60,18 @@ def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, t
     cut.start()
     dlm.unlock(lock)
     cut.join()
+    nothing_left([server], PROMPT)
+
+
+@pytest.mark.parametrize("stall", [0.15, 0.4])  # the proxy gives up after 0.3 seconds
+def test_a_stall_behind_the_proxy_at_the_release_is_no_loss(spawn, twemproxy, stall):
+    server = spawn()
+    with Redlock([twemproxy(server)]).mutex("r") as lease:
+        time.sleep(1.1)  # so that the connection counts as idle
+        server.freeze()
+        (thaw := threading.Timer(stall, server.thaw)).start()
+    thaw.join()
+    assert not lease.lost
     nothing_left([server], PROMPT)
 
 
