@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 63] = [
+const FAILED: [(u64, &str); 64] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -216,6 +216,7 @@ const FAILED: [(u64, &str); 63] = [
     (1_798_201_112_719_729_690, "an extension that began after the loss of a lease was sent after its release"),
     (1_798_223_868_605_399_598, "the same"),
     (1_798_229_091_799_827_788, "the read before a release waited for a master that was not asked"),
+    (1_798_233_460_243_279_484, "a release waited for another session's answer beyond the caller's `socket_timeout`"),
 ];
 
 #[test]

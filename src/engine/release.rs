@@ -82,7 +82,8 @@ pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, 
         own => *own == Ok(Release::Absent) && at.open_releases > 0,
     };
     let is_known = || is_decided() || !states().zip(&answers).any(is_open);
-    wait_for_others(lock_state, masters.handle(), quorum::DEFAULT_TIMEOUT, is_known).await;
+    let timeout = masters.iter().map(|master| master.answer_timeout()).max().unwrap_or_default();
+    wait_for_others(lock_state, masters.handle(), timeout.min(quorum::DEFAULT_TIMEOUT), is_known).await;
     let merge = |(at, own): (MasterState, &Answer)| match at {
         _ if at.deleted >= lock_state.resources.len() => Ok(Release::Released),
         _ if at.is_released() => Ok(Release::Absent),
