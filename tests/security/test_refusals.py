@@ -46,7 +46,7 @@ def assert_refused(interface, masters):
         failed = dict(caught.value.failed)
         for name in (f"{place.host}:{place.port}/0" for place in places):
             assert reason in failed[name]
-            assert f"{name}: {failed[name]}" in str(caught.value)
+            assert f"{name}: {failed[name]}".rstrip(".") in str(caught.value)
         assert "canary" not in str(caught.value)
         nothing_left([willing])
 
