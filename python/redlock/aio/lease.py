@@ -26,8 +26,8 @@ T = TypeVar("T")
 class AsyncLease(BaseLease):
     """A lock while it is held: :class:`Lease` for asyncio.
 
-    It belongs to the event loop of its block, or else of its grant. If it is lost, its ``async with`` block is cancelled and
-    raises :class:`LockLost`.
+    It belongs to the event loop of its block, or else of its grant. If it is lost, its ``async with`` block
+    is cancelled and raises :class:`LockLost`.
     """
 
     __module__ = "redlock"  # where it is imported from: in tracebacks and logs
