@@ -38,12 +38,12 @@ class AsyncLease(BaseLease):
     _on_lost_task: asyncio.Task[None] | None = None
     _release_task: asyncio.Task[None] | None = None
     _ended: asyncio.Future[None] | None = None
+    _tasks: set[asyncio.Task[Any]] | None = None  # asyncio has only weak references to tasks
     # The tasks that learn of a loss from `extend`, and so are not cancelled.
     _extending: frozenset[asyncio.Task[Any] | None] = frozenset()
 
     def __init__(self, *arguments: Any) -> None:
         self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[Any]] = set()  # asyncio has only weak references to tasks
         super().__init__(*arguments)
         if self._options.on_lost:
             self._context = copy_context()
@@ -175,6 +175,7 @@ class AsyncLease(BaseLease):
 
     def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.ensure_future(work)
+        self._tasks = self._tasks or set()
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
