@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
@@ -155,20 +156,23 @@ pub(super) async fn release_unawaited(
 
 /// Runs `send`, which releases one resource, and records whether its effect is known. It is not known without an
 /// answer, or after the error of a proxy that has given up on its server.
-pub(super) async fn track_delete(
+///
+/// This is no `async fn`, which would store `send` twice: thousands of releases may be in progress at once.
+pub(super) fn track_delete(
     lock_state: &LockState,
     index: usize,
     send: impl Future<Output = Result<Reply<Release>, Error>>,
-) -> Result<Reply<Release>, Error> {
+) -> impl Future<Output = Result<Reply<Release>, Error>> {
     lock_state.apply_at(index, MasterEvent::DeleteSent);
-    let reply = send.await;
-    let is_answered = match &reply {
-        Ok(Ok(answer)) => *answer == Release::Absent || lock_state.apply_at(index, MasterEvent::Deleted),
-        Ok(Err(refusal)) => !Error::from(refusal.clone()).is_from_proxy(),
-        Err(error) => *error == Error::NotSent,
-    };
-    lock_state.apply_at(index, if is_answered { MasterEvent::DeleteAnswered } else { MasterEvent::DeleteUnanswered });
-    reply
+    send.inspect(move |reply| {
+        let is_answered = match reply {
+            Ok(Ok(answer)) => *answer == Release::Absent || lock_state.apply_at(index, MasterEvent::Deleted),
+            Ok(Err(refusal)) => !Error::from(refusal.clone()).is_from_proxy(),
+            Err(error) => *error == Error::NotSent,
+        };
+        let event = if is_answered { MasterEvent::DeleteAnswered } else { MasterEvent::DeleteUnanswered };
+        lock_state.apply_at(index, event);
+    })
 }
 
 /// Records what a master has answered to the release of each resource, and returns its answer for all of them.
