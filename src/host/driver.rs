@@ -110,7 +110,7 @@ pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
     _ = current().post(Job { pool, task: Task::Flush(Some(session)) }, Instant::default());
 }
 
-/// Releases a lease that its holder has let go, unless the holder has sent the release within [`RELEASE_GRACE`]. A signal
+/// Releases a lease that its holder has let go, unless the holder has sent the release within `RELEASE_GRACE`. A signal
 /// may interrupt the holder, or its event loop may stop. If the thread cannot be started, the holder is on its own.
 pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     let due = BootClock.now().after(RELEASE_GRACE);

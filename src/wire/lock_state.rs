@@ -263,7 +263,7 @@ impl MasterState {
             MasterEvent::DeleteSent => self.open_releases += 1,
             MasterEvent::DeleteAnswered => self.open_releases -= 1,
             MasterEvent::DeleteUnanswered => {
-                (self.open_releases, self.is_release_in_doubt) = (self.open_releases - 1, true)
+                (self.open_releases, self.is_release_in_doubt) = (self.open_releases - 1, true);
             }
             MasterEvent::Deleted => self.deleted += 1,
             MasterEvent::Released => self.presence = Presence::Released,
