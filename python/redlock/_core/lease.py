@@ -80,8 +80,13 @@ class BaseLease(Unpicklable):
             logger.warning("%r is lost (ttl %g s)", self, self._state.ttl)  # last: a log handler may raise
         return reason
 
+    def _loss_reason(self) -> Reason | None:
+        """Return why the lease is lost, or ``None``. A lease that was released in time is not lost."""
+        reason = self._check()
+        return None if reason == "released" else reason
+
     def _raise_if_lost(self) -> None:
-        if (reason := self._check()) not in {None, "released"}:
+        if reason := self._loss_reason():
             raise self._error(reason)
 
     def _warn_of_waiter(self) -> None:

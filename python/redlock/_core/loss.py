@@ -17,8 +17,8 @@ class BaseLoss:
     @property
     def reason(self) -> Reason | None:
         """Why the lease is lost, as :attr:`LockLost.reason`; ``None`` if it is not."""
-        reason: Reason | None = self._lease._check()
-        return None if reason == "released" else reason
+        reason: Reason | None = self._lease._loss_reason()
+        return reason
 
     def is_set(self) -> bool:
         """Whether the lease is lost. A lease that was released in time is not."""

@@ -146,7 +146,7 @@ def end_block(block: Block, error: BaseException | None) -> None:
         if error is None:
             raise
         logger.exception("Error releasing %r", lease.name)
-    if (end := lease._check()) not in {None, "released"}:
+    if end := lease._loss_reason():
         reason = end
         if lease._told and end != "forked":
             lease._told.wait()  # otherwise the process may end before `on_lost` has run
