@@ -1,7 +1,7 @@
 //! A request to take a lock, and its result.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::Fuse;
@@ -87,6 +87,8 @@ pub struct Progress {
     pub queue_position: AtomicU64,
     /// Whether it has logged the present outage.
     pub has_warned: AtomicBool,
+    /// The lock that its last round has asked for.
+    pub attempt: Mutex<Option<Arc<LockState>>>,
 }
 
 /// What one master answered in a round.

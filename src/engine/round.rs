@@ -43,6 +43,7 @@ pub(super) async fn round(
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
     let attempt = Arc::new(AcquireAttempt::new(masters, request, *highest_seen));
+    *lock(&request.progress.attempt) = Some(Arc::clone(&attempt.lock_state));
     debug!("lock {}: round begins, ttl {} ms, majority {}", attempt.lock_state, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
     let warn = async {

@@ -31,7 +31,7 @@ use crate::python::counters::Counts;
 use crate::python::options::Options;
 use crate::python::outcome::Outcome;
 use crate::runtime::lock;
-use crate::wire::lock_state::LockState;
+use crate::wire::lock_state::{LockEvent, LockState};
 
 /// How long the end of a process waits for the rounds that its daemon threads have begun.
 const ROUND_TIMEOUT_AT_EXIT: Duration = Duration::from_millis(100);
@@ -299,6 +299,9 @@ pub(super) fn finish_all(answer_timeout: Duration) {
         while jobs.iter().any(|job| lock(&job.state).phase == Phase::Abandoned) && BootClock.now() < end {
             thread::park_timeout(Duration::from_millis(1));
         }
+        for job in &jobs {
+            job.release_attempt();
+        }
         driver::finish(answer_timeout);
     }
 }
@@ -330,6 +333,19 @@ impl Job {
             state.phase = Phase::Abandoned;
         }
         state.release_grant();
+    }
+
+    /// Has the driver release what an abandoned round has asked for. The interpreter stops a daemon thread for good,
+    /// also in the middle of a round. Its session then never reads the answers, so this release is by key.
+    fn release_attempt(&self) {
+        let state = lock(&self.state);
+        if let (Phase::Abandoned, Some(pool), Some(request)) = (state.phase, &state.pool, self.request())
+            && let Some(attempt) = lock(&request.progress.attempt).take()
+        {
+            attempt.apply(LockEvent::ReleaseBegun);
+            let by_key = LockState::of_key(attempt.resources.clone(), attempt.key.clone(), Arc::clone(&attempt.script));
+            driver::release_grant(pool.clone(), Arc::new(by_key));
+        }
     }
 
     /// Takes out the lock that was granted. A forked child gets none.

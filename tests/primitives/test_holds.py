@@ -326,6 +326,28 @@ def test_daemon_threads_leave_no_lock_when_the_process_ends(servers, blocks):
         assert not any(manager(servers).locked(name) for name in ("r", "r0", "r1", "r2", "r3"))
 
 
+FROZEN = """
+import asyncio
+from redlock import AsyncRedlock
+in_thread = lambda: take(Redlock(sys.argv[2:]))
+in_loop = lambda: asyncio.run(atake(AsyncRedlock(sys.argv[2:])))
+threading.Thread(target=in_thread if sys.argv[1] == "thread" else in_loop, daemon=True).start()
+hear()
+"""
+
+
+@pytest.mark.parametrize("caller", ["thread", "loop"])
+def test_a_daemon_thread_that_waits_for_the_answers_at_the_exit_leaves_no_lock(servers, through, caller):
+    """The interpreter stops such a thread for good, so it never reads its grant."""
+    proxies = [through(server) for server in servers]
+    for each in proxies:
+        each.delay = 0.15
+    with Program(FROZEN, caller, *(each.url for each in proxies)) as program:
+        wait_until(lambda: any(held(servers)))
+        assert program.finish() == (0, "", "")
+    nothing_left(servers)
+
+
 class Interrupt(Exception):  # noqa: N818 - as KeyboardInterrupt
     pass
 
