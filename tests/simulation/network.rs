@@ -156,6 +156,8 @@ impl World {
     pub fn arrive_at_master(&mut self, conn: usize, item: Item) {
         let (now, master) = (self.now(), self.conns[conn].master);
         if !self.nodes[master].has_power(now) {
+            // Unlike TCP, this network sends nothing again. So the connection stays dead when the power is back.
+            self.conns[conn].is_faulty = true;
             return;
         }
         match item {
