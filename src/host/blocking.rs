@@ -24,6 +24,9 @@ const MAX_WAIT: Duration = Duration::from_millis(250);
 /// Most answers take less time than this. During a longer wait, it is worth checking for signals.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
+/// How often [`drain`] polls at most: a read returns either the bytes of a connection or its end, and not both.
+const DRAIN_POLLS: usize = 2;
+
 /// How an operation ended.
 #[derive(Debug)]
 pub enum Completion<T, E> {
@@ -87,11 +90,16 @@ where
 }
 
 /// Reads what has arrived since the last operation: answers to old commands, and the end of connections that servers
-/// have closed.
+/// have closed. A release over such a connection would get no answer, and then it could not show a loss.
 pub fn drain(session: &mut Session) {
-    // If this fails, the first wait reports the error.
-    _ = poll(&session.wait().sources, Duration::ZERO);
-    session.turn();
+    for _ in 0..DRAIN_POLLS {
+        // If this fails, the first wait reports the error.
+        let is_ready = poll(&session.wait().sources, Duration::ZERO).unwrap_or_default();
+        session.turn();
+        if !is_ready {
+            return;
+        }
+    }
 }
 
 /// Waits once for what the session's tasks wait for.
