@@ -83,9 +83,7 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     for (index, master) in masters.iter().enumerate() {
         fanout.ask(index, Arc::clone(&attempt).ask(Arc::clone(master), index));
     }
-    let deferral = masters.handle().deferrals().begin();
-    select(pin!(fanout.take_until(|fanout| !fanout.is_stalled())), masters.handle().sleep_until(stalled_at)).await;
-    drop(deferral);
+    masters.await_silent(&mut fanout, |fanout| !fanout.is_stalled(), stalled_at, "extend", &lock_state).await;
     select(pin!(fanout.take_until(is_over)), masters.handle().sleep_until(deadline)).await;
     // The process may have been stopped meanwhile, and find the answers only now. The holder may already know that the
     // lock is lost.

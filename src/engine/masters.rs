@@ -34,6 +34,10 @@ const MAX_SPLITS: usize = 2;
 /// How long the first lock of a process waits for masters that are still connecting, at most.
 const MAX_CONNECTING_WAIT: Duration = Duration::from_millis(100);
 
+/// How long an operation waits for silent masters before it logs that. With the delay of the hosts, that is within a
+/// second.
+const SILENCE_WARNING: Duration = Duration::from_millis(700);
+
 /// How many leases are renewed at the same time, at most. After a pause of the process, all leases are due at once. The
 /// last answer must arrive before the first renewal that waits for it gives up. At 300 µs each, that takes 80 ms.
 ///
@@ -154,6 +158,39 @@ impl Masters {
     pub(super) fn stall_timeout<T>(&self, fanout: &Fanout<T>, ttl: Duration) -> Duration {
         let waits = fanout.open() == self.len() && self.iter().any(|master| master.has_default_timeout());
         if waits { quorum::STALL_TIMEOUT.min(ttl / 2) } else { Duration::ZERO }
+    }
+
+    /// Waits until a silence that begins now is worth a warning. The time in which the caller's event loop is blocked
+    /// does not count, since the masters are not to blame for it.
+    pub(super) async fn silence(&self) {
+        let (start, absent) = (self.handle.now(), self.handle.unattended());
+        let due = || start.after(SILENCE_WARNING).after(self.handle.unattended().saturating_sub(absent));
+        while self.handle.now() < due() {
+            self.handle.sleep_until(due()).await;
+        }
+    }
+
+    /// Waits for silent masters until the answers are enough, or until `end`. Their commands do not time out meanwhile.
+    /// If that takes long, it logs that the caller still waits to do this `operation`.
+    pub(super) async fn await_silent<T>(
+        &self,
+        fanout: &mut Fanout<T>,
+        is_enough: impl Fn(&Fanout<T>) -> bool,
+        end: Instant,
+        operation: &str,
+        lock_state: &LockState,
+    ) {
+        let _deferral = self.handle.deferrals().begin();
+        select(pin!(fanout.take_until(&is_enough)), select(self.handle.sleep_until(end), pin!(self.silence()))).await;
+        if is_enough(fanout) || self.handle.now() >= end {
+            return;
+        }
+        for (master, answer) in self.iter().zip(&fanout.answers) {
+            if matches!(answer, Err(Error::NotAwaited)) {
+                master.health().warn_of_silence(format_args!("to {operation} lock {lock_state}"));
+            }
+        }
+        select(pin!(fanout.take_until(is_enough)), self.handle.sleep_until(end)).await;
     }
 
     /// The longest TTL of any lock, as far as known.

@@ -48,8 +48,10 @@ const NEAR_FACTOR: u32 = 8;
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long a release waits at most for the read before it. That is enough to replace a dead connection.
+/// How long a release waits at most for the read before it: this time and these round trips. That is enough to find a
+/// connection dead, to make a new one with TLS, and to read.
 const READ_TIMEOUT: Duration = Duration::from_millis(150);
+const READ_ROUND_TRIPS: u32 = 10;
 
 /// Releases `lock_state` on every master. Returns when a quorum has confirmed it.
 ///
@@ -115,7 +117,8 @@ async fn verify_idle_masters(masters: &Masters, lock_state: &Arc<LockState>, quo
             Ok(has_it)
         });
     }
-    select(pin!(fanout.decide()), masters.handle().sleep(READ_TIMEOUT)).await;
+    let round_trip = witnesses().map(|(_, master)| master.round_trip_time()).max().unwrap_or_default();
+    select(pin!(fanout.decide()), masters.handle().sleep(READ_TIMEOUT + round_trip * READ_ROUND_TRIPS)).await;
     masters.handle().spawn(fanout.rest.for_each(|_| std::future::ready(())));
 }
 
@@ -260,8 +263,7 @@ pub(super) async fn release_where(
         let is_over = |fanout: &Fanout<Release>| {
             quorum::verdict(fanout.answers.iter().flatten().count(), fanout.rest.len(), needed) != Verdict::Open
         };
-        let _deferral = handle.deferrals().begin();
-        select(pin!(fanout.take_until(is_over)), handle.sleep(stall_timeout)).await;
+        masters.await_silent(&mut fanout, is_over, start.after(stall_timeout), "release", lock_state).await;
     }
     let is_confirmed = |fanout: &Fanout<Release>| {
         let elsewhere = elsewhere.iter().filter(|&&index| lock_state.at(index).is_released()).count();

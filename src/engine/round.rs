@@ -24,9 +24,6 @@ use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::wire::script::Grant;
 
-/// How long a round waits for silent masters before it logs that. With the delay of the hosts, that is within a second.
-const SILENCE_WARNING: Duration = Duration::from_millis(700);
-
 /// Runs one round. It asks every master at once, and the lock is held as soon as a quorum has granted it in time.
 /// Otherwise it releases the key everywhere, and `Err` has the answer of each master.
 ///
@@ -47,12 +44,7 @@ pub(super) async fn round(
     debug!("lock {}: round begins, ttl {} ms, majority {}", attempt.lock_state, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
     let warn = async {
-        // While the caller's event loop is blocked, the masters are not to blame.
-        let (handle, absent) = (masters.handle(), masters.handle().unattended());
-        let due = || start.after(SILENCE_WARNING).after(handle.unattended().saturating_sub(absent));
-        while handle.now() < due() {
-            handle.sleep_until(due()).await;
-        }
+        masters.silence().await;
         masters.warn_of_outage(request, &attempt.votes_so_far(masters));
         pending::<()>().await;
     };

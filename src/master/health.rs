@@ -92,6 +92,7 @@ pub struct Health {
 }
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Record {
     failures: u32,
     failed_at: Instant,
@@ -100,6 +101,7 @@ struct Record {
     reported: Option<Error>,
     identified: bool,
     unwatchable: bool,
+    is_silence_logged: bool,
     queue_refused_at: Option<Instant>,
     clock_due: Instant,
     errors: u64,
@@ -184,6 +186,7 @@ impl Health {
     pub fn answered(&self) {
         let mut record = lock(&self.record);
         record.failures = 0;
+        record.is_silence_logged = false;
         if record.reported.take_if(|reported| !matches!(reported, Error::Reply(_))).is_some() {
             self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
         }
@@ -245,6 +248,14 @@ impl Health {
     /// Logs a warning.
     pub fn warn(&self, message: String) {
         self.event_log.push(Level::Warning, message);
+    }
+
+    /// Logs that a caller still waits for it, and for what. This is logged once until it answers, since thousands of
+    /// leases may wait for it.
+    pub fn warn_of_silence(&self, purpose: std::fmt::Arguments<'_>) {
+        if !std::mem::replace(&mut lock(&self.record).is_silence_logged, true) {
+            self.warn(format!("{}; still waiting {purpose}", self.describe(&Error::Timeout)));
+        }
     }
 
     /// Records that it does not notify waiters of a release. This is logged once.
