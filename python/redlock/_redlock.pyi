@@ -488,8 +488,8 @@ class LeaseState:
     def names(self) -> list[bytes]: ...
     @property
     def resources(self) -> list[Any]: ...
-    def is_held_by_caller(self) -> bool:
-        """Return whether it is valid, and the calling thread or task has acquired it."""
+    def is_held_by_caller(self, blocks: bool) -> bool:
+        """Return whether it is valid, and the caller holds it, or a task does whose thread the caller ``blocks``."""
 
     def take_report(self) -> bool:
         """Return ``True`` once after a loss."""

@@ -177,8 +177,8 @@ impl LeaseState {
         &self.lease.lock_state().resources
     }
 
-    fn is_held_by_caller(&self, py: Python<'_>) -> PyResult<bool> {
-        Ok(self.end_reason().is_none() && self.owner.is_current(py)?)
+    fn is_held_by_caller(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {
+        Ok(self.end_reason().is_none() && self.owner.is_held_up(py, blocks)?)
     }
 
     /// Returns `true` once after a loss.

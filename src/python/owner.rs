@@ -34,8 +34,10 @@ fn set_last_hold(py: Python<'_>, number: u64) -> PyResult<Py<PyAny>> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Runner {
     Thread(ThreadId),
-    /// An asyncio task or a greenlet, by its address.
-    Coroutine(usize),
+    /// An asyncio task, by its address.
+    Task(usize),
+    /// A greenlet, by its address.
+    Greenlet(usize),
 }
 
 impl Runner {
@@ -48,11 +50,11 @@ impl Runner {
         if call(intern!(py, "asyncio"), intern!(py, "_get_running_loop"))?.is_some()
             && let Some(task) = call(intern!(py, "asyncio"), intern!(py, "current_task"))?
         {
-            return Ok(Self::Coroutine(task.as_ptr().addr()));
+            return Ok(Self::Task(task.as_ptr().addr()));
         }
         Ok(match call(intern!(py, "greenlet"), intern!(py, "getcurrent"))? {
             Some(greenlet) if !greenlet.getattr(intern!(py, "parent"))?.is_none() => {
-                Self::Coroutine(greenlet.as_ptr().addr())
+                Self::Greenlet(greenlet.as_ptr().addr())
             }
             _ => Self::Thread(thread::current().id()),
         })
@@ -62,6 +64,7 @@ impl Runner {
 /// The caller that has acquired a lease.
 pub(super) struct Owner {
     pub(super) runner: Runner,
+    thread: ThreadId,
     hold: u64,
 }
 
@@ -69,13 +72,20 @@ impl Owner {
     /// The current caller, which acquires a lease for the hold with this number.
     pub(super) fn current(py: Python<'_>, hold: u64) -> PyResult<Self> {
         set_last_hold(py, hold)?;
-        Ok(Self { runner: Runner::current(py)?, hold })
+        Ok(Self { runner: Runner::current(py)?, thread: thread::current().id(), hold })
     }
 
-    /// Whether the current caller seems to be this one, or code that it has called in a copy of its context. This only
-    /// decides about a warning.
-    pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        Ok(self.runner == Runner::current(py)? && last_hold(py)? >= self.hold)
+    /// Whether this caller seems unable to go on while the current one waits. `blocks` says whether that wait blocks
+    /// the thread. This only decides about a warning.
+    pub(super) fn is_held_up(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {
+        let is_same_thread = self.thread == thread::current().id();
+        Ok(match (self.runner, Runner::current(py)?) {
+            // It is the current caller, or has called it in a copy of its context.
+            (own, current) if own == current => last_hold(py)? >= self.hold,
+            (Runner::Thread(_), Runner::Task(_)) => is_same_thread, // it runs the event loop
+            (Runner::Task(_), Runner::Task(_)) => is_same_thread && blocks,
+            _ => false,
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import time
@@ -10,8 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from redlock import LockLost, QuorumUnavailable
-from support.locks import held, manager, nothing_left, occupy, take, warm
+from support.locks import amanager, held, manager, nothing_left, occupy, take, warm
 from support.loop import free_port
+from support.loops import run
 from support.programs import Program
 from support.proxy import Mode, syn_black_hole
 from support.servers import wait_until
@@ -72,6 +74,35 @@ def test_a_waiter_warns_once_for_each_outage(face, masters, caplog):
     server.start()
     waiter.join()
     assert caplog.text.count("still waiting") == 1
+
+
+@pytest.mark.parametrize("call", ["release", "extend"])
+def test_a_holder_warns_while_it_waits_for_its_server(face, masters, caplog, call):
+    (server,) = masters(1)
+    lease = take(face([server]))
+    server.freeze()
+    (caller := threading.Thread(target=getattr(lease, call))).start()
+    wait_until(lambda: f"Redis at 127.0.0.1:{server.port}/0; still waiting to {call} lock" in caplog.text, timeout=4)
+    server.thaw()
+    caller.join()
+    lease.release()
+
+
+def test_a_caller_warns_if_it_blocks_the_thread_of_the_holder(servers, caplog):
+    async def blocking_wait():
+        manager(servers).mutex("r").acquire(timeout=0.01)
+
+    async def task_holds():
+        with manager(servers).mutex("r"):
+            await asyncio.create_task(blocking_wait())
+
+    async def task_waits():
+        await amanager(servers).mutex("r").acquire(timeout=0.01)
+
+    asyncio.run(task_holds())
+    with manager(servers).mutex("r"):
+        asyncio.run(task_waits())
+    assert caplog.text.count("holds it itself") == 2
 
 
 def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(face, servers, caplog):
@@ -143,13 +174,39 @@ def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, m
 # -- a loss is never silent --------------------------------------------------------------------------------------------
 
 
-def test_a_loss_is_found_although_the_idle_connection_is_dead(face, masters, through):
+@pytest.mark.parametrize("delay", [0, 0.06])
+def test_a_loss_is_found_although_the_idle_connection_is_dead(face, masters, through, delay):
     (server,) = masters(1)
     proxy = through(server)
+    proxy.delay = delay
     with pytest.raises(LockLost), face([proxy]).mutex("r"):
         time.sleep(1.1)
         occupy([server])
         proxy.forget()
+
+
+@pytest.mark.parametrize("caller", ["thread", "blocked loop"])
+def test_a_loss_is_found_although_the_end_of_the_connection_is_behind_an_unread_answer(masters, caller):
+    (server,) = masters(1)
+
+    def restart():
+        time.sleep(0.05)
+        server.admin.client_kill_filter(_type="normal", skipme=True)
+        occupy([server])
+        time.sleep(0.05)
+
+    def in_thread(mutex):
+        for work in (lambda: time.sleep(0.15), restart):  # the second grant asks for the queue, and does not wait
+            with mutex:
+                work()
+
+    async def in_loop(mutex):
+        for work in (lambda: time.sleep(0.15), restart):
+            async with mutex:
+                work()
+
+    with pytest.raises(LockLost):
+        in_thread(manager([server]).mutex("r")) if caller == "thread" else run(in_loop(amanager([server]).mutex("r")))
 
 
 def test_a_loss_is_found_although_the_driver_sends_the_release_as_well(masters, through):

@@ -136,6 +136,11 @@ def test_a_bad_number_is_refused(permits, error):
         Redlock(MemoryServers()).semaphore("r", permits)
 
 
+def test_a_client_that_cannot_read_the_permits_is_refused():
+    with pytest.raises(NotImplementedError, match="cannot choose a permit: a Double has no pttl"):
+        Redlock([type("Double", (), {"set": print, "eval": print})()]).semaphore("r", 2).acquire()
+
+
 def test_the_command_takes_a_permit_and_shows_the_holders(servers):
     semaphore = manager(servers).semaphore("r", 2, owner="me")
     with semaphore, semaphore:

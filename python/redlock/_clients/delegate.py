@@ -57,9 +57,10 @@ class Delegate:
         self._keys = {} if operation.key is None else {self._encode("key", operation.key): operation.key}
         if operation.kind in {"extend", "inspect"}:
             check_not_overridden(manager, self._overridden, operation.kind)
-        for client in clients.values() if operation.kind == "inspect" else ():
-            if not (callable(getattr(client, "get", None)) and callable(getattr(client, "pttl", None))):
-                raise NotImplementedError(f"cannot inspect: a {type(client).__qualname__} has no get and pttl")
+        if operation.kind == "inspect":
+            _check_methods(clients, "inspect", "get", "pttl")
+        if operation.permits:
+            _check_methods(clients, "choose a permit", "pttl")
 
     def run(self) -> None:
         """Perform the operation in this thread."""
@@ -153,6 +154,12 @@ def check_not_overridden(manager: object, overridden: Mapping[str, object], what
     if "lock_instance" in overridden:
         name = type(manager).__name__
         raise NotImplementedError(f"cannot {what}: lock_instance of {name} is overridden, and only that knows how")
+
+
+def _check_methods(clients: Mapping[int, Any], what: str, *methods: str) -> None:
+    for client in clients.values():
+        if not all(callable(getattr(client, method, None)) for method in methods):
+            raise NotImplementedError(f"cannot {what}: a {type(client).__qualname__} has no {' and '.join(methods)}")
 
 
 def _reply(call: ClientCall, reply: object) -> object:

@@ -7,6 +7,7 @@ import logging
 import math
 import threading
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
 from redlock._core.block import Block
@@ -37,6 +38,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
 
     name: Any
 
+    _blocks: bool  # whether a wait blocks the thread
     _lease_class: type[L]
     _names: Sequence[Any]
     _permits: Sequence[Any] = ()
@@ -73,10 +75,8 @@ class BasePrimitive(Unpicklable, Generic[L]):
         return operation
 
     def _is_self_held(self, route: Any, operation: Operation) -> bool:
-        is_held, scope = Registry.current().is_held_by_caller, route.servers.scope
-        if self._permits:
-            return all(is_held(scope, name) for name in operation.permit_names)
-        return any(is_held(scope, name) for name in operation.names)
+        is_held = partial(Registry.current().is_held_by_caller, route.servers.scope, blocks=self._blocks)
+        return all(map(is_held, operation.permit_names)) if self._permits else any(map(is_held, operation.names))
 
     def _lease_of(self, route: Any, operation: Operation, outcome: Outcome, hold: Hold) -> L:
         """Make the lease of a grant.

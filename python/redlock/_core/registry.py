@@ -85,10 +85,10 @@ class Registry:
                 if self._by_place.get(place) is entry:
                     self._by_place.pop(place, None)
 
-    def is_held_by_caller(self, scope: object, name: bytes) -> bool:
-        """Whether the calling thread or task has a lease on this name in Redis."""
+    def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool) -> bool:
+        """Whether the caller has a lease on this name in Redis, or a task has one whose thread it ``blocks``."""
         lease = (entry := self._by_place.get((scope, name))) and entry()
-        return bool(lease and lease._state.is_held_by_caller())
+        return bool(lease and lease._state.is_held_by_caller(blocks))
 
     def held(self, counters: Counters) -> list[Any]:
         """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""

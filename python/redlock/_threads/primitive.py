@@ -20,6 +20,7 @@ R = TypeVar("R")
 class Primitive(BasePrimitive[Lease]):
     """A mutex or a semaphore for threads."""
 
+    _blocks = True
     _lease_class = Lease
 
     def __enter__(self) -> Lease:

@@ -25,6 +25,7 @@ R = TypeVar("R")
 class AsyncPrimitive(BasePrimitive[AsyncLease]):
     """A mutex or a semaphore for asyncio."""
 
+    _blocks = False
     _lease_class = AsyncLease
 
     def __aenter__(self) -> CoroutineType[Any, Any, AsyncLease]:
