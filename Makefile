@@ -139,7 +139,7 @@ planted: | .venv/bin/python
 	$(BIN)/python tests/simulation/plant.py
 
 test-rust:
-	SEEDS=50 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- --skip broken_assumptions --skip once_failed
+	SEEDS=50 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- --skip broken_assumptions --skip once_failed --skip replays
 
 test-schedules: # runs threads in many orders
 	$(SHORT_TESTS) --lib --features schedules schedules

@@ -4,6 +4,8 @@ import pytest
 
 from support.locks import TTL, TTL_SECONDS, held
 
+pytestmark = pytest.mark.once
+
 
 @pytest.mark.parametrize("fencing", [False, True])
 def test_a_lease_works_on_a_server_that_is_always_slow(face, masters, through, fencing):

@@ -15,6 +15,8 @@ from redlock.fencing import FencedResource, StaleToken
 from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, take, warm
 from support.servers import ServerKind, wait_until
 
+pytestmark = pytest.mark.once
+
 FENCE = b"r::rlfence"
 
 

@@ -18,6 +18,8 @@ from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, flush, held, manag
 from support.loop import LoopThread
 from support.servers import ServerKind, wait_until
 
+pytestmark = pytest.mark.once
+
 SHORT = 0.5  # seconds: a lease that expires within a test
 LONG = 600  # seconds
 

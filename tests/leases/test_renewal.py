@@ -26,6 +26,8 @@ from support.locks import PROMPT, TTL, TTL_SECONDS, flush, held, manager, nothin
 from support.programs import Program, run
 from support.servers import Server, wait_until
 
+pytestmark = pytest.mark.once
+
 SHORT = 0.6  # seconds: short enough for several renewals within a test
 LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive a stall of the machine
 

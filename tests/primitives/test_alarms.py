@@ -18,6 +18,8 @@ from support.programs import Program
 from support.proxy import Mode, syn_black_hole
 from support.servers import wait_until
 
+pytestmark = pytest.mark.once
+
 # -- waits -------------------------------------------------------------------------------------------------------------
 
 

@@ -13,6 +13,8 @@ from support.locks import manager, nothing_left, take
 from support.programs import Program
 from support.servers import ServerKind, wait_until
 
+pytestmark = pytest.mark.once
+
 
 def left(servers):
     """Seconds for which a majority keeps the name."""

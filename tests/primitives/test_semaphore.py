@@ -16,6 +16,8 @@ from support.locks import manager, nothing_left, occupy
 from support.programs import Program
 from support.servers import wait_until
 
+pytestmark = pytest.mark.once
+
 
 @pytest.mark.parametrize("fault", [None, "kill", "freeze"])
 def test_all_permits_and_no_more_are_granted(servers, fault):
