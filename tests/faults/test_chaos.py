@@ -12,12 +12,14 @@ from chaos_failover import measure
 @pytest.mark.usefixtures("_rig")
 def test_no_update_under_the_lock_is_lost(record_property):
     """Late writes by holders that were stopped for too long do not count: only fencing can prevent them."""
-    report = Chaos(seed=7).run(seconds=12)
-    record_property("report", str(report))
-    assert report.updates > 20
-    assert sum(report.faults.values()) > 10
-    assert report.lost == 0
-    assert report.most_holders == PERMITS
+    for seconds in (12, 24, 48):  # on a busy machine, a short run ends before the workers have done enough
+        report = Chaos(seed=7).run(seconds=seconds)
+        record_property("report", str(report))
+        assert report.lost == 0
+        assert report.most_holders <= PERMITS
+        if report.updates > 20 and report.faults.total() > 10 and report.most_holders == PERMITS:
+            return
+    pytest.fail(f"too little has happened: {report}")
 
 
 def test_overlaps_and_the_time_without_a_holder_are_counted_within_a_period():
