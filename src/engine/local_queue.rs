@@ -106,13 +106,20 @@ impl<'a> Waiter<'a> {
 
     /// Waits until this call should ask. Returns the permit that is free, which is 0 for a lock.
     ///
-    /// If the masters cannot say whether the lock is free, this returns `None` after a `pause`.
-    pub(super) async fn turn(&mut self, pause: Duration) -> Option<usize> {
+    /// If the masters cannot say whether the lock is free, this returns `None` after `read_timeout`. Masters that do
+    /// not notify are read after each `pause`.
+    pub(super) async fn turn(&mut self, pause: Duration, read_timeout: Duration) -> Option<usize> {
         let mut timer = None;
-        poll_fn(|cx| self.poll_turn(cx, pause, &mut timer)).await
+        poll_fn(|cx| self.poll_turn(cx, pause, read_timeout, &mut timer)).await
     }
 
-    fn poll_turn(&mut self, cx: &mut Context<'_>, pause: Duration, timer: &mut Option<Sleep>) -> Poll<Option<usize>> {
+    fn poll_turn(
+        &mut self,
+        cx: &mut Context<'_>,
+        pause: Duration,
+        read_timeout: Duration,
+        timer: &mut Option<Sleep>,
+    ) -> Poll<Option<usize>> {
         let queue = &mut *lock(&self.queue);
         queue.waiting.insert(self.number, cx.waker().clone());
         if std::mem::take(&mut self.is_asking) {
@@ -128,7 +135,7 @@ impl<'a> Waiter<'a> {
         let Some(watch) = &queue.watch else { return Poll::Pending };
         let (availability, changed_at) = watch.with(|view| (view.availability(self.request.quorum), view.changed_at));
         queue.is_contended |= availability == Availability::Held || matches!(rank, Rank::Second(_) | Rank::Behind);
-        let Some(delay) = delay(rank, &availability, pause) else {
+        let Some(delay) = delay(rank, &availability, read_timeout) else {
             // A waiter that is far behind would only add to the cost of each hand-over.
             queue.watch.take_if(|_| rank == Rank::Behind && (is_lock || availability != Availability::Unknown));
             return Poll::Pending;
@@ -232,10 +239,10 @@ impl Drop for Waiter<'_> {
 }
 
 /// How long after the last change of the lock a waiter with this rank asks for it. `None` if it does not ask.
-fn delay(rank: Rank, availability: &Availability, pause: Duration) -> Option<Duration> {
+fn delay(rank: Rank, availability: &Availability, read_timeout: Duration) -> Option<Duration> {
     let least = match availability {
         Availability::Held => return None,
-        Availability::Unknown => pause,
+        Availability::Unknown => read_timeout,
         // A queue passes one turn in two round trips, which is too slow for a large semaphore. So anybody may take a
         // permit, as long as one is left for the first waiter.
         Availability::Free(permits) if permits.len() > 1 => return Some(Duration::ZERO),
@@ -244,7 +251,7 @@ fn delay(rank: Rank, availability: &Availability, pause: Duration) -> Option<Dur
     match rank {
         Rank::First | Rank::NoQueue => Some(least),
         Rank::Second(delay) => Some(least.max(delay)),
-        Rank::Joining => Some(pause), // the master of the queue may hang
+        Rank::Joining => Some(read_timeout), // the master of the queue may hang
         Rank::Behind => None,
     }
 }

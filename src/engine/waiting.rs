@@ -6,6 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{Either, FusedFuture, select};
 
 use crate::backoff::jittered;
@@ -48,8 +49,6 @@ pub(super) struct Waiting<'a> {
     first_master: Option<usize>,
     /// How many rounds had the vote of the master that was asked first, but no quorum.
     splits: usize,
-    /// Whether the last try was made without knowing that the lock is free.
-    was_blind: bool,
 }
 
 /// The pauses and the timeout of one call.
@@ -69,7 +68,7 @@ impl<'a> Waiting<'a> {
         let timeout_at = request.timeout_at(start);
         let schedule =
             Schedule { masters, request, pauses: 0, pause_ends_at: start, timeout_at, skipped: Duration::ZERO };
-        Self { waiter: Waiter::new(masters, request), schedule, first_master: None, splits: 0, was_blind: false }
+        Self { waiter: Waiter::new(masters, request), schedule, first_master: None, splits: 0 }
     }
 
     /// Waits until it is time for the next try. `votes` are the answers to the one before, if there was one. Returns
@@ -78,9 +77,6 @@ impl<'a> Waiting<'a> {
         let Schedule { masters, request, .. } = self.schedule;
         let is_refused = votes.is_none_or(|votes| failure_reason(votes, request.quorum) == AcquireFailure::Contended);
         votes.filter(|_| is_refused).inspect(|votes| self.record_refusal(votes));
-        if std::mem::take(&mut self.was_blind) {
-            self.schedule.pause_ends_at = masters.handle().now().after(request.retry_delay); // as in redlock-py
-        }
         if !self.schedule.goes_on() {
             return None;
         }
@@ -95,11 +91,24 @@ impl<'a> Waiting<'a> {
         }
         let round_trip = masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
         let pause = request.retry_delay.max(MIN_RETRY_DELAY).max(round_trip * READ_ROUND_TRIPS);
-        let permit = match select(pin!(self.schedule.until_over(cancel)), pin!(self.waiter.turn(pause))).await {
-            Either::Left(_) => return None,
-            Either::Right((permit, _)) => permit,
+        let permit = loop {
+            let is_counted = matches!(request.retry, Retry::Count(_));
+            let end = if is_counted { self.schedule.pause_ends_at } else { self.schedule.timeout_at };
+            let over = select(masters.handle().sleep_until(end), &mut *cancel);
+            if let Either::Right((permit, _)) = select(over, pin!(self.waiter.turn(pause, pause))).await {
+                break permit;
+            }
+            if cancel.is_terminated() {
+                return None;
+            }
+            // Like redlock-py, `lock()` asks after each pause, unless it knows that this would be in vain.
+            if is_counted && let Some(permit) = self.waiter.turn(pause, Duration::ZERO).now_or_never() {
+                break permit;
+            }
+            if !self.schedule.goes_on() {
+                return None;
+            }
         };
-        self.was_blind = permit.is_none();
         let unhurried = Try::unhurried(masters.handle().now(), self.schedule.timeout_at);
         Some(Try { permit, first_master: self.first_master, ..unhurried })
     }
@@ -134,17 +143,6 @@ impl Schedule<'_> {
             };
         }
         now < self.timeout_at
-    }
-
-    /// Waits until the call has used up its time or its tries, or is cancelled.
-    async fn until_over(&mut self, cancel: &mut Cancel) {
-        loop {
-            let end = if let Retry::Count(_) = self.request.retry { self.pause_ends_at } else { self.timeout_at };
-            select(self.masters.handle().sleep_until(end), &mut *cancel).await;
-            if cancel.is_terminated() || !self.goes_on() {
-                return;
-            }
-        }
     }
 
     /// Waits until the end of the pause.

@@ -166,6 +166,10 @@ impl Watch {
             last = (1..=count).map(|step| (last + step) % count).find(is_held).unwrap_or(last);
             let names = if reading.is_batch { self.all_names() } else { vec![last] };
             reading = self.read(index, &names).await?;
+            // The names of one lock are usually released together.
+            if matches!(*self.target, Target::All(_)) && count > 1 && !is_held(&last) {
+                reading = self.read(index, &self.all_names()).await?;
+            }
         }
     }
 

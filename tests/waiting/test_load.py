@@ -171,3 +171,15 @@ def test_a_waiter_that_polls_sends_fewer_commands_than_redis_pys_lock(masters, p
         server.admin.delete(*names)
         waiter.result().release()
     assert rate <= 10
+
+
+def test_a_waiter_that_polls_sees_at_once_that_all_names_of_its_lock_are_free(masters):
+    (server,) = masters(1)
+    names = [f"r{number}" for number in range(200)]
+    for name in names:
+        occupy([server], name, ttl=600_000)
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(take, Redlock([f"{server.url}?protocol=2"]), names, timeout=PROMPT)
+        time.sleep(1)
+        server.admin.delete(*names)
+        waiter.result().release()
