@@ -76,8 +76,7 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let name = request.target.queue_name();
-        let is_behind = masters.may_queue(request) && masters.contention.is_contended(&name, masters.handle().now());
+        let is_behind = masters.may_queue(request) && queue::has_waiters(masters, request);
         if is_behind && !masters.needs_suspects(request.quorum) {
             return None;
         }

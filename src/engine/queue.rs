@@ -99,6 +99,14 @@ pub(super) async fn length(master: &Arc<Master>, resource: &[u8], handle: &Handl
     queue.ask(&queue.list, cmd("LLEN").arg(&queue.list)).await.unwrap_or_default()
 }
 
+/// Whether a new call has to expect others ahead of it. Without a queue, only those of this process count.
+pub(super) fn has_waiters(masters: &Masters, request: &Request) -> bool {
+    let name = request.target.queue_name();
+    masters.contention.is_contended(&name, masters.handle().now())
+        && (masters.contention.released(&name).is_some()
+            || WaitQueue::of(masters, &request.target, request.quorum).is_some())
+}
+
 /// Asks now and then whether others wait for a lock that was granted at once. No caller waits for the answer: it is for
 /// the next call, which then joins the queue. Otherwise a loop would always win, since it needs no notification.
 pub(super) fn probe(masters: &Masters, request: &Request) {

@@ -109,6 +109,10 @@ impl<'a> Waiting<'a> {
                 return None;
             }
         };
+        if permit.is_none() {
+            // Nothing says that it is this call's turn, so others may ask at the same moment.
+            self.first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
+        }
         let unhurried = Try::unhurried(masters.handle().now(), self.schedule.timeout_at);
         Some(Try { permit, first_master: self.first_master, ..unhurried })
     }
