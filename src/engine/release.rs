@@ -7,14 +7,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::select;
-use futures_util::{FutureExt, StreamExt, TryFutureExt};
+use futures_util::{StreamExt, TryFutureExt};
 use redis::Value;
 
 use crate::engine::Masters;
 use crate::engine::exchange::{compare_and, for_all_resources, has, record_releases, release_unawaited, track_delete};
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::{Repair, RepairKind};
-use crate::engine::request::queue_name;
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::{Connection, IDLE_THRESHOLD};
@@ -133,7 +132,6 @@ async fn release_until(masters: &Masters, lock_state: &Arc<LockState>, is_decide
         .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
         .collect();
     enqueue_releases(masters, lock_state, elsewhere.iter().copied(), false);
-    wake_local_waiters(masters, lock_state);
     let left = lock_state.status().until.map_or(Duration::MAX, |until| until.since(masters.handle().now()));
     let answers =
         release_where(masters, lock_state, quorum::STALL_TIMEOUT.min(left / 2), is_decided, |index, master| {
@@ -154,16 +152,6 @@ async fn release_until(masters: &Masters, lock_state: &Arc<LockState>, is_decide
     let is_sent = || elsewhere.iter().all(|&index| lock_state.at(index).is_release_sent);
     wait_for_others(lock_state, masters.handle(), SEND_TIMEOUT, is_sent).await;
     answers
-}
-
-/// Tells the calls of this process that wait for the lock of its release, as soon as that is written.
-fn wake_local_waiters(masters: &Masters, lock_state: &LockState) {
-    if lock_state.status().linger_ms == 0
-        && let Some(released) = masters.contention.released(&queue_name(&lock_state.resources))
-    {
-        // A timer fires only after all tasks have done what they can.
-        masters.handle().spawn(masters.handle().sleep(Duration::ZERO).map(move |()| released.notify_waiters()));
-    }
 }
 
 /// Waits until other sessions have made `is_done` true, or for `timeout`.

@@ -166,12 +166,7 @@ impl Connection {
 
     /// The oldest command that has no answer.
     pub(crate) fn unanswered(&self) -> Option<&Command> {
-        self.all_unanswered().first()
-    }
-
-    /// The commands that have no answer, the oldest first.
-    pub(crate) fn all_unanswered(&self) -> &[Command] {
-        self.commands.get(self.answered.max(self.replied)..).unwrap_or_default()
+        self.commands.get(self.answered.max(self.replied))
     }
 
     /// The names of the commands so far.
