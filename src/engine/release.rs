@@ -263,7 +263,8 @@ pub(super) async fn release_where(
         let is_over = |fanout: &Fanout<Release>| {
             quorum::verdict(fanout.answers.iter().flatten().count(), fanout.rest.len(), needed) != Verdict::Open
         };
-        masters.await_silent(&mut fanout, is_over, start.after(stall_timeout), "release", lock_state).await;
+        // On the heap, since the future of each waiting call would have room for it.
+        Box::pin(masters.await_silent(&mut fanout, is_over, start.after(stall_timeout), "release", lock_state)).await;
     }
     let is_confirmed = |fanout: &Fanout<Release>| {
         let elsewhere = elsewhere.iter().filter(|&&index| lock_state.at(index).is_released()).count();
