@@ -10,13 +10,14 @@ use futures_util::future::select;
 use futures_util::{StreamExt, TryFutureExt};
 use redis::Value;
 
+use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::exchange::{compare_and, for_all_resources, has, record_releases, release_unawaited, track_delete};
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::error::Error;
 use crate::lease::Reason;
-use crate::master::connection::{Connection, IDLE_THRESHOLD};
+use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
@@ -48,10 +49,12 @@ const NEAR_FACTOR: u32 = 8;
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long a release waits at most for the read before it: this time and these round trips. That is enough to find a
-/// connection dead, to make a new one with TLS, and to read.
-const READ_TIMEOUT: Duration = Duration::from_millis(150);
-const READ_ROUND_TRIPS: u32 = 10;
+/// A lease that no quorum has confirmed for this long is read before its release. After a shorter block, the read would
+/// slow down each hand-over, and a restart or a failover takes longer.
+const READ_AFTER: Duration = Duration::from_millis(250);
+
+/// The pause before that read is repeated, if a proxy has given up on its server.
+const READ_PAUSE: Duration = Duration::from_millis(50);
 
 /// Releases `lock_state` on every master. Returns when a quorum has confirmed it.
 ///
@@ -64,20 +67,25 @@ const READ_ROUND_TRIPS: u32 = 10;
 /// This never fails: the answers show what each master said, or that it did not answer. Source: "Releasing the lock" in
 /// the Redis documentation.
 pub async fn release(masters: &Masters, lock_state: &Arc<LockState>) -> Vec<Answer> {
-    release_until(masters, lock_state, || true).await
+    release_until(masters, lock_state, stall_end(masters, &masters.known(lock_state)), || true).await
 }
 
 /// Does [`release`], and also waits until the answers decide [`was_held`]: the first quorum of them may disagree.
 pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Vec<Answer> {
     let lock_state = &to_release(masters, lock_state);
-    verify_idle_masters(masters, lock_state, quorum).await;
+    let end = stall_end(masters, lock_state);
+    let is_old = masters.handle().now().since(lock_state.status().confirmed_at) > READ_AFTER;
+    // A client with its own methods need not be able to read.
+    if is_old && !masters.iter().any(|master| master.is_delegated()) {
+        Box::pin(read_witnesses(masters, lock_state, quorum, end)).await;
+    }
     let states = || (0..masters.len()).map(|index| lock_state.at(index));
     let is_decided = || {
         let kept = states().filter(|at| at.is_witness && at.deleted >= lock_state.resources.len());
         let may_vote = || lock_state.is_in_grace(masters.handle().now()) && states().any(|at| at.unanswered > 0);
         kept.count() >= quorum || !(was_held(lock_state, masters.len(), quorum) || may_vote())
     };
-    let answers = release_until(masters, lock_state, is_decided).await;
+    let answers = release_until(masters, lock_state, end, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
     let is_open = |(at, own): (MasterState, &Answer)| match own {
         Err(Error::NotAwaited) => !at.is_released() || at.open_releases > 0,
@@ -94,22 +102,29 @@ pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, 
     states().zip(&answers).map(merge).collect()
 }
 
-/// Reads the lock before its release, if a connection may be dead. A release that had to be repeated shows no loss,
-/// since the first one may have deleted the key. A read can be repeated, and leaves a working connection.
-async fn verify_idle_masters(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) {
-    let witnesses = || masters.iter().enumerate().filter(|&(index, _)| lock_state.at(index).is_witness);
-    let is_idle = |master: &Master| lock_state.resources.iter().any(|resource| master.may_be_forgotten(resource));
-    // After a short block, the read would add a round trip to each hand-over.
-    let is_old = masters.handle().now().since(lock_state.status().confirmed_at) > IDLE_THRESHOLD;
-    if !is_old || !witnesses().any(|(_, master)| is_idle(master)) {
-        return;
-    }
-    let awaited = (0..masters.len()).map(|index| lock_state.at(index).is_witness).collect();
-    let mut fanout = Fanout::new(quorum, awaited, |&has_it| has_it);
-    for (index, master) in witnesses() {
-        let (master, lock_state) = (Arc::clone(master), Arc::clone(lock_state));
+/// Until when a release that begins now waits for silent masters, if there is no quorum without them.
+fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
+    let now = masters.handle().now();
+    let left = lock_state.status().until.map_or(Duration::MAX, |until| until.since(now));
+    now.after(quorum::STALL_TIMEOUT.min(left / 2))
+}
+
+/// Finds out which witnesses have lost the lock, and waits for silent ones until `end`.
+///
+/// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
+/// failover both loses the key and ends the connection. A read can be repeated, so it comes first.
+async fn read_witnesses(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize, end: Instant) {
+    let witnesses: Vec<_> = (0..masters.len()).map(|index| lock_state.at(index).is_witness).collect();
+    let mut fanout = Fanout::new(quorum, witnesses.clone(), |&has_it| has_it);
+    for (index, master) in masters.iter().enumerate().filter(|&(index, _)| witnesses[index]) {
+        let (master, lock_state, handle) = (Arc::clone(master), Arc::clone(lock_state), masters.handle().clone());
         fanout.ask(index, async move {
-            let has_it = has(&master, &lock_state).await?;
+            let has_it = loop {
+                match has(&master, &lock_state).await {
+                    Err(error) if error.is_from_proxy() && handle.now() < end => handle.sleep(READ_PAUSE).await,
+                    answer => break answer?,
+                }
+            };
             let at = lock_state.at(index);
             if !has_it && at.deleted + at.open_releases == 0 && !at.is_release_in_doubt {
                 lock_state.apply_at(index, MasterEvent::Missing);
@@ -117,12 +132,23 @@ async fn verify_idle_masters(masters: &Masters, lock_state: &Arc<LockState>, quo
             Ok(has_it)
         });
     }
-    let round_trip = witnesses().map(|(_, master)| master.round_trip_time()).max().unwrap_or_default();
-    select(pin!(fanout.decide()), masters.handle().sleep(READ_TIMEOUT + round_trip * READ_ROUND_TRIPS)).await;
+    masters.await_silent(&mut fanout, |fanout| has_heard_enough(fanout, quorum), end, "release", lock_state).await;
+    fanout.decide().await;
     masters.handle().spawn(fanout.rest.for_each(|_| std::future::ready(())));
 }
 
-async fn release_until(masters: &Masters, lock_state: &Arc<LockState>, is_decided: impl Fn() -> bool) -> Vec<Answer> {
+/// Whether a quorum of the masters has answered or was not asked, or cannot answer any more.
+fn has_heard_enough<T>(fanout: &Fanout<T>, quorum: usize) -> bool {
+    let heard = fanout.answers.iter().filter(|answer| matches!(answer, Ok(_) | Err(Error::NotSent)));
+    quorum::verdict(heard.count(), fanout.rest.len(), quorum) != Verdict::Open
+}
+
+async fn release_until(
+    masters: &Masters,
+    lock_state: &Arc<LockState>,
+    end: Instant,
+    is_decided: impl Fn() -> bool,
+) -> Vec<Answer> {
     let lock_state = &to_release(masters, lock_state);
     lock_state.apply(LockEvent::ReleaseBegun);
     let quorum = quorum::majority(masters.len());
@@ -132,22 +158,20 @@ async fn release_until(masters: &Masters, lock_state: &Arc<LockState>, is_decide
         .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
         .collect();
     enqueue_releases(masters, lock_state, elsewhere.iter().copied(), false);
-    let left = lock_state.status().until.map_or(Duration::MAX, |until| until.since(masters.handle().now()));
-    let answers =
-        release_where(masters, lock_state, quorum::STALL_TIMEOUT.min(left / 2), is_decided, |index, master| {
-            if elsewhere.contains(&index) && master.unanswered(lock_state) == 0 {
-                ReleaseMode::OtherSession
-            } else if lock_state.at(index).is_untouched {
-                ReleaseMode::Skip
-            } else if !awaited[index] || (master.is_hung() && !needs_suspects) {
-                // The master may be back at any moment, with the key. One refused connection costs less than a lock without
-                // a holder.
-                ReleaseMode::FireAndForget
-            } else {
-                ReleaseMode::Wait
-            }
-        })
-        .await;
+    let answers = release_where(masters, lock_state, end.since(masters.handle().now()), is_decided, |index, master| {
+        if elsewhere.contains(&index) && master.unanswered(lock_state) == 0 {
+            ReleaseMode::OtherSession
+        } else if lock_state.at(index).is_untouched {
+            ReleaseMode::Skip
+        } else if !awaited[index] || (master.is_hung() && !needs_suspects) {
+            // The master may be back at any moment, with the key. One refused connection costs less than a lock without
+            // a holder.
+            ReleaseMode::FireAndForget
+        } else {
+            ReleaseMode::Wait
+        }
+    })
+    .await;
     enqueue_releases(masters, lock_state, unconfirmed(&answers).filter(|index| !elsewhere.contains(index)), true);
     let is_sent = || elsewhere.iter().all(|&index| lock_state.at(index).is_release_sent);
     wait_for_others(lock_state, masters.handle(), SEND_TIMEOUT, is_sent).await;
@@ -258,11 +282,7 @@ pub(super) async fn release_where(
     }
     let start = handle.now();
     if !stall_timeout.is_zero() {
-        let needed =
-            quorum.saturating_sub(fanout.answers.iter().filter(|answer| **answer == Err(Error::NotSent)).count());
-        let is_over = |fanout: &Fanout<Release>| {
-            quorum::verdict(fanout.answers.iter().flatten().count(), fanout.rest.len(), needed) != Verdict::Open
-        };
+        let is_over = |fanout: &Fanout<Release>| has_heard_enough(fanout, quorum);
         // On the heap, since the future of each waiting call would have room for it.
         Box::pin(masters.await_silent(&mut fanout, is_over, start.after(stall_timeout), "release", lock_state)).await;
     }

@@ -25,7 +25,7 @@ use crate::wire::lock_state::{LockState, MasterEvent};
 use crate::wire::script::{self, BadReply, CompareAndDelete, Reply};
 
 /// After this time without an answer, a NAT on the way may have forgotten the connection.
-pub const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
+const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How long such a connection has for its next answer before a new one is made beside it: the usual time of an answer
 /// multiplied by [`GRACE_ROUND_TRIPS`], but at least this.

@@ -252,12 +252,6 @@ impl Master {
         lock(&self.routes).node_for(resource).is_connected()
     }
 
-    /// Whether the connection for `resource` has been idle for so long that a NAT may have forgotten it.
-    #[must_use]
-    pub fn may_be_forgotten(&self, resource: &[u8]) -> bool {
-        lock(&self.routes).node_for(resource).may_be_forgotten()
-    }
-
     /// Carries out `exchange`, which is about `resource`, on the connection to the node that has this key. The
     /// connection is made if there is none.
     ///

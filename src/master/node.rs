@@ -84,12 +84,6 @@ impl Node {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.is_open())
     }
 
-    /// Whether its connection has been idle for so long that a NAT may have forgotten it.
-    pub(super) fn may_be_forgotten(&self) -> bool {
-        let is_idle = |connection: &Connection| connection.grace(None, self.handle.now()).is_some();
-        matches!(&*lock(&self.state), State::Connected(connection) if connection.is_open() && is_idle(connection))
-    }
-
     /// Whether the server has not answered a lock yet: the one with this key, or any.
     pub(super) fn awaits(&self, key: Option<&[u8]>) -> bool {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.awaits(key))

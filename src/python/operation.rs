@@ -343,8 +343,7 @@ impl Job {
             && let Some(attempt) = lock(&request.progress.attempt).take()
         {
             attempt.apply(LockEvent::ReleaseBegun);
-            let by_key = LockState::of_key(attempt.resources.clone(), attempt.key.clone(), Arc::clone(&attempt.script));
-            driver::release_grant(pool.clone(), Arc::new(by_key));
+            driver::release_grant(pool.clone(), attempt.by_key());
         }
     }
 

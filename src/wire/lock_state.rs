@@ -302,6 +302,12 @@ impl LockState {
         if self.pool.is_none_or(|own| own == pool) {
             return Arc::clone(self);
         }
+        self.by_key()
+    }
+
+    /// The same lock, as if only its key were known.
+    #[must_use]
+    pub fn by_key(&self) -> Arc<Self> {
         Arc::new(Self::of_key(self.resources.clone(), self.key.clone(), Arc::clone(&self.script)))
     }
 

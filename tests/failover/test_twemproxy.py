@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from redlock import QuorumUnavailable, Redlock
+from redlock import LockLost, QuorumUnavailable, Redlock
 from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
 from support.loop import free_port
 
@@ -67,12 +67,22 @@ def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, t
 def test_a_stall_behind_the_proxy_at_the_release_is_no_loss(spawn, twemproxy, stall):
     server = spawn()
     with Redlock([twemproxy(server)]).mutex("r") as lease:
-        time.sleep(1.1)  # so that the connection counts as idle
+        time.sleep(1.1)  # so that the lock is read before its release
         server.freeze()
         (thaw := threading.Timer(stall, server.thaw)).start()
     thaw.join()
     assert not lease.lost
     nothing_left([server], PROMPT)
+
+
+def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy):
+    server = spawn()
+    with pytest.raises(LockLost), Redlock([twemproxy(server)]).mutex("r"):
+        time.sleep(1.1)
+        server.admin.delete("r")
+        server.freeze()
+        (thaw := threading.Timer(0.6, server.thaw)).start()
+    thaw.join()
 
 
 def test_min_replicas_says_what_the_proxy_lacks(spawn, twemproxy):

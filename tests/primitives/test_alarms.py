@@ -187,6 +187,35 @@ def test_a_loss_is_found_although_the_idle_connection_is_dead(face, masters, thr
         proxy.forget()
 
 
+@pytest.mark.parametrize("block", [0.4, 1.1])
+def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, masters, through, block):
+    (server,) = masters(1)
+    proxy = through(server)
+    dlm = face([proxy])
+
+    def reset_after(sent):  # as a host does after a reboot
+        wait_until(lambda: proxy.sent > sent)
+        proxy.reset()
+
+    with pytest.raises(LockLost), dlm.mutex("r"):
+        time.sleep(block)
+        assert dlm.locked("r")
+        occupy([server])
+        proxy.forget()
+        (rebooted := threading.Thread(target=reset_after, args=[proxy.sent])).start()
+    rebooted.join()
+
+
+def test_a_loss_is_found_although_a_new_connection_takes_long(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    with pytest.raises(LockLost), face([proxy]).mutex("r"):
+        time.sleep(1.1)
+        occupy([server])
+        proxy.forget()
+        proxy.delay = 0.15
+
+
 @pytest.mark.parametrize("caller", ["thread", "blocked loop"])
 def test_a_loss_is_found_although_the_end_of_the_connection_is_behind_an_unread_answer(masters, caller):
     (server,) = masters(1)
