@@ -1,5 +1,8 @@
 //! One open connection to one master. Commands are sent, and carried out, in the order of the calls.
 
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -69,7 +72,7 @@ struct Shared {
     capabilities: Mutex<Capabilities>,
     invalidations: Option<Arc<Invalidations>>,
     outstanding: Outstanding,
-    unanswered: Mutex<Vec<Pending>>,
+    unanswered: Mutex<BTreeMap<PendingId, Pending>>,
     last_reply: Mutex<LastReply>,
     life: Arc<Life>,
     commands_sent: AtomicUsize,
@@ -112,6 +115,15 @@ pub struct SentLock {
     pub lock_state: Arc<LockState>,
     /// The index of the master.
     pub master: usize,
+}
+
+/// The hash of a lock's key, and the number of a command on its connection. So the commands of one lock are found
+/// without a search among the thousands of a burst.
+type PendingId = (u64, usize);
+
+fn ids_of(key: &[u8]) -> RangeInclusive<PendingId> {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
+    (hash, 0)..=(hash, usize::MAX)
 }
 
 /// A command that takes a lock and has no answer yet.
@@ -412,23 +424,26 @@ impl Connection {
     /// release was sent after it.
     #[must_use]
     pub fn awaits(&self, key: Option<&[u8]>) -> bool {
-        let waits =
-            |pending: &Pending| !pending.is_released && key.is_none_or(|key| pending.sent_lock.lock_state.key == key);
-        self.is_open() && lock(&self.0.unanswered).iter().any(waits)
+        let waits = |(_, pending): (_, &Pending)| {
+            !pending.is_released && key.is_none_or(|key| pending.sent_lock.lock_state.key == key)
+        };
+        let ids = key.map_or((0, 0)..=(u64::MAX, usize::MAX), ids_of);
+        self.is_open() && lock(&self.0.unanswered).range(ids).any(waits)
     }
 
     /// How many commands that take this lock have no answer yet.
     #[must_use]
     pub fn unanswered(&self, lock_state: &LockState) -> usize {
-        lock(&self.0.unanswered).iter().filter(|pending| pending.sent_lock.lock_state.is(lock_state)).count()
+        let is_of_lock = |(_, pending): &(_, &Pending)| pending.sent_lock.lock_state.is(lock_state);
+        lock(&self.0.unanswered).range(ids_of(&lock_state.key)).filter(is_of_lock).count()
     }
 
     /// Records that the release of `lock_state` is about to be sent on this connection, where it cannot overtake the
     /// `SET`.
     pub fn record_release(&self, lock_state: &LockState) {
-        let mut unanswered = lock(&self.0.unanswered);
-        let of_lock = |pending: &&mut Pending| pending.sent_lock.lock_state.is(lock_state);
-        unanswered.iter_mut().filter(of_lock).for_each(|pending| pending.is_released = true);
+        for (_, pending) in lock(&self.0.unanswered).range_mut(ids_of(&lock_state.key)) {
+            pending.is_released |= pending.sent_lock.lock_state.is(lock_state);
+        }
     }
 
     /// Closes the connection. What was sent may still be in the socket buffer of the master, which carries it out
@@ -437,7 +452,7 @@ impl Connection {
     /// carried out, and the holder relies on it.
     pub fn abort(&self) {
         let Transport::Socket(socket) = &self.0.transport else { return };
-        let mut unanswered = std::mem::take(&mut *lock(&self.0.unanswered));
+        let mut unanswered: Vec<_> = std::mem::take(&mut *lock(&self.0.unanswered)).into_values().collect();
         unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_lock.lock_state, &other.sent_lock.lock_state));
         for Pending { sent_lock: SentLock { lock_state, master }, .. } in unanswered {
             if !lock_state.apply_at(master, MasterEvent::Withdrawn) {
@@ -510,6 +525,7 @@ async fn drive(driver: impl Future<Output = ()> + Send, life: Arc<Life>) {
 /// Counts a command that takes a lock, until it is dropped.
 struct Unanswered<'a> {
     connection: &'a Connection,
+    id: PendingId,
     sent_lock: SentLock,
     is_sent: bool,
 }
@@ -517,10 +533,11 @@ struct Unanswered<'a> {
 impl<'a> Unanswered<'a> {
     /// `None` if the release of the lock has begun: then it must not be taken any more.
     fn new(connection: &'a Connection, sent_lock: SentLock) -> Option<Self> {
+        let id = (ids_of(&sent_lock.lock_state.key).start().0, connection.commands_sent());
         // This comes first, so that a release in another thread finds the session that has sent the lock.
-        lock(&connection.0.unanswered).push(Pending { sent_lock: sent_lock.clone(), is_released: false });
+        lock(&connection.0.unanswered).insert(id, Pending { sent_lock: sent_lock.clone(), is_released: false });
         let is_sent = sent_lock.lock_state.apply_at(sent_lock.master, MasterEvent::Sent);
-        let unanswered = Self { connection, sent_lock, is_sent };
+        let unanswered = Self { connection, id, sent_lock, is_sent };
         is_sent.then_some(unanswered)
     }
 }
@@ -528,13 +545,7 @@ impl<'a> Unanswered<'a> {
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         // This removes one resource. The answers for the others may still be to come.
-        let mut unanswered = lock(&self.connection.0.unanswered);
-        if let Some(index) =
-            unanswered.iter().position(|other| Arc::ptr_eq(&other.sent_lock.lock_state, &self.sent_lock.lock_state))
-        {
-            unanswered.remove(index);
-        }
-        drop(unanswered);
+        lock(&self.connection.0.unanswered).remove(&self.id);
         if self.is_sent {
             self.sent_lock.lock_state.apply_at(self.sent_lock.master, MasterEvent::Answered);
         }

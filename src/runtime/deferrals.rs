@@ -1,22 +1,22 @@
 //! Lets an operation that cannot do without an answer put off the default timeouts of its session.
 
-use std::sync::{Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
 /// The deferrals of one session. All its operations share the connections, and the timeout of any command closes one.
 /// So a deferral applies to the commands of other operations, too.
 #[derive(Debug, Default)]
-pub struct Deferrals {
-    state: Mutex<State>,
-    ended: Notify,
-}
+pub struct Deferrals(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     last_id: u64,
-    /// In ascending order.
-    active: Vec<u64>,
+    active: BTreeSet<u64>,
+    /// The timeouts that are put off, by the last deferral that they wait for. In a burst there are thousands of both,
+    /// so the end of one deferral must not wake all of them.
+    waiting: BTreeMap<u64, Arc<Notify>>,
 }
 
 /// Puts off timeouts until it is dropped.
@@ -28,34 +28,45 @@ impl Deferrals {
     pub fn begin(&self) -> Deferral<'_> {
         self.with(|state| {
             state.last_id += 1;
-            state.active.push(state.last_id);
+            state.active.insert(state.last_id);
             Deferral(self, state.last_id)
         })
     }
 
     /// Ends all deferrals.
     pub fn clear(&self) {
-        self.with(|state| state.active.clear());
-        self.ended.notify_waiters();
+        self.end(BTreeSet::clear);
     }
 
     /// Waits until the present deferrals have ended. Later ones do not count: a busy session always has some.
     pub async fn ended(&self) {
-        let last_id = self.with(|state| state.last_id);
-        while self.with(|state| state.active.first().is_some_and(|&id| id <= last_id)) {
-            self.ended.notified().await;
+        let ended = self.with(|state| {
+            state.active.first()?;
+            Some(Arc::clone(state.waiting.entry(state.last_id).or_default()).notified_owned())
+        });
+        if let Some(ended) = ended {
+            ended.await;
         }
     }
 
+    /// Has `remove` end some deferrals, and wakes the timeouts that no other one puts off.
+    fn end(&self, remove: impl FnOnce(&mut BTreeSet<u64>)) {
+        let due = self.with(|state| {
+            remove(&mut state.active);
+            let still_waiting = state.waiting.split_off(state.active.first().unwrap_or(&u64::MAX));
+            std::mem::replace(&mut state.waiting, still_waiting)
+        });
+        due.values().for_each(|ended| ended.notify_waiters());
+    }
+
     fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Drop for Deferral<'_> {
     fn drop(&mut self) {
-        _ = self.0.with(|state| state.active.binary_search(&self.1).map(|index| state.active.remove(index)));
-        self.0.ended.notify_waiters();
+        self.0.end(|active| _ = active.remove(&self.1));
     }
 }
 
