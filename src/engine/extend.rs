@@ -248,7 +248,7 @@ impl ExtendAttempt {
         master.log_answer("extend", &self.lock_state, answer.as_ref());
         if answer != Ok(Extension::Extended) {
             self.lock_state.apply_at(index, MasterEvent::Unconfirmed);
-        } else if !self.lock_state.apply_at(index, MasterEvent::Extended) {
+        } else if self.lock_state.status().is_over() || !self.lock_state.apply_at(index, MasterEvent::Extended) {
             return Err(Error::Withdrawn); // a release is on its way to this master, so it will lose the lock
         }
         let (having, silent) = &mut *lock(&self.checked);
