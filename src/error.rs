@@ -16,9 +16,8 @@ pub(crate) const TRANSIENT: [&str; 8] =
 pub(crate) const DENIALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
 
 /// The errors of a proxy that has lost the connection to its server. twemproxy sends the text of `errno`, or "unknown"
-/// if the server has closed the connection. The last two are from "Redis proxy" in Envoy's documentation.
-const PROXY_ERRORS: [&str; 12] = [
-    "ERR Connection refused",
+/// if the server has closed the connection. The last one is from "Redis proxy" in Envoy's documentation.
+const PROXY_ERRORS: [&str; 10] = [
     "ERR Connection reset by peer",
     "ERR Connection timed out",
     "ERR Operation timed out",
@@ -28,9 +27,11 @@ const PROXY_ERRORS: [&str; 12] = [
     "ERR Network is unreachable",
     "ERR Software caused connection abort",
     "ERR unknown",
-    "no upstream host",
     "upstream failure",
 ];
+
+/// The errors of a proxy that has no connection to its server, and so has not sent the command.
+const PROXY_REFUSALS: [&str; 2] = ["ERR Connection refused", "no upstream host"];
 
 /// Why a master gave no vote. All callers that wait for one connection get a clone of its error.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
@@ -112,7 +113,8 @@ impl Error {
     /// Whether the master answered with an error that will pass by itself.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        self.is_from_proxy() || self.has_code_in(&TRANSIENT)
+        let is_refusal = matches!(self, Self::Reply(text) if PROXY_REFUSALS.contains(&&**text));
+        is_refusal || self.is_from_proxy() || self.has_code_in(&TRANSIENT)
     }
 
     /// Whether a proxy has answered in place of its server, which may have executed the command.

@@ -313,11 +313,12 @@ impl Lease {
     }
 
     /// Records that the masters have answered the release. If no quorum still had the lock, it was lost before, or
-    /// its validity ended before the release arrived.
+    /// its validity ended before the release arrived. The holder and the driver may both release it, and only one of
+    /// them may reach the masters that show a loss.
     pub fn end_release(&mut self, was_held: bool) {
         debug_assert!(self.is_released());
-        let is_first = !std::mem::replace(&mut self.has_release_ended, true);
-        if is_first && !was_held {
+        self.has_release_ended = true;
+        if !was_held {
             self.end = self.loss();
             self.lose(Reason::Expired);
         }
@@ -471,12 +472,15 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_verdict_of_a_release_counts() {
-        let mut lease = renewed(9000, None);
-        assert!(lease.begin_release(at(1)) && lease.begin_release(at(2)));
-        lease.end_release(true);
-        lease.end_release(false);
-        assert_eq!(lease.loss(), None);
+    fn a_loss_counts_whichever_release_finds_it() {
+        for verdicts in [[true, false], [false, true]] {
+            let mut lease = renewed(9000, None);
+            lease.begin_release(at(1000));
+            for was_held in verdicts {
+                lease.end_release(was_held);
+            }
+            assert_eq!(lease.loss(), Some(Reason::Expired));
+        }
     }
 
     #[test]

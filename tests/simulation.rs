@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 65] = [
+const FAILED: [(u64, &str); 68] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -218,6 +218,9 @@ const FAILED: [(u64, &str); 65] = [
     (1_798_229_091_799_827_788, "the read before a release waited for a master that was not asked"),
     (1_798_233_460_243_279_484, "a release waited for another session's answer beyond the caller's `socket_timeout`"),
     (1_798_235_637_132_067_492, "the simulator expected answers on a connection whose SYN a power cut had swallowed"),
+    (1_798_252_844_526_661_007, "an extension by key succeeded while a repair was about to release the lock"),
+    (1_798_252_844_526_643_836, "a release waited for a late vote that could not make a quorum"),
+    (1_798_252_844_526_544_691, "the simulator expected an extension from a master that got the lock only later"),
 ];
 
 #[test]

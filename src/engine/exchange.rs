@@ -52,19 +52,20 @@ pub(super) async fn ask_holder(connection: Connection, resource: &[u8]) -> Resul
     Ok(script::read(connection.call(&script::get(resource), None).await?, script::holder))
 }
 
-/// Whether a master has all resources of a lock.
-pub(super) async fn has(master: &Master, lock_state: &LockState) -> Result<bool, Error> {
+/// Whether a master has all resources of a lock. `None` if it does not say: a user may be allowed only to take and
+/// release locks.
+pub(super) async fn has(master: &Master, lock_state: &LockState, purpose: Purpose) -> Result<Option<bool>, Error> {
     let has_one = |resource| async move {
         let exchange = |connection| async move { Ok(tolerate_error(ask_holder(connection, resource).await?)) };
-        let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply?;
+        let holder = master.call(purpose, resource, exchange, || true).await?.reply?;
         match holder.map_err(Error::from) {
-            Ok(holder) => Ok(holder.as_ref() == Some(&lock_state.key)),
+            Ok(holder) => Ok(Some(holder.as_ref() == Some(&lock_state.key))),
             Err(error) if error.is_transient() => Err(error),
-            // A user that may only take and release locks cannot ask. So nothing speaks against the lock.
-            Err(_) => Ok(true),
+            Err(_) => Ok(None),
         }
     };
-    Ok(for_all_resources(&lock_state.resources, has_one).await?.iter().all(|&has_it| has_it))
+    let answers = for_all_resources(&lock_state.resources, has_one).await?;
+    Ok(if answers.contains(&Some(false)) { Some(false) } else { (!answers.contains(&None)).then_some(true) })
 }
 
 /// The vote of a master, and its reply to the token if one was proposed.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{Either, select};
 use futures_util::{StreamExt, TryFutureExt};
 use redis::Value;
 
@@ -70,20 +70,21 @@ pub async fn release(masters: &Masters, lock_state: &Arc<LockState>) -> Vec<Answ
     release_until(masters, lock_state, stall_end(masters, &masters.known(lock_state)), || true).await
 }
 
-/// Does [`release`], and also waits until the answers decide [`was_held`]: the first quorum of them may disagree.
-pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Vec<Answer> {
+/// Does [`release`], and also waits until the answers decide [`was_held`]: the first quorum of them may disagree. Silent
+/// masters have until `end`.
+pub async fn release_and_verify(
+    masters: &Masters,
+    lock_state: &Arc<LockState>,
+    quorum: usize,
+    end: Instant,
+) -> Vec<Answer> {
     let lock_state = &to_release(masters, lock_state);
-    let end = stall_end(masters, lock_state);
-    let is_old = masters.handle().now().since(lock_state.status().confirmed_at) > READ_AFTER;
-    // A client with its own methods need not be able to read.
-    if is_old && !masters.iter().any(|master| master.is_delegated()) {
-        Box::pin(read_witnesses(masters, lock_state, quorum, end)).await;
-    }
     let states = || (0..masters.len()).map(|index| lock_state.at(index));
     let is_decided = || {
-        let kept = states().filter(|at| at.is_witness && at.deleted >= lock_state.resources.len());
-        let may_vote = || lock_state.is_in_grace(masters.handle().now()) && states().any(|at| at.unanswered > 0);
-        kept.count() >= quorum || !(was_held(lock_state, masters.len(), quorum) || may_vote())
+        let (resources, is_in_grace) = (lock_state.resources.len(), lock_state.is_in_grace(masters.handle().now()));
+        let kept = states().filter(|at| at.has_kept(resources));
+        let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
+        kept.count() >= quorum || possible.count() < quorum
     };
     let answers = release_until(masters, lock_state, end, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
@@ -103,44 +104,68 @@ pub async fn release_and_verify(masters: &Masters, lock_state: &Arc<LockState>, 
 }
 
 /// Until when a release that begins now waits for silent masters, if there is no quorum without them.
-fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
+#[must_use]
+pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
     let now = masters.handle().now();
     let left = lock_state.status().until.map_or(Duration::MAX, |until| until.since(now));
     now.after(quorum::STALL_TIMEOUT.min(left / 2))
 }
 
-/// Finds out which witnesses have lost the lock, and waits for silent ones until `end`.
+/// Finds out which witnesses have kept a lease that has just ended. Returns until when its release waits for silent
+/// masters.
 ///
 /// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
 /// failover both loses the key and ends the connection. A read can be repeated, so it comes first.
-async fn read_witnesses(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize, end: Instant) {
-    let witnesses: Vec<_> = (0..masters.len()).map(|index| lock_state.at(index).is_witness).collect();
-    let mut fanout = Fanout::new(quorum, witnesses.clone(), |&has_it| has_it);
-    for (index, master) in masters.iter().enumerate().filter(|&(index, _)| witnesses[index]) {
-        let (master, lock_state, handle) = (Arc::clone(master), Arc::clone(lock_state), masters.handle().clone());
-        fanout.ask(index, async move {
-            let has_it = loop {
-                match has(&master, &lock_state).await {
-                    Err(error) if error.is_from_proxy() && handle.now() < end => handle.sleep(READ_PAUSE).await,
-                    answer => break answer?,
-                }
-            };
-            let at = lock_state.at(index);
-            if !has_it && at.deleted + at.open_releases == 0 && !at.is_release_in_doubt {
-                lock_state.apply_at(index, MasterEvent::Missing);
-            }
-            Ok(has_it)
-        });
+pub(super) async fn read_before_release(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Instant {
+    let (handle, end) = (masters.handle(), stall_end(masters, lock_state));
+    let is_fresh = handle.now().since(lock_state.status().confirmed_at) <= READ_AFTER;
+    // A client with its own methods need not be able to read.
+    if is_fresh || masters.iter().any(|master| master.is_delegated()) {
+        return end;
     }
-    masters.await_silent(&mut fanout, |fanout| has_heard_enough(fanout, quorum), end, "release", lock_state).await;
-    fanout.decide().await;
-    masters.handle().spawn(fanout.rest.for_each(|_| std::future::ready(())));
+    let needs_suspects = masters.needs_suspects(quorum);
+    let is_asked = |index: usize| lock_state.at(index).is_witness && (needs_suspects || !masters[index].is_hung());
+    let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it);
+    for index in (0..masters.len()).filter(|&index| is_asked(index)) {
+        fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index, handle.clone(), end));
+    }
+    // The timeout of the read would close its connection. So this gives up just before that, and the release is written
+    // behind the read. A stalled master then carries it out even if this process has ended.
+    let own_timeouts = masters.iter().filter(|master| !master.has_default_timeout());
+    let limit = own_timeouts.map(|master| handle.now().after(master.answer_timeout())).fold(end, Instant::min);
+    let is_decided = |fanout: &Fanout<bool>| fanout.verdict() != Verdict::Open;
+    let has_given_up = {
+        let _deferral = handle.deferrals().begin();
+        let interrupted = pin!(handle.deferrals().ended());
+        let answered = pin!(masters.await_silent(&mut fanout, is_decided, end, "release", lock_state));
+        matches!(select(select(handle.sleep_until(limit), interrupted), answered).await, Either::Left(_))
+    };
+    handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
+    if has_given_up { handle.now() } else { end }
 }
 
-/// Whether a quorum of the masters has answered or was not asked, or cannot answer any more.
-fn has_heard_enough<T>(fanout: &Fanout<T>, quorum: usize) -> bool {
-    let heard = fanout.answers.iter().filter(|answer| matches!(answer, Ok(_) | Err(Error::NotSent)));
-    quorum::verdict(heard.count(), fanout.rest.len(), quorum) != Verdict::Open
+/// Reads a lease that has ended at one master, and records what that shows. Returns `false` if the master has lost it.
+async fn read_at(
+    master: Arc<Master>,
+    lock_state: Arc<LockState>,
+    index: usize,
+    handle: Handle,
+    end: Instant,
+) -> Result<bool, Error> {
+    let mut purpose = Purpose::Verify;
+    let has_it = loop {
+        match has(&master, &lock_state, std::mem::replace(&mut purpose, Purpose::Ask)).await {
+            Err(error) if error.is_from_proxy() && handle.now() < end => handle.sleep(READ_PAUSE).await,
+            answer => break answer?,
+        }
+    };
+    let at = lock_state.at(index);
+    if has_it == Some(true) {
+        lock_state.apply_at(index, MasterEvent::Kept);
+    } else if has_it == Some(false) && at.deleted + at.open_releases == 0 && !at.is_release_in_doubt {
+        lock_state.apply_at(index, MasterEvent::Missing);
+    }
+    Ok(has_it != Some(false))
 }
 
 async fn release_until(
@@ -282,7 +307,11 @@ pub(super) async fn release_where(
     }
     let start = handle.now();
     if !stall_timeout.is_zero() {
-        let is_over = |fanout: &Fanout<Release>| has_heard_enough(fanout, quorum);
+        let is_over = |fanout: &Fanout<Release>| {
+            let heard = fanout.answers.iter().filter(|answer| matches!(answer, Ok(_) | Err(Error::NotSent)));
+            quorum::verdict(heard.count(), fanout.rest.len(), quorum) != Verdict::Open
+                && (!fanout.answers.contains(&Ok(Release::Absent)) || is_decided())
+        };
         // On the heap, since the future of each waiting call would have room for it.
         Box::pin(masters.await_silent(&mut fanout, is_over, start.after(stall_timeout), "release", lock_state)).await;
     }

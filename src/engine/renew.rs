@@ -4,6 +4,7 @@
 //! shortens a lock nor sets a key.
 
 use std::future::poll_fn;
+use std::future::ready;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use futures_util::task::AtomicWaker;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::extend;
-use crate::engine::release::{self, release_and_verify, was_held};
+use crate::engine::release::{self, read_before_release, release_and_verify, stall_end, was_held};
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterState};
@@ -161,6 +162,22 @@ impl SharedLease {
 
     /// Releases the lease. Returns what each master answered, or `None` if they have answered an earlier release.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
+        // On the heap, since the future of each renewed lease would have room for it.
+        let read = |known| async move { read_before_release(masters, &known, self.quorum).await }.boxed();
+        self.release_after(masters, read).await
+    }
+
+    /// Releases the lease when the process ends. No holder is left to be told of a loss, so the lock is not read first.
+    pub async fn release_at_exit(&self, masters: &Masters) {
+        self.release_after(masters, |known| ready(stall_end(masters, &known))).await;
+    }
+
+    /// Releases the lease after `prepare`, which returns until when to wait for silent masters.
+    async fn release_after<F: Future<Output = Instant>>(
+        &self,
+        masters: &Masters,
+        prepare: impl FnOnce(Arc<LockState>) -> F,
+    ) -> Option<Vec<release::Answer>> {
         if !self.begin_release(masters.handle().now()) {
             return None;
         }
@@ -168,7 +185,8 @@ impl SharedLease {
         let known = masters.known(&self.lock_state);
         let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
         known.apply(LockEvent::Linger(self.lock_state.status().linger_ms));
-        let answers = release_and_verify(masters, &known, self.quorum).await;
+        let end = prepare(Arc::clone(&known)).await;
+        let answers = release_and_verify(masters, &known, self.quorum, end).await;
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
         self.with(|state| state.end_release(was_held));
         Some(answers)

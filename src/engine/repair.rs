@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
@@ -241,8 +241,9 @@ async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
 async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
     let (lock_state, others) = (&repair.lock_state, (0..masters.len()).filter(|&index| index != repair.master));
     let had_it = lock_state.at(repair.master).has_lock();
-    let answers =
-        join_all(others.map(|index| has(&masters[index], lock_state).map(move |has_it| (index, has_it)))).await;
+    // If a master does not say, nothing speaks against the lock.
+    let may_have = |index: usize| has(&masters[index], lock_state, Purpose::Ask).map_ok(|has_it| has_it != Some(false));
+    let answers = join_all(others.map(|index| may_have(index).map(move |has_it| (index, has_it)))).await;
     let having = answers.iter().filter(|(_, has_it)| *has_it == Ok(true)).map(|(index, _)| *index);
     let having: Vec<_> = having.chain(had_it.then_some(repair.master)).collect();
     lock_state.record_check(&having, &[], quorum::majority(masters.len()), masters.handle().now());

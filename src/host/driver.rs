@@ -606,7 +606,7 @@ impl Lane {
                 });
             }
             Task::Release(lease) => self.session.spawn(|masters| async move {
-                lease.release(&masters).await;
+                lease.release_at_exit(&masters).await;
                 drop(workers);
             }),
             Task::Flush(_) => {}

@@ -254,13 +254,17 @@ impl Connection {
         change(&mut lock(&self.0.capabilities));
     }
 
-    /// How long the next answer is waited for before a new connection is made beside this one. `None` if this one was
-    /// not idle for long, so that no NAT can have forgotten it.
+    /// If it may be dead, how long the next answer is waited for before a new connection is made beside it. `None` if
+    /// its timeout comes first.
     #[must_use]
-    pub fn grace(&self, check_interval: Option<Duration>, now: Instant) -> Option<Duration> {
-        let grace = (lock(&self.0.last_reply).usual * GRACE_ROUND_TRIPS).max(MIN_GRACE);
-        let idle = check_interval.map_or(IDLE_THRESHOLD, |interval| interval.min(IDLE_THRESHOLD));
-        (grace < self.0.timeout && self.is_idle_for(idle, now)).then_some(grace)
+    pub fn grace(&self) -> Option<Duration> {
+        Some((self.round_trip_time() * GRACE_ROUND_TRIPS).max(MIN_GRACE)).filter(|&grace| grace < self.0.timeout)
+    }
+
+    /// Whether it has been idle for so long that a NAT may have forgotten it.
+    #[must_use]
+    pub fn may_be_forgotten(&self, check_interval: Option<Duration>, now: Instant) -> bool {
+        self.is_idle_for(check_interval.map_or(IDLE_THRESHOLD, |interval| interval.min(IDLE_THRESHOLD)), now)
     }
 
     /// Whether no reply is expected, and the last one came more than `long` ago.

@@ -61,6 +61,8 @@ struct MasterCall<E, W> {
 pub enum Purpose {
     /// It asks or changes something that can be repeated.
     Ask,
+    /// It asks whether a lease was lost. A dead connection must not hide that, so this never relies on the old one.
+    Verify,
     /// It takes a lock. If a NAT has forgotten the connection, the exchange is not repeated, and the error is
     /// [`Error::StaleConnection`]. The `SET` is followed by its release on the old connection. If both arrive after
     /// all, the key must not be in use again.
@@ -268,7 +270,7 @@ impl Master {
         F: Future<Output = Result<Reply<T>, Error>> + Send,
         T: Send,
     {
-        let request = MasterCall { exchange, still_needed, purpose };
+        let mut request = MasterCall { exchange, still_needed, purpose };
         let start = self.handle.now();
         let first = self.call_once(resource, &request, start).await;
         let is_over = match first {
@@ -277,6 +279,9 @@ impl Master {
             _ => false,
         };
         let repeated = is_over && (request.still_needed)();
+        if purpose == Purpose::Verify {
+            request.purpose = Purpose::Ask; // the new connection is not dead, however long its answer takes
+        }
         let result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
         self.record(&result, start);
         result.map(|reply| Response { reply, repeated })
@@ -330,7 +335,7 @@ impl Master {
         T: Send,
     {
         let is_awaited = request.purpose != Purpose::ReleaseLater;
-        let asks_first = matches!(request.purpose, Purpose::Ask | Purpose::Take);
+        let asks_first = matches!(request.purpose, Purpose::Ask | Purpose::Verify | Purpose::Take);
         let result = async {
             let connection = node.connection(is_awaited.then(|| node.endpoint().connection_wait())).await?;
             if asks_first {
@@ -355,7 +360,8 @@ impl Master {
                 }
                 (request.exchange)(connection.clone()).await
             });
-            let reply = self.exchange(node, &connection, connection.grace(interval, now), exchange).await?;
+            let may_be_dead = request.purpose == Purpose::Verify || connection.may_be_forgotten(interval, now);
+            let reply = self.exchange(node, &connection, connection.grace().filter(|_| may_be_dead), exchange).await?;
             if matches!(&reply, Err(BadReply::Refused(error)) if is_read_only(error)) {
                 // The server is a replica now. The next connection asks for its role again.
                 connection.abort();
@@ -372,17 +378,18 @@ impl Master {
         result
     }
 
-    /// Waits for an exchange on `connection`. If the connection was idle and there is no answer within `grace`, a new
-    /// connection is made beside it.
+    /// Waits for an exchange on `connection`. If there is no answer within `grace`, a new connection is made beside it,
+    /// and again from time to time.
     async fn exchange<T>(
         &self,
         node: &Arc<Node>,
         connection: &Connection,
-        grace: Option<Duration>,
+        mut grace: Option<Duration>,
         mut exchange: Pin<&mut (impl Future<Output = Result<T, Error>> + Send)>,
     ) -> Result<T, Error> {
-        if let Some(grace) = grace {
-            match select(exchange.as_mut(), self.handle.sleep(grace)).await {
+        while let Some(wait) = grace {
+            grace = Some(wait.max(DEFAULT_TIMEOUT));
+            match select(exchange.as_mut(), self.handle.sleep(wait)).await {
                 Either::Left((result, _)) => return result,
                 Either::Right(_) => node.replace(connection),
             }

@@ -196,6 +196,7 @@ impl State {
 
     fn abandon(&mut self) {
         self.cancels.drain().for_each(|(_, cancel)| _ = cancel.send(()));
+        self.session.handle().deferrals().clear();
         self.session.turn();
         for lock_state in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.take_grant()) {
             self.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });

@@ -83,7 +83,7 @@ impl Owner {
             // It is the current caller, or has called it in a copy of its context.
             (own, current) if own == current => last_hold(py)? >= self.hold,
             (Runner::Thread(_), Runner::Task(_)) => is_same_thread, // it runs the event loop
-            (Runner::Task(_), Runner::Task(_)) => is_same_thread && blocks,
+            (Runner::Task(_), _) => is_same_thread && blocks,
             _ => false,
         })
     }

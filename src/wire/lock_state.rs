@@ -95,6 +95,8 @@ pub struct MasterState {
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
     /// give a master the lock after another client has come and gone.
     pub is_witness: bool,
+    /// It was a witness, and still had the lock after the holder had let go.
+    is_kept: bool,
     presence: Presence,
     decision: Option<Decision>,
     is_repair_queued: bool,
@@ -137,6 +139,8 @@ pub enum MasterEvent {
     Found,
     /// The master has not confirmed an extension.
     Unconfirmed,
+    /// A read has found the lock there after the holder had let go.
+    Kept,
     /// The master has lost the lock, so the holder no longer relies on it there.
     Missing,
     /// A repair is to make the master get or keep the lock. Refused if there is one already.
@@ -213,12 +217,18 @@ impl MasterState {
         self.decision == Some(Decision::Withdrawn)
     }
 
+    /// Whether it is known to have had all `resources` of the lock until the holder let go.
+    #[must_use]
+    pub fn has_kept(&self, resources: usize) -> bool {
+        self.is_kept || self.is_witness && self.deleted >= resources
+    }
+
     /// Whether it is a witness, and no release has shown that it had lost one of the lock's `resources`. A release
     /// that finds nothing shows this only if all other releases have answered: one of them may have deleted the key.
     #[must_use]
     pub fn may_have_kept(&self, resources: usize) -> bool {
         let is_unknown = !self.is_released() || self.open_releases > 0 || self.is_release_in_doubt;
-        self.is_witness && (self.deleted >= resources || is_unknown)
+        self.has_kept(resources) || self.is_witness && is_unknown
     }
 
     /// Whether the event can happen now. If not, the engine has a bug.
@@ -240,6 +250,7 @@ impl MasterState {
             MasterEvent::Answered => self.unanswered -= 1,
             MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
             MasterEvent::Witnessed => self.is_witness = true,
+            MasterEvent::Kept => self.is_kept |= self.is_witness,
             MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
             MasterEvent::Extended => {
                 self.presence = Presence::Present;

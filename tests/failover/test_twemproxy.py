@@ -85,6 +85,15 @@ def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy)
     thaw.join()
 
 
+def test_a_dead_server_behind_the_proxy_does_not_hold_up_the_release(spawn, twemproxy):
+    server = spawn()
+    with Redlock([twemproxy(server)]).mutex("r"):
+        time.sleep(0.3)
+        server.kill()
+        start = time.monotonic()
+    assert time.monotonic() - start < 4  # a stalled server has five seconds
+
+
 def test_min_replicas_says_what_the_proxy_lacks(spawn, twemproxy):
     server = spawn()
     with pytest.raises(QuorumUnavailable, match="WAIT"):

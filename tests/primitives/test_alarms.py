@@ -101,10 +101,16 @@ def test_a_caller_warns_if_it_blocks_the_thread_of_the_holder(servers, caplog):
     async def task_waits():
         await amanager(servers).mutex("r").acquire(timeout=0.01)
 
+    async def callback_waits():
+        async with amanager(servers).mutex("r"):
+            asyncio.get_running_loop().call_soon(lambda: manager(servers).mutex("r").acquire(timeout=0.01))
+            await asyncio.sleep(0)
+
     asyncio.run(task_holds())
+    asyncio.run(callback_waits())
     with manager(servers).mutex("r"):
         asyncio.run(task_waits())
-    assert caplog.text.count("holds it itself") == 2
+    assert caplog.text.count("holds it itself") == 3
 
 
 def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(face, servers, caplog):
@@ -173,6 +179,50 @@ def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, m
     assert not lease.lost
 
 
+def test_a_lock_that_expires_between_its_read_and_its_release_was_held(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    with face([proxy]).mutex("r", ttl=1.5, renew=False) as lease:
+        time.sleep(lease.remaining - 0.3)
+        proxy.delay = 0.4
+    assert not lease.lost
+
+
+@pytest.mark.parametrize("end", ["timeout", "interrupt", "cancel"])
+def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_ends(masters, end):
+    (server,) = masters(1)
+    source = """
+        import asyncio, contextlib
+        from redlock import AsyncRedlock
+
+        async def block():
+            async with AsyncRedlock.from_url(sys.argv[1]).mutex("r"):
+                await asyncio.sleep(0.3)
+                say("holding"), hear()
+                asyncio.get_running_loop().call_later(0.1, asyncio.current_task().cancel)
+
+        with contextlib.suppress(KeyboardInterrupt, asyncio.CancelledError):
+            if sys.argv[2] == "cancel":
+                asyncio.run(block())
+            else:
+                with Redlock.from_url(sys.argv[1]).mutex("r"):
+                    time.sleep(0.3)
+                    say("holding"), hear()
+    """
+    with Program(source, server.url + ("?socket_timeout=0.3" if end == "timeout" else ""), end) as program:
+        program.hear()
+        server.freeze()
+        program.say()
+        start = time.monotonic()
+        if end == "interrupt":
+            time.sleep(0.2)
+            program.interrupt()
+        assert program.finish()[0] == 0
+    assert time.monotonic() - start < 4.5  # without an interruption, a release waits for five seconds
+    server.thaw()
+    nothing_left([server])
+
+
 # -- a loss is never silent --------------------------------------------------------------------------------------------
 
 
@@ -204,6 +254,34 @@ def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, 
         proxy.forget()
         (rebooted := threading.Thread(target=reset_after, args=[proxy.sent])).start()
     rebooted.join()
+
+
+@pytest.mark.parametrize("block", [0, 0.4])
+def test_a_loss_is_found_although_the_server_that_decides_is_late(face, servers, block):
+    dlm = face(servers)
+    warm(dlm, servers)
+    with pytest.raises(LockLost), dlm.mutex("r"):
+        wait_until(lambda: all(held(servers)))
+        time.sleep(block)
+        occupy(servers[1:])
+        servers[2].freeze()
+        (thaw := threading.Timer(0.8, servers[2].thaw)).start()
+    thaw.join()
+
+
+def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    dlm = face([proxy])
+    with pytest.raises(LockLost), dlm.mutex("r"):
+        time.sleep(0.4)
+        occupy([server])
+        proxy.forget()
+        proxy.refuse()
+        (back := threading.Timer(0.3, proxy.accept)).start()
+        start = time.monotonic()
+    assert time.monotonic() - start < 4
+    back.join()
 
 
 def test_a_loss_is_found_although_a_new_connection_takes_long(face, masters, through):

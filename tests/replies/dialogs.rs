@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::*;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::inspect::{Holder, Known, inspect};
-use redlock::engine::release::{release_and_verify, was_held};
+use redlock::engine::release::{release_and_verify, stall_end, was_held};
 use redlock::engine::request::Vote;
 use redlock::wire::lock_state::{LockEvent, MasterEvent};
 
@@ -278,6 +278,26 @@ fn a_master_does_not_count_if_the_lock_was_extended_while_it_was_on_its_way() {
 }
 
 #[test]
+fn an_extension_fails_if_a_release_of_the_lock_may_still_be_on_its_way() {
+    let (mut dialog, Held { lock_state, .. }) = Dialog::held("OK");
+    lock_state.apply(LockEvent::ReleaseBegun);
+    let request = extend::ExtendRequest {
+        lock_state,
+        ttl_ms: TTL_MS,
+        drift_ms: DRIFT_MS,
+        quorum: 2,
+        valid_until: None,
+        fixed_ttl_ms: None,
+    };
+    let mut result = dialog.harness.session.start(|masters| async move { extend(&masters, &request).await });
+    dialog.harness.turn();
+    for master in 0..3 {
+        dialog.expect(master, &[("EVAL", "KEY")]);
+    }
+    assert!(result.try_recv().unwrap().is_err());
+}
+
+#[test]
 fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answers() {
     for order in [[2, 0, 1], [0, 1, 2]] {
         let (mut dialog, Held { lock_state, expires_at, .. }) = Dialog::held("OK");
@@ -322,8 +342,9 @@ fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() 
         let (mut dialog, held) = Dialog::held("OK");
         assert!(is_sent_twice || held.lock_state.apply_at(2, Sent));
         let lock_state = Arc::clone(&held.lock_state);
-        let mut answers =
-            dialog.harness.session.start(|masters| async move { release_and_verify(&masters, &lock_state, 2).await });
+        let mut answers = dialog.harness.session.start(|masters| async move {
+            release_and_verify(&masters, &lock_state, 2, stall_end(&masters, &lock_state)).await
+        });
         dialog.harness.turn();
         held.lock_state.apply_at(2, ReleaseSent);
         held.lock_state.apply_at(2, DeleteSent);

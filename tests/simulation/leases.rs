@@ -485,7 +485,7 @@ impl World {
         let is_late = self.lateness() > 0 || self.plan.late_per_mille > 0 || self.plan.blocks > 0.0;
         let since = self.now().saturating_sub(ttl.ms * MS);
         let has_it = |master: &usize| {
-            let has = |resource: &Vec<u8>| self.nodes[*master].master.holder(resource) == Some(&lock_state.key);
+            let has = |resource: &Vec<u8>| self.has_had(*master, resource, &lock_state.key, self.when(client, began));
             lock_state.resources.iter().all(has) && self.was_within_reach(client, *master, since)
         };
         let having = (0..self.nodes.len()).filter(has_it).count();

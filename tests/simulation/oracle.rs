@@ -189,6 +189,8 @@ pub struct Facts {
     pub extended: bool,
     pub taken: bool,
     pub not_there: bool,
+    /// When it last ran a command that granted the lock.
+    granted_at: Nanos,
 }
 
 /// A client believes that it holds a lock.
@@ -606,9 +608,20 @@ impl World {
             Did::Released { resource, key, gone: false } => (resource, key, |facts| facts.absent = true),
             Did::Got { value: None, .. } | Did::Refused | Did::Other => return,
         };
+        let now = self.now();
         if let Some(attempt) = self.oracle.attempts.get_mut(key) {
-            note(attempt.facts.entry((master, resource.clone())).or_default());
+            let facts = attempt.facts.entry((master, resource.clone())).or_default();
+            note(facts);
+            if matches!(did, Did::Set { granted: true, .. }) {
+                facts.granted_at = now;
+            }
         }
+    }
+
+    /// Whether a master has this resource with this key, and got it before `since`.
+    pub fn has_had(&self, master: usize, resource: &[u8], key: &[u8], since: Nanos) -> bool {
+        let facts = self.oracle.attempts.get(key).and_then(|attempt| attempt.facts.get(&(master, resource.to_vec())));
+        self.nodes[master].master.holder(resource) == Some(key) && facts.is_none_or(|facts| facts.granted_at <= since)
     }
 
     /// A master keeps a key from now on, for the TTL that it was told.
