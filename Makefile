@@ -64,7 +64,7 @@ fmt: .venv/.check ## format all sources
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix-only --exit-zero --quiet
 
-bench: release $(PEERS) .venvs/baseline/.installed ## compare with other libraries, raw sockets and a fixed commit; QUICK=1 for a short run
+bench: release .venv/.check $(PEERS) .venvs/baseline/.installed ## compare with other libraries, raw sockets and a fixed commit; QUICK=1 for a short run
 	@PYTHONPATH=tests $(BIN)/python -m benches $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
 bench-resources: release ## threads, descriptors and the servers' memory over SECONDS=n (600 otherwise)

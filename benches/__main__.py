@@ -13,6 +13,7 @@ from support.servers import ServerKind
 
 from . import measures, waiters
 from .contenders import HERE
+from .contention import contention
 from .machine import machine
 from .measures import FULL, QUICK, Bench
 from .primitives import primitives
@@ -20,7 +21,7 @@ from .records import Results
 from .setting import network
 from .tables import plain, ratios, terminal
 
-SCENARIOS = (*measures.SCENARIOS, *waiters.SCENARIOS, primitives)
+SCENARIOS = (*measures.SCENARIOS, *waiters.SCENARIOS, contention, primitives)
 
 
 def _absolute(path: str) -> Path:

@@ -51,6 +51,7 @@ class Library(NamedTuple):
 REDLOCK_PY = Library("redlock-py", "redlock-py", "redlock")
 POTTERY = Library("pottery", "pottery", "pottery")
 REDIS_PY = Library("redis-py Lock", "redis-py", "redis-py", most=1)
+PYTHON_REDIS_LOCK = Library("python-redis-lock", "python-redis-lock", "python-redis-lock", most=1)
 
 LIBRARIES = (
     Library(OURS, "", "redlock"),
@@ -71,9 +72,10 @@ WAITERS = (
     REDLOCK_PY,
     POTTERY,
     REDIS_PY,
-    Library("python-redis-lock", "python-redis-lock", "python-redis-lock", most=1),
+    PYTHON_REDIS_LOCK,
 )
 
+POSTGRES = Library("PostgreSQL advisory lock", "", "postgres", most=1)
 RAW_FROM_PYTHON = Library(RAW, "", "raw")
 
 

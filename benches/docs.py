@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from .plots import draw
 from .records import Record, Results
-from .tables import insert, markdown, ratios, summary, table, title
+from .tables import contended, insert, markdown, ratios, summary, table, title
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -23,22 +23,33 @@ ALT = {
     "faults": "Lock and unlock with one server slow, hung or dead: milliseconds for each library.",
     "crowd": "Pairs a second by the number of threads that share one manager, for each library.",
     "waiters": "Grants a second of one lock by the number of threads that want it, for each library.",
+    "load": "Grants a second of one lock by the offered load, with a round trip of 10 ms, for each library.",
     "hand-over": "From the unlock until a waiting process holds the lock: milliseconds for each library.",
 }
 NOTES = {
     "waiters": """\
 Each waiter holds the lock for 2 ms and asks again at once. "Each got" has the grants of the waiters with the fewest and
 with the most of them. Commands are counted on all servers, with those that scripts run.""",
+    "loop": """\
+The block is empty, and each caller asks again at once. Our callers in a process share one manager. "Each got" has the
+grants of the callers with the fewest and with the most of them.""",
+    "load": """\
+The capacity is one grant for each measured round trip. The loads follow each other in the same processes, and each is
+measured after its first timeout has passed. The wait is that of the requests that were served. After the highest load,
+the requests go on at half the capacity.""",
     "leases": """\
 Each lease is renewed at every third of its TTL. The way to each server leads through a proxy in a process of its own,
 which shares the processors with what is measured. CPU is that of the process that holds the leases, for a renewal.
 Of the bytes by which it grew for a lease, those beside Python's objects are the engine's and the allocators'.""",
 }
+CONTENDED = """\
+How often one lock is granted to four processes, with a round trip of 10 ms. Under overload, four requests arrive for
+each round trip, and each waits for a second at most:"""
 
 
 def readme(results: Results) -> str:
     """Return the section of the README."""
-    return "\n\n".join([markdown(summary(results)), _machine_line(results)])
+    return "\n\n".join([markdown(summary(results)), _machine_line(results), CONTENDED, markdown(contended(results))])
 
 
 def performance(results: Results) -> str:

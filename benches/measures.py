@@ -58,6 +58,8 @@ class Effort(NamedTuple):
         lasting: the number of pairs during which the memory must not grow.
         starts: how often a program is started to measure how long it takes to start.
         outages: how often a server of another store is killed.
+        loads: the rates of requests for a contended lock, in requests for each round trip. They rise.
+        windows: the seconds for which callers in a loop, each load, and the recovery from the last load are watched.
     """
 
     sizes: tuple[int, ...]
@@ -74,6 +76,8 @@ class Effort(NamedTuple):
     lasting: int
     starts: int
     outages: int
+    loads: tuple[float, ...]
+    windows: tuple[float, float, float]
 
     @property
     def usual(self) -> int:
@@ -96,6 +100,8 @@ FULL = Effort(
     lasting=20_000,
     starts=12,
     outages=5,
+    loads=(0.5, 1, 2, 4),
+    windows=(3, 1.2, 2.5),
 )
 QUICK = Effort(
     sizes=(3,),
@@ -112,6 +118,8 @@ QUICK = Effort(
     lasting=2000,
     starts=3,
     outages=1,
+    loads=(0.5, 4),
+    windows=(1, 0.5, 2),
 )
 
 

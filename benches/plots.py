@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import matplotlib as mpl
@@ -10,7 +11,7 @@ from matplotlib.figure import Figure
 
 from .contenders import RAW
 from .records import OURS, Record, Results, contenders
-from .tables import number, short, time
+from .tables import number, short, time, usual
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,6 +42,7 @@ def draw(results: Results, directory: Path) -> None:
         "crowd": _crowd,
         "hand-over": _hand_over,
         "waiters": _waiters,
+        "load": _load,
     }
     with mpl.rc_context(STYLE):
         for name, plot in plots.items():
@@ -125,27 +127,38 @@ def _waiters(results: Results) -> Figure:
     return _curves(title, "threads in four processes (under asyncio: tasks)", records)
 
 
-def _curves(title: str, callers: str, records: Sequence[Record]) -> Figure:
-    """Draw operations a second by the number of callers, with a line for each contender."""
+def _load(results: Results) -> Figure:
+    # The median and the quartiles are those of the waits, which are not drawn.
+    records = [replace(record, median=None, low=None, high=None) for record in usual(results, "load")]
+    first = records[0]
+    title = f"grants a second of one lock, round trip {first.round_trip:.1f} ms, timeout {first.timeout:g} s"
+    label = f"requests a second from {first.processes} processes ({OURS}: N = {first.masters}, the others: N = 1)"
+    return _curves(title, label, records, lambda record: record.load * 1000 / record.round_trip)
+
+
+def _curves(
+    title: str, label: str, records: Sequence[Record], x: Callable[[Record], float] = lambda record: record.callers
+) -> Figure:
+    """Draw operations a second by ``x``, with a line for each contender."""
     figure = Figure(figsize=(6.4, 3.2))
     axis = figure.subplots()
     axis.set_xscale("log", base=2)
     axis.set_ylim(0, max(record.high or record.rate or 0 for record in records) * 1.05)
-    axis.set_xticks(sorted({record.callers for record in records}))
+    axis.set_xticks(sorted({x(record) for record in records}))
     axis.xaxis.set_major_formatter(lambda value, _: number(value))
-    axis.set_xlabel(callers)
+    axis.set_xlabel(label)
     axis.set_title(title)
     axis.grid(alpha=0.3)
     for name, color in zip(contenders(records), COLOURS, strict=False):
-        _line(axis, [record for record in records if record.contender == name], color)
+        _line(axis, [record for record in records if record.contender == name], x, color)
     axis.legend(frameon=False, loc="upper left", bbox_to_anchor=(1, 1))
     return figure
 
 
-def _line(axis: Any, records: Sequence[Record], color: str) -> None:
-    callers = [record.callers for record in records]
+def _line(axis: Any, records: Sequence[Record], x: Callable[[Record], float], color: str) -> None:
+    places = [x(record) for record in records]
     values = [record.rate or record.median or 0 for record in records]
     low, high = ([getattr(record, end) or 0 for record in records] for end in ("low", "high"))
     if any(high):
-        axis.fill_between(callers, low, high, color=color, alpha=0.15, linewidth=0)
-    axis.plot(callers, values, "o-", color=color, label=records[0].contender)
+        axis.fill_between(places, low, high, color=color, alpha=0.15, linewidth=0)
+    axis.plot(places, values, "o-", color=color, label=records[0].contender)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 OURS = "redlock-rs"
 # A fixed commit, which the Makefile installs. Beside only the step before, small losses add up unnoticed.
 BASELINE = f"{OURS} 3664e01"
+DISTANT = "a round trip of 10 ms"  # the condition in which contention is judged
 
 
 class Spread(NamedTuple):
@@ -66,6 +67,10 @@ class Record:
             objects. For a program, the bytes of its largest process.
         processes: the number of processes with callers, if there are several, or of a program.
         descriptors: the largest number of open descriptors in a process.
+        round_trip: the measured round trip to a server, in milliseconds.
+        load: how many requests are due for each round trip; ``offered`` is how many were really made in a second.
+        timeout: the seconds for which a request waits; ``unserved`` is the percentage that got no grant.
+        recovery: the seconds from the end of this load until the last request failed.
         trouble: what went wrong; empty if nothing did.
     """
 
@@ -103,7 +108,18 @@ class Record:
     objects: float | None = None
     processes: int = 0
     descriptors: int | None = None
+    round_trip: float = 0
+    load: float = 0
+    offered: float | None = None
+    timeout: float = 0
+    unserved: float | None = None
+    recovery: float | None = None
     trouble: str = ""
+
+    @property
+    def pace(self) -> float:
+        """The grants for each two round trips."""
+        return (self.rate or 0) * 2 * self.round_trip / 1000
 
     def fill(self, sample: Sequence[float]) -> None:
         """Describe a sample, which may be empty."""

@@ -73,7 +73,7 @@ def _samples(stack: ExitStack, load: Load, processes: int, round_trip: float) ->
         stack.callback(servers[-1].stop)
     urls = [server.url for server in servers]
     if round_trip:
-        wire = Wire(servers[0])
+        wire = Wire(servers[0].port)
         stack.callback(wire.stop)
         wire.delay(round_trip / 2)
         urls[0] = wire.url

@@ -18,6 +18,8 @@ from support.loop import RIG
 from support.proxy import Proxy
 from support.servers import Server, ServerKind
 
+from .records import DISTANT
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -39,6 +41,8 @@ class Condition(Enum):
     HEALTHY = "healthy"
     DELAYED = "2 ms away"
     FROZEN = "5 ms away each way, a majority frozen for 1 s"
+    LAN = "a round trip of 1 ms"
+    WAN = DISTANT
     SLOW = "one slow"
     HUNG = "one hung"
     DEAD = "one dead"
@@ -49,18 +53,23 @@ class Condition(Enum):
         return self in {Condition.SLOW, Condition.HUNG, Condition.DEAD}
 
 
+# The seconds by which a `Wire` delays each direction.
+WIRED = {Condition.FROZEN: FAR, Condition.LAN: 0.0005, Condition.WAN: FAR}
+
+
 class Wire:
     """A connection to a server through `wire.py`, which runs in a process of its own.
 
     Args:
-        server: the server behind it.
+        port: the port of the server behind it.
     """
 
-    def __init__(self, server: Server) -> None:
-        command = [sys.executable, str(Path(__file__).with_name("wire.py")), str(server.port)]
+    def __init__(self, port: int) -> None:
+        command = [sys.executable, str(Path(__file__).with_name("wire.py")), str(port)]
         self._child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._child.stdout is not None  # noqa: S101 (for mypy: both are pipes)
-        self.url = f"redis://127.0.0.1:{int(self._child.stdout.readline())}"
+        self.port = int(self._child.stdout.readline())
+        self.url = f"redis://127.0.0.1:{self.port}"
 
     def delay(self, seconds: float) -> None:
         """Delay what arrives from now on by this time, in both directions."""
@@ -91,8 +100,8 @@ class Setting:
             self._servers.append(Server(kind))
             stack.callback(self._servers[-1].stop)
         self._wires: list[Wire] = []
-        for server in self._servers if condition is Condition.FROZEN else ():
-            self._wires.append(Wire(server))
+        for server in self._servers if condition in WIRED else ():
+            self._wires.append(Wire(server.port))
             stack.callback(self._wires[-1].stop)
         self._proxies: list[Proxy] = []
         for server in self._behind_proxies():
@@ -128,7 +137,7 @@ class Setting:
     def strike(self) -> None:
         """Break the first master or move all masters away, depending on the condition."""
         for wire in self._wires:
-            wire.delay(FAR)
+            wire.delay(WIRED[self.condition])
         if self.condition is Condition.SLOW:
             self._proxies[0].delay = SLOW
         elif self.condition is Condition.HUNG:
@@ -198,10 +207,15 @@ def network() -> Iterator[None]:
         RIG.stop()
 
 
-def far(kind: ServerKind, condition: Condition) -> str:
-    """Measure how far away the masters behind a proxy are."""
+def distances(kind: ServerKind, condition: Condition) -> list[float]:
+    """Measure some round trips to a master in this condition, in milliseconds."""
     with setting(kind, 1, condition) as masters:
         masters.strike()
-        times = masters.round_trips()
+        return masters.round_trips()
+
+
+def far(kind: ServerKind, condition: Condition) -> str:
+    """Measure how far away the masters behind a proxy are."""
+    times = distances(kind, condition)
     cuts = statistics.quantiles(times, n=20)
     return f"{statistics.median(times):.1f} ms ({cuts[0]:.1f}-{cuts[-1]:.1f})"

@@ -25,7 +25,7 @@ from support.loop import free_port
 from support.postgres import Postgres
 from support.servers import ServerKind, wait_until
 
-from .contenders import HERE, START, WAITERS, Library, Unable
+from .contenders import HERE, POSTGRES, START, WAITERS, Library, Unable
 from .machine import basics
 from .measures import FULL, QUICK, Bench
 from .records import Record
@@ -160,10 +160,15 @@ class Database:
     """One PostgreSQL server. Clients reach it over TCP, like the others."""
 
     def __init__(self) -> None:
-        port = free_port()
-        self._server = Postgres("-c", "listen_addresses=127.0.0.1", "-c", "max_connections=300", port=port)
-        self.urls = [f"postgresql://postgres@127.0.0.1:{port}/postgres"]
+        self.port = free_port()
+        self._server = Postgres("-c", "listen_addresses=127.0.0.1", "-c", "max_connections=600", port=self.port)
+        self.urls = [self.url(self.port)]
         self.close = self._server.stop
+
+    @staticmethod
+    def url(port: int) -> str:
+        """Return the URL of the database at its own port, or at that of a proxy."""
+        return f"postgresql://postgres@127.0.0.1:{port}/postgres"
 
 
 class Store(NamedTuple):
@@ -183,7 +188,7 @@ class Store(NamedTuple):
 def _stores(kind: ServerKind) -> list[Store]:
     return [
         Store(WAITERS[0], NODES, lambda: setting(kind, NODES, Condition.DEAD)),
-        Store(Library("PostgreSQL advisory lock", "", "postgres"), 1, lambda: closing(Database())),
+        Store(POSTGRES, 1, lambda: closing(Database())),
         Store(Library("ZooKeeper, kazoo", "stores", "zookeeper"), NODES, lambda: closing(ZooKeeper())),
         Store(Library("etcd, etcd-client-py", "stores", "etcd"), NODES, lambda: closing(Etcd())),
         *(Store(library, 1, lambda: setting(kind, 1)) for library in WAITERS if library.most == 1),

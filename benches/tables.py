@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from .contenders import RAW
-from .records import BASELINE, OURS, Record, Results, contenders
+from .contenders import POSTGRES, RAW, REDIS_PY
+from .records import BASELINE, DISTANT, OURS, Record, Results, contenders
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
 Row = tuple[str, ...]
@@ -20,6 +21,8 @@ TITLES = {
     "hand-over": "hand-over among {callers} processes, N = {masters}; milliseconds from the unlock on",
     "waiters": "{callers} threads of 4 processes want one lock and hold it for 2 ms each, N = {masters}",
     "waiting": "{callers} waiters (processes: {processes}) while the lock is held, N = {masters}",
+    "loop": "{callers} callers want one lock in a loop, {condition} (measured: {round_trip:.2f} ms)",
+    "load": "requests for one lock at {load:g} times its capacity, with a timeout of {timeout:g} s, {condition}",
     "leases": "{callers} leases with a TTL of {ttl} s are kept, {condition}, N = {masters}",
     "memory": "memory of a process in which one caller locks and unlocks, N = {masters}; MiB",
     "block": "an empty block beside lock and unlock, N = {masters}; microseconds",
@@ -71,6 +74,19 @@ HAND_OVERS: Column = ("hand-overs", lambda record: str(record.samples or ""))
 COMMANDS: Column = ("commands each", lambda record: number(record.commands))
 TROUBLE: Column = ("trouble", lambda record: record.trouble)
 REST: tuple[Column, ...] = (("redlock-rs is", ratio), TROUBLE)
+GRANTS: Column = ("grants/s", lambda record: number(record.rate))
+SHARES: tuple[Column, ...] = (
+    ("each got", lambda record: f"{record.least}-{record.most}" if record.samples else ""),
+    ("mean", lambda record: number(record.samples / record.callers)),
+)
+CONTENDED: tuple[Column, ...] = (
+    MEDIAN[0],
+    ("servers", lambda record: str(record.masters)),
+    ("processes", lambda record: str(record.processes)),
+    GRANTS,
+    ("in two round trips", lambda record: number(record.pace)),
+    ("p99 of the wait, ms", P99[1]),
+)
 COLUMNS: dict[str, tuple[Column, ...]] = {
     "pairs": (
         *PAIR,
@@ -88,12 +104,19 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
     ),
     "waiters": (
         MEDIAN[0],
-        ("grants/s", lambda record: number(record.rate)),
+        GRANTS,
         ("beside the fewest", beside_control),
-        ("each got", lambda record: f"{record.least}-{record.most}" if record.samples else ""),
-        ("mean", lambda record: number(record.samples / record.callers)),
+        *SHARES,
         COMMANDS,
         *REST,
+    ),
+    "loop": (*CONTENDED, *SHARES, TROUBLE),
+    "load": (
+        *CONTENDED,
+        ("requests/s", lambda record: number(record.offered)),
+        ("timed out, %", lambda record: number(record.unserved)),
+        ("last failure after the peak, s", lambda record: number(record.recovery)),
+        TROUBLE,
     ),
     "waiting": (
         MEDIAN[0],
@@ -218,10 +241,58 @@ def ratios(results: Results) -> list[Row]:
         if records:
             cells = (" / ".join(number(getattr(each, name)) for each in records) for name in ("masters", column))
             rows.append((text.format(records[0].callers), *cells))
+    return [*rows, *_contention_ratios(results)]
+
+
+def _contention_ratios(results: Results) -> Iterator[Row]:
+    """Return our worst figures at 10 ms, among threads and asyncio, all numbers of processes, and all overloads."""
+    records = results.where(lambda record: record.condition == DISTANT)
+    rates = {(record.contender, record.load): record.rate for record in records}
+    loop = [record for record in records if record.contender.startswith(OURS) and record.scenario == "loop"]
+    overload = [record for record in records if record.contender.startswith(OURS) and record.load > 1]
+
+    def row(text: str, among: list[Record], figure: Callable[[Record], float], worst: Any = min) -> Row:
+        sizes = sorted({record.masters for record in among})
+        figures = (worst(figure(record) for record in among if record.masters == size) for size in sizes)
+        return f"at 10 ms, worst case: {text}", " / ".join(map(str, sizes)), " / ".join(map(number, figures))
+
+    def beside(name: str) -> Callable[[Record], float]:
+        return lambda record: (record.rate or 0) / (rates[name, record.load] or math.nan)
+
+    if records:
+        yield row("grants in two round trips, in a loop", loop, lambda record: record.pace)
+        yield row("grants in two round trips, under overload", overload, lambda record: record.pace)
+        yield row("grants in a loop, beside PostgreSQL", loop, beside(POSTGRES.name))
+        yield row(f"grants under overload, beside {REDIS_PY.name}", overload, beside(REDIS_PY.name))
+        yield row(
+            "grants of one caller, beside the mean", loop, lambda r: (r.least or 0) * r.callers / (r.samples or 1)
+        )
+        yield row("seconds from a peak to the last failure", overload, lambda record: record.recovery or 0, max)
+
+
+# ---- the tables of the README ----------------------------------------------------------------------------------------
+
+
+def usual(results: Results, scenario: str) -> list[Record]:
+    """Return the records at 10 ms, and for each contender only those with its most servers and processes."""
+    records = results.where(lambda record: (record.scenario, record.condition) == (scenario, DISTANT))
+    in_order = sorted(records, key=lambda record: (record.masters, record.processes))
+    most = {record.contender: (record.masters, record.processes) for record in in_order}
+    return [record for record in records if (record.masters, record.processes) == most[record.contender]]
+
+
+def contended(results: Results) -> list[Row]:
+    """Return how many grants a second each contender makes at 10 ms, in a loop and under the highest load."""
+    loops, peaks = usual(results, "loop"), {record.contender: record for record in usual(results, "load")}
+    rows: list[Row] = [("", "servers", f"{loops[0].callers} callers in a loop", "grants of one caller", "overload")]
+    for loop in loops:
+        looping, peak = (f"{number(record.rate)}/s" for record in (loop, peaks[loop.contender]))
+        rows.append((_name(loop.contender), str(loop.masters), looping, f"{loop.least} to {loop.most}", peak))
     return rows
 
 
-# ---- the one table of the README -------------------------------------------------------------------------------------
+def _name(contender: str) -> str:
+    return f"**{contender}**" if contender.startswith(OURS) else contender
 
 
 def summary(results: Results) -> list[Row]:
@@ -233,7 +304,7 @@ def summary(results: Results) -> list[Row]:
         if name.startswith(RAW):
             continue
         cells = (next((record for record in records if record.contender == name), None) for _, records in columns)
-        rows.append((f"**{name}**" if name.startswith(OURS) else name, *(_cell(cell) for cell in cells)))
+        rows.append((_name(name), *(_cell(cell) for cell in cells)))
     return [("", *(heading for heading, _ in columns)), *rows]
 
 

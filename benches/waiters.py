@@ -17,7 +17,7 @@ from .setting import Condition, setting
 from .worker import SHARED
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from .measures import Bench
     from .setting import Setting
@@ -27,6 +27,7 @@ HELD = 0.002  # seconds that each waiter of a crowd holds the lock
 PROCESSES = 4  # for a crowd
 SETTLING = 0.5, 0.005  # seconds until a crowd is connected and waits: a base, and a part for each waiter
 HEADROOM = 300.0  # seconds for which a lock is held longer than its waiters are watched
+OVERLAP = "TWO HELD THE LOCK AT ONCE"
 
 
 # ---- from one holder to the next -------------------------------------------------------------------------------------
@@ -44,7 +45,7 @@ def hand_over(bench: Bench) -> Iterator[list[Record]]:
 
 
 def _relay(record: Record, masters: Setting, workers: Sequence[Contender], bound: float, seconds: float) -> None:
-    record.trouble = _troubles(workers)
+    record.trouble = troubles(workers)
     if record.trouble:
         return
     relay = Relay(workers, bound)
@@ -93,7 +94,7 @@ class Relay:
 
     def _pass_on(self) -> float:
         if select.select(self._waiting, [], [], 0)[0]:
-            raise Unable("TWO HELD THE LOCK AT ONCE")
+            raise Unable(OVERLAP)
         freed = self._holder.ask("free", self._bound)["at"]
         ready, _, _ = select.select(self._waiting, [], [], self._bound)
         if not ready:
@@ -139,16 +140,19 @@ def contest(
     end, after = time.perf_counter_ns(), commands()
     tell(workers, "turns")
     replies = answers(workers, START)
-    record.trouble = _troubles(workers, replies)
+    record.trouble = troubles(workers, replies)
     turns = [[turn for turn in turns if begin <= turn[0] < end] for each in replies for turns in each.get("turns", ())]
     got = [len(each) for each in turns]
     record.samples, record.rate = sum(got), sum(got) * 1e9 / (end - begin)
     record.least, record.most = min(got, default=0), max(got, default=0)
     if record.samples:
         record.commands = (after - before) / record.samples
-    in_order = sorted(itertools.chain.from_iterable(turns))
-    if any(held < freed for (_, freed), (held, _) in itertools.pairwise(in_order)):
-        record.trouble = "TWO HELD THE LOCK AT ONCE"
+    record.trouble = overlap(itertools.chain.from_iterable(turns)) or record.trouble
+
+
+def overlap(turns: Iterable[tuple[float, float]]) -> str:
+    """Return the trouble if one turn began before another had ended, and otherwise nothing."""
+    return OVERLAP if any(held < freed for (_, freed), (held, _) in itertools.pairwise(sorted(turns))) else ""
 
 
 def _compete(workers: Sequence[Contender], callers: int, hold: float) -> None:
@@ -159,7 +163,8 @@ def _compete(workers: Sequence[Contender], callers: int, hold: float) -> None:
         answers(workers, settling + START)
 
 
-def _troubles(workers: Sequence[Contender], replies: Sequence[dict[str, Any]] = ()) -> str:
+def troubles(workers: Sequence[Contender], replies: Sequence[dict[str, Any]] = ()) -> str:
+    """Return the errors in the replies, and why workers have stopped."""
     failed: Counter[str] = Counter()
     for each in replies:
         failed.update(each.get("failed", {}))
@@ -192,7 +197,7 @@ def _waiting(bench: Bench, library: Library, processes: int, callers: int, secon
         record.rate = commands / took
         record.fill([100 * server / took for server in servers])
         record.connections = masters.connections()
-        record.trouble = _troubles(workers)
+        record.trouble = troubles(workers)
         if not record.trouble:
             record.cpu = clients * 1e6 / took / callers
             record.memory = (_total(resident, workers) - empty) / callers

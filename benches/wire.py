@@ -7,10 +7,21 @@ It ends when its input ends.
 from __future__ import annotations
 
 import asyncio
+import select
 import selectors
 import sys
 
 CHUNK = 65_536
+
+
+class PreciseSelector(selectors.DefaultSelector):
+    """Waits for parts of a millisecond, which epoll cannot. Unlike `select`, it stays fast with many connections."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait until the descriptor of the selector itself is readable, and return the events."""
+        if timeout != 0:
+            select.select([self], [], [], timeout)
+        return super().select(0)
 
 
 class Wire:
@@ -25,7 +36,7 @@ class Wire:
 
     async def run(self) -> None:
         """Serve until standard input ends."""
-        server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        server = await asyncio.start_server(self._serve, "127.0.0.1", 0, backlog=1024)
         print(server.sockets[0].getsockname()[1], flush=True)
         loop, end = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(sys.stdin.fileno(), self._obey, end)
@@ -44,6 +55,9 @@ class Wire:
         except OSError:  # the master is being restarted
             near_out.close()
             return
+        for writer in (near_out, far_out):
+            # By default, each read allocates so much that it needs system calls of its own.
+            writer.transport.max_size = CHUNK  # type: ignore[attr-defined]
         await asyncio.gather(self._pump(near_in, far_out), self._pump(far_in, near_out))
 
     async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
@@ -64,6 +78,5 @@ def _deliver(sink: asyncio.StreamWriter, data: bytes) -> None:
 
 
 if __name__ == "__main__":
-    # Not epoll, which waits for whole milliseconds: this has to wait for less.
-    wire_loop = asyncio.SelectorEventLoop(selectors.SelectSelector())
+    wire_loop = asyncio.SelectorEventLoop(PreciseSelector())
     wire_loop.run_until_complete(Wire(int(sys.argv[1])).run())

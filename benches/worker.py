@@ -17,6 +17,12 @@ It runs in the environment of its library, so it imports only that and the stand
     turns                  -> {"turns": [[[nanoseconds, nanoseconds]]], "failed": {why: times}}: for each waiter, when
                               it held the lock and when it began to release it
     watch SECONDS          -> {"renewals": how many, "lost": how many}
+    callers MANY TIMEOUT   -> {"callers": how many}; they run the empty blocks of the next two commands
+    loop END               -> {"calls": [[[asked, held, ended]]], "failed": {why: times}}: for each caller, when it
+                              asked, when its block began (null without a grant), and when the block or the wait ended
+    offer BEGIN PHASE SECONDS RATE [SECONDS RATE]...
+                           -> the same, for requests at these rates a second. PHASE shifts them by a part of their
+                              interval. The times of both commands are seconds of `time.perf_counter`
 """
 
 from __future__ import annotations
@@ -32,11 +38,13 @@ import threading
 import time
 import tracemalloc
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from hashlib import sha1
 from importlib import import_module as _import
 from importlib.metadata import PackageNotFoundError, version
-from typing import TYPE_CHECKING, Any, TypeVar
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 if TYPE_CHECKING:
@@ -47,6 +55,8 @@ T = TypeVar("T")
 TTL = 10  # seconds, for all
 SAMPLE = 20  # leases that are looked at
 SHARED = "bench:shared"  # the lock that all contenders want
+# The errors at the end of a timeout: ours, redis-py's, python-redis-lock's and psycopg's.
+TIMED_OUT = ("LockContended", "LockError", "NotAcquired", "LockNotAvailable")
 PACKAGES = (
     "redlock-rs",
     "redlock-py",
@@ -57,6 +67,7 @@ PACKAGES = (
     "redis",
     "aioredis",
     "hiredis",
+    "psycopg",
 )
 
 
@@ -72,6 +83,7 @@ class Library:
         awaits: whether both must be awaited.
         manager: the library's own manager, for commands that need it.
         close: is awaited before the manager is dropped, if the library needs that.
+        timed: takes a timeout in seconds and prepares one caller. The result makes a context manager for `SHARED`.
     """
 
     def __init__(
@@ -82,8 +94,10 @@ class Library:
         awaits: bool = False,
         manager: Any = None,
         close: Callable[[], Any] | None = None,
+        timed: Callable[[float], Callable[[], Any]] | None = None,
     ) -> None:
         self.lock, self.unlock, self.awaits, self.manager, self.close = lock, unlock, awaits, manager, close
+        self.timed = timed
 
 
 def by_manager(manager: Any, ttl: int, **more: Any) -> Library:
@@ -98,7 +112,12 @@ def by_lease(manager: Any, **more: Any) -> Library:
     lock = cache(
         lambda resource: manager.semaphore(resource, 1, ttl=TTL, renew=False)
     )  # a mutex that returns its lease
-    return Library(lambda resource: lock(resource).acquire(), lambda lease: lease.release(), **more)
+    return Library(
+        lambda resource: lock(resource).acquire(),
+        lambda lease: lease.release(),
+        timed=lambda timeout: partial(manager.mutex, SHARED, timeout=timeout),
+        **more,
+    )
 
 
 def is_baseline(manager: Any) -> bool:
@@ -106,7 +125,7 @@ def is_baseline(manager: Any) -> bool:
     return not hasattr(manager, "mutex")
 
 
-def by_object(make: Callable[[str], Any]) -> Library:
+def by_object(make: Callable[[str], Any], **more: Any) -> Library:
     """Use a library that has an object for each lock. It is made once for each resource, and not measured."""
     locks: dict[str, Any] = {}
 
@@ -114,7 +133,7 @@ def by_object(make: Callable[[str], Any]) -> Library:
         lock = locks.get(resource) or locks.setdefault(resource, make(resource))
         return lock if lock.acquire() else None
 
-    return Library(lock, lambda lock: lock.release())
+    return Library(lock, lambda lock: lock.release(), **more)
 
 
 def redlock(urls: Sequence[str]) -> Library:
@@ -172,13 +191,28 @@ def redis_py(urls: Sequence[str]) -> Library:
     if len(urls) > 1:
         raise ValueError("one server only")
     client = _client(urls[0])
-    return by_object(lambda resource: client.lock(resource, timeout=TTL))
+    return by_object(
+        lambda resource: client.lock(resource, timeout=TTL),
+        timed=lambda timeout: partial(_connected(urls[0]).lock, SHARED, timeout=TTL, blocking_timeout=timeout),
+    )
 
 
 def python_redis_lock(urls: Sequence[str]) -> Library:
     """Use python-redis-lock, which has one master."""
     module, client = _import("redis_lock"), _client(urls[0])
-    return by_object(lambda resource: module.Lock(client, resource, expire=TTL))
+
+    @contextlib.contextmanager
+    def held(own: Any, timeout: float) -> Iterator[None]:
+        lock = module.Lock(own, SHARED, expire=TTL)
+        if not lock.acquire(timeout=timeout):
+            raise module.NotAcquired
+        yield
+        lock.release()
+
+    return by_object(
+        lambda resource: module.Lock(client, resource, expire=TTL),
+        timed=lambda timeout: partial(held, _connected(urls[0]), timeout),
+    )
 
 
 def glasslion(urls: Sequence[str]) -> Library:
@@ -196,14 +230,27 @@ def aioredlock(urls: Sequence[str]) -> Library:
 
 def postgres(urls: Sequence[str]) -> Library:
     """Use an advisory lock of PostgreSQL, which belongs to the connection."""
-    connection = _import("psycopg").connect(urls[0], autocommit=True)
+    connect = partial(_import("psycopg").connect, urls[0], autocommit=True, sslmode="disable")
 
-    def lock(resource: str) -> str:
+    def lock(connection: Any, resource: str) -> str:
         connection.execute("SELECT pg_advisory_lock(hashtextextended(%s, 0))", [resource])
         return resource
 
+    def unlock(connection: Any, resource: str) -> None:
+        connection.execute("SELECT pg_advisory_unlock(hashtextextended(%s, 0))", [resource])
+
+    @contextlib.contextmanager
+    def held(connection: Any) -> Iterator[str]:
+        try:
+            yield lock(connection, SHARED)
+        finally:  # If the grant and the timeout coincide, the statement fails, but the session keeps the lock.
+            unlock(connection, SHARED)
+
+    first = connect()
     return Library(
-        lock, lambda resource: connection.execute("SELECT pg_advisory_unlock(hashtextextended(%s, 0))", [resource])
+        partial(lock, first),
+        partial(unlock, first),
+        timed=lambda timeout: partial(held, connect(options=f"-c lock_timeout={timeout * 1000:.0f}")),
     )
 
 
@@ -280,7 +327,22 @@ def _client(url: str) -> Any:
     return _import("redis").Redis.from_url(url)
 
 
+def _connected(url: str) -> Any:
+    """Return a client for one caller. A shared pool would open hundreds of connections during the measurement."""
+    client = _client(url)
+    client.ping()
+    return client
+
+
 # ---- measuring -------------------------------------------------------------------------------------------------------
+
+
+class Call(NamedTuple):
+    """The times of one call: when it asked, when its block began, if at all, and when the block or the wait ended."""
+
+    asked: float
+    held: float | None
+    ended: float
 
 
 class Caller:
@@ -354,15 +416,36 @@ class Caller:
         while True:
             lock = await self.hold()
             held = time.perf_counter_ns()
-            if self._library.awaits:
-                await asyncio.sleep(hold)
-            else:
-                time.sleep(hold)  # noqa: ASYNC251 (in a thread of its own)
+            await self._sleep(hold)
             self.turns.append((held, time.perf_counter_ns()))
             try:
                 await self.unlock(lock)
             except Exception as error:  # noqa: BLE001 (it is reported)
                 self.failed[type(error).__name__] += 1
+
+    async def calls(self, block: Callable[[], Any], times: Iterator[float], calls: list[Call]) -> None:
+        """Run an empty block at each of the times that no other caller has taken, and add it to ``calls``."""
+        for due in times:
+            if (early := due - time.perf_counter()) > 0:
+                await self._sleep(early)
+            asked, held, ended = time.perf_counter(), None, None
+            try:
+                if self._library.awaits:
+                    async with block():
+                        held, ended = time.perf_counter(), time.perf_counter()
+                else:
+                    with block():
+                        held, ended = time.perf_counter(), time.perf_counter()
+            except Exception as error:  # noqa: BLE001 (it is reported)
+                if type(error).__name__ not in TIMED_OUT:
+                    self.failed[type(error).__name__] += 1
+            calls.append(Call(asked, held, ended or time.perf_counter()))
+
+    async def _sleep(self, seconds: float) -> None:
+        if self._library.awaits:
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)  # noqa: ASYNC251 (in a thread of its own)
 
 
 class Worker:
@@ -380,6 +463,7 @@ class Worker:
         self._lock: Any = None
         self._leases: list[Any] = []
         self._waiters: dict[Caller, asyncio.Task[None] | threading.Thread] = {}
+        self._blocks: list[Callable[[], Any]] = []
 
     def pairs(self, seconds: float, most: float) -> dict[str, object]:
         """Lock and unlock again and again, with one caller."""
@@ -496,6 +580,30 @@ class Worker:
         self.rest(seconds)
         after = self._library.manager.stats()
         return {"renewals": after.extended - before.extended, "lost": after.lost}
+
+    def callers(self, many: float, timeout: float) -> dict[str, int]:
+        """Prepare callers that wait for ``timeout`` seconds at most. Ours share one manager, and the others connect."""
+        assert self._library.timed is not None  # noqa: S101 (for mypy: only such libraries are asked)
+        with ThreadPoolExecutor(16) as pool:
+            self._blocks = list(pool.map(self._library.timed, [timeout] * int(many)))
+        return {"callers": len(self._blocks)}
+
+    def loop(self, end: float) -> dict[str, object]:
+        """Have each caller ask again at once, until ``end``."""
+        return self._calls(takewhile(lambda now: now < end, iter(time.perf_counter, None)))
+
+    def offer(self, begin: float, phase: float, *steps: float) -> dict[str, object]:
+        """Make requests at fixed rates, whether or not the earlier ones were served. Each needs a free caller."""
+        times: list[float] = []
+        for seconds, rate in zip(steps[::2], steps[1::2], strict=True):
+            times += [begin + (number + phase) / rate for number in range(round(seconds * rate))]
+            begin += seconds
+        return self._calls(iter(times))
+
+    def _calls(self, times: Iterator[float]) -> dict[str, object]:
+        calls: dict[Caller, list[Call]] = {Caller(self._library, SHARED): [] for _ in self._blocks}
+        self._run_all([each.calls(block, times, calls[each]) for each, block in zip(calls, self._blocks, strict=True)])
+        return {"calls": list(calls.values()), "failed": sum((caller.failed for caller in calls), Counter())}
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._loop.run_until_complete(work) if self._library.awaits else drive(work)

@@ -20,7 +20,7 @@ use redlock::clock::{BootClock, Clock};
 use redlock::engine::Masters;
 use redlock::engine::release::{self, release};
 use redlock::engine::renew::{Listener, SharedLease};
-use redlock::engine::request::{Cancel, Held, Progress, Request, Vote};
+use redlock::engine::request::{Cancel, Held, Progress, Request, Retry, Target, Vote};
 use redlock::host::blocking::{self, Completion};
 use redlock::host::driver;
 use redlock::host::pool::Pool;
@@ -55,18 +55,13 @@ impl Client {
     /// Tries once, or until the timeout.
     fn acquire(&self, name: &str, ttl: Ttl, timeout: Option<Duration>) -> Result<Held, Vec<Vote>> {
         let request = Arc::new(Request {
-            resources: vec![name.as_bytes().to_vec()],
+            target: Target::All(vec![name.as_bytes().to_vec()]),
             ttl_ms: ttl.ms,
             drift_ms: ttl.drift_ms,
             quorum: self.quorum,
-            tries: if timeout.is_some() { u64::MAX } else { 1 },
+            retry: timeout.map_or(Retry::Never, Retry::Until),
             retry_delay: Duration::from_millis(200),
-            full_pauses: false,
-            permits: Vec::new(),
-            is_conclusive: false,
-            timeout,
             script: Arc::default(),
-            key: None,
             owner: Vec::new(),
             fencing: false,
             progress: Arc::<Progress>::default(),

@@ -30,11 +30,48 @@ pub const fn expires_at(start: Instant, ttl_ms: u64, drift_ms: u64) -> Instant {
     start.after(Duration::from_millis(ttl_ms.saturating_sub(drift_ms)))
 }
 
-/// How long a round waits for masters that do not answer: half the TTL, and at most 500 ms, or `allowed` if that is
-/// longer.
-#[must_use]
-pub fn round_timeout(ttl_ms: u64, allowed: Duration) -> Duration {
-    Duration::from_millis(ttl_ms / 2).min(allowed.max(DEFAULT_TIMEOUT))
+/// Until when a round waits for the masters. No wait ends after half the TTL, or after the limit of the call.
+#[derive(Debug, Clone, Copy)]
+pub struct Deadlines {
+    start: Instant,
+    ttl_ms: u64,
+    answer_timeout: Duration,
+    stall_timeout: Duration,
+    end: Instant,
+}
+
+impl Deadlines {
+    /// The deadlines of a round that begins at `start`, and that must end at `limit`. `answer_timeout` is the longest
+    /// that any master has. `stall_budget` is how long the call may still wait for silent masters.
+    #[must_use]
+    pub fn new(start: Instant, ttl_ms: u64, answer_timeout: Duration, stall_budget: Duration, limit: Instant) -> Self {
+        Self {
+            start,
+            ttl_ms,
+            answer_timeout: answer_timeout.max(DEFAULT_TIMEOUT),
+            stall_timeout: stall_budget.min(STALL_TIMEOUT),
+            end: start.after(Duration::from_millis(ttl_ms / 2)).min(limit),
+        }
+    }
+
+    /// For the master that is asked before the others. If it does not answer, there must be time left to ask them.
+    #[must_use]
+    pub fn first_master(&self) -> Instant {
+        self.answers(self.start).min(self.start.after(Duration::from_millis(self.ttl_ms / 4)))
+    }
+
+    /// For masters that are asked at `asked_at`. Those that are asked second get the full time, too: over a long
+    /// distance, one round trip may fit into it where two do not.
+    #[must_use]
+    pub fn answers(&self, asked_at: Instant) -> Instant {
+        asked_at.after(self.answer_timeout).min(self.end)
+    }
+
+    /// For silent masters, as long as no other master has disagreed.
+    #[must_use]
+    pub fn silence(&self) -> Instant {
+        self.start.after(self.stall_timeout).min(self.end)
+    }
 }
 
 /// How long one answer of one master is waited for, if the caller does not set a timeout.
@@ -108,12 +145,17 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_of_a_round_is_half_the_ttl_up_to_a_limit() {
-        assert_eq!(round_timeout(100, ms(0)), ms(50));
-        assert_eq!(round_timeout(1000, ms(0)), ms(500));
-        assert_eq!(round_timeout(u64::MAX, ms(100)), ms(500));
-        assert_eq!(round_timeout(u64::MAX, ms(2000)), ms(2000));
-        assert_eq!(round_timeout(100, ms(2000)), ms(50));
+    fn a_round_ends_after_half_its_ttl_or_at_its_limit() {
+        let start = Instant::default();
+        let deadlines = |ttl_ms, answer_timeout, stall_budget, limit| {
+            let all = Deadlines::new(start, ttl_ms, ms(answer_timeout), ms(stall_budget), start.after(ms(limit)));
+            let each = [all.first_master(), all.answers(start), all.answers(start.after(ms(100))), all.silence()];
+            each.map(|at| at.since(start).as_millis())
+        };
+        assert_eq!(deadlines(30_000, 100, 9000, 60_000), [500, 500, 600, 5000]);
+        assert_eq!(deadlines(30_000, 2000, 0, 60_000), [2000, 2000, 2100, 0]);
+        assert_eq!(deadlines(100, 2000, 5000, 60_000), [25, 50, 50, 50]);
+        assert_eq!(deadlines(30_000, 500, 5000, 550), [500, 500, 550, 550]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::hash::Hash;
 use std::ops::RangeInclusive;
 
 use model::protocol::{GRANT_ORDER, Protocol, REAL_TIME, Rule, UNIQUE};
-use model::queue::{self, AT_ONCE, BEFORE, CALM, IN_ORDER, Queue, WOKEN};
+use model::queue::{self, AT_ONCE, BEFORE, CALM, FAIR, IN_ORDER, Queue, RANKED, WOKEN};
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 /// The protocol as it is implemented. Any token may be proposed, and the network may do anything.
@@ -141,10 +141,14 @@ fn a_waiter_is_always_woken() {
 /// Shows what goes wrong without each rule of the queue.
 #[test]
 fn every_rule_of_the_queue_is_needed() {
-    use queue::Rule::{NeverLeaves, RefreshesWhenWoken, SameTicket, StaysCutOff, TrustsFirst, TtlApart};
+    use queue::Rule::{
+        AnyActsAsFirst, NeverLeaves, RefreshesWhenWoken, SameTicket, StaysCutOff, TrustsFirst, TtlApart, WatchesOne,
+    };
     is_refuted("the same ticket each time", BEFORE, &line(0, SameTicket));
     is_refuted("a refresh by a waiter that is woken", CALM, &line(0, RefreshesWhenWoken));
     is_refuted("waiters that never leave", AT_ONCE, &line(0, NeverLeaves));
+    is_refuted("waiters that watch only one ticket", RANKED, &line(0, WatchesOne));
+    is_refuted("any waiter acts as the first after a change", FAIR, &line(0, AnyActsAsFirst));
     is_refuted("a second waiter that trusts the first", IN_ORDER, &line(1, TrustsFirst));
     is_refuted("a queue that gets its TTL later", IN_ORDER, &line(1, TtlApart));
     is_refuted("waiters without a quorum that stay in the queue", WOKEN, &line(2, StaysCutOff));

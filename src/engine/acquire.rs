@@ -8,11 +8,12 @@ use std::time::Duration;
 use futures_util::future::{Either, FusedFuture, select};
 
 use crate::clock::Instant;
-use crate::engine::permits;
-use crate::engine::request::{Cancel, Held, Request, Vote};
-use crate::engine::round::round;
-use crate::engine::waiting::Waiting;
-use crate::engine::{Masters, queue};
+use crate::engine::request::{
+    AcquireFailure, Cancel, Held, Request, Retry, Target, Vote, failure_reason, lacks_fencing_quorum,
+};
+use crate::engine::round::{RoundPlan, round};
+use crate::engine::waiting::{Try, Waiting};
+use crate::engine::{Masters, permits, queue};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
@@ -21,8 +22,8 @@ use crate::wire::script::Grant;
 /// How often a conclusive try is repeated at most, besides once for each permit.
 const MAX_REPEATS: usize = 3;
 
-/// Tries up to `request.tries` rounds with pauses between them, until `request.timeout` has passed. `Err` has
-/// the answers of each master in the last round that was not cut short.
+/// Asks for the lock, and waits and asks again for as long as `request.retry` allows. `Err` has the answers of each
+/// master in the last round that was not cut short.
 ///
 /// If the caller cancels, this returns after everything taken so far is released.
 pub async fn acquire(masters: &Masters, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
@@ -75,92 +76,114 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let is_behind = masters.may_queue(request) && masters.is_contended(&request.resources);
+        let is_behind = masters.may_queue(request) && queue::has_waiters(masters, request);
         if is_behind && !masters.needs_suspects(request.quorum) {
             return None;
         }
-        let result = self.ask(masters, request, None, cancel).await;
+        let result = self.ask_outside_queue(masters, request, None, cancel).await;
         if masters.may_queue(request) && matches!(result, Some(Ok(_))) {
             queue::probe(masters, request);
         }
-        result
+        match request.retry {
+            Retry::Never => result.or_else(|| self.votes.take().map(Err)),
+            Retry::Until(_) | Retry::Count(_) => result,
+        }
     }
 
     /// Waits and asks until the call holds the lock, or its time or its tries are used up.
     pub async fn wait(mut self, masters: &Masters, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
         let mut waiting = Waiting::new(masters, request, self.start);
-        while waiting.for_next_round(self.votes.as_deref(), &mut cancel).await {
-            // The timeout may cut the first round short. That tells less than the fact that others are ahead.
-            self.votes.get_or_insert_with(|| masters.presumed());
-            let permit = waiting.free_permit.take().map(|index| request.for_permit(&request.permits[index]));
-            let request = permit.as_ref().unwrap_or(request);
-            if let Some(result) = self.ask(masters, request, waiting.asked_first(), &mut cancel).await {
-                return result;
+        while let Some(next) = waiting.next_try(self.votes.as_deref(), &mut cancel).await {
+            if let Some(result) = self.ask(masters, request, next, 0, &mut cancel).await {
+                return result.inspect(|_| waiting.waiter.record_grant());
             }
         }
-        let (start, skipped) = (self.start, waiting.skipped);
+        let (start, skipped) = (self.start, waiting.schedule.skipped);
         let after_pauses = |pauses| request.after_pauses(start, pauses).before(skipped);
+        let needs_last_try = match request.retry {
+            // Others may be ahead in the queue, but they may be dead.
+            Retry::Count(tries) => self.asked_at < Some(after_pauses(tries.saturating_sub(1))),
+            // The timeout may have been too short to learn that nobody else wants the lock.
+            Retry::Until(_) | Retry::Never => self.votes.is_none() && waiting.waiter.is_alone(),
+        };
         // Leave the queue before the caller continues.
         drop(waiting);
         masters.handle().sleep(Duration::ZERO).await;
-        if request.full_pauses && !cancel.is_terminated() {
-            // The last try is made even if others are ahead in the queue: they may be dead.
-            if self.asked_at < Some(after_pauses(request.tries.saturating_sub(1)))
-                && let Some(result) = self.ask(masters, request, None, &mut cancel).await
-            {
-                return result;
-            }
-            masters.pause(after_pauses(request.tries), after_pauses(request.tries), &mut cancel).await;
+        // If many calls have such timeouts, they must not split the votes again and again.
+        let first_master = masters.first_master(request.target.resources(), request.quorum, 0);
+        let first_master = first_master.filter(|_| matches!(request.retry, Retry::Until(_)));
+        if needs_last_try
+            && !cancel.is_terminated()
+            && let Some(result) = self.ask_outside_queue(masters, request, first_master, &mut cancel).await
+        {
+            return result;
+        }
+        if let (Retry::Count(tries), false) = (request.retry, cancel.is_terminated()) {
+            masters.pause(after_pauses(tries), after_pauses(tries), &mut cancel).await;
         }
         Err(self.votes.unwrap_or_else(|| masters.presumed()))
     }
 
-    /// Makes one try. Returns `None` if another may follow after a pause.
+    /// Makes a try without a turn in the queue. Except for `lock()`, it is conclusive, as that of a local mutex is: it
+    /// is repeated if callers may have split the votes or chosen the same permit.
+    async fn ask_outside_queue(
+        &mut self,
+        masters: &Masters,
+        request: &Request,
+        first_master: Option<usize>,
+        cancel: &mut Cancel,
+    ) -> Option<Result<Held, Vec<Vote>>> {
+        let repeats = match request.retry {
+            Retry::Count(_) => 0,
+            Retry::Until(_) => request.target.permits().len(),
+            Retry::Never => request.target.permits().len() + MAX_REPEATS,
+        };
+        let unhurried = Try::unhurried(masters.handle().now(), request.timeout_at(self.start));
+        self.ask(masters, request, Try { first_master, ..unhurried }, repeats, cancel).await
+    }
+
+    /// Makes one try, and up to `repeats` more rounds after collisions. Returns `None` if another try may follow.
     async fn ask(
         &mut self,
         masters: &Masters,
         request: &Request,
-        mut first_master: Option<usize>,
+        mut next: Try,
+        repeats: usize,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let (mut timeout_at, mut repeats) = (request.timeout_at(self.start), 0);
-        if request.is_conclusive && self.votes.is_none() {
-            timeout_at = timeout_at.max(self.start.after(quorum::DEFAULT_TIMEOUT));
-            repeats = request.permits.len() + if request.may_wait() { 0 } else { MAX_REPEATS };
-        }
         let mut tried = Vec::new();
         for _ in 0..=repeats {
-            let chosen = if request.permits.is_empty() {
-                request
-            } else {
-                let end = select(masters.handle().sleep_until(timeout_at), &mut *cancel);
-                let permit = match select(pin!(permits::choose(masters, request, &tried)), end).await {
-                    Either::Left((permit, _)) => permit,
-                    Either::Right(_) => {
+            let resources = match (&request.target, next.permit) {
+                (Target::All(names), _) => &names[..],
+                (Target::Any(names), Some(permit)) => &names[permit..=permit],
+                (Target::Any(names), None) => {
+                    let end = select(masters.handle().sleep_until(next.limit), &mut *cancel);
+                    let Either::Left((permit, _)) = select(pin!(permits::choose(masters, request, &tried)), end).await
+                    else {
                         let silence = vec![Err(Error::Timeout); masters.len()];
                         return Some(Err(self.votes.take().unwrap_or(silence)));
-                    }
-                };
-                let Some(permit) = permit else {
-                    self.votes = Some(masters.presumed());
-                    break;
-                };
-                first_master = first_master.filter(|_| tried.contains(&permit));
-                tried.push(permit);
-                &request.for_permit(permit)
+                    };
+                    let Some(permit) = permit else {
+                        self.votes = Some(masters.presumed());
+                        break;
+                    };
+                    next.first_master = next.first_master.filter(|_| tried.contains(&permit));
+                    tried.push(permit);
+                    &names[permit..=permit]
+                }
             };
-            if let Some(result) = self.run_round(masters, chosen, first_master, timeout_at, cancel).await {
+            if let Some(result) = self.run_round(masters, request, resources, next, cancel).await {
                 return Some(result);
             }
-            // Whoever may have had a vote asks again after giving it back. So the last of them finds the lock free.
+            // Two callers can split the votes, and then both release. Retry, so that one of them wins.
             let votes = self.votes.as_deref().unwrap_or_default();
             let may_be_split = votes.iter().any(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::NotAwaited)));
             if failure_reason(votes, request.quorum) != AcquireFailure::Contended || !may_be_split && tried.is_empty() {
                 break;
             }
-            first_master = masters.first_master(&request.resources, request.quorum, 0);
+            next.first_master = masters.first_master(request.target.resources(), request.quorum, 0);
         }
-        if request.tries > 1 || request.full_pauses { None } else { self.votes.take().map(Err) }
+        None
     }
 
     /// Runs one round, or two if it turns out that idle connections had been dropped. Returns `None` if another round
@@ -169,26 +192,26 @@ impl Call {
         &mut self,
         masters: &Masters,
         request: &Request,
-        first_master: Option<usize>,
-        timeout_at: Instant,
+        resources: &[Vec<u8>],
+        Try { first_master, limit, .. }: Try,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let request = match &masters.delegate {
+        let key = match &masters.delegate {
             Some(delegate) => match delegate.key().await {
-                Ok(key) => &Request { key, ..request.clone() },
+                Ok(key) => key,
                 Err(error) => return Some(Err(vec![Err(error); masters.len()])),
             },
-            None => request,
+            None => None,
         };
         loop {
             let asked_at = *self.asked_at.insert(masters.handle().now());
-            let budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
+            let stall_budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
-            let round = round(masters, request, first_master, timeout_at, budget, &mut self.highest_seen, cancel);
-            let votes = match round.await {
+            let plan = RoundPlan { resources, key: key.as_deref(), first_master, limit, stall_budget };
+            let votes = match round(masters, request, plan, &mut self.highest_seen, cancel).await {
                 Ok(held) => return Some(Ok(held)),
                 // The timeout may have cut this round short. Then the round before it tells more.
-                Err(votes) if masters.handle().now() >= timeout_at => {
+                Err(votes) if masters.handle().now() >= limit => {
                     return Some(Err(self.votes.take().unwrap_or(votes)));
                 }
                 Err(votes) => votes,
@@ -196,16 +219,17 @@ impl Call {
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
             // A dropped connection is no answer of the master. There are new connections now, so ask again.
-            if !self.is_reconnected && !cancel.is_terminated() && was_stale(&votes, request) {
+            // That is not safe with a caller's own key: what was sent before, and its release, may still arrive.
+            if !self.is_reconnected && !cancel.is_terminated() && key.is_none() && was_stale(&votes, request.quorum) {
                 self.is_reconnected = true;
                 continue;
             }
             // `lock()` keeps redlock-py's timing even then, since programs call it in loops without a pause.
-            let is_hopeless = is_denied(&votes, request.quorum) && !request.full_pauses;
+            let is_hopeless = is_denied(&votes, request.quorum) && !matches!(request.retry, Retry::Count(_));
             if cancel.is_terminated() || is_hopeless || lacks_fencing_quorum(&votes, request.quorum) {
                 return Some(Err(votes));
             }
-            if request.tries > 1 {
+            if request.retry.has_second_try() {
                 // A round may also run out of time because its TTL is short, or because the caller was busy.
                 let blame = |(master, vote): (&Arc<Master>, &Vote)| match vote {
                     Err(Error::Timeout) => Err(master.failure().unwrap_or(Error::NotAwaited)),
@@ -219,12 +243,11 @@ impl Call {
     }
 }
 
-/// Whether dropped connections may be the reason that no quorum granted the lock. This is `false` for a caller's own
-/// key: what was sent on those connections, and its release, may still arrive.
-fn was_stale(votes: &[Vote], request: &Request) -> bool {
+/// Whether dropped connections may be the reason that no quorum granted the lock.
+fn was_stale(votes: &[Vote], quorum: usize) -> bool {
     let may_grant =
         votes.iter().filter(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::StaleConnection))).count();
-    request.key.is_none() && votes.contains(&Err(Error::StaleConnection)) && may_grant >= request.quorum
+    votes.contains(&Err(Error::StaleConnection)) && may_grant >= quorum
 }
 
 /// Whether so many masters deny this client access that no quorum is left. Another try would not change that.
@@ -233,84 +256,17 @@ fn is_denied(votes: &[Vote], quorum: usize) -> bool {
     !quorum::is_possible(votes.len(), denied, quorum)
 }
 
-/// Whether too few masters run scripts for a fencing token. Another try would not change that.
-fn lacks_fencing_quorum(votes: &[Vote], quorum: usize) -> bool {
-    let unfenced = votes.iter().filter(|vote| matches!(vote, Err(Error::Unfenced(_)))).count();
-    !quorum::is_possible(votes.len(), unfenced, quorum)
-}
-
-/// Why a lock was not granted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AcquireFailure {
-    /// Other clients hold the lock.
-    Contended,
-    /// A quorum answered and no master refused, but the grants came after the validity had ended.
-    Expired,
-    /// No quorum of masters gave a vote.
-    Unavailable,
-    /// No quorum of masters runs fencing scripts.
-    Unfenced,
-}
-
-/// Why the masters did not grant the lock, given their answers. An outage takes precedence over contention: with too
-/// few masters the lock cannot be taken, whether another client holds it or not.
-#[must_use]
-pub fn failure_reason(votes: &[Vote], quorum: usize) -> AcquireFailure {
-    let failed = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_failure)).count();
-    if lacks_fencing_quorum(votes, quorum) {
-        AcquireFailure::Unfenced
-    } else if !quorum::is_possible(votes.len(), failed, quorum) {
-        AcquireFailure::Unavailable
-    } else if votes.contains(&Ok(Grant::Refused)) {
-        AcquireFailure::Contended
-    } else {
-        AcquireFailure::Expired
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::tests::request;
     use Grant::{Granted, Refused};
-
-    fn unfenced() -> Vote {
-        Err(Error::Unfenced("no scripts".into()))
-    }
-
-    #[test]
-    fn a_refusal_has_one_reason() {
-        let silent = || Err(Error::Timeout);
-        for (votes, reason) in [
-            (vec![Ok(Refused), Ok(Refused), Ok(Granted)], AcquireFailure::Contended),
-            (vec![Ok(Refused), Ok(Granted), silent()], AcquireFailure::Contended),
-            (vec![Ok(Refused), silent(), silent()], AcquireFailure::Unavailable),
-            (vec![Ok(Refused), Err(Error::NotSent), Err(Error::NotAwaited)], AcquireFailure::Contended),
-            (vec![silent(), silent(), silent()], AcquireFailure::Unavailable),
-            (vec![Ok(Granted), Ok(Granted), silent()], AcquireFailure::Expired),
-            (vec![unfenced(), Ok(Refused), Ok(Granted)], AcquireFailure::Contended),
-            (vec![unfenced(), unfenced(), Ok(Refused)], AcquireFailure::Unfenced),
-        ] {
-            assert_eq!(failure_reason(&votes, 2), reason, "{votes:?}");
-        }
-        assert_eq!(
-            failure_reason(&[Ok(Refused), Ok(Refused), Ok(Refused), silent(), silent()], 3),
-            AcquireFailure::Contended
-        );
-        assert_eq!(
-            failure_reason(&[Ok(Refused), Ok(Refused), silent(), silent(), silent()], 3),
-            AcquireFailure::Unavailable
-        );
-    }
 
     #[test]
     fn dropped_connections_count_if_they_could_have_made_a_quorum() {
         let dropped = || Err(Error::StaleConnection);
-        assert!(was_stale(&[dropped(), Ok(Granted), Ok(Refused)], &request()));
-        assert!(was_stale(&[dropped(), dropped(), dropped()], &request()));
-        assert!(!was_stale(&[dropped(), Ok(Refused), Ok(Refused)], &request()));
-        assert!(!was_stale(&[Ok(Granted), Ok(Granted), Ok(Refused)], &request()));
-        let own_key = Request { key: Some(b"own".to_vec()), ..request() };
-        assert!(!was_stale(&[dropped(), dropped(), dropped()], &own_key));
+        assert!(was_stale(&[dropped(), Ok(Granted), Ok(Refused)], 2));
+        assert!(was_stale(&[dropped(), dropped(), dropped()], 2));
+        assert!(!was_stale(&[dropped(), Ok(Refused), Ok(Refused)], 2));
+        assert!(!was_stale(&[Ok(Granted), Ok(Granted), Ok(Refused)], 2));
     }
 }

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use crate::clock::Instant;
 use crate::runtime::lock;
 
@@ -34,9 +36,13 @@ pub(super) enum Probe {
     Refused,
 }
 
-/// Until when contention for a resource is remembered. The map and each waiting call hold a reference.
+/// What is known about one resource. The map and each waiting call hold a reference.
 #[derive(Debug, Default)]
-struct Contention(Mutex<Option<Instant>>);
+struct Contention {
+    remembered_until: Mutex<Option<Instant>>,
+    /// Says that this process has sent a release.
+    released: Arc<Notify>,
+}
 
 impl ContentionTracker {
     /// Counts the caller among those who wait for `resource`, until the returned guard is dropped.
@@ -68,6 +74,13 @@ impl ContentionTracker {
                 .is_some_and(|contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now))
     }
 
+    /// What tells the calls that wait for `resource` of its release. `None` if no call waits.
+    pub(super) fn released(&self, resource: &[u8]) -> Option<Arc<Notify>> {
+        let waiters = lock(&self.waiters);
+        let contention = waiters.get(resource).filter(|contention| Arc::strong_count(contention) > 1)?;
+        Some(Arc::clone(&contention.released))
+    }
+
     /// Whether to ask for the queue of a resource that was just granted. A name that is used once costs no probe.
     pub(super) fn is_probe_due(&self, resource: &[u8], now: Instant) -> bool {
         let (mut probes, next) = (lock(&self.probes), Probe::DueAt(now.after(PROBE_INTERVAL)));
@@ -94,7 +107,7 @@ impl ContentionTracker {
 
 impl Contention {
     fn is_remembered(&self, now: Instant) -> bool {
-        lock(&self.0).is_some_and(|until| now < until)
+        lock(&self.remembered_until).is_some_and(|until| now < until)
     }
 }
 
@@ -103,20 +116,14 @@ impl Contention {
 pub struct WaiterGuard(Arc<Contention>);
 
 impl WaiterGuard {
-    /// Whether others wait for the resource, or competed for it recently.
-    #[must_use]
-    pub fn is_contended(&self, now: Instant) -> bool {
-        Arc::strong_count(&self.0) > 2 || self.0.is_remembered(now)
+    /// Records whether others competed for the resource. If they did, the next call joins the queue before it asks.
+    pub(super) fn remember(&self, is_contended: bool, now: Instant) {
+        *lock(&self.0.remembered_until) = is_contended.then(|| now.after(CONTENTION_MEMORY));
     }
 
-    /// Records that others competed for the resource.
-    pub fn was_contended(&self, now: Instant) {
-        *lock(&self.0.0) = Some(now.after(CONTENTION_MEMORY));
-    }
-
-    /// Records that the resource was free and that no other call waited for it.
-    pub fn was_alone(&self) {
-        *lock(&self.0.0) = None;
+    /// Says that this process has sent a release of the resource.
+    pub(super) fn released(&self) -> Arc<Notify> {
+        Arc::clone(&self.0.released)
     }
 }
 
@@ -127,24 +134,11 @@ mod tests {
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
 
     #[test]
-    fn a_resource_with_two_waiters_is_contended() {
+    fn the_next_call_knows_of_recent_contention() {
         let tracker = ContentionTracker::default();
-        let first = tracker.join(b"r", START);
-        let other = tracker.join(b"another", START);
-        assert!(!first.is_contended(START) && !other.is_contended(START));
-        let second = tracker.join(b"r", START);
-        assert!(first.is_contended(START) && second.is_contended(START) && !other.is_contended(START));
-        drop(first);
-        assert!(!second.is_contended(START));
-    }
-
-    #[test]
-    fn the_next_waiter_knows_of_recent_contention() {
-        let tracker = ContentionTracker::default();
-        tracker.join(b"r", START).was_contended(START);
-        let next = tracker.join(b"r", START);
-        assert!(next.is_contended(START) && next.is_contended(START.after(CONTENTION_MEMORY * 99 / 100)));
-        assert!(!next.is_contended(START.after(CONTENTION_MEMORY)));
+        tracker.join(b"r", START).remember(true, START);
+        assert!(tracker.is_contended(b"r", START.after(CONTENTION_MEMORY * 99 / 100)));
+        assert!(!tracker.is_contended(b"r", START.after(CONTENTION_MEMORY)));
     }
 
     #[test]
@@ -166,7 +160,7 @@ mod tests {
     fn resources_without_waiters_are_removed() {
         let tracker = ContentionTracker::default();
         let _waiter = tracker.join(b"waited for", START);
-        tracker.join(b"contended", START).was_contended(START);
+        tracker.join(b"contended", START).remember(true, START);
         for number in 0..10_000_u32 {
             drop(tracker.join(&number.to_le_bytes(), START));
         }
@@ -181,11 +175,11 @@ mod tests {
         let waiters = [b"r", b"r", b"s"].map(|resource| tracker.join(resource, START));
         assert_eq!(tracker.count(), 3);
         assert!(tracker.is_contended(b"r", START) && tracker.is_contended(b"s", START));
-        waiters[0].was_contended(START);
+        waiters[0].remember(true, START);
         drop(waiters);
         assert_eq!(tracker.count(), 0);
         assert!(tracker.is_contended(b"r", START) && !tracker.is_contended(b"s", START));
-        tracker.join(b"r", START).was_alone();
+        tracker.join(b"r", START).remember(false, START);
         assert!(!tracker.is_contended(b"r", START));
     }
 }

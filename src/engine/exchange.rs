@@ -20,19 +20,19 @@ const MAX_AT_ONCE: usize = 1000;
 /// Calls `ask` for each resource, for up to [`MAX_AT_ONCE`] of them at the same time. Returns all answers, or the
 /// first error.
 pub(super) async fn for_all_resources<'a, T, F>(
-    resources: &'a [Vec<u8>],
+    resources: &'a [impl AsRef<[u8]>],
     ask: impl Fn(&'a [u8]) -> F,
 ) -> Result<Vec<T>, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
     if let [only] = resources {
-        return Ok(vec![ask(only).await?]);
+        return Ok(vec![ask(only.as_ref()).await?]);
     }
     // Wait for every answer, even after an error. If a grant arrived after this had returned, it would not be undone.
     let mut replies = Vec::new();
     for some in resources.chunks(MAX_AT_ONCE) {
-        replies.extend(join_all(some.iter().map(|resource| ask(resource))).await);
+        replies.extend(join_all(some.iter().map(|resource| ask(resource.as_ref()))).await);
     }
     replies.into_iter().collect()
 }

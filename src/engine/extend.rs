@@ -68,8 +68,6 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     masters.iter().for_each(|master| master.record_ttl(request.ttl_ms));
     let start = masters.handle().now();
     let expires_at = quorum::expires_at(start, request.ttl_ms, request.drift_ms);
-    let timeout_at = start.after(masters.round_timeout(request.ttl_ms));
-    let deadline = request.valid_until.map_or(timeout_at, |until| until.min(timeout_at));
     let lock_state = masters.known(&request.lock_state);
     let _in_flight = masters.repair_queue.in_flight(&lock_state, start);
     debug!("extend {lock_state}: round begins, ttl {} ms, majority {}", request.ttl_ms, request.quorum);
@@ -77,8 +75,9 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     let is_extended = |answer: &Extension| *answer == Extension::Extended;
     let mut fanout = Fanout::new(request.quorum, masters.awaited(request.quorum), is_extended);
     // A connection may be dead. So half of the validity is left for another try over a new one.
-    let left = request.valid_until.map_or(Duration::MAX, |until| until.since(start));
-    let stalled_at = start.after(masters.stall_timeout(&fanout, left.min(Duration::from_millis(request.ttl_ms))));
+    let limit = request.valid_until.unwrap_or(start.after(Duration::MAX));
+    let deadlines = masters.deadlines(&fanout, start, request.ttl_ms, limit.since(start) / 2, limit);
+    let (stalled_at, deadline) = (deadlines.silence(), deadlines.answers(start));
     let attempt = Arc::new(ExtendAttempt::new(masters, &lock_state, request, deadline.max(stalled_at)));
     for (index, master) in masters.iter().enumerate() {
         fanout.ask(index, Arc::clone(&attempt).ask(Arc::clone(master), index));

@@ -25,7 +25,7 @@ pub struct Holder {
 pub struct Known {
     /// The holder, if the lock is held.
     pub holder: Option<Holder>,
-    /// How many calls wait in the queue on this master. Only one of the masters keeps the queue.
+    /// How many processes wait in the queue on this master. Only one of the masters keeps the queue.
     pub waiting: u64,
 }
 
@@ -35,7 +35,7 @@ pub type MasterView = Result<Known, Error>;
 /// Asks every master who holds `resource`.
 pub async fn inspect(masters: &Masters, resource: &[u8]) -> Vec<MasterView> {
     let look = |master| async move {
-        let (holder, waiting) = join(holder(master, resource), queue::length(master, resource)).await;
+        let (holder, waiting) = join(holder(master, resource), queue::length(master, resource, masters.handle())).await;
         Ok(Known { holder: holder?, waiting })
     };
     join_all(masters.iter().map(look)).await

@@ -1,6 +1,6 @@
 //! The masters of one session, and what their state decides: which of them a round waits for, and which it asks first.
 
-use std::borrow::Cow;
+use std::any::Any;
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::pin::pin;
@@ -9,18 +9,18 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select};
-use tokio::sync::{Mutex as AsyncMutex, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::clock::Instant;
-use crate::engine::contention::{ContentionTracker, WaiterGuard};
+use crate::engine::contention::ContentionTracker;
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::RepairQueue;
-use crate::engine::request::{Cancel, Request, Vote};
+use crate::engine::request::{Cancel, Request, Target, Vote, fnv1a, least_of};
 use crate::error::Error;
 use crate::key::{self, Key};
 use crate::master::delegate::Delegate;
 use crate::master::{Master, Purpose};
-use crate::quorum::{self, Verdict};
+use crate::quorum::{self, Deadlines, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockState, PoolId};
 use crate::wire::script::Grant;
@@ -45,9 +45,9 @@ const SILENCE_WARNING: Duration = Duration::from_millis(700);
 /// limit, they need 1.8 times the memory.
 const MAX_RENEWALS: usize = 256;
 
-/// The calls of one session that wait for the same lock. The first to come has the mutex, and only this call asks. So a
-/// process that is stopped has only one place in the queue, and the next process watches the lock as well.
-pub(super) type LocalQueue = AsyncMutex<()>;
+/// The local queues of one session, by the name of their shared queue and their number of permits. Their type is not
+/// named here, since it depends on this file.
+type LocalQueues = HashMap<(Vec<u8>, usize), Weak<dyn Any + Send + Sync>>;
 
 /// The masters of one session.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub struct Masters {
     list: Vec<Arc<Master>>,
     pub(super) delegate: Option<Arc<dyn Delegate>>,
     handle: Handle,
-    local_queues: Mutex<HashMap<Vec<u8>, Weak<LocalQueue>>>,
+    local_queues: Mutex<LocalQueues>,
     pub(super) contention: Arc<ContentionTracker>,
     pub(super) repair_queue: Arc<RepairQueue>,
     pub(super) me: Weak<Self>,
@@ -147,17 +147,21 @@ impl Masters {
         self.renewals.acquire().await.ok()
     }
 
-    /// The longest time that a round waits for masters that do not answer.
-    pub(super) fn round_timeout(&self, ttl_ms: u64) -> Duration {
-        let allowed = self.iter().map(|master| master.answer_timeout()).max();
-        quorum::round_timeout(ttl_ms, allowed.unwrap_or_default())
-    }
-
-    /// How long a question that is about to be asked may stay open by silence alone. This is zero if all masters have
-    /// their own timeout, or if a suspect one is left out: the next try asks that one, and it may decide.
-    pub(super) fn stall_timeout<T>(&self, fanout: &Fanout<T>, ttl: Duration) -> Duration {
-        let waits = fanout.open() == self.len() && self.iter().any(|master| master.has_default_timeout());
-        if waits { quorum::STALL_TIMEOUT.min(ttl / 2) } else { Duration::ZERO }
+    /// The deadlines of a round that begins at `start`, and that must end at `limit`.
+    ///
+    /// Silence alone may keep it open for `stall_budget`. That does not apply if all masters have their own timeout, or
+    /// if a suspect one is left out: the next try asks that one, and it may decide.
+    pub(super) fn deadlines<T>(
+        &self,
+        fanout: &Fanout<T>,
+        start: Instant,
+        ttl_ms: u64,
+        stall_budget: Duration,
+        limit: Instant,
+    ) -> Deadlines {
+        let answer_timeout = self.iter().map(|master| master.answer_timeout()).max().unwrap_or_default();
+        let may_stall = fanout.open() == self.len() && self.iter().any(|master| master.has_default_timeout());
+        Deadlines::new(start, ttl_ms, answer_timeout, if may_stall { stall_budget } else { Duration::ZERO }, limit)
     }
 
     /// Waits until a silence that begins now is worth a warning. The time in which the caller's event loop is blocked
@@ -227,28 +231,18 @@ impl Masters {
         self.iter().map(|master| all || master.is_due()).collect()
     }
 
-    /// The calls of this session that wait for these resources.
-    pub(super) fn local_queue(&self, resources: &[Vec<u8>]) -> Arc<LocalQueue> {
+    /// The calls of this session that wait for `target`. If there are none, this calls `make`.
+    pub(super) fn local_queue<T: Any + Send + Sync>(&self, target: &Target, make: impl FnOnce() -> T) -> Arc<T> {
         let mut all = lock(&self.local_queues);
         if all.len() == all.capacity() {
             all.retain(|_, local_queue| local_queue.strong_count() > 0);
         }
-        let local_queue = all.entry(queue_name(resources).into_owned()).or_default();
-        local_queue.upgrade().unwrap_or_else(|| {
-            let fresh = Arc::default();
-            *local_queue = Arc::downgrade(&fresh);
+        let key = (target.queue_name().into_owned(), target.permits().len());
+        all.get(&key).and_then(|known| known.upgrade()?.downcast().ok()).unwrap_or_else(|| {
+            let fresh = Arc::new(make());
+            all.insert(key, Arc::<T>::downgrade(&fresh));
             fresh
         })
-    }
-
-    /// Counts the caller among those in this process who wait for these resources.
-    pub(super) fn join(&self, resources: &[Vec<u8>]) -> WaiterGuard {
-        self.contention.join(&queue_name(resources), self.handle.now())
-    }
-
-    /// Whether others are known to wait for these resources.
-    pub(super) fn is_contended(&self, resources: &[Vec<u8>]) -> bool {
-        self.contention.is_contended(&queue_name(resources), self.handle.now())
     }
 
     /// The answers that the masters would probably give to a call that has never asked them, since others were ahead of
@@ -281,7 +275,8 @@ impl Masters {
             && !request.progress.has_warned.swap(true, Ordering::Relaxed)
         {
             let causes: Vec<_> = failed.iter().map(|(master, error)| master.health().describe(error)).collect();
-            let name: String = String::from_utf8_lossy(least_of(&request.resources)).chars().take(200).collect();
+            let name: String =
+                String::from_utf8_lossy(least_of(request.target.resources())).chars().take(200).collect();
             first.health().warn(format!("{}; still waiting for lock '{}'", causes.join("; "), name.escape_debug()));
         }
     }
@@ -313,29 +308,6 @@ impl Masters {
     pub(super) fn known(&self, lock_state: &Arc<LockState>) -> Arc<LockState> {
         self.repair_queue.known(lock_state).unwrap_or_else(|| lock_state.seen_from(self.pool()))
     }
-}
-
-/// The least of some resources. Sets that overlap often have it in common.
-fn least_of(resources: &[Vec<u8>]) -> &[u8] {
-    resources.iter().min().map_or(&[], Vec::as_slice)
-}
-
-/// The name of the queue for these resources, in whatever order they are given: the resource itself, or the least of
-/// several, and a hash of all. In a common queue, a caller would wait for a free lock behind one that also wants a lock
-/// that is held.
-pub(super) fn queue_name(resources: &[Vec<u8>]) -> Cow<'_, [u8]> {
-    if let [only] = resources {
-        return Cow::Borrowed(only);
-    }
-    let mut sorted: Vec<&[u8]> = resources.iter().map(Vec::as_slice).collect();
-    sorted.sort_unstable();
-    let hash = fnv1a(&sorted.join(&0));
-    [least_of(resources), format!("::{hash:016x}").as_bytes()].concat().into()
-}
-
-/// The FNV-1a hash. It is the same in every process and every release, and contenders must agree on it.
-fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 #[cfg(test)]
@@ -388,16 +360,6 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_belongs_to_one_set_of_names() {
-        assert_eq!(*queue_name(&names(&["only"])), *b"only");
-        let both = queue_name(&names(&["b", "a"])).into_owned();
-        assert!(both.starts_with(b"a::"));
-        assert_eq!(both, *queue_name(&names(&["a", "b"])));
-        assert_ne!(both, *queue_name(&names(&["a", "c"])));
-        assert_ne!(both, *queue_name(&names(&["a", "b", "c"])));
-    }
-
-    #[test]
     fn the_hash_is_fnv_1a() {
         // From the reference: http://www.isthe.com/chongo/tech/comp/fnv/
         assert_eq!(
@@ -407,16 +369,16 @@ mod tests {
     }
 
     #[test]
-    fn calls_for_the_same_names_share_a_local_queue() {
+    fn calls_for_the_same_target_share_a_local_queue() {
         let (session, _) = session();
-        let masters = &session.masters;
-        let one = masters.local_queue(&names(&["a", "b"]));
+        let queue_of = |target| session.masters.local_queue(&target, || ());
+        let one = queue_of(Target::All(names(&["a", "b"])));
         for number in 0..100 {
-            let other = masters.local_queue(&names(&[&number.to_string()]));
-            assert!(!Arc::ptr_eq(&one, &other));
+            assert!(!Arc::ptr_eq(&one, &queue_of(Target::All(names(&[&number.to_string()])))));
         }
-        assert!(Arc::ptr_eq(&one, &masters.local_queue(&names(&["b", "a"]))));
-        assert!(lock(&masters.local_queues).len() < 20, "calls that have ended are forgotten");
+        assert!(Arc::ptr_eq(&one, &queue_of(Target::All(names(&["b", "a"])))));
+        assert!(!Arc::ptr_eq(&queue_of(Target::All(names(&["a"]))), &queue_of(Target::Any(names(&["a", "a2"])))));
+        assert!(lock(&session.masters.local_queues).len() < 20, "calls that have ended are forgotten");
     }
 
     #[test]
@@ -433,10 +395,8 @@ mod tests {
     }
 
     #[test]
-    fn a_session_knows_its_waiters_and_its_pool() {
-        let ((one, _), (other, _), resources) = (session(), session(), names(&["r"]));
-        let _waiter = one.masters.join(&resources);
-        assert!(one.masters.is_contended(&resources) && !other.masters.is_contended(&resources));
+    fn a_session_knows_its_pool() {
+        let ((one, _), (other, _)) = (session(), session());
         assert_ne!(one.masters.pool(), other.masters.pool());
     }
 

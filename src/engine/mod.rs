@@ -2,7 +2,8 @@
 //!
 //! - To take a lock, [`acquire`] repeats a `round`. Start with that file: it is the algorithm.
 //! - For a semaphore, it first chooses one of the `permits`.
-//! - Between two rounds, a call is `waiting`: it stands in a `queue`, and has a `watch` on the lock.
+//! - Between two rounds, a call is `waiting`: it stands in the `local_queue` of its session. That has one ticket in
+//!   the `queue` of all processes, and one `watch` of the lock.
 //! - [`extend`], [`release`] and [`inspect`] are the other operations. [`renew`] extends a lease until it ends.
 //! - A `fanout` asks all [`Masters`] until a quorum decides. An `exchange` asks one of them.
 //! - Masters that were slower than the quorum get its decision later: see [`repair_queue`] and [`repair`].
@@ -13,9 +14,12 @@ mod exchange;
 pub mod extend;
 mod fanout;
 pub mod inspect;
+mod local_queue;
 mod masters;
+mod monitor;
 mod permits;
 mod queue;
+mod read;
 pub mod release;
 pub mod renew;
 pub mod repair;

@@ -8,42 +8,53 @@ use std::sync::Arc;
 use rand::seq::SliceRandom;
 
 use crate::engine::Masters;
-use crate::engine::exchange::{for_all_resources, tolerate_error};
 use crate::engine::fanout::Fanout;
+use crate::engine::read::{self, Tracking};
 use crate::engine::request::Request;
 use crate::error::Error;
-use crate::master::connection::Connection;
-use crate::master::{Master, Purpose};
+use crate::master::Master;
 use crate::quorum;
-use crate::wire::script;
+use crate::runtime::Handle;
 
-/// Reads all permits in one round trip, and returns the one that is most likely to be granted. Among equal ones it
-/// chooses at random, so that callers rarely collide. Returns `None` if all are held.
-///
-/// This waits only for a quorum. The round finds out about the other masters, and about an outage.
-pub(super) async fn choose<'a>(masters: &Masters, request: &'a Request, tried: &[&[u8]]) -> Option<&'a [u8]> {
+/// How many permits are read first. The others are read only if all of these are held, so the cost of a call does not
+/// grow with the size of a semaphore that has room.
+const SAMPLE_SIZE: usize = 64;
+
+/// Returns the index of the permit that is most likely to be granted, or `None` if all are held. Among equal ones it
+/// chooses at random, so that callers rarely collide. Those that were `tried` come last.
+pub(super) async fn choose(masters: &Masters, request: &Request, tried: &[usize]) -> Option<usize> {
+    let mut permits: Vec<usize> = (0..request.target.permits().len()).collect();
+    masters.handle().with_random(|random| permits.shuffle(random));
+    permits.sort_by_key(|permit| tried.contains(permit));
+    let (sample, rest) = permits.split_at(permits.len().min(SAMPLE_SIZE));
+    match best_of(masters, request, sample, tried).await {
+        None if !rest.is_empty() => best_of(masters, request, rest, tried).await,
+        best => best,
+    }
+}
+
+/// Reads these permits in one round trip. This waits only for a quorum: the round finds out about the other masters,
+/// and about an outage.
+async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried: &[usize]) -> Option<usize> {
+    let names: Arc<[_]> = permits.iter().map(|&permit| request.target.permits()[permit].clone()).collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
     let asks_suspects = masters.needs_suspects(request.quorum);
     for (index, master) in masters.iter().enumerate().filter(|(_, master)| asks_suspects || master.is_healthy()) {
-        fanout.ask(index, held_at(Arc::clone(master), request.permits.clone()));
+        fanout.ask(index, held_at(Arc::clone(master), Arc::clone(&names), masters.handle().clone()));
     }
     fanout.decide().await;
-    let refusals = |permit: usize| fanout.answers.iter().flatten().filter(|held| held[permit]).count();
-    let mut open: Vec<_> =
-        request.permits.iter().enumerate().map(|(index, name)| (&name[..], refusals(index))).collect();
-    open.retain(|&(_, refusals)| quorum::is_possible(masters.len(), refusals, request.quorum));
-    masters.handle().with_random(|random| open.shuffle(random));
-    open.into_iter().min_by_key(|(name, refusals)| (tried.contains(name), *refusals)).map(|(name, _)| name)
+    let refusals = |place: usize| fanout.answers.iter().flatten().filter(|held| held[place]).count();
+    let all = permits.iter().enumerate().map(|(place, &permit)| (permit, refusals(place)));
+    let open = all.filter(|&(_, refusals)| quorum::is_possible(masters.len(), refusals, request.quorum));
+    open.min_by_key(|(permit, refusals)| (tried.contains(permit), *refusals)).map(|(permit, _)| permit)
 }
 
-/// Which permits are held at this master. One that it refuses to tell about counts as free.
-async fn held_at(master: Arc<Master>, permits: Vec<Vec<u8>>) -> Result<Vec<bool>, Error> {
-    let master = &master;
-    let is_held = |permit| async move {
-        let exchange = |connection: Connection| async move {
-            Ok(tolerate_error(script::read(connection.call(&script::pttl(permit), None).await?, script::ttl)))
-        };
-        Ok(master.call(Purpose::Ask, permit, exchange, || true).await?.reply?.is_ok_and(|ttl| ttl != -2))
+/// Which of these names are held at this master.
+async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
+    let keys: Vec<&[u8]> = names.iter().map(Vec::as_slice).collect();
+    let statuses = match read::together(&master, &keys, Tracking::Off).await? {
+        Some(statuses) => statuses,
+        None => read::each(&master, &keys, Tracking::Off, &handle).await?,
     };
-    for_all_resources(&permits, is_held).await
+    Ok(statuses.iter().map(|status| status.exists).collect())
 }

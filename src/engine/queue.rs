@@ -1,27 +1,30 @@
-//! The queue of those who wait for a lock. It only advises when to ask. A quorum still decides who holds the lock.
+//! The queue of the processes that wait for a lock. It only advises when to ask. A quorum still decides who holds it.
 //!
 //! Without a queue, each release would wake all waiters, each of them would ask all masters, and all but one would be
-//! refused. Here a waiter watches only the one ahead of it, so a hand-over costs the same for any number of waiters.
-//! Source: the recipe "Locks" of Apache `ZooKeeper`.
+//! refused. Here a waiter watches only the two tickets ahead of its own, so a hand-over costs the same for any number
+//! of waiters. Source: the recipe "Locks" of Apache `ZooKeeper`, which watches one. With two, a waiter learns a whole
+//! turn early that it is the second. When the first one leaves, it can then ask without reading anything.
 //!
 //! The queue is a list of tickets on one master. The first in line is at the left end. Each ticket also has a key with
 //! a short TTL, which shows that its owner is alive.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, join, join4, pending, select};
+use futures_util::FutureExt;
+use futures_util::future::{Either, join, join_all, join4, select, select_all};
 use redis::{Cmd, FromRedisValue, Value, cmd};
 use tokio::sync::oneshot;
 
-use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::Probe;
 use crate::engine::exchange::tolerate_error;
-use crate::engine::masters::queue_name;
-use crate::engine::request::Request;
-use crate::engine::watch::KeyWatch;
+use crate::engine::monitor::{Monitor, Shared};
+use crate::engine::read::{self, KeyStatus, Tracking};
+use crate::engine::request::{Request, Target};
+use crate::engine::watch::NOTIFICATION_TIMEOUT;
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::Connection;
@@ -37,7 +40,7 @@ const TICKET_TTL_MS: u64 = 3000;
 /// How long the list stays after the last waiter has died. If the last waiter leaves, the list is gone at once.
 const LIST_TTL_MS: u64 = 2 * TICKET_TTL_MS;
 
-/// How often a waiter refreshes its ticket.
+/// How often a waiter refreshes its ticket, or tries to get one.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much later than the first waiter the second one asks for the lock: this many round trips of the slower of both.
@@ -47,42 +50,267 @@ const DELAY_ROUND_TRIPS: u32 = 4;
 const MIN_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
-/// By how many places a ticket may move up while the queue is searched for it. If it moves farther, the search begins
-/// again.
-const MAX_MOVED: isize = 100;
+/// Where a waiter stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rank {
+    /// Its place is not known yet.
+    Joining,
+    /// At least two others are ahead.
+    Behind,
+    /// One other is ahead. That one may be dead or stopped, so this one asks if the lock stays free for this time.
+    Second(Duration),
+    /// Nobody is ahead, or the only one seems to have left.
+    First,
+    /// No master keeps a queue for this client.
+    NoQueue,
+}
 
-/// The queue for one resource, and the master that keeps it.
+/// What a waiter knows about its place.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Place {
+    pub(super) rank: Rank,
+    /// How long the queue was after it had joined. 0 before that.
+    pub(super) joined_as: u64,
+}
+
+/// Joins the end of the queue for `target`, and stays in it until the result is dropped.
+pub(super) fn join_queue(masters: Arc<Masters>, target: Arc<Target>, quorum: usize) -> Monitor<Place> {
+    let handle = masters.handle().clone();
+    let keeper = move || WaitQueue::of(&masters, &target, quorum);
+    let rank = if keeper().is_some() { Rank::Joining } else { Rank::NoQueue };
+    Monitor::spawn(&handle.clone(), Place { rank, joined_as: 0 }, |place| async move {
+        loop {
+            let mut may_join = false;
+            if let Some(queue) = keeper() {
+                let result = queue.stand(&place).await.inspect_err(|why| queue.master.cannot_queue(why));
+                may_join = result.is_ok() || keeper().is_some_and(|next| !Arc::ptr_eq(&next.master, &queue.master));
+            }
+            place.publish(|place| place.rank = if may_join { Rank::Joining } else { Rank::NoQueue });
+            if !may_join {
+                handle.sleep(REFRESH_INTERVAL).await;
+            }
+        }
+    })
+}
+
+/// How many processes wait for `resource` in the queue on this master. 0 if the master does not say.
+pub(super) async fn length(master: &Arc<Master>, resource: &[u8], handle: &Handle) -> u64 {
+    let queue = WaitQueue::new(master, resource, handle);
+    queue.ask(&queue.list, cmd("LLEN").arg(&queue.list)).await.unwrap_or_default()
+}
+
+/// Whether a new call has to expect others ahead of it. Without a queue, only those of this process count.
+pub(super) fn has_waiters(masters: &Masters, request: &Request) -> bool {
+    let name = request.target.queue_name();
+    masters.contention.is_contended(&name, masters.handle().now())
+        && (masters.contention.released(&name).is_some()
+            || WaitQueue::of(masters, &request.target, request.quorum).is_some())
+}
+
+/// Asks now and then whether others wait for a lock that was granted at once. No caller waits for the answer: it is for
+/// the next call, which then joins the queue. Otherwise a loop would always win, since it needs no notification.
+pub(super) fn probe(masters: &Masters, request: &Request) {
+    let name = request.target.queue_name();
+    if !masters.contention.is_probe_due(&name, masters.handle().now()) {
+        return;
+    }
+    let Some(queue) = WaitQueue::of(masters, &request.target, request.quorum) else { return };
+    let (name, contention) = (name.into_owned(), Arc::clone(&masters.contention));
+    masters.handle().spawn(async move {
+        // Not a command that reads, or the server could track a list that is never written.
+        match queue.ask(&queue.list, cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS)).await {
+            Ok(true) => contention.record_probe(name, Probe::Waiters),
+            Err(error @ Error::Reply(_)) if !error.is_transient() => contention.record_probe(name, Probe::Refused),
+            _ => {}
+        }
+    });
+}
+
+/// The queue for one name, and the master that keeps it.
 #[derive(Debug, Clone)]
 struct WaitQueue {
     master: Arc<Master>,
     list: Vec<u8>,
-}
-
-/// The place of one waiter in the queue. The waiter leaves the queue when this is dropped.
-#[derive(Debug)]
-pub(super) struct QueueEntry {
-    queue: WaitQueue,
     handle: Handle,
-    ticket: Vec<u8>,
-    /// How many waiters were ahead at the last look. Only the first two know this exactly.
-    rank: usize,
-    /// The ticket directly ahead of this one. The first in line has none.
-    predecessor: Vec<u8>,
-    watch: Option<KeyWatch>,
-    /// When to refresh the ticket.
-    refresh_at: Instant,
 }
 
-/// The rank of a ticket, and the ticket directly ahead of it.
-type Found = (usize, Vec<u8>);
+/// A random name, and how many milliseconds a round trip of its owner takes.
+type Ticket = Vec<u8>;
 
-/// A watch of one ticket, and the first two tickets of the queue.
-type Seen = Result<(KeyWatch, Vec<Vec<u8>>), Error>;
+/// Removes a ticket from its queue when it is dropped.
+struct TicketGuard<'a>(&'a WaitQueue, Ticket);
+
+impl Drop for TicketGuard<'_> {
+    fn drop(&mut self) {
+        let (queue, ticket) = (self.0.clone(), std::mem::take(&mut self.1));
+        self.0.handle.spawn(async move { _ = queue.remove(&ticket).await });
+    }
+}
 
 impl WaitQueue {
-    /// The queue with this name; see [`queue_name`].
-    fn new(master: &Arc<Master>, name: &[u8]) -> Self {
-        Self { master: Arc::clone(master), list: [name, b"::rlqueue"].concat() }
+    fn new(master: &Arc<Master>, name: &[u8], handle: &Handle) -> Self {
+        Self { master: Arc::clone(master), list: [name, b"::rlqueue"].concat(), handle: handle.clone() }
+    }
+
+    /// The queue on the master that all contenders ask first, if that master keeps one.
+    fn of(masters: &Masters, target: &Target, quorum: usize) -> Option<Self> {
+        let master = &masters[masters.first_master(target.resources(), quorum, 0)?];
+        master.can_queue().then(|| Self::new(master, &target.queue_name(), masters.handle()))
+    }
+
+    /// Stands in the queue, and publishes each new rank. Returns `Ok` if the ticket is gone, for example because the
+    /// process was stopped.
+    ///
+    /// No ticket is used twice. Otherwise a waiter could come back behind one that still watches its ticket, and the
+    /// two would wait for each other.
+    async fn stand(&self, place: &Shared<Place>) -> Result<(), Error> {
+        self.track().await?;
+        if self.master.round_trip_time().is_zero() {
+            // Another task has just asked for the tracking. The first answer shows whether it was refused, and how far
+            // away the master is.
+            self.range(0, 0).await?;
+            self.track().await?;
+        }
+        let name = key::generate(|bytes| self.handle.effects().fill_random(bytes));
+        let round_trip = self.master.round_trip_time().as_millis().to_string();
+        let TicketGuard(_, ticket) = &TicketGuard(self, [&name[..], b"-", round_trip.as_bytes()].concat());
+        let (length, ahead) = self.push(ticket).await?;
+        place.with(|place| place.joined_as = length);
+        select(pin!(self.refresh(ticket)), pin!(self.advance(ticket, ahead, place))).await.factor_first().0
+    }
+
+    /// Fails if the master does not notify of changes. Nobody can stand in a queue without that.
+    async fn track(&self) -> Result<(), Error> {
+        let track = |connection: Connection| async move { Ok(Ok(connection.track().await)) };
+        self.master.call(Purpose::Ask, &self.list, track, || true).await?.reply?
+    }
+
+    /// Adds a ticket to the end. Returns the length of the queue, and the two tickets ahead of it.
+    async fn push(&self, ticket: &[u8]) -> Result<(u64, Vec<Ticket>), Error> {
+        let key = self.key_of(ticket);
+        // Not `SET`, which stands for a lock in the statistics and the log of a server.
+        let set = cmd("PSETEX").arg(&key).arg(TICKET_TTL_MS).arg("").take();
+        let push = cmd("RPUSH").arg(&self.list).arg(ticket).take();
+        let keep = cmd("PEXPIRE").arg(&self.list).arg(LIST_TTL_MS).take();
+        let (set, length, kept, end) = join4(
+            self.ask::<Value>(&key, &set),
+            self.ask::<u64>(&self.list, &push),
+            self.ask::<bool>(&self.list, &keep),
+            self.range(-3, -1),
+        )
+        .await;
+        set.and(kept)?;
+        let mut end = end?;
+        if end.iter().position(|other| other == ticket).is_none_or(|place| place + 1 < end.len()) {
+            // Others have joined at the same time, or the `RPUSH` was repeated after its connection had closed.
+            end = self.range(0, -1).await?;
+        }
+        Ok((length?, ahead_of(ticket, &end).ok_or(Error::NotSent)?))
+    }
+
+    /// Refreshes a ticket until it has expired.
+    async fn refresh(&self, ticket: &[u8]) -> Result<(), Error> {
+        let key = self.key_of(ticket);
+        let keep_ticket = cmd("PEXPIRE").arg(&key).arg(TICKET_TTL_MS).take();
+        let keep_list = cmd("PEXPIRE").arg(&self.list).arg(LIST_TTL_MS).take();
+        loop {
+            self.handle.sleep(REFRESH_INTERVAL).await;
+            let (ticket, list) = join(self.ask::<bool>(&key, &keep_ticket), self.ask(&self.list, &keep_list)).await;
+            if !(ticket? && list?) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Watches the tickets `ahead`, and moves up when they leave. Returns when its own `ticket` is not in the list.
+    async fn advance(&self, ticket: &[u8], mut ahead: Vec<Ticket>, place: &Shared<Place>) -> Result<(), Error> {
+        let mut watched: Vec<(Ticket, KeyStatus)> = Vec::new();
+        loop {
+            place.publish(|place| place.rank = self.rank(&ahead));
+            if ahead.is_empty() {
+                return pending().await;
+            }
+            watched.retain(|(other, _)| ahead.contains(other));
+            let missing = ahead.iter().filter(|other| watched.iter().all(|(known, _)| known != *other));
+            for status in join_all(missing.map(|other| self.watch(other))).await {
+                watched.push(status?);
+            }
+            let gone = watched.iter().position(|(_, status)| !status.exists);
+            let changed = if gone.is_some() { gone } else { self.next_change(&mut watched).await };
+            if ahead.len() == 1 && changed.is_some_and(|index| !self.may_be_refresh(&watched[index].1)) {
+                place.publish(|place| place.rank = Rank::First);
+            }
+            match changed.map(|index| watched.swap_remove(index)) {
+                Some((other, _)) if gone.is_some() => {
+                    // If its owner has died, the ticket is still in the list.
+                    let (removed, all) = join(self.remove(&other), self.range(0, -1)).await;
+                    let Some(found) = ahead_of(ticket, &removed.and(all)?) else { return Ok(()) };
+                    ahead = found;
+                }
+                _ => ahead = ahead_of(ticket, &self.range(0, 2).await?).unwrap_or(ahead),
+            }
+        }
+    }
+
+    /// Waits until one of the tickets changes, and returns its index. If none does for a while, all are forgotten.
+    async fn next_change(&self, watched: &mut Vec<(Ticket, KeyStatus)>) -> Option<usize> {
+        let changes = select_all(watched.iter_mut().map(|(_, status)| status.changed(&self.handle).boxed()));
+        if let Either::Left(((Ok(()), index, _), _)) = select(changes, self.handle.sleep(NOTIFICATION_TIMEOUT)).await {
+            return Some(index);
+        }
+        watched.clear();
+        None
+    }
+
+    /// Whether a ticket that has just changed was due for its refresh. Otherwise its owner has left.
+    fn may_be_refresh(&self, ticket: &KeyStatus) -> bool {
+        let left_at_refresh = Duration::from_millis(TICKET_TTL_MS).saturating_sub(REFRESH_INTERVAL * 9 / 10);
+        ticket.expires_at.is_some_and(|at| at.since(self.handle.now()) < left_at_refresh)
+    }
+
+    /// The rank of a waiter with these tickets directly ahead. A first waiter that is only far away must have enough
+    /// time, or it would never get the lock.
+    fn rank(&self, ahead: &[Ticket]) -> Rank {
+        match ahead {
+            [] => Rank::First,
+            [first] => {
+                let round_trip = self.master.round_trip_time().max(round_trip_of(first));
+                Rank::Second((round_trip * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY))
+            }
+            _ => Rank::Behind,
+        }
+    }
+
+    /// Reads the key of a ticket, and has the master notify of its next change.
+    ///
+    /// A server tracks each key that was read until it is written, even if it does not exist and the reader is gone.
+    /// Nobody would write a ticket that has left, so this does. It runs as a task, since the waiter may leave first.
+    async fn watch(&self, ticket: &[u8]) -> Result<(Ticket, KeyStatus), Error> {
+        let (queue, key) = (self.clone(), self.key_of(ticket));
+        let (done, status) = oneshot::channel();
+        self.handle.spawn(async move {
+            let status = read::one(&queue.master, &key, Tracking::On, &queue.handle).await;
+            let is_gone = status.as_ref().is_ok_and(|status| !status.exists);
+            _ = done.send(status);
+            if is_gone {
+                _ = queue.ask::<Value>(&key, cmd("PSETEX").arg(&key).arg(1).arg("")).await;
+            }
+        });
+        let status = status.await.unwrap_or(Err(Error::Closed))?;
+        if !status.is_tracked() {
+            return Err(Error::Setup("it does not notify of changes".into()));
+        }
+        Ok((ticket.to_vec(), status))
+    }
+
+    /// Removes a ticket. The entry in the list goes first, so that a waiter that is notified of the deleted key finds
+    /// the list without it.
+    async fn remove(&self, ticket: &[u8]) -> Result<(), Error> {
+        let key = self.key_of(ticket);
+        let unlist = cmd("LREM").arg(&self.list).arg(0).arg(ticket).take();
+        let delete = cmd("DEL").arg(&key).take();
+        let (unlisted, deleted) = join(self.ask::<u64>(&self.list, &unlist), self.ask::<u64>(&key, &delete)).await;
+        unlisted.and(deleted).map(drop)
     }
 
     /// The key that shows that the owner of a ticket is alive.
@@ -90,60 +318,8 @@ impl WaitQueue {
         [&*self.list, b":", ticket].concat()
     }
 
-    async fn range(&self, first: isize, last: isize) -> Result<Vec<Vec<u8>>, Error> {
+    async fn range(&self, first: isize, last: isize) -> Result<Vec<Ticket>, Error> {
         self.ask(&self.list, cmd("LRANGE").arg(&self.list).arg(first).arg(last)).await
-    }
-
-    /// Finds a ticket. Returns `None` if it is not in the queue.
-    async fn find(&self, ticket: &[u8]) -> Result<Option<Found>, Error> {
-        loop {
-            let rank: Option<isize> = self.ask(&self.list, cmd("LPOS").arg(&self.list).arg(ticket)).await?;
-            let Some(rank) = rank else { return Ok(None) };
-            // The ticket may have moved up between the two commands.
-            let first = (rank - MAX_MOVED).max(0);
-            let mut around = self.range(first, rank).await?;
-            match around.iter().position(|other| other == ticket) {
-                Some(0) if first == 0 => return Ok(Some((0, Vec::new()))),
-                Some(index @ 1..) => {
-                    return Ok(Some((first.unsigned_abs() + index, around.swap_remove(index - 1))));
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Watches the key of a ticket, and reads the front of the queue.
-    ///
-    /// A server tracks each key that was read until it is written, even if it does not exist and the reader is gone.
-    /// Nobody would write a ticket that has left, so this does. It runs as a task, since the waiter may leave first.
-    async fn watch(self, key: Vec<u8>, handle: Handle, done: oneshot::Sender<Seen>) {
-        let subscribe = async {
-            let watch = KeyWatch::subscribe(&self.master, &key, &handle).await;
-            (watch.as_ref().is_ok_and(|watch| watch.is_gone(handle.now())), watch)
-        };
-        let ((is_gone, watch), front) = join(subscribe, self.range(0, 1)).await;
-        _ = done.send(watch.and_then(|watch| Ok((watch, front?))));
-        if is_gone {
-            _ = self.ask::<Value>(&key, cmd("PSETEX").arg(&key).arg(1).arg("")).await;
-        }
-    }
-
-    /// Refreshes a ticket. Returns `false` if it has expired.
-    async fn keep(&self, ticket: &[u8]) -> Result<bool, Error> {
-        let key = self.key_of(ticket);
-        let ticket = cmd("PEXPIRE").arg(&key).arg(TICKET_TTL_MS).take();
-        let list = cmd("PEXPIRE").arg(&self.list).arg(LIST_TTL_MS).take();
-        let (ticket, list) = join(self.ask(&key, &ticket), self.ask::<bool>(&self.list, &list)).await;
-        list.and(ticket)
-    }
-
-    /// Removes a ticket. The entry in the list goes first, so that a waiter that is notified of the deleted key finds
-    /// the list without it.
-    async fn remove(&self, ticket: &[u8]) -> Result<(), Error> {
-        let key = self.key_of(ticket);
-        let (list, ticket) = (cmd("LREM").arg(&self.list).arg(1).arg(ticket).take(), cmd("DEL").arg(&key).take());
-        let (list, ticket) = join(self.ask::<u64>(&self.list, &list), self.ask::<u64>(&key, &ticket)).await;
-        list.and(ticket).map(drop)
     }
 
     async fn ask<T: FromRedisValue + Send>(&self, key: &[u8], command: &Cmd) -> Result<T, Error> {
@@ -156,195 +332,16 @@ impl WaitQueue {
     }
 }
 
-/// How many calls wait for `resource` in the queue on this master. 0 if the master does not say.
-pub(super) async fn length(master: &Arc<Master>, resource: &[u8]) -> u64 {
-    let queue = WaitQueue::new(master, resource);
-    queue.ask(&queue.list, cmd("LLEN").arg(&queue.list)).await.unwrap_or_default()
-}
-
-/// Asks now and then whether others wait for a lock that was granted at once. No caller waits for the answer: it is for
-/// the next call, which then joins the queue. Otherwise a loop would always win, since it needs no notification.
-pub(super) fn probe(masters: &Masters, request: &Request) {
-    let name = queue_name(&request.resources);
-    if !masters.contention.is_probe_due(&name, masters.handle().now()) {
-        return;
-    }
-    let first = masters.first_master(&request.resources, request.quorum, 0).map(|index| &masters[index]);
-    let Some(master) = first.filter(|master| master.can_queue()) else { return };
-    let (queue, name, contention) = (WaitQueue::new(master, &name), name.into_owned(), Arc::clone(&masters.contention));
-    masters.handle().spawn(async move {
-        // Not a command that reads, or the server could track a list that is never written.
-        match queue.ask(&queue.list, cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS)).await {
-            Ok(true) => contention.record_probe(name, Probe::Waiters),
-            Err(error @ Error::Reply(_)) if !error.is_transient() => contention.record_probe(name, Probe::Refused),
-            _ => {}
-        }
-    });
-}
-
-impl QueueEntry {
-    /// Joins the end of the queue for `resources`, which `master` keeps.
-    ///
-    /// # Errors
-    ///
-    /// The master did not answer, or it keeps no queue for this user.
-    pub(super) async fn join(masters: &Masters, master: &Arc<Master>, resources: &[Vec<u8>]) -> Result<Self, Error> {
-        let handle = masters.handle().clone();
-        let mut entry = Self {
-            queue: WaitQueue::new(master, &queue_name(resources)),
-            ticket: Vec::new(),
-            rank: usize::MAX,
-            predecessor: Vec::new(),
-            watch: None,
-            refresh_at: handle.now(),
-            handle,
-        };
-        entry.enqueue().await?;
-        Ok(entry)
-    }
-
-    /// The master that keeps the queue.
-    pub(super) fn master(&self) -> &Master {
-        &self.queue.master
-    }
-
-    /// How many waiters are ahead of this one, as far as known.
-    pub(super) const fn rank(&self) -> usize {
-        self.rank
-    }
-
-    /// How much later than the first waiter the second one asks for the lock. It asks in case the first is dead or
-    /// stopped. A first one that is only far away must have enough time, or it would never get the lock.
-    pub(super) fn delay(&self) -> Duration {
-        let round_trip = self.queue.master.round_trip_time().max(round_trip_of(&self.predecessor));
-        (round_trip * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY)
-    }
-
-    /// Waits until the rank has changed, and refreshes the ticket meanwhile.
-    pub(super) async fn advance(&mut self) -> Result<(), Error> {
-        let rank = self.rank;
-        while self.rank == rank {
-            if self.rank > 0 && self.watch.is_none() {
-                self.look().await?;
-                continue;
-            }
-            let changed = self.change_or_refresh().await.transpose()?.is_some();
-            if !changed {
-                self.refresh().await?;
-            }
-            // Look again even without a notification, since a server may lose one.
-            self.watch = None;
-        }
-        if self.rank == 0 {
-            // The refresh notifies the next waiter, which then finds that it is the second.
-            self.refresh_at = self.handle.now();
-        }
-        Ok(())
-    }
-
-    /// Waits until the ticket ahead has changed. Returns `None` if this waiter must refresh its own ticket before that.
-    async fn change_or_refresh(&mut self) -> Option<Result<(), Error>> {
-        let changed = match &mut self.watch {
-            Some(watch) => Either::Left(watch.changed(&self.handle)),
-            None => Either::Right(pending()),
-        };
-        match select(pin!(changed), self.handle.sleep_until(self.refresh_at)).await {
-            Either::Left((changed, _)) => Some(changed),
-            Either::Right(_) => None,
-        }
-    }
-
-    /// Takes a new ticket, and a place at the end of the queue.
-    ///
-    /// No ticket is used twice. Otherwise a waiter could come back behind one that still watches its ticket, and the
-    /// two would wait for each other.
-    async fn enqueue(&mut self) -> Result<(), Error> {
-        if self.queue.master.round_trip_time().is_zero() {
-            self.queue.range(0, 0).await?; // the first connection shows how far away the master is
-        }
-        let start = self.handle.now();
-        self.ticket = self.new_ticket();
-        let (queue, key) = (&self.queue, self.queue.key_of(&self.ticket));
-        // Not `SET`, which stands for a lock in the statistics and the log of a server.
-        let set = cmd("PSETEX").arg(&key).arg(TICKET_TTL_MS).arg("").take();
-        let push = cmd("RPUSH").arg(&queue.list).arg(&self.ticket).take();
-        let keep = cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS).take();
-        let (set, length, kept, last) = join4(
-            queue.ask::<Value>(&key, &set),
-            queue.ask::<usize>(&queue.list, &push),
-            queue.ask::<bool>(&queue.list, &keep),
-            queue.range(-2, -1),
-        )
-        .await;
-        set?;
-        kept?;
-        let (length, mut last) = (length?, last?);
-        self.refresh_at = start.after(REFRESH_INTERVAL);
-        let found = if last.pop().as_ref() == Some(&self.ticket) {
-            Some((length.saturating_sub(1), last.pop().unwrap_or_default()))
-        } else {
-            self.queue.find(&self.ticket).await? // others joined at the same time
-        };
-        self.set_position(found.ok_or(Error::NotSent)?);
-        Ok(())
-    }
-
-    /// A random name, and how many milliseconds a round trip of this client takes.
-    fn new_ticket(&self) -> Vec<u8> {
-        let name = key::generate(|bytes| self.handle.effects().fill_random(bytes));
-        let round_trip = self.queue.master.round_trip_time().as_millis();
-        [&name[..], b"-", round_trip.to_string().as_bytes()].concat()
-    }
-
-    fn set_position(&mut self, (rank, predecessor): Found) {
-        (self.rank, self.predecessor, self.watch) = (rank, predecessor, None);
-    }
-
-    /// Looks at the ticket directly ahead of this one, and at the front of the queue.
-    async fn look(&mut self) -> Result<(), Error> {
-        let (queue, (done, seen)) = (&self.queue, oneshot::channel());
-        self.handle.spawn(queue.clone().watch(queue.key_of(&self.predecessor), self.handle.clone(), done));
-        let (watch, mut front) = seen.await.unwrap_or(Err(Error::Closed))?;
-        let rank = front.iter().position(|ticket| *ticket == self.ticket);
-        match rank {
-            Some(0) => self.set_position((0, Vec::new())),
-            _ if watch.is_gone(self.handle.now()) => {
-                // If its owner has died, the ticket is still in the list.
-                queue.remove(&self.predecessor).await?;
-                match queue.find(&self.ticket).await? {
-                    Some(found) => self.set_position(found),
-                    None => self.enqueue().await?,
-                }
-            }
-            _ if !watch.is_notified() => return Err(Error::Setup("it does not tell of changes".into())),
-            Some(1) if front[0] != self.predecessor => self.set_position((1, front.swap_remove(0))),
-            _ => (self.rank, self.watch) = (rank.unwrap_or(self.rank), Some(watch)),
-        }
-        Ok(())
-    }
-
-    async fn refresh(&mut self) -> Result<(), Error> {
-        self.refresh_at = self.handle.now().after(REFRESH_INTERVAL);
-        if !self.queue.keep(&self.ticket).await? {
-            self.enqueue().await?; // the process was stopped for longer than the TTL of the ticket
-        }
-        Ok(())
-    }
+/// The two tickets directly ahead of `ticket` in `tickets`, or as many as there are. `None` if it is not among them.
+fn ahead_of(ticket: &[u8], tickets: &[Ticket]) -> Option<Vec<Ticket>> {
+    let place = tickets.iter().position(|other| other == ticket)?;
+    Some(tickets[place.saturating_sub(2)..place].to_vec())
 }
 
 /// How long a round trip of the owner of a ticket takes. Zero if the ticket does not say so.
 fn round_trip_of(ticket: &[u8]) -> Duration {
     let millis = ticket.rsplit(|&byte| byte == b'-').next().and_then(|millis| std::str::from_utf8(millis).ok());
     Duration::from_millis(millis.and_then(|millis| millis.parse().ok()).unwrap_or_default())
-}
-
-impl Drop for QueueEntry {
-    fn drop(&mut self) {
-        let (queue, ticket) = (self.queue.clone(), std::mem::take(&mut self.ticket));
-        if !ticket.is_empty() {
-            self.handle.spawn(async move { _ = queue.remove(&ticket).await });
-        }
-    }
 }
 
 #[cfg(test)]
@@ -362,13 +359,9 @@ mod tests {
     #[test]
     fn a_waiter_asks_after_the_one_ahead_of_it_had_time() {
         let (session, _) = session();
-        let handle = session.masters.handle().clone();
-        let queue = WaitQueue::new(&session.masters[0], b"r");
-        let (ticket, refresh_at) = (Vec::new(), handle.now());
-        let mut entry = QueueEntry { queue, handle, ticket, rank: 0, predecessor: Vec::new(), watch: None, refresh_at };
-        for (predecessor, millis) in [("near-0", 5), ("far-50", 200), ("farther-900", 500)] {
-            entry.set_position((2, predecessor.into()));
-            assert_eq!((entry.rank(), entry.delay()), (2, Duration::from_millis(millis)));
+        let queue = WaitQueue::new(&session.masters[0], b"r", session.handle());
+        for (first, millis) in [("near-0", 5), ("far-50", 200), ("farther-900", 500)] {
+            assert_eq!(queue.rank(&[first.into()]), Rank::Second(Duration::from_millis(millis)));
         }
     }
 }

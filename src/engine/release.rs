@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use futures_util::{StreamExt, TryFutureExt};
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use redis::Value;
 
 use crate::clock::Instant;
@@ -15,6 +15,7 @@ use crate::engine::Masters;
 use crate::engine::exchange::{compare_and, for_all_resources, has, record_releases, release_unawaited, track_delete};
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::{Repair, RepairKind};
+use crate::engine::request::queue_name;
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::master::connection::Connection;
@@ -183,6 +184,7 @@ async fn release_until(
         .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
         .collect();
     enqueue_releases(masters, lock_state, elsewhere.iter().copied(), false);
+    wake_local_waiters(masters, lock_state);
     let answers = release_where(masters, lock_state, end.since(masters.handle().now()), is_decided, |index, master| {
         if elsewhere.contains(&index) && master.unanswered(lock_state) == 0 {
             ReleaseMode::OtherSession
@@ -201,6 +203,16 @@ async fn release_until(
     let is_sent = || elsewhere.iter().all(|&index| lock_state.at(index).is_release_sent);
     wait_for_others(lock_state, masters.handle(), SEND_TIMEOUT, is_sent).await;
     answers
+}
+
+/// Tells the calls of this process that wait for the lock of its release, as soon as that is written.
+fn wake_local_waiters(masters: &Masters, lock_state: &LockState) {
+    if lock_state.status().linger_ms == 0
+        && let Some(released) = masters.contention.released(&queue_name(&lock_state.resources))
+    {
+        // A timer fires only after all tasks have done what they can.
+        masters.handle().spawn(masters.handle().sleep(Duration::ZERO).map(move |()| released.notify_waiters()));
+    }
 }
 
 /// Waits until other sessions have made `is_done` true, or for `timeout`.

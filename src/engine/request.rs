@@ -1,5 +1,6 @@
 //! A request to take a lock, and its result.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,42 +10,85 @@ use tokio::sync::oneshot;
 
 use crate::clock::Instant;
 use crate::error::Error;
+use crate::quorum;
 use crate::wire::lock_state::LockState;
 use crate::wire::script::{Grant, UnlockScript};
 
-/// A call with this many tries never ends by them.
-pub const UNLIMITED_TRIES: u64 = (1 << 31) - 1;
+/// What a call wants to lock. The names are the keys in Redis.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// A lock: all of these names together.
+    All(Vec<Vec<u8>>),
+    /// A semaphore: any one of these permits. There is at least one, and the first is the name of the semaphore.
+    Any(Vec<Vec<u8>>),
+}
+
+impl Target {
+    /// All names.
+    #[must_use]
+    pub fn names(&self) -> &[Vec<u8>] {
+        let (Self::All(names) | Self::Any(names)) = self;
+        names
+    }
+
+    /// The names of a lock, or the one name of a semaphore.
+    #[must_use]
+    pub fn resources(&self) -> &[Vec<u8>] {
+        match self {
+            Self::All(names) => names,
+            Self::Any(permits) => &permits[..1],
+        }
+    }
+
+    /// The permits of a semaphore. A lock has none.
+    #[must_use]
+    pub fn permits(&self) -> &[Vec<u8>] {
+        match self {
+            Self::All(_) => &[],
+            Self::Any(permits) => permits,
+        }
+    }
+
+    pub(super) fn queue_name(&self) -> Cow<'_, [u8]> {
+        queue_name(self.resources())
+    }
+}
+
+/// What a call does if its first try fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    /// It gives up.
+    Never,
+    /// It waits until this time after its start. [`Duration::MAX`] means no limit.
+    Until(Duration),
+    /// It has this many tries, with the timing of redlock-py's `lock`: a pause of `retry_delay` follows each of them,
+    /// also the last. Callers choose their tries to outlast a holder, and call it in loops without a pause.
+    Count(u64),
+}
+
+impl Retry {
+    pub(super) const fn has_second_try(self) -> bool {
+        !matches!(self, Self::Never | Self::Count(..=1))
+    }
+}
 
 /// A request to take a lock.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The names of the locks, which are the Redis keys. Several are taken together.
-    pub resources: Vec<Vec<u8>>,
-    /// The permits of a semaphore, of which any one is taken. If there are some, `resources` only names the queue.
-    pub permits: Vec<Vec<u8>>,
-    /// Whether the first try must show that the lock is held, or take it, as that of a local mutex does. So it is
-    /// repeated if callers may have split the votes or chosen the same permit, and a tiny timeout does not cut it
-    /// short.
-    pub is_conclusive: bool,
+    /// What to lock.
+    pub target: Target,
     /// How long the masters keep the lock, in milliseconds.
     pub ttl_ms: u64,
     /// How much of the TTL to leave for the drift between the masters' clocks, in milliseconds.
     pub drift_ms: u64,
     /// How many masters must grant the lock.
     pub quorum: usize,
-    /// How many rounds to try.
-    pub tries: u64,
-    /// The longest pause between two rounds. If there are many tries, a pause takes a few round trips at least.
+    /// For how long to try.
+    pub retry: Retry,
+    /// The longest pause between two tries of a call that the masters do not notify.
     pub retry_delay: Duration,
-    /// Whether the call has the timing of redlock-py's `lock`: each pause takes all of `retry_delay`, and one follows
-    /// the last round. Callers choose their tries to outlast a holder, and call it in loops without a pause.
-    pub full_pauses: bool,
-    /// How long all rounds and pauses may take together. `None` means no limit.
-    pub timeout: Option<Duration>,
     /// The script that releases the lock.
     pub script: Arc<UnlockScript>,
-    /// The caller's own key. If it is `None`, each round draws a fresh one.
-    pub key: Option<Vec<u8>>,
     /// What stands before the random part of each fresh key, so that everyone can see who holds the lock.
     pub owner: Vec<u8>,
     /// Whether to get a fencing token with the lock.
@@ -57,24 +101,18 @@ impl Request {
     /// When a call that began at `start` must have its result.
     #[must_use]
     pub fn timeout_at(&self, start: Instant) -> Instant {
-        start.after(self.timeout.unwrap_or(Duration::MAX))
+        start.after(if let Retry::Until(timeout) = self.retry { timeout } else { Duration::MAX })
     }
 
-    /// When a call that began at `start` has had the time for this many full pauses, or its timeout.
+    /// When a call that began at `start` has had the time for this many full pauses.
     pub(super) fn after_pauses(&self, start: Instant, pauses: u64) -> Instant {
-        let pauses = u32::try_from(pauses).unwrap_or(u32::MAX);
-        start.after(self.retry_delay.saturating_mul(pauses)).min(self.timeout_at(start))
-    }
-
-    /// The request for one of the permits.
-    pub(super) fn for_permit(&self, permit: &[u8]) -> Self {
-        Self { resources: vec![permit.to_vec()], permits: Vec::new(), ..self.clone() }
+        start.after(self.retry_delay.saturating_mul(u32::try_from(pauses).unwrap_or(u32::MAX)))
     }
 
     /// Whether the caller may wait for a lock that another client holds.
     #[must_use]
-    pub fn may_wait(&self) -> bool {
-        self.tries > 1 && !self.retry_delay.is_zero() && self.timeout != Some(Duration::ZERO)
+    pub const fn may_wait(&self) -> bool {
+        self.retry.has_second_try() && !(matches!(self.retry, Retry::Count(_)) && self.retry_delay.is_zero())
     }
 }
 
@@ -121,18 +159,119 @@ pub struct Token {
 /// Resolves when the caller gives up.
 pub type Cancel = Fuse<oneshot::Receiver<()>>;
 
+/// Whether too few masters run scripts for a fencing token. Another try would not change that.
+pub(super) fn lacks_fencing_quorum(votes: &[Vote], quorum: usize) -> bool {
+    let unfenced = votes.iter().filter(|vote| matches!(vote, Err(Error::Unfenced(_)))).count();
+    !quorum::is_possible(votes.len(), unfenced, quorum)
+}
+
+/// Why a lock was not granted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AcquireFailure {
+    /// Other clients hold the lock.
+    Contended,
+    /// A quorum answered and no master refused, but the grants came after the validity had ended.
+    Expired,
+    /// No quorum of masters gave a vote.
+    Unavailable,
+    /// No quorum of masters runs fencing scripts.
+    Unfenced,
+}
+
+/// Why the masters did not grant the lock, given their answers. An outage takes precedence over contention: with too
+/// few masters the lock cannot be taken, whether another client holds it or not.
+#[must_use]
+pub fn failure_reason(votes: &[Vote], quorum: usize) -> AcquireFailure {
+    let failed = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_failure)).count();
+    if lacks_fencing_quorum(votes, quorum) {
+        AcquireFailure::Unfenced
+    } else if !quorum::is_possible(votes.len(), failed, quorum) {
+        AcquireFailure::Unavailable
+    } else if votes.contains(&Ok(Grant::Refused)) {
+        AcquireFailure::Contended
+    } else {
+        AcquireFailure::Expired
+    }
+}
+
+/// The least of some resources. Sets that overlap often have it in common.
+pub(super) fn least_of(resources: &[Vec<u8>]) -> &[u8] {
+    resources.iter().min().map_or(&[], Vec::as_slice)
+}
+
+/// The name of the queue for these resources, in whatever order they are given: the resource itself, or the least of
+/// several, and a hash of all. In a common queue, a caller would wait for a free lock behind one that also wants a lock
+/// that is held.
+pub(super) fn queue_name(resources: &[Vec<u8>]) -> Cow<'_, [u8]> {
+    if let [only] = resources {
+        return Cow::Borrowed(only);
+    }
+    let mut sorted: Vec<&[u8]> = resources.iter().map(Vec::as_slice).collect();
+    sorted.sort_unstable();
+    let hash = fnv1a(&sorted.join(&0));
+    [least_of(resources), format!("::{hash:016x}").as_bytes()].concat().into()
+}
+
+/// The FNV-1a hash. It is the same in every process and every release, and contenders must agree on it.
+pub(super) fn fnv1a(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::engine::tests::request;
+    use Grant::{Granted, Refused};
+
+    fn names(names: &[&str]) -> Vec<Vec<u8>> {
+        names.iter().map(|name| name.as_bytes().to_vec()).collect()
+    }
+
+    fn unfenced() -> Vote {
+        Err(Error::Unfenced("no scripts".into()))
+    }
 
     #[test]
-    fn a_call_may_wait_if_it_has_tries_pauses_and_time() {
-        let second = Some(Duration::from_secs(1));
-        assert!(request().may_wait());
-        assert!(Request { timeout: second, tries: 2, ..request() }.may_wait());
-        assert!(!Request { tries: 1, ..request() }.may_wait());
-        assert!(!Request { retry_delay: Duration::ZERO, ..request() }.may_wait());
-        assert!(!Request { timeout: Some(Duration::ZERO), ..request() }.may_wait());
+    fn a_refusal_has_one_reason() {
+        let silent = || Err(Error::Timeout);
+        for (votes, reason) in [
+            (vec![Ok(Refused), Ok(Refused), Ok(Granted)], AcquireFailure::Contended),
+            (vec![Ok(Refused), Ok(Granted), silent()], AcquireFailure::Contended),
+            (vec![Ok(Refused), silent(), silent()], AcquireFailure::Unavailable),
+            (vec![Ok(Refused), Err(Error::NotSent), Err(Error::NotAwaited)], AcquireFailure::Contended),
+            (vec![silent(), silent(), silent()], AcquireFailure::Unavailable),
+            (vec![Ok(Granted), Ok(Granted), silent()], AcquireFailure::Expired),
+            (vec![unfenced(), Ok(Refused), Ok(Granted)], AcquireFailure::Contended),
+            (vec![unfenced(), unfenced(), Ok(Refused)], AcquireFailure::Unfenced),
+        ] {
+            assert_eq!(failure_reason(&votes, 2), reason, "{votes:?}");
+        }
+        assert_eq!(
+            failure_reason(&[Ok(Refused), Ok(Refused), Ok(Refused), silent(), silent()], 3),
+            AcquireFailure::Contended
+        );
+        assert_eq!(
+            failure_reason(&[Ok(Refused), Ok(Refused), silent(), silent(), silent()], 3),
+            AcquireFailure::Unavailable
+        );
+    }
+
+    #[test]
+    fn a_queue_belongs_to_one_set_of_names() {
+        assert_eq!(*queue_name(&names(&["only"])), *b"only");
+        let both = queue_name(&names(&["b", "a"])).into_owned();
+        assert!(both.starts_with(b"a::"));
+        assert_eq!(both, *queue_name(&names(&["a", "b"])));
+        assert_ne!(both, *queue_name(&names(&["a", "c"])));
+        assert_ne!(both, *queue_name(&names(&["a", "b", "c"])));
+    }
+
+    #[test]
+    fn a_call_may_wait_if_it_has_time_or_tries_with_pauses() {
+        let may_wait = |retry, retry_delay| Request { retry, retry_delay, ..request() }.may_wait();
+        let second = Duration::from_secs(1);
+        assert!(may_wait(Retry::Count(2), second) && may_wait(Retry::Until(second), Duration::ZERO));
+        assert!(!may_wait(Retry::Count(1), second) && !may_wait(Retry::Count(2), Duration::ZERO));
+        assert!(!may_wait(Retry::Never, second));
     }
 }

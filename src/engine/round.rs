@@ -18,37 +18,50 @@ use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
-use crate::quorum::{self, Verdict};
+use crate::quorum::{self, Deadlines, Verdict};
 use crate::runtime::{Handle, Sleep, lock};
 use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::wire::script::Grant;
 
+/// What differs between the rounds of one request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RoundPlan<'a> {
+    /// The names of the lock, or of the one permit.
+    pub(super) resources: &'a [Vec<u8>],
+    /// The caller's own key. If it is `None`, the round draws a fresh one.
+    pub(super) key: Option<&'a [u8]>,
+    /// The master to ask first. If it refuses, the others are not asked.
+    pub(super) first_master: Option<usize>,
+    /// When the round must end.
+    pub(super) limit: Instant,
+    /// How long the call may still wait for silent masters that it needs.
+    pub(super) stall_budget: Duration,
+}
+
 /// Runs one round. It asks every master at once, and the lock is held as soon as a quorum has granted it in time.
 /// Otherwise it releases the key everywhere, and `Err` has the answer of each master.
 ///
-/// `highest_seen` is the greatest fencing token that is known, before and after the round. `stall_budget` is how long
-/// the call may still wait for silent masters that it needs.
+/// `highest_seen` is the greatest fencing token that is known, before and after the round.
 pub(super) async fn round(
     masters: &Masters,
     request: &Request,
-    first_master: Option<usize>,
-    timeout_at: Instant,
-    stall_budget: Duration,
+    plan: RoundPlan<'_>,
     highest_seen: &mut u64,
     cancel: &mut Cancel,
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
-    let attempt = Arc::new(AcquireAttempt::new(masters, request, *highest_seen));
+    let attempt = Arc::new(AcquireAttempt::new(masters, request, plan.resources, plan.key, *highest_seen));
     *lock(&request.progress.attempt) = Some(Arc::clone(&attempt.lock_state));
     debug!("lock {}: round begins, ttl {} ms, majority {}", attempt.lock_state, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
+    let deadlines = masters.deadlines(&round.fanout, start, request.ttl_ms, plan.stall_budget, plan.limit);
     let warn = async {
         masters.silence().await;
         masters.warn_of_outage(request, &attempt.votes_so_far(masters));
         pending::<()>().await;
     };
-    select(pin!(round.collect_votes(first_master, start, timeout_at, stall_budget)), select(cancel, pin!(warn))).await;
+    select(pin!(round.collect_votes(plan.first_master, deadlines)), select(cancel, pin!(warn))).await;
     *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
     let (verdict, votes, token) = round.close();
 
@@ -85,34 +98,20 @@ impl<'a> Round<'a> {
     /// Asks the masters, and takes their answers until they decide or the time is over.
     ///
     /// Under contention, this asks one master `first`. If that master refuses, it does not ask the others.
-    async fn collect_votes(
-        &mut self,
-        first: Option<usize>,
-        start: Instant,
-        timeout_at: Instant,
-        stall_budget: Duration,
-    ) {
-        let (masters, handle, ttl_ms) = (self.masters, self.masters.handle(), self.attempt.ttl_ms);
-        let stall_timeout = masters.stall_timeout(&self.fanout, Duration::from_millis(ttl_ms)).min(stall_budget);
-        let stalled_at = start.after(stall_timeout).min(timeout_at);
+    async fn collect_votes(&mut self, first: Option<usize>, deadlines: Deadlines) {
+        let (masters, handle) = (self.masters, self.masters.handle());
         let mut deferral = Some(handle.deferrals().begin());
-        // The masters that are asked second get the full time for an answer, too. Over a long distance, one round trip
-        // may fit into that time where two do not.
-        let deadline = |limit_ms| {
-            let limit = start.after(Duration::from_millis(limit_ms)).min(timeout_at);
-            handle.now().after(masters.round_timeout(ttl_ms)).min(limit)
-        };
         if let Some(first) = first {
             self.ask(first);
-            // If the first master does not answer, there must be time left to ask the others.
-            select(pin!(self.fanout.take_all()), handle.sleep_until(deadline(ttl_ms / 4))).await;
+            select(pin!(self.fanout.take_all()), handle.sleep_until(deadlines.first_master())).await;
         }
         let is_refused = self.fanout.answers.iter().flatten().any(|(grant, _)| *grant == Grant::Refused);
         if is_refused {
             return;
         }
         (0..masters.len()).filter(|&index| Some(index) != first).for_each(|index| self.ask(index));
-        let (asked_at, mut deadline) = (handle.now(), deadline(ttl_ms / 2));
+        let asked_at = handle.now();
+        let (stalled_at, mut deadline) = (deadlines.silence(), deadlines.answers(asked_at));
         select(pin!(self.fanout.take_until(|fanout| !fanout.is_stalled())), handle.sleep_until(stalled_at)).await;
         if self.fanout.verdict() == Verdict::Granted {
             deadline = deadline.max(stalled_at); // a fencing token may need the same masters again
@@ -121,7 +120,8 @@ impl<'a> Round<'a> {
         }
         select(pin!(self.decide(asked_at)), handle.sleep_until(deadline)).await;
         if self.fanout.verdict() == Verdict::Granted {
-            select(pin!(masters.await_connecting(&mut self.fanout, ttl_ms)), handle.sleep_until(deadline)).await;
+            select(pin!(masters.await_connecting(&mut self.fanout, self.attempt.ttl_ms)), handle.sleep_until(deadline))
+                .await;
         }
     }
 
@@ -221,12 +221,17 @@ struct AttemptState {
 }
 
 impl AcquireAttempt {
-    fn new(masters: &Masters, request: &Request, highest_seen: u64) -> Self {
-        let key = request.key.clone().unwrap_or_else(|| [&request.owner[..], &masters.fresh_key()].concat());
-        let lock_state =
-            LockState::new(request.resources.clone(), key, Arc::clone(&request.script)).in_pool(masters.pool());
+    fn new(
+        masters: &Masters,
+        request: &Request,
+        resources: &[Vec<u8>],
+        own_key: Option<&[u8]>,
+        highest_seen: u64,
+    ) -> Self {
+        let key = own_key.map_or_else(|| [&request.owner[..], &masters.fresh_key()].concat(), <[u8]>::to_vec);
+        let lock_state = LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
         lock_state.apply(LockEvent::Proven(masters.handle().now()));
-        if request.key.is_some() {
+        if own_key.is_some() {
             masters.repair_queue.supersede(&lock_state);
         }
         Self {
@@ -375,7 +380,7 @@ mod tests {
     #[test]
     fn a_master_without_the_lock_needs_a_repair() {
         let (session, _) = session();
-        let attempt = AcquireAttempt::new(&session.masters, &request(), 0);
+        let attempt = AcquireAttempt::new(&session.masters, &request(), &[b"r".to_vec()], None, 0);
         let votes = [
             Ok(Granted),
             Ok(Refused),

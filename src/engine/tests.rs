@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine::Session;
-use crate::engine::request::Request;
+use crate::engine::request::{Request, Retry, Target};
 use crate::host::System;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -21,18 +21,13 @@ pub(super) fn session() -> (Session, Vec<Arc<Health>>) {
 /// A request for one lock.
 pub(super) fn request() -> Request {
     Request {
-        resources: vec![b"r".to_vec()],
+        target: Target::All(vec![b"r".to_vec()]),
         ttl_ms: 1000,
         drift_ms: 12,
         quorum: 2,
-        tries: 3,
+        retry: Retry::Count(3),
         retry_delay: Duration::from_millis(200),
-        full_pauses: false,
-        permits: Vec::new(),
-        is_conclusive: false,
-        timeout: None,
         script: Arc::default(),
-        key: None,
         owner: Vec::new(),
         fencing: false,
         progress: Arc::default(),

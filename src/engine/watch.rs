@@ -1,77 +1,249 @@
-//! Watches one key on one master. It is known when the key expires, and the master notifies of an earlier change.
+//! Watches a lock, or the permits of a semaphore, on all masters, so that a waiter asks only when it can succeed.
+//!
+//! Each master notifies of a change, and the keys that have changed are read again. A master that cannot notify is
+//! polled, with one command after each pause.
 
-use std::pin::pin;
+use std::iter;
+use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::{Either, join, pending, select};
+use futures_util::future::{Either, join, join_all, select};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tokio::sync::Notify;
 
+use crate::backoff::jittered;
 use crate::clock::Instant;
-use crate::engine::exchange::tolerate_error;
+use crate::engine::Masters;
+use crate::engine::monitor::{Monitor, Shared};
+use crate::engine::read::{self, KeyStatus, Tracking};
+use crate::engine::request::Target;
 use crate::error::Error;
-use crate::master::connection::Connection;
-use crate::master::invalidations::KeyInvalidated;
-use crate::master::{Master, Purpose};
-use crate::runtime::Handle;
-use crate::wire::script;
 
-/// What one master knows about one key.
-#[derive(Debug)]
-pub(super) struct KeyWatch {
-    /// When the key expires, if ever.
-    expires_at: Option<Instant>,
-    /// Notifies of a change before that, if the master can do so.
-    change: Option<KeyInvalidated>,
+/// How long a waiter relies on notifications before it reads again, since a server may lose one.
+pub(super) const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What is known about one name at one master. The state of several names is the least of their states.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum KeyState {
+    Held,
+    /// The master has not answered, or it gives no votes at present.
+    Unknown,
+    Free,
 }
 
-impl KeyWatch {
-    /// Asks how long `key` will exist. From then on, the master notifies of the next change.
-    pub(super) async fn subscribe(master: &Master, key: &[u8], handle: &Handle) -> Result<Self, Error> {
-        let pttl = &script::pttl(key);
-        let exchange = |connection: Connection| async move {
-            let change = connection.watch_key(key);
-            let (tracked, ttl) = join(connection.track(), connection.call(pttl, None)).await;
-            if let Err(why) = &tracked {
-                master.cannot_be_watched(why);
-            }
-            let change = change.filter(|_| tracked.is_ok());
-            Ok(tolerate_error(script::read(ttl?, script::expiry)).map(|expiry| (expiry, change)))
-        };
-        let (expiry, change) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;
-        let expiry = expiry.map_err(Error::from).inspect_err(|why| master.cannot_be_watched(why))?;
-        Ok(Self { expires_at: expiry.map(|left| handle.now().after(left)), change })
-    }
+/// Whether a round could succeed now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Availability {
+    Held,
+    /// Masters that have said nothing would decide.
+    Unknown,
+    /// These permits are free at a quorum. A lock has the one permit 0.
+    Free(Vec<usize>),
+}
 
-    /// Whether the master notifies of changes.
-    pub(super) const fn is_notified(&self) -> bool {
-        self.change.is_some()
-    }
+/// What is known about a target at all masters.
+#[derive(Debug)]
+pub(super) struct View {
+    target: Arc<Target>,
+    /// By master and name.
+    states: Vec<Vec<KeyState>>,
+    /// When a name last became free or was asked for, or when the watch began.
+    pub(super) changed_at: Instant,
+    pub(super) tracking: Tracking,
+}
 
-    /// Whether the key has expired by now.
-    pub(super) fn is_gone(&self, now: Instant) -> bool {
-        self.expires_at.is_some_and(|at| at <= now)
-    }
-
-    /// Waits until the key has changed or expired. `Err` if the connection is lost. Then only [`Self::gone`] can be
-    /// waited for.
-    pub(super) async fn changed(&mut self, handle: &Handle) -> Result<(), Error> {
-        let Some(change) = &mut self.change else {
-            self.gone(handle).await;
-            return Ok(());
+impl View {
+    pub(super) fn availability(&self, quorum: usize) -> Availability {
+        let state = |states: &[KeyState], permit: usize| match *self.target {
+            Target::All(_) => states.iter().min().copied().unwrap_or(KeyState::Free),
+            Target::Any(_) => states[permit],
         };
-        let gone = match self.expires_at {
-            Some(at) => Either::Left(handle.sleep_until(at)),
-            None => Either::Right(pending()),
-        };
-        match select(gone, pin!(change.notified())).await {
-            Either::Right((Err(_), _)) => Err(Error::Closed),
-            _ => Ok(()),
+        let has_quorum = |permit, least| self.states.iter().filter(|at| state(at, permit) >= least).count() >= quorum;
+        let mut permits = 0..self.target.permits().len().max(1);
+        let free: Vec<_> = permits.clone().filter(|&permit| has_quorum(permit, KeyState::Free)).collect();
+        if !free.is_empty() {
+            Availability::Free(free)
+        } else if permits.any(|permit| has_quorum(permit, KeyState::Unknown)) {
+            Availability::Unknown
+        } else {
+            Availability::Held
         }
     }
 
-    /// Waits until the key expires.
-    pub(super) async fn gone(&self, handle: &Handle) {
-        match self.expires_at {
-            Some(at) => handle.sleep_until(at).await,
-            None => pending().await,
+    /// Records that a caller asks for this permit, so that the next caller chooses another.
+    pub(super) fn reserve(&mut self, permit: usize) {
+        self.states.iter_mut().for_each(|states| states[permit] = KeyState::Held);
+    }
+}
+
+/// Begins to watch `target`. `released` says that this process has just sent the release of the lock. `pause` is the
+/// longest time between two reads of a master that is polled.
+pub(super) fn start(
+    masters: Arc<Masters>,
+    target: &Arc<Target>,
+    released: Arc<Notify>,
+    tracking: Tracking,
+    pause: Duration,
+) -> Monitor<View> {
+    let handle = masters.handle().clone();
+    let states = vec![vec![KeyState::Unknown; target.names().len()]; masters.len()];
+    let view = View { target: Arc::clone(target), states, changed_at: handle.now(), tracking };
+    let (target, released) = (Arc::clone(target), released.notified_owned());
+    Monitor::spawn(&handle, view, |view| async move {
+        let watch = Watch { masters, target, view, tracking, pause };
+        // The next `SET` can follow the release at once. The notification would come a round trip later.
+        let hand_over = released.map(|()| {
+            if let Target::All(_) = *watch.target {
+                (0..watch.masters.len()).for_each(|index| watch.publish_all(index, KeyState::Free));
+            }
+        });
+        join(hand_over, join_all((0..watch.masters.len()).map(|index| watch.run(index)))).await;
+    })
+}
+
+/// The background task of a watch.
+struct Watch {
+    masters: Arc<Masters>,
+    target: Arc<Target>,
+    view: Arc<Shared<View>>,
+    tracking: Tracking,
+    pause: Duration,
+}
+
+impl Watch {
+    /// Watches the master with this index for ever.
+    async fn run(&self, index: usize) {
+        let master = &self.masters[index];
+        loop {
+            // A key that is free at a master that gives no vote is no reason to ask.
+            let may_vote = master.failure().is_none() && master.quarantine().is_none();
+            if !may_vote || self.follow(index).await.is_err() {
+                self.publish_all(index, KeyState::Unknown);
+                self.masters.handle().sleep(self.pause.min(NOTIFICATION_TIMEOUT)).await;
+            }
+        }
+    }
+
+    /// Reads all names, and then each one that changes, until it is time to read all of them again.
+    async fn follow(&self, index: usize) -> Result<(), Error> {
+        let handle = self.masters.handle();
+        let mut timeout = handle.sleep(NOTIFICATION_TIMEOUT);
+        let mut changes = FuturesUnordered::new();
+        let mut stale = self.all_names();
+        loop {
+            let reading = self.read(index, &stale).await?;
+            if !reading.statuses.iter().all(KeyStatus::is_tracked) {
+                return self.poll(index, reading).await;
+            }
+            changes.extend(
+                iter::zip(stale, reading.statuses).map(|(name, mut status)| async move {
+                    status.changed(handle).await.map(|()| (name, status.exists))
+                }),
+            );
+            let Either::Right((first, _)) = select(&mut timeout, changes.next()).await else { return Ok(()) };
+            stale = Vec::new();
+            for change in first.into_iter().chain(iter::from_fn(|| changes.next().now_or_never().flatten())) {
+                let (name, existed) = change?;
+                // A change of a held lock is a release or a renewal. To ask at once saves a round trip after a release.
+                // The permits of a semaphore are renewed too often for that.
+                let is_released = existed && matches!(*self.target, Target::All(_));
+                self.publish(index, name, if is_released { KeyState::Free } else { KeyState::Held });
+                stale.push(name);
+            }
+        }
+    }
+
+    /// Sends one command after each pause, or when a key expires. If that cannot read all names, they take turns.
+    async fn poll(&self, index: usize, mut reading: Reading) -> Result<(), Error> {
+        let (handle, count) = (self.masters.handle(), self.target.names().len());
+        let mut last = 0;
+        loop {
+            let end = handle.now().after(handle.with_random(|random| jittered(self.pause, random)));
+            let expiries = reading.statuses.iter().filter_map(|status| status.expires_at);
+            handle.sleep_until(expiries.fold(end, Instant::min)).await;
+            let is_held = |&name: &usize| self.view.with(|view| view.states[index][name] != KeyState::Free);
+            last = (1..=count).map(|step| (last + step) % count).find(is_held).unwrap_or(last);
+            let names = if reading.is_batch { self.all_names() } else { vec![last] };
+            reading = self.read(index, &names).await?;
+            // The names of one lock are usually released together.
+            if matches!(*self.target, Target::All(_)) && count > 1 && !is_held(&last) {
+                reading = self.read(index, &self.all_names()).await?;
+            }
+        }
+    }
+
+    /// Reads some names, and publishes their states.
+    async fn read(&self, index: usize, names: &[usize]) -> Result<Reading, Error> {
+        let master = &self.masters[index];
+        let keys: Vec<&[u8]> = names.iter().map(|&name| &self.target.names()[name][..]).collect();
+        // To `MGET`, a key of another type looks free. A lock with such a name would be asked for without a pause.
+        let batch = match *self.target {
+            Target::All(_) => None,
+            Target::Any(_) => read::together(master, &keys, self.tracking).await?,
+        };
+        let is_batch = batch.is_some();
+        let statuses = match batch {
+            Some(statuses) => statuses,
+            None => read::each(master, &keys, self.tracking, self.masters.handle()).await?,
+        };
+        for (&name, status) in names.iter().zip(&statuses) {
+            self.publish(index, name, if status.exists { KeyState::Held } else { KeyState::Free });
+        }
+        Ok(Reading { statuses, is_batch })
+    }
+
+    fn all_names(&self) -> Vec<usize> {
+        (0..self.target.names().len()).collect()
+    }
+
+    fn publish_all(&self, index: usize, state: KeyState) {
+        (0..self.target.names().len()).for_each(|name| self.publish(index, name, state));
+    }
+
+    fn publish(&self, index: usize, name: usize, state: KeyState) {
+        if self.view.with(|view| view.states[index][name] != state) {
+            self.view.publish(|view| {
+                view.states[index][name] = state;
+                if state == KeyState::Free {
+                    view.changed_at = self.masters.handle().now();
+                }
+            });
+        }
+    }
+}
+
+/// What a master has said about some names.
+struct Reading {
+    statuses: Vec<KeyStatus>,
+    /// Whether one command has read them all.
+    is_batch: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use KeyState::{Free, Held, Unknown};
+
+    fn availability(target: fn(Vec<Vec<u8>>) -> Target, states: [[KeyState; 2]; 3]) -> Availability {
+        let target = Arc::new(target(vec![b"a".to_vec(), b"b".to_vec()]));
+        let states = states.map(Vec::from).into();
+        View { target, states, changed_at: Instant::default(), tracking: Tracking::On }.availability(2)
+    }
+
+    #[test]
+    fn a_lock_needs_all_names_at_the_same_masters_and_a_semaphore_any_name() {
+        let scattered = [[Free, Held], [Free, Free], [Held, Free]];
+        assert_eq!(availability(Target::All, scattered), Availability::Held);
+        assert_eq!(availability(Target::Any, scattered), Availability::Free(vec![0, 1]));
+        assert_eq!(availability(Target::All, [[Free; 2], [Held; 2], [Free; 2]]), Availability::Free(vec![0]));
+    }
+
+    #[test]
+    fn a_silent_master_matters_only_if_it_would_decide() {
+        for target in [Target::All, Target::Any] {
+            assert_eq!(availability(target, [[Unknown; 2], [Free; 2], [Held; 2]]), Availability::Unknown);
+            assert_eq!(availability(target, [[Unknown; 2], [Held; 2], [Held; 2]]), Availability::Held);
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::delegate::Delegate;
 use crate::master::invalidations::{Invalidations, KeyInvalidated};
-use crate::net::bounded::Outstanding;
+use crate::net::bounded::{Expected, Outstanding};
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
 use crate::wire::fence::Form;
@@ -85,11 +85,14 @@ struct Shared {
 
 /// What the server can do and allows, as far as this connection has learned it.
 #[derive(Debug, Clone, Copy, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Capabilities {
     /// The command with which it compares and deletes.
     pub compare_command: CompareAndDelete,
     /// Whether it refuses `EVAL`.
     pub forbids_scripts: bool,
+    /// Whether it refuses `MGET`, for example because it is a node of a cluster.
+    pub refuses_mget: bool,
     /// Whether it has run the release script, so that it knows the hash.
     pub knows_script: bool,
     /// The form in which it accepts fencing scripts.
@@ -303,6 +306,11 @@ impl Connection {
         self.0.invalidations.as_ref().map(|invalidations| invalidations.watch_key(key, self.0.outstanding.expect()))
     }
 
+    /// Lets the server send this many more values in its replies, until the result is dropped.
+    pub(crate) fn expect_values(&self, count: usize) -> Vec<Expected> {
+        (0..count).map(|_| self.0.outstanding.expect()).collect()
+    }
+
     /// Has the server push the changes of keys that are read on this connection from now on, by client tracking. Only
     /// the first call asks the server. `Err` if the server does not do so.
     pub async fn track(&self) -> Result<(), Error> {
@@ -312,7 +320,7 @@ impl Connection {
         match self.capabilities().tracking {
             Tracking::Off => self.learn(|server| server.tracking = Tracking::Requested),
             Tracking::Requested => return Ok(()),
-            Tracking::Refused => return Err(Error::NotSent),
+            Tracking::Refused => return Err(Error::Setup("it has refused CLIENT TRACKING".into())),
         }
         let reply = self.call(redis::cmd("CLIENT").arg("TRACKING").arg("ON"), None).await;
         let result = reply.and_then(|reply| reply.extract_error().map(drop).map_err(Error::from));

@@ -92,7 +92,6 @@ pub struct Health {
 }
 
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Record {
     failures: u32,
     failed_at: Instant,
@@ -100,7 +99,6 @@ struct Record {
     slow: bool,
     reported: Option<Error>,
     identified: bool,
-    unwatchable: bool,
     is_silence_logged: bool,
     queue_refused_at: Option<Instant>,
     clock_due: Instant,
@@ -258,20 +256,11 @@ impl Health {
         }
     }
 
-    /// Records that it does not notify waiters of a release. This is logged once.
-    pub fn cannot_be_watched(&self, why: &Error) {
-        if !std::mem::replace(&mut lock(&self.record).unwatchable, true) {
-            let message =
-                format!("Redis at {} does not say when a lock is released, so waiters poll: {why}", self.name);
-            self.event_log.push(Level::Info, message);
-        }
-    }
-
     /// Records that it keeps no queue of the callers that wait for a lock. This is logged once.
     pub fn cannot_queue(&self, why: &Error, now: Instant) {
         if lock(&self.record).queue_refused_at.replace(now).is_none() {
             let message =
-                format!("Redis at {} keeps no queue for locks, so waiters compete and may starve: {why}", self.name);
+                format!("Redis at {} keeps no queue for locks, so waiters poll and may starve: {why}", self.name);
             self.event_log.push(Level::Info, message);
         }
     }

@@ -144,11 +144,6 @@ impl Master {
         self.health.voted();
     }
 
-    /// Records that it does not notify waiters of a release, so that they have to ask.
-    pub fn cannot_be_watched(&self, why: &Error) {
-        self.health.cannot_be_watched(why);
-    }
-
     /// Records that it gave a caller no place in its queue. If it has answered with an error that will not pass, it
     /// keeps no queue.
     pub fn cannot_queue(&self, why: &Error) {

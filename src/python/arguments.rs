@@ -104,7 +104,7 @@ pub(super) fn whole_ms(time: Duration) -> u64 {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 pub(super) fn tries(count: Object<'_, '_>) -> PyResult<u64> {
     let count: f64 = count.extract().map_err(|_| wrong_type("retry_count", "a number", count))?;
-    Ok((count.ceil() as u64).min(crate::engine::request::UNLIMITED_TRIES))
+    Ok(count.ceil() as u64)
 }
 
 /// Whether attributes and items still have the values of a snapshot. Each call asks this, to find patched methods. In

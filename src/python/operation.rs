@@ -21,7 +21,7 @@ use crate::engine::extend::{self, extend};
 use crate::engine::inspect::inspect;
 use crate::engine::release::release;
 use crate::engine::renew::{ExtendError, SharedLease};
-use crate::engine::request::{Cancel, Request, UNLIMITED_TRIES};
+use crate::engine::request::{Cancel, Request, Retry, Target};
 use crate::host::driver;
 use crate::host::per_process::PerProcess;
 use crate::host::pool::ProcessPool;
@@ -109,7 +109,7 @@ impl Operation {
     fn lock(manager: Object<'_, '_>, resource: Py<PyAny>, ttl: Object<'_, '_>) -> PyResult<Self> {
         let tries = tries(&manager.getattr(intern!(manager.py(), "retry_count"))?)?;
         let (ttl, resources) = (Settings(manager).ttl(milliseconds(ttl)?)?, vec![resource]);
-        let request = Request { tries, full_pauses: true, ..request(manager, &resources, ttl)? };
+        let request = request(manager, Target::All(Settings(manager).names(&resources)?), ttl, Retry::Count(tries))?;
         Ok(Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None))
     }
 
@@ -131,16 +131,16 @@ impl Operation {
             let least = settings.ttl(whole_ms(min_hold))?;
             ttl = settings.ttl(ttl.ms.max(least.ms + least.drift_ms))?;
         }
-        let may_wait = timeout > 0.0;
-        let request = Request {
-            tries: if may_wait { UNLIMITED_TRIES } else { 1 },
-            timeout: Duration::try_from_secs_f64(timeout).ok().filter(|timeout| !timeout.is_zero()),
-            permits: settings.names(&permits)?,
-            is_conclusive: true,
-            owner: options.owner.clone(),
-            fencing: options.fencing,
-            ..request(manager, &resources, ttl)?
+        let target = match &permits[..] {
+            [] => Target::All(settings.names(&resources)?),
+            permits => Target::Any(settings.names(permits)?),
         };
+        let retry = match Duration::try_from_secs_f64(timeout).unwrap_or(Duration::MAX) {
+            Duration::ZERO => Retry::Never,
+            timeout => Retry::Until(timeout),
+        };
+        let request =
+            Request { owner: options.owner.clone(), fencing: options.fencing, ..request(manager, target, ttl, retry)? };
         let quorum = request.quorum;
         let job = Job { kind: Kind::Acquire(Arc::new(request)), quorum, terms: Some(terms), state: Mutex::default() };
         Ok(Self { resources, permits, key: Mutex::default(), is_cleanup: false, job: Arc::new(job) })
@@ -188,7 +188,7 @@ impl Operation {
     #[getter]
     fn names(&self) -> &[Vec<u8>] {
         match &self.job.kind {
-            Kind::Acquire(request) => &request.resources,
+            Kind::Acquire(request) => request.target.resources(),
             Kind::Inspect(names) => names,
             _ => self.job.lock_state().map_or(&[], |lock_state| &lock_state.resources),
         }
@@ -196,7 +196,7 @@ impl Operation {
 
     #[getter]
     fn permit_names(&self) -> &[Vec<u8>] {
-        self.job.request().map_or(&[], |request| &request.permits)
+        self.job.request().map_or(&[], |request| request.target.permits())
     }
 
     #[getter]
@@ -381,12 +381,14 @@ impl Job {
         let (mut request, elapsed) = (Arc::clone(self.request()?), self.elapsed());
         let late_grants = lock(&self.state).late_grants;
         if late_grants > 0 {
-            let rest = Arc::make_mut(&mut request);
-            rest.tries = rest.tries.saturating_sub(late_grants);
-            rest.timeout = rest.timeout.map(|timeout| timeout.saturating_sub(elapsed));
+            Arc::make_mut(&mut request).retry = match request.retry {
+                Retry::Never => return None,
+                Retry::Until(Duration::MAX) => request.retry,
+                Retry::Until(timeout) => Retry::Until(timeout.checked_sub(elapsed)?),
+                Retry::Count(tries) => Retry::Count(tries.saturating_sub(late_grants)),
+            };
         }
-        (request.tries > 0 && request.ttl_ms > request.drift_ms && request.timeout != Some(Duration::ZERO))
-            .then_some(request)
+        (request.retry != Retry::Count(0) && request.ttl_ms > request.drift_ms).then_some(request)
     }
 
     /// Asks the masters, and keeps the outcome.
@@ -442,7 +444,8 @@ impl Job {
         if outcome.is_late() {
             outcome.reason = Some(if self.request().is_some() { "expired" } else { "unavailable" });
         }
-        outcome.is_timeout = self.request().is_some_and(|request| request.timeout.is_some());
+        outcome.is_timeout =
+            self.request().is_some_and(|request| matches!(request.retry, Retry::Until(limit) if limit < Duration::MAX));
         if !std::mem::replace(&mut state.is_counted, true) && !outcome.answers.is_empty() {
             self.count(&outcome, elapsed, counts);
         }
@@ -479,25 +482,20 @@ impl State {
     }
 }
 
-/// A request with one try.
-fn request(manager: Object<'_, '_>, resources: &[Py<PyAny>], ttl: Ttl) -> PyResult<Request> {
+/// A request without an owner and without fencing.
+fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> PyResult<Request> {
     let (py, settings) = (manager.py(), Settings(manager));
     if manager.getattr(intern!(py, "_is_closed"))?.is_truthy()? {
         return Err(PyRuntimeError::new_err(format!("{manager:?} is closed: make a new manager to take a lock")));
     }
     Ok(Request {
-        resources: settings.names(resources)?,
+        target,
         ttl_ms: ttl.ms,
         drift_ms: ttl.drift_ms,
         quorum: settings.quorum()?,
-        tries: 1,
+        retry,
         retry_delay: duration("retry_delay", &manager.getattr(intern!(py, "retry_delay"))?)?,
-        full_pauses: false,
-        permits: Vec::new(),
-        is_conclusive: false,
-        timeout: None,
         script: settings.script()?,
-        key: None,
         owner: Vec::new(),
         fencing: false,
         progress: Arc::default(),

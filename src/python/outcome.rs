@@ -5,11 +5,10 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::acquire::{self, AcquireFailure};
 use crate::engine::extend::{self, Extended};
 use crate::engine::inspect::MasterView;
 use crate::engine::release;
-use crate::engine::request::{Held, Token, Vote};
+use crate::engine::request::{self, AcquireFailure, Held, Token, Vote};
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::wire::lock_state::LockState;
@@ -96,7 +95,7 @@ impl Outcome {
                 ..Self::of(votes, None, word)
             },
             Err(votes) => {
-                let reason = match acquire::failure_reason(&votes, quorum) {
+                let reason = match request::failure_reason(&votes, quorum) {
                     AcquireFailure::Contended => "contended",
                     AcquireFailure::Expired => "expired",
                     AcquireFailure::Unavailable => "unavailable",

@@ -132,6 +132,12 @@ pub fn pttl(resource: &[u8]) -> Cmd {
     cmd("PTTL").arg(resource).take()
 }
 
+/// `MGET resource...`: asks which of several locks are held. [`existence`] reads the reply.
+#[must_use]
+pub fn mget(resources: &[&[u8]]) -> Cmd {
+    cmd("MGET").arg(resources).take()
+}
+
 /// `GET resource`: asks for the key of the holder.
 #[must_use]
 pub fn get(resource: &[u8]) -> Cmd {
@@ -284,6 +290,14 @@ pub fn holder(reply: Value) -> Result<Option<Vec<u8>>, Error> {
         Value::BulkString(key) => Ok(Some(key)),
         Value::Nil => Ok(None),
         other => Err(unexpected("GET", &other)),
+    }
+}
+
+/// Reads a reply to [`mget`] of `count` locks. Returns whether each of them is held.
+pub fn existence(reply: Value, count: usize) -> Result<Vec<bool>, Error> {
+    match reply {
+        Value::Array(keys) if keys.len() == count => Ok(keys.iter().map(|key| *key != Value::Nil).collect()),
+        other => Err(unexpected("MGET", &other)),
     }
 }
 

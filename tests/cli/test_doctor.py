@@ -226,7 +226,7 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
         ("get", "warning"),
         ("pexpire", "warning"),
         ("pttl", "warning"),
-        ("rpush -lpos", "warning"),
+        ("rpush -lrem", "warning"),
         ("llen", "warning"),
     ],
 )

@@ -1,20 +1,25 @@
-//! A model of the queue of waiting clients, on the one master that keeps it.
+//! A model of the queue of waiting processes, on the one master that keeps it.
 //!
 //! The lock itself is not part of the model. It may become free at any moment, so there must always be a waiter that
 //! will ask for it. A waiter's commands arrive one by one, and anything may happen in between.
+//!
+//! A waiter is a process, whose ticket outlives its calls. Two things are left out: a ticket that was found gone is
+//! written for a millisecond, and a waiter that does not know its place yet asks after a pause.
 
 use stateright::{Model, Property};
 
 /// In each round, every waiter does all that it can. After this many rounds, the queue is in order or never will be.
 const ROUNDS: usize = 10;
 
+/// The names of the tickets. 0 stands for no ticket.
+const TICKETS: std::ops::Range<u8> = 1..16;
+
 /// The conditions, and the rules of the queue.
 #[derive(Debug, Clone)]
 pub struct Queue {
-    /// The maximum number of clients that wait at the same time.
+    /// The maximum number of processes that wait at the same time.
     pub waiters: usize,
-    /// How often something goes wrong: a notification is lost, or a waiter crashes, is stopped, or no longer reaches a
-    /// quorum.
+    /// How often a waiter crashes, is stopped, or no longer reaches a quorum. Any notification may be lost besides.
     pub mishaps: u8,
     /// How waiters use the queue.
     pub rule: Rule,
@@ -31,19 +36,23 @@ pub enum Rule {
     SameTicket,
     /// Wrong: a waiter that is woken refreshes its own ticket.
     RefreshesWhenWoken,
-    /// Wrong: a waiter that gets the lock does not leave the queue.
+    /// Wrong: a waiter whose turn is over leaves its ticket in the queue.
     NeverLeaves,
     /// Wrong: the second waiter does not check whether the first is alive.
     TrustsFirst,
-    /// Wrong: the queue gets its TTL by a separate command, which may not arrive.
+    /// Wrong: the queue gets its TTL only from a later refresh, which may not arrive.
     TtlApart,
     /// Wrong: a waiter that asks for the lock and finds no quorum stays in the queue.
     StaysCutOff,
+    /// Wrong: a waiter watches only the ticket directly ahead of its own.
+    WatchesOne,
+    /// Wrong: any waiter acts as the first when a ticket ahead changes.
+    AnyActsAsFirst,
 }
 
 /// The state of a waiter's process and network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Health {
+pub enum Health {
     #[default]
     Well,
     /// It reaches the master of the queue, but no quorum.
@@ -56,45 +65,44 @@ enum Health {
 enum Phase {
     #[default]
     Away,
-    /// `SET` of its ticket, `RPUSH`, `PEXPIRE` of the queue, `LRANGE -2 -1`.
+    /// `PSETEX` of its ticket, and `RPUSH` with `PEXPIRE` of the queue.
     Join,
     Push,
-    Expire,
-    Look,
-    /// `LPOS`, and `LRANGE` of that place and the one before.
-    Find,
-    Place(usize),
-    /// `PTTL` of the ticket ahead of its own, and `LRANGE 0 1`. The flag is true if that ticket was there.
-    Read,
-    Top(bool),
-    /// `LREM` of the ticket ahead of its own.
-    Remove,
-    /// `PEXPIRE` of its own ticket, once it is first. It watches the lock meanwhile.
-    Announce,
-    /// It watches the lock.
-    First,
-    /// It watches the lock and the ticket ahead of its own.
-    Second,
-    /// It watches only that ticket.
-    Waiting,
+    /// `LRANGE 0 -1`, and `LRANGE 0 2`. The first also stands for `LRANGE -3 -1`, which shows the same or is ignored.
+    ReadAll,
+    ReadFront,
+    /// `PTTL` or `LREM` of the ticket ahead with this index.
+    Watch(usize),
+    Remove(usize),
+    /// It waits for a change of a ticket ahead, if there is one.
+    Rest,
     /// `LREM` and `DEL` of its own ticket.
     Leave,
     Delete,
 }
 
-/// A client that waits, or may begin to wait.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// What a waiter knows about a ticket ahead of its own.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Status {
+    #[default]
+    Unread,
+    Gone,
+    /// The master will notify of its next change, and its TTL is used as a timer.
+    Watched,
+    /// The notification is on its way.
+    Changed,
+}
+
+/// A process that waits, or may begin to wait.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Waiter {
     health: Health,
     phase: Phase,
     ticket: u8,
-    /// The ticket that it watches.
-    before: u8,
-    /// Whether it will be told of the next change of that ticket, and whether it was told.
-    is_watching: bool,
-    is_told: bool,
-    /// Whether that ticket was there. Its TTL is then used as a timer.
-    has_timer: bool,
+    /// How many it believes to be ahead, up to 2. With 0 it asks for a free lock at once, and with 1 after a delay.
+    rank: Option<usize>,
+    /// The two tickets ahead of its own. The nearer one comes first.
+    ahead: [(u8, Status); 2],
 }
 
 impl Waiter {
@@ -107,16 +115,28 @@ impl Waiter {
     }
 
     fn rests(&self) -> bool {
-        self.runs() && matches!(self.phase, Phase::First | Phase::Second | Phase::Waiting)
+        self.runs() && self.phase == Phase::Rest
     }
 
     fn asks(&self) -> bool {
-        self.runs() && matches!(self.phase, Phase::Announce | Phase::First | Phase::Second)
+        self.runs() && matches!(self.rank, Some(0 | 1))
     }
 
-    fn hears(&self, wake_reason: WakeReason) -> bool {
-        let is_news = if wake_reason == WakeReason::Pushes { self.is_told } else { self.has_timer };
-        is_news && self.runs() && matches!(self.phase, Phase::Second | Phase::Waiting)
+    fn is_notified(&self) -> bool {
+        self.ahead.iter().any(|&(_, status)| status == Status::Changed)
+    }
+
+    /// Whether it can learn that it must read one of the tickets ahead again. Without timers, it needs a notification.
+    fn hears(&self, which: usize, has_timers: bool) -> bool {
+        self.rests() && (self.ahead[which].1 == Status::Changed || has_timers && self.ahead[which].1 == Status::Watched)
+    }
+
+    /// Takes the tickets ahead from a part of the queue, and keeps their watches. Returns whether its own is in it.
+    fn locate(&mut self, tickets: &[u8]) -> bool {
+        let Some(place) = tickets.iter().position(|&other| other == self.ticket) else { return false };
+        let known = |ticket| self.ahead.into_iter().find(|old| old.0 == ticket).unwrap_or((ticket, Status::Unread));
+        self.ahead = [1, 2].map(|distance| known(place.checked_sub(distance).map_or(0, |place| tickets[place])));
+        true
     }
 }
 
@@ -127,7 +147,7 @@ pub struct State {
     list: Vec<u8>,
     is_kept: bool,
     /// The tickets that exist. Bit n stands for ticket n.
-    alive: u64,
+    alive: u16,
     waiters: Vec<Waiter>,
     mishaps: u8,
 }
@@ -135,38 +155,25 @@ pub struct State {
 /// What may happen next, and to which waiter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// It begins to wait.
+    /// It begins to wait, or has more calls after its turn.
     Come(usize),
     /// Its next command is carried out.
     Command(usize),
-    /// It hears of a change, or never will.
-    Hear(usize),
-    Miss(usize),
-    /// The TTL that it has read ends.
-    Timer(usize),
-    /// It refreshes its ticket.
+    /// It hears of a change of one of the two tickets ahead, or the TTL that it has read for that ticket ends.
+    Wake(usize, usize),
+    /// It has heard nothing for a while, and forgets both watches.
+    Timeout(usize),
+    /// It refreshes its ticket, whatever else it is doing.
     Refresh(usize),
-    /// The lock is free. The waiter takes it, or finds no quorum.
-    Ask(usize),
-    /// Its timeout ends.
-    GiveUp(usize),
+    /// It has got the last grant of its turn, has found no quorum, or has no call left.
+    Leave(usize),
     Crash(usize),
-    Stop(usize),
-    GoOn(usize),
-    CutOff(usize),
+    /// It is stopped, goes on, or is cut off.
+    Become(usize, Health),
     /// A ticket expires because no waiter refreshes it.
     Expire(u8),
     /// The queue expires.
     ExpireLine,
-}
-
-/// How a waiter learns that it must look again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WakeReason {
-    /// All notifications arrive, and no timer is needed.
-    Pushes,
-    /// No notification arrives.
-    Timers,
 }
 
 impl State {
@@ -178,60 +185,57 @@ impl State {
         self.list.iter().position(|&other| other == ticket)
     }
 
-    /// Returns a ticket that is stored nowhere and that no waiter remembers. It is as good as a new one.
-    fn fresh_ticket(&self) -> u8 {
-        let is_known = |ticket: u8| {
-            let remembers = |waiter: &Waiter| waiter.ticket == ticket || waiter.before == ticket;
-            self.is_alive(ticket) || self.list.contains(&ticket) || self.waiters.iter().any(remembers)
-        };
-        (1..64).find(|&ticket| !is_known(ticket)).unwrap_or_default()
+    fn rank(&self, ticket: u8) -> Option<usize> {
+        self.place(ticket).map(|place| place.min(2))
     }
 
-    /// Tells the waiters that watch a ticket of its change, once.
+    fn tickets(&self) -> impl Iterator<Item = u8> {
+        let remembered = self.waiters.iter().flat_map(|waiter| [waiter.ticket, waiter.ahead[0].0, waiter.ahead[1].0]);
+        self.list.iter().copied().chain(remembered)
+    }
+
+    /// Returns a ticket that is stored nowhere and that no waiter remembers. It is as good as a new one.
+    fn fresh_ticket(&self) -> u8 {
+        let known = self.tickets().fold(self.alive, |known, ticket| known | 1 << ticket);
+        TICKETS.into_iter().find(|ticket| known & 1 << ticket == 0).unwrap_or_default()
+    }
+
+    /// Notifies the waiters that watch a ticket of its change, once.
     fn change(&mut self, ticket: u8) {
-        for waiter in self.waiters.iter_mut().filter(|waiter| waiter.is_watching && waiter.before == ticket) {
-            (waiter.is_watching, waiter.is_told) = (false, true);
-        }
+        let watches = self.waiters.iter_mut().flat_map(|waiter| &mut waiter.ahead);
+        watches.filter(|watch| **watch == (ticket, Status::Watched)).for_each(|watch| watch.1 = Status::Changed);
     }
 
     fn delete(&mut self, ticket: u8) {
-        if self.is_alive(ticket) {
-            self.alive &= !(1 << ticket);
-            self.change(ticket);
-        }
+        self.alive &= !(1 << ticket);
+        self.change(ticket);
     }
 
     fn remove(&mut self, ticket: u8) {
-        if let Some(place) = self.place(ticket) {
-            self.list.remove(place);
-        }
+        self.list.retain(|&other| other != ticket);
         self.is_kept &= !self.list.is_empty();
     }
 
-    /// Makes a waiter watch the ticket `before`.
-    fn watch(&mut self, index: usize, before: u8) -> Phase {
-        self.waiters[index].before = before;
-        Phase::Read
-    }
-
-    /// Renames waiters and tickets, so that states are equal if only these names differ.
-    fn rename(&mut self) {
+    /// Renames waiters and tickets, so that states are equal if only these names differ. After a fault, no property
+    /// relies on notifications, so they are dropped.
+    fn normalize(&mut self) {
         let place = |ticket: u8| self.list.iter().position(|&other| other == ticket);
         self.waiters.sort_unstable_by_key(|waiter| (place(waiter.ticket), waiter.health, waiter.phase));
-        let of_waiters = self.waiters.iter().flat_map(|waiter| [waiter.ticket, waiter.before]);
-        let others = (1..64).filter(|&ticket| self.is_alive(ticket));
+        let alive = || TICKETS.filter(|ticket| self.alive & 1 << ticket != 0);
         let mut names = vec![0];
-        for ticket in self.list.iter().copied().chain(of_waiters).chain(others) {
+        for ticket in self.tickets().chain(alive()) {
             if !names.contains(&ticket) {
                 names.push(ticket);
             }
         }
         let name = |ticket: u8| names.iter().zip(0..).find(|(old, _)| **old == ticket).map_or(0, |(_, new)| new);
+        self.alive = alive().fold(0, |alive, old| alive | 1 << name(old));
         self.list.iter_mut().for_each(|ticket| *ticket = name(*ticket));
         for waiter in &mut self.waiters {
-            (waiter.ticket, waiter.before) = (name(waiter.ticket), name(waiter.before));
+            let keep = |status| if self.mishaps > 0 && status == Status::Changed { Status::Watched } else { status };
+            waiter.ticket = name(waiter.ticket);
+            waiter.ahead = waiter.ahead.map(|(ticket, status)| (name(ticket), keep(status)));
         }
-        self.alive = (1..64).filter(|&old| self.is_alive(old)).fold(0, |alive, old| alive | 1 << name(old));
     }
 
     /// Whether a ticket may expire because no waiter refreshes it in time.
@@ -245,33 +249,25 @@ impl State {
         self.alive == 0 && !self.list.is_empty() && !self.is_kept
     }
 
-    fn expire_all(&mut self) {
-        for ticket in 1..64 {
-            if self.may_expire(ticket) {
-                self.delete(ticket);
-            }
-        }
-        if self.may_expire_line() {
-            self.list.clear();
-        }
+    /// Whether the tickets that a waiter watches are ahead of its own, as far as they are in the queue.
+    fn looks_ahead(&self, waiter: &Waiter) -> bool {
+        let places = waiter.ahead.map(|(other, _)| self.place(other).zip(self.place(waiter.ticket)));
+        places.into_iter().flatten().all(|(other, own)| other < own)
     }
 
-    /// Whether the ticket that a waiter watches is ahead of its own, if both are in the queue.
-    fn looks_ahead(&self, waiter: &Waiter) -> bool {
-        let watches = matches!(waiter.phase, Phase::Top(_) | Phase::Second | Phase::Waiting);
-        let places = (self.place(waiter.before), self.place(waiter.ticket));
-        !watches || !matches!(places, (Some(before), Some(own)) if before > own)
+    /// Whether nothing went wrong, and no command or notification is on its way.
+    fn is_at_rest(&self) -> bool {
+        let rests = |waiter: &Waiter| !waiter.is_notified() && matches!(waiter.phase, Phase::Rest | Phase::Away);
+        self.mishaps == 0 && self.waiters.iter().all(rests)
     }
 
     /// Whether all running waiters are in the queue, and each knows its place. The tickets of other clients are gone,
     /// or they are at the end, where the next waiter finds them.
     fn is_in_order(&self) -> bool {
         let waiting = || self.waiters.iter().filter(|waiter| waiter.runs() && waiter.is_queued());
-        let knows_place = |waiter: &Waiter| match self.place(waiter.ticket) {
-            Some(0) => waiter.phase == Phase::First,
-            Some(1) => waiter.phase == Phase::Second && waiter.before == self.list[0],
-            Some(place) => waiter.phase == Phase::Waiting && waiter.before == self.list[place - 1],
-            None => false,
+        let knows_place = |waiter: &Waiter| {
+            let (mut informed, rank) = (*waiter, self.rank(waiter.ticket));
+            waiter.rests() && waiter.rank == rank && informed.locate(&self.list) && informed == *waiter
         };
         let tickets = waiting().fold(0, |tickets, waiter| tickets | 1 << waiter.ticket);
         let first = &self.list[..self.list.len().min(waiting().count())];
@@ -281,98 +277,89 @@ impl State {
 }
 
 impl Queue {
-    /// Begins to wait, with a new ticket.
+    /// Begins to wait, with a new ticket. If it has lost one, it removes what is left of that.
     fn join(&self, state: &mut State, index: usize) {
         let (Waiter { health, ticket, .. }, fresh) = (state.waiters[index], state.fresh_ticket());
+        state.remove(ticket);
+        state.delete(ticket);
         let ticket = if self.rule == Rule::SameTicket && ticket > 0 { ticket } else { fresh };
         state.waiters[index] = Waiter { health, phase: Phase::Join, ticket, ..Waiter::default() };
     }
 
-    /// `PEXPIRE` of its own ticket and of the queue. A waiter joins again if its ticket is gone.
+    /// `PEXPIRE` of its own ticket and of the queue. A waiter joins again if either is gone.
     fn refresh(&self, state: &mut State, index: usize) {
         let ticket = state.waiters[index].ticket;
         state.is_kept = false;
-        if state.is_alive(ticket) {
+        if state.is_alive(ticket) && !state.list.is_empty() {
             state.change(ticket);
         } else {
             self.join(state, index);
         }
     }
 
-    fn park(&self, state: &mut State, index: usize) {
-        let phase = match self.rule {
-            Rule::NeverLeaves => Phase::Away,
-            Rule::TicketFirst => Phase::Delete,
-            _ => Phase::Leave,
-        };
-        self.enter(state, index, phase);
+    fn leave(&self, waiter: &mut Waiter) {
+        let phase = if self.rule == Rule::TicketFirst { Phase::Delete } else { Phase::Leave };
+        let left = Waiter { health: waiter.health, ..Waiter::default() };
+        *waiter = if self.rule == Rule::NeverLeaves { left } else { Waiter { phase, ticket: waiter.ticket, ..left } };
     }
 
-    fn enter(&self, state: &mut State, index: usize, phase: Phase) {
-        let waiter = &mut state.waiters[index];
-        let Waiter { health, ticket, .. } = *waiter;
-        match phase {
-            Phase::Away if self.rule != Rule::SameTicket => *waiter = Waiter { health, ..Waiter::default() },
-            Phase::Top(_) | Phase::Remove | Phase::Second | Phase::Waiting => waiter.phase = phase,
-            Phase::Read => *waiter = Waiter { health, phase, ticket, before: waiter.before, ..Waiter::default() },
-            _ => *waiter = Waiter { health, phase, ticket, ..Waiter::default() },
+    /// Sets the rank of a waiter by the tickets ahead, and decides what it does about them next.
+    fn advance(&self, waiter: &mut Waiter) -> Phase {
+        let count = waiter.ahead.iter().filter(|(ticket, _)| *ticket > 0).count();
+        waiter.rank = Some(count);
+        let watched = if self.rule == Rule::WatchesOne { count.min(1) } else { count };
+        let find = |wanted| waiter.ahead[..watched].iter().rposition(|&(_, status)| status == wanted);
+        match (find(Status::Unread), find(Status::Gone)) {
+            (Some(which), _) => Phase::Watch(which),
+            (None, Some(which)) if count > 1 || self.rule != Rule::TrustsFirst => {
+                self.notice(waiter, which);
+                Phase::Remove(which)
+            }
+            _ => Phase::Rest,
+        }
+    }
+
+    /// Ends the watch of a ticket that has changed. The second waiter acts as the first until it has read the queue.
+    fn notice(&self, waiter: &mut Waiter, which: usize) {
+        waiter.ahead[which].1 = Status::Unread;
+        if waiter.rank == Some(1) || self.rule == Rule::AnyActsAsFirst {
+            waiter.rank = Some(0);
         }
     }
 
     /// Runs the next command of a waiter. Returns `false` if it has none to send.
     fn command(&self, state: &mut State, index: usize) -> bool {
-        let Waiter { phase, ticket, before, .. } = state.waiters[index];
-        let next = match phase {
+        let mut waiter = state.waiters[index];
+        let (phase, ticket, list) = (waiter.phase, waiter.ticket, &state.list);
+        waiter.phase = match phase {
+            _ if !waiter.runs() => return false,
             Phase::Join => {
                 state.alive |= 1 << ticket;
                 state.change(ticket);
                 Phase::Push
             }
             Phase::Push => {
-                state.is_kept |= self.rule == Rule::TtlApart && state.list.is_empty();
+                state.is_kept |= self.rule == Rule::TtlApart && list.is_empty();
                 state.list.push(ticket);
-                if state.is_kept { Phase::Expire } else { Phase::Look }
+                Phase::ReadAll
             }
-            Phase::Expire => {
-                state.is_kept = false;
-                Phase::Look
+            Phase::ReadAll if waiter.locate(list) => self.advance(&mut waiter),
+            Phase::ReadAll => {
+                self.join(state, index);
+                return true;
             }
-            Phase::Look => match state.list[..] {
-                [only] if only == ticket => Phase::Announce,
-                [.., before, last] if last == ticket => state.watch(index, before),
-                _ => Phase::Find,
-            },
-            Phase::Find => match state.place(ticket) {
-                Some(0) => Phase::Announce,
-                Some(place) => Phase::Place(place),
-                None => {
-                    self.join(state, index);
-                    Phase::Join
-                }
-            },
-            Phase::Place(place) => match state.list.get(place - 1..=place) {
-                Some(&[before, found]) if found == ticket => state.watch(index, before),
-                _ => Phase::Find,
-            },
-            Phase::Read => {
-                let has_timer = state.is_alive(before);
-                let waiter = &mut state.waiters[index];
-                (waiter.is_watching, waiter.is_told, waiter.has_timer) = (true, false, has_timer);
-                Phase::Top(has_timer)
+            Phase::ReadFront => {
+                waiter.locate(&list[..list.len().min(3)]);
+                self.advance(&mut waiter)
             }
-            Phase::Top(is_alive) => match state.list.iter().take(2).position(|&other| other == ticket) {
-                Some(0) => Phase::Announce,
-                Some(_) if is_alive || self.rule == Rule::TrustsFirst => Phase::Second,
-                _ if !is_alive => Phase::Remove,
-                _ => Phase::Waiting,
-            },
-            Phase::Remove => {
-                state.remove(before);
-                Phase::Find
+            Phase::Watch(which) => {
+                let (other, status) = &mut waiter.ahead[which];
+                *status = if state.is_alive(*other) { Status::Watched } else { Status::Gone };
+                self.advance(&mut waiter)
             }
-            Phase::Announce => {
-                self.refresh(state, index);
-                if state.is_alive(ticket) { Phase::First } else { Phase::Join }
+            Phase::Remove(which) => {
+                state.remove(waiter.ahead[which].0);
+                Phase::ReadAll
             }
             Phase::Leave => {
                 state.remove(ticket);
@@ -382,64 +369,67 @@ impl Queue {
                 state.delete(ticket);
                 if self.rule == Rule::TicketFirst { Phase::Leave } else { Phase::Away }
             }
-            Phase::Away | Phase::First | Phase::Second | Phase::Waiting => return false,
+            Phase::Away | Phase::Rest => return false,
         };
-        self.enter(state, index, next);
+        let forgets = waiter.phase == Phase::Away && self.rule != Rule::SameTicket;
+        state.waiters[index] = if forgets { Waiter { ticket: 0, ..waiter } } else { waiter };
         true
     }
 
-    /// Makes a waiter look again.
-    fn wake(&self, state: &mut State, index: usize) {
+    /// Makes a waiter look again, because one of the tickets ahead may have changed.
+    fn wake(&self, state: &mut State, index: usize, which: usize) {
         if self.rule == Rule::RefreshesWhenWoken {
             state.change(state.waiters[index].ticket);
         }
-        self.enter(state, index, Phase::Read);
+        self.notice(&mut state.waiters[index], which);
+        state.waiters[index].phase = Phase::ReadFront;
     }
 
-    /// Lets a waiter ask for a free lock. Returns whether it takes the lock.
-    fn ask(&self, state: &mut State, index: usize) -> bool {
-        let takes = state.waiters[index].health == Health::Well;
-        if takes || self.rule != Rule::StaysCutOff {
-            self.park(state, index);
-        }
-        takes
-    }
-
-    /// Lets all waiters do all that they can, while nothing more goes wrong. Returns whether one takes the lock.
-    fn go_on(&self, state: &mut State, wake_reason: WakeReason, is_free: bool) -> bool {
-        for _ in 0..ROUNDS {
+    /// Lets all waiters do all that they can, while nothing more goes wrong. Stops as soon as `is_done` holds.
+    fn reaches(&self, state: &State, has_timers: bool, is_done: impl Fn(&mut State) -> bool) -> bool {
+        let state = &mut state.clone();
+        (0..ROUNDS).any(|_| {
             for index in 0..self.waiters {
-                if !state.waiters[index].runs() {
-                    continue;
-                }
-                if wake_reason == WakeReason::Timers && state.waiters[index].rests() {
+                if has_timers && state.waiters[index].runs() && state.waiters[index].rank.is_some() {
                     self.refresh(state, index);
                 }
-                if state.waiters[index].hears(wake_reason) {
-                    self.wake(state, index);
-                }
-                while self.command(state, index) {}
-                if is_free && state.waiters[index].asks() && self.ask(state, index) {
-                    return true;
-                }
+                self.catch_up(state, index, has_timers);
             }
-            if wake_reason == WakeReason::Timers {
-                state.expire_all();
+            while let Some(ticket) = TICKETS.into_iter().find(|&ticket| has_timers && state.may_expire(ticket)) {
+                state.delete(ticket);
             }
-        }
-        false
+            if has_timers && state.may_expire_line() {
+                state.list.clear();
+            }
+            is_done(state)
+        })
     }
 
-    /// Whether a waiter that refreshes its ticket makes another one write. If so, they all write, one after another.
+    /// Lets a waiter send all its commands, and look at the tickets ahead if it has a reason to.
+    fn catch_up(&self, state: &mut State, index: usize, has_timers: bool) {
+        while self.command(state, index) {}
+        for which in 0..2 {
+            if state.waiters[index].hears(which, has_timers) {
+                self.wake(state, index, which);
+                while self.command(state, index) {}
+            }
+        }
+    }
+
+    /// Whether a waiter takes a free lock. Those that ask and find no quorum leave.
+    fn takes_lock(&self, state: &mut State) -> bool {
+        let gives_up = |waiter: &Waiter| waiter.health == Health::CutOff && self.rule != Rule::StaysCutOff;
+        state.waiters.iter_mut().filter(|one| one.asks() && gives_up(one)).for_each(|waiter| self.leave(waiter));
+        state.waiters.iter().any(|waiter| waiter.asks() && waiter.health == Health::Well)
+    }
+
+    /// Whether a refresh makes another waiter write. The last one reacts first, so that such a write stays unheard.
     fn sets_off(&self, state: &State, index: usize) -> bool {
         let mut next = state.clone();
         self.refresh(&mut next, index);
-        let woken = (0..self.waiters).filter(|&other| next.waiters[other].hears(WakeReason::Pushes));
-        for other in woken.collect::<Vec<_>>() {
-            self.wake(&mut next, other);
-            while self.command(&mut next, other) {}
-        }
-        next.waiters.iter().any(|waiter| waiter.is_told)
+        let woken: Vec<_> = (0..self.waiters).filter(|&other| next.waiters[other].is_notified()).collect();
+        woken.into_iter().rev().for_each(|other| self.catch_up(&mut next, other, false));
+        state.waiters[index].rests() && next.waiters.iter().any(Waiter::is_notified)
     }
 }
 
@@ -451,46 +441,49 @@ impl Model for Queue {
         vec![State { waiters: vec![Waiter::default(); self.waiters], ..State::default() }]
     }
 
-    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
-        use Action::{
-            Ask, Come, Command, Crash, CutOff, Expire, ExpireLine, GiveUp, GoOn, Hear, Miss, Refresh, Stop, Timer,
-        };
-        let each = [Come, Command, Hear, Miss, Timer, Refresh, Ask, GiveUp, Crash, Stop, GoOn, CutOff];
-        actions.extend((0..self.waiters).flat_map(|index| each.map(|action| action(index))));
-        actions.extend((1..64).map(Expire));
-        actions.push(ExpireLine);
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        use Action::{Become, Come, Command, Crash, Expire, ExpireLine, Leave, Refresh, Timeout, Wake};
+        for (index, waiter) in state.waiters.iter().enumerate() {
+            let (may_fail, is_away) = (state.mishaps < self.mishaps, waiter.phase == Phase::Away);
+            let each = [
+                (Come(index), is_away),
+                (Command(index), !is_away),
+                (Wake(index, 0), waiter.hears(0, true)),
+                (Wake(index, 1), waiter.hears(1, true)),
+                (Timeout(index), waiter.hears(0, true)),
+                (Refresh(index), waiter.runs() && waiter.rank.is_some()),
+                (Leave(index), waiter.runs() && waiter.is_queued()),
+                (Crash(index), may_fail && !is_away),
+                (Become(index, Health::Stopped), may_fail && !is_away && waiter.runs()),
+                (Become(index, Health::Well), !waiter.runs()),
+                (Become(index, Health::CutOff), may_fail && waiter.health == Health::Well),
+            ];
+            actions.extend(each.into_iter().filter_map(|(action, is_possible)| is_possible.then_some(action)));
+        }
+        actions.extend(TICKETS.filter(|&ticket| state.may_expire(ticket)).map(Expire));
+        actions.extend(state.may_expire_line().then_some(ExpireLine));
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
-        let is_mishap = matches!(action, Action::Miss(_) | Action::Crash(_) | Action::Stop(_) | Action::CutOff(_));
+        let is_mishap = matches!(action, Action::Crash(_) | Action::Become(_, Health::Stopped | Health::CutOff));
         state.mishaps += u8::from(is_mishap);
-        let waiter = |index: usize| last.waiters[index];
         match action {
-            _ if state.mishaps > self.mishaps => return None,
-            Action::Come(index) if waiter(index).runs() && waiter(index).phase == Phase::Away => {
-                self.join(&mut state, index);
+            Action::Come(index) => self.join(&mut state, index),
+            Action::Command(index) => self.command(&mut state, index).then_some(())?,
+            Action::Wake(index, which) => self.wake(&mut state, index, which),
+            Action::Timeout(index) => {
+                state.waiters[index].ahead.iter_mut().for_each(|(_, status)| *status = Status::Unread);
+                state.waiters[index].phase = Phase::ReadFront;
             }
-            Action::Command(index) if waiter(index).runs() => self.command(&mut state, index).then_some(())?,
-            Action::Hear(index) if waiter(index).hears(WakeReason::Pushes) => self.wake(&mut state, index),
-            Action::Miss(index) if waiter(index).is_told => state.waiters[index].is_told = false,
-            Action::Timer(index) if waiter(index).hears(WakeReason::Timers) => self.wake(&mut state, index),
-            Action::Refresh(index) if waiter(index).rests() => self.refresh(&mut state, index),
-            Action::Ask(index) if waiter(index).asks() => _ = self.ask(&mut state, index),
-            Action::GiveUp(index) if waiter(index).rests() => self.park(&mut state, index),
-            Action::Crash(index) if waiter(index).phase != Phase::Away => state.waiters[index] = Waiter::default(),
-            Action::Stop(index) if waiter(index).phase != Phase::Away && waiter(index).runs() => {
-                state.waiters[index].health = Health::Stopped;
-            }
-            Action::GoOn(index) if !waiter(index).runs() => state.waiters[index].health = Health::Well,
-            Action::CutOff(index) if waiter(index).health == Health::Well => {
-                state.waiters[index].health = Health::CutOff;
-            }
-            Action::Expire(ticket) if last.may_expire(ticket) => state.delete(ticket),
-            Action::ExpireLine if last.may_expire_line() => state.list.clear(),
-            _ => return None,
+            Action::Refresh(index) => self.refresh(&mut state, index),
+            Action::Leave(index) => self.leave(&mut state.waiters[index]),
+            Action::Crash(index) => state.waiters[index] = Waiter::default(),
+            Action::Become(index, health) => state.waiters[index].health = health,
+            Action::Expire(ticket) => state.delete(ticket),
+            Action::ExpireLine => state.list.clear(),
         }
-        state.rename();
+        state.normalize();
         Some(state)
     }
 
@@ -499,37 +492,40 @@ impl Model for Queue {
             Property::always(BEFORE, |_, state: &State| state.waiters.iter().all(|waiter| state.looks_ahead(waiter))),
             Property::always(WOKEN, |queue: &Self, state: &State| {
                 let can_take = |waiter: &Waiter| waiter.health == Health::Well && waiter.is_queued();
-                !state.waiters.iter().any(can_take) || queue.go_on(&mut state.clone(), WakeReason::Timers, true)
+                !state.waiters.iter().any(can_take) || queue.reaches(state, true, |end| queue.takes_lock(end))
             }),
             Property::always(AT_ONCE, |queue: &Self, state: &State| {
                 let is_waiting = state.waiters.iter().any(Waiter::is_queued);
-                state.mishaps > 0 || !is_waiting || queue.go_on(&mut state.clone(), WakeReason::Pushes, true)
+                let has_first = |end: &mut State| end.waiters.iter().any(|waiter| waiter.rank == Some(0));
+                state.mishaps > 0 || !is_waiting || queue.reaches(state, false, has_first)
             }),
-            Property::always(IN_ORDER, |queue: &Self, state: &State| {
-                let mut end = state.clone();
-                queue.go_on(&mut end, WakeReason::Timers, false);
-                end.is_in_order()
-            }),
+            Property::always(IN_ORDER, |queue: &Self, state| queue.reaches(state, true, |end| end.is_in_order())),
             Property::always(CALM, |queue: &Self, state: &State| {
-                let rests = |waiter: &Waiter| !waiter.is_told && (waiter.rests() || waiter.phase == Phase::Away);
-                let is_calm = state.mishaps == 0 && state.waiters.iter().all(rests);
-                !is_calm
-                    || !(0..queue.waiters).any(|index| state.waiters[index].rests() && queue.sets_off(state, index))
+                !state.is_at_rest() || !(0..queue.waiters).any(|index| queue.sets_off(state, index))
             }),
-            Property::sometimes("all wait", |queue: &Self, state: &State| {
-                state.waiters.iter().filter(|waiter| waiter.rests()).count() == queue.waiters
+            Property::always(FAIR, |_, state: &State| {
+                let live_ahead = |place| state.list.iter().take(place).filter(|&&other| state.is_alive(other)).count();
+                state.waiters.iter().all(|one| !one.asks() || state.place(one.ticket).map_or(0, live_ahead) < 2)
             }),
+            Property::always(RANKED, |_, state: &State| {
+                !state.is_at_rest() || state.waiters.iter().all(|waiter| waiter.rank == state.rank(waiter.ticket))
+            }),
+            Property::sometimes("all wait", |_, state: &State| state.waiters.iter().all(Waiter::rests)),
         ]
     }
 }
 
 /// No waiter waits for a later one.
-pub const BEFORE: &str = "a waiter watches a ticket ahead of its own";
+pub const BEFORE: &str = "a waiter watches only tickets ahead of its own";
 /// This holds whatever went wrong, and even if no more notifications arrive.
 pub const WOKEN: &str = "a free lock is taken by a client that waits for it";
 /// If nothing goes wrong, no waiter has to wait for a timer.
 pub const AT_ONCE: &str = "no timer is needed without faults";
 /// In the end, whatever went wrong, the queue contains exactly the clients that wait, and nothing else is left.
 pub const IN_ORDER: &str = "the queue contains exactly the clients that wait";
-/// A refresh costs one other waiter two reads, and no more.
+/// A refresh costs two other waiters two reads each, and no more.
 pub const CALM: &str = "a refresh does not cause another one";
+/// A waiter that knows its place overtakes at most one that is alive, whatever went wrong.
+pub const FAIR: &str = "a waiter with two live tickets ahead does not ask";
+/// The second waiter can then ask without reading anything when the first one leaves.
+pub const RANKED: &str = "at rest, each waiter knows whether it is the first or the second";

@@ -63,6 +63,12 @@ impl Dialog {
         Some(command.into_iter().map(|word| String::from_utf8(word).unwrap()).collect())
     }
 
+    /// The names of all commands to the first master that have no answer.
+    fn unanswered(&self) -> Vec<String> {
+        let name = |command: &Vec<Vec<u8>>| String::from_utf8(command[0].clone()).unwrap();
+        self.harness.world.open(0, |connection| connection.all_unanswered().iter().map(name).collect()).unwrap()
+    }
+
     #[track_caller]
     fn expect(&mut self, master: usize, lines: &[Line]) {
         for (beginning, reply) in lines {
@@ -79,10 +85,22 @@ impl Dialog {
         }
     }
 
+    /// The call reads that the lock is held while it joins.
     #[track_caller]
     fn expect_to_join(&mut self, length: &str, end: &str) {
-        self.expect(0, &[("LRANGE r::rlqueue 0 0", "[]"), ("PSETEX", "OK"), ("RPUSH", length), ("PEXPIRE", "1")]);
-        self.expect(0, &[("LRANGE r::rlqueue -2 -1", end)]);
+        self.expect(0, &[("PTTL r ", "9000"), ("LRANGE r::rlqueue 0 0", "[]")]);
+        self.expect(0, &[("PSETEX", "OK"), ("RPUSH", length), ("PEXPIRE", "1"), ("LRANGE r::rlqueue -3 -1", end)]);
+    }
+
+    /// Starts another call of the same session.
+    fn another(&mut self, retry: Retry) -> oneshot::Receiver<Result<Held, Vec<Vote>>> {
+        let request = Request { retry, ..self.request.clone() };
+        let result = self.harness.session.start(|masters| async move {
+            let (_cancel, cancelled) = oneshot::channel();
+            acquire(&masters, &request, cancelled.fuse()).await
+        });
+        self.harness.turn();
+        result
     }
 
     /// Nothing is sent until this time has passed.
@@ -124,90 +142,138 @@ impl Dialog {
     }
 }
 
+const LEAVE: [Line; 2] = [("LREM r::rlqueue", "1"), ("DEL r::rlqueue:", "1")];
+
 #[test]
 fn the_first_waiter_asks_as_soon_as_the_lock_is_free_and_leaves_the_queue() {
     let mut dialog = Dialog::queued("1", "[TICKET]");
-    dialog.expect(0, &[("PTTL r ", "9000")]);
     dialog.expect_silence(900);
     dialog.invalidate("r");
-    dialog.expect(0, &[("SET r", "OK"), ("LREM r::rlqueue", "1"), ("DEL r::rlqueue:", "1")]);
+    dialog.expect(0, &[("PTTL r ", "-2"), ("SET r", "OK")]);
+    dialog.expect(0, &LEAVE);
     assert!(dialog.result.try_recv().unwrap().is_ok());
     assert_eq!(dialog.place(), 1);
 }
 
 #[test]
-fn a_waiter_asks_after_a_second_since_a_notification_may_be_lost() {
+fn a_waiter_reads_again_after_a_second_since_a_notification_may_be_lost() {
     let mut dialog = Dialog::queued("1", "[TICKET]");
-    dialog.expect(0, &[("PTTL r ", "9000")]);
     dialog.expect_silence(1000);
-    dialog.expect(0, &[("SET r", "OK")]);
+    dialog.expect(0, &[("PTTL r ", "-2"), ("PEXPIRE r::rlqueue:", "1"), ("PEXPIRE r::rlqueue ", "1"), ("SET r", "OK")]);
 }
 
 #[test]
 fn the_second_waiter_gives_the_first_four_round_trips() {
     let mut dialog = Dialog::queued("2", "[a-10 TICKET]");
-    dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a-10", "3000"), ("LRANGE", "[a-10 TICKET]")]);
+    dialog.expect(0, &[("PTTL r::rlqueue:a-10", "3000")]);
     dialog.invalidate("r");
+    dialog.expect(0, &[("PTTL r ", "-2")]);
     dialog.expect_silence(40);
     dialog.expect(0, &[("SET r", "OK")]);
 }
 
 #[test]
-fn the_second_waiter_wakes_the_next_one_when_it_becomes_the_first() {
+fn the_second_waiter_asks_without_waiting_for_a_read_when_the_first_leaves() {
     let mut dialog = Dialog::queued("2", "[a TICKET]");
-    dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a", "-2"), ("LRANGE", "[TICKET b]")]);
-    dialog.expect(0, &[("PSETEX r::rlqueue:a 1 ", "OK")]); // so that the server stops tracking it
-    dialog.expect(0, &[("PTTL r ", "9000"), ("PEXPIRE r::rlqueue:", "1"), ("PEXPIRE r::rlqueue ", "1")]);
-    dialog.expect_silence(900);
+    dialog.expect(0, &[("PTTL r::rlqueue:a", "3000")]);
+    dialog.invalidate("r::rlqueue:a");
+    dialog.invalidate("r");
+    assert_eq!(dialog.unanswered(), ["LRANGE", "PTTL", "SET"]);
 }
 
 #[test]
-fn the_third_waiter_watches_only_the_ticket_ahead_until_it_moves_up() {
-    let mut dialog = Dialog::queued("3", "[b TICKET]");
-    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("LRANGE", "[a b]")]);
+fn the_second_waiter_does_not_take_a_refresh_of_the_first_for_its_end() {
+    let mut dialog = Dialog::queued("2", "[a TICKET]");
+    dialog.expect(0, &[("PTTL r::rlqueue:a", "2050")]);
+    dialog.invalidate("r::rlqueue:a");
+    dialog.invalidate("r");
+    assert_eq!(dialog.unanswered(), ["LRANGE", "PTTL"]);
+}
+
+#[test]
+fn a_waiter_far_behind_watches_only_the_two_tickets_ahead() {
+    let mut dialog = Dialog::queued("4", "[b c TICKET]");
+    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("PTTL r::rlqueue:c", "3000")]);
+    dialog.invalidate("r");
     dialog.expect_silence(500);
     dialog.invalidate("r::rlqueue:b");
-    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("LRANGE", "[a TICKET]")]);
-    dialog.expect(0, &[("PTTL r ", "9000"), ("PTTL r::rlqueue:a", "3000"), ("LRANGE", "[a TICKET]")]);
+    dialog.expect(0, &[("LRANGE r::rlqueue 0 2", "[a b c]"), ("PTTL r::rlqueue:b", "3000")]);
+    dialog.invalidate("r::rlqueue:b");
+    dialog.expect(0, &[("LRANGE r::rlqueue 0 2", "[c TICKET]"), ("PTTL r ", "9000")]);
     dialog.expect_silence(100);
-    assert_eq!(dialog.place(), 3);
+    assert_eq!(dialog.place(), 4);
 }
 
 #[test]
 fn a_waiter_removes_the_ticket_of_a_dead_one() {
-    let mut dialog = Dialog::queued("4", "[c TICKET]");
-    dialog.expect(0, &[("PTTL r::rlqueue:c", "-2"), ("LRANGE", "[a b]"), ("PSETEX r::rlqueue:c 1 ", "OK")]);
-    dialog.expect(0, &[("LREM r::rlqueue 1 c", "1"), ("DEL", "0")]);
-    dialog.expect(0, &[("LPOS", "2"), ("LRANGE r::rlqueue 0 2", "[a b TICKET]"), ("PTTL r::rlqueue:b", "3000")]);
+    let mut dialog = Dialog::queued("4", "[b c TICKET]");
+    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("PTTL r::rlqueue:c", "-2")]);
+    dialog.expect(0, &[("PSETEX r::rlqueue:c 1 ", "OK")]); // so that the server stops tracking it
+    dialog.expect(0, &[("LREM r::rlqueue 0 c", "1"), ("DEL", "0")]);
+    dialog.expect(0, &[("LRANGE r::rlqueue 0 -1", "[a b TICKET z]"), ("PTTL r::rlqueue:a", "3000")]);
+    dialog.expect_silence(100);
 }
 
 #[test]
 fn a_waiter_whose_ticket_has_expired_joins_again_with_a_new_one() {
-    let mut dialog = Dialog::queued("3", "[b TICKET]");
+    let mut dialog = Dialog::queued("1", "[TICKET]");
     let expired = dialog.ticket.clone();
-    dialog.expect(0, &[("PTTL r::rlqueue:b", "3000"), ("LRANGE", "[a b]")]);
     dialog.expect_silence(1000);
-    dialog.expect(0, &[("PEXPIRE r::rlqueue:", "0"), ("PEXPIRE r::rlqueue ", "1")]);
-    dialog.expect_to_join("1", "[TICKET]");
+    dialog.expect(0, &[("PTTL r ", "9000"), ("PEXPIRE r::rlqueue:", "0"), ("PEXPIRE r::rlqueue ", "1")]);
+    dialog.expect(0, &[("LRANGE r::rlqueue 0 0", "[]"), LEAVE[0], LEAVE[1], ("PSETEX", "OK"), ("RPUSH", "1")]);
     assert_ne!(dialog.ticket, expired);
 }
 
 #[test]
-fn a_waiter_finds_its_place_while_others_join_and_leave() {
-    let mut dialog = Dialog::queued("301", "[TICKET z]");
-    dialog.expect(0, &[("LPOS", "300"), ("LRANGE r::rlqueue 200 300", "[TICKET z]")]);
-    dialog
-        .expect(0, &[("LPOS", "200"), ("LRANGE r::rlqueue 100 200", "[x y TICKET z]"), ("PTTL r::rlqueue:y", "3000")]);
-    assert_eq!(dialog.place(), 103);
+fn a_waiter_finds_its_place_if_others_join_at_the_same_time() {
+    for end in ["[b TICKET z]", "[TICKET z TICKET]"] {
+        let mut dialog = Dialog::queued("3", end);
+        dialog.expect(0, &[("LRANGE r::rlqueue 0 -1", "[a b TICKET z]"), ("PTTL r::rlqueue:a", "3000")]);
+    }
+}
 
-    let mut dialog = Dialog::queued("1", "[TICKET z]");
-    dialog.expect(0, &[("LPOS", "0"), ("LRANGE r::rlqueue 0 0", "[TICKET]"), ("PTTL r ", "9000")]);
-    assert_eq!(dialog.place(), 1);
+#[test]
+fn a_process_that_finds_no_quorum_gives_up_its_place_although_it_has_more_calls() {
+    let mut dialog = Dialog::queued("1", "[TICKET]");
+    let _next = dialog.another(Retry::Until(Duration::MAX));
+    dialog.invalidate("r");
+    dialog.expect(0, &[("PTTL r ", "-2"), ("SET r", "-OOM full"), ("EVAL", "0")]);
+    assert!(dialog.unanswered().contains(&"LREM".to_owned()));
+}
+
+#[test]
+fn a_call_that_gives_up_leaves_its_place_to_the_next_one() {
+    let mut dialog = Dialog::with(1, |request| request.retry = Retry::Until(Duration::from_millis(100)));
+    dialog.expect(0, &REFUSAL);
+    dialog.expect_to_join("1", "[TICKET]");
+    let mut next = dialog.another(Retry::Until(Duration::from_millis(200)));
+    dialog.expect_silence(199);
+    assert!(dialog.result.try_recv().unwrap().is_err());
+    dialog.invalidate("r");
+    dialog.harness.world.pass(Duration::from_millis(50)); // beyond the timeout
+    dialog.harness.turn();
+    dialog.expect(0, &[("PTTL r ", "-2"), ("SET r", "OK")]);
+    assert!(next.try_recv().unwrap().is_ok());
+}
+
+#[test]
+fn within_a_turn_the_next_set_follows_the_release_at_once() {
+    let mut dialog = Dialog::queued("1", "[TICKET]");
+    let _next = dialog.another(Retry::Until(Duration::MAX));
+    dialog.invalidate("r");
+    dialog.expect(0, &[("PTTL r ", "-2"), ("SET r", "OK"), ("PTTL r ", "9000")]);
+    let _too_late = dialog.another(Retry::Until(Duration::MAX));
+    let lock_state = dialog.result.try_recv().unwrap().unwrap().lock_state;
+    dialog.harness.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });
+    dialog.harness.turn();
+    assert_eq!(dialog.unanswered(), ["EVALSHA", "SET"]);
+    dialog.expect(0, &[("EVAL", "1"), ("SET r", "OK")]);
+    assert!(dialog.unanswered().contains(&"LREM".to_owned()), "the third call has to wait for the next turn");
 }
 
 #[test]
 fn a_waiter_without_a_quorum_stays_out_of_the_queue() {
-    let mut dialog = Dialog::with(1, |request| request.timeout = Some(Duration::from_secs(2)));
+    let mut dialog = Dialog::with(1, |request| request.retry = Retry::Until(Duration::from_secs(2)));
     dialog.expect(0, &[("SET r", "-OOM full"), ("EVAL", "0")]);
     dialog.expect_silence(2001);
     assert!(dialog.result.try_recv().unwrap().is_err());
@@ -387,28 +453,30 @@ fn a_call_waits_for_a_silent_master_as_long_as_nothing_else_can_decide() {
             dialog.result.try_recv().is_ok()
         })
     };
-    assert_eq!(millis(Dialog::with(1, |request| (request.tries, request.ttl_ms) = (1, 60_000))), Some(5000));
-    assert_eq!(millis(Dialog::with(1, |request| (request.tries, request.ttl_ms) = (1, 3000))), Some(1500));
-    assert_eq!(millis(Dialog::with(1, |request| request.timeout = Some(Duration::from_secs(2)))), Some(2000));
-    let twice = Dialog::with(1, |request| (request.retry_delay, request.full_pauses) = (Duration::from_secs(1), true));
+    assert_eq!(millis(Dialog::with(1, |request| (request.retry, request.ttl_ms) = (Retry::Never, 60_000))), Some(5000));
+    assert_eq!(millis(Dialog::with(1, |request| (request.retry, request.ttl_ms) = (Retry::Never, 3000))), Some(1500));
+    assert_eq!(millis(Dialog::with(1, |request| request.retry = Retry::Until(Duration::from_secs(2)))), Some(2000));
+    let twice = Dialog::with(1, |request| request.retry_delay = Duration::from_secs(1));
     let took = millis(twice);
     assert!(matches!(took, Some(6000..=6500)), "the second try has 500 ms at most: {took:?}");
 
-    let mut refused = Dialog::with(3, |request| request.tries = 1);
+    let mut refused =
+        Dialog::with(3, |request| (request.retry, request.retry_delay) = (Retry::Count(1), Duration::ZERO));
     refused.expect(0, &[("SET r", "nil")]);
     assert_eq!(millis(refused), Some(1000), "500 ms for the round, and 500 ms for its release");
 }
 
 #[test]
 fn a_failed_round_waits_for_its_release_only_where_the_master_has_answered() {
-    let mut dialog = Dialog::with(1, |request| request.tries = 1);
+    let mut dialog = Dialog::with(1, |request| request.retry = Retry::Never);
     assert!(dialog.harness.session.awaits(None));
     dialog.harness.world.pass(Duration::from_secs(5));
     dialog.harness.turn();
     assert!(dialog.result.try_recv().unwrap().is_err());
 
     let mut dialog = Dialog::with(1, |request| {
-        (request.tries, request.ttl_ms, request.resources) = (1, 400, vec![b"r".to_vec(), b"s".to_vec()]);
+        request.target = Target::All(vec![b"r".to_vec(), b"s".to_vec()]);
+        (request.retry, request.ttl_ms) = (Retry::Never, 400);
     });
     dialog.expect(0, &[("SET r", "OK")]);
     dialog.harness.world.pass(Duration::from_millis(200));

@@ -15,7 +15,7 @@ use redlock::clock::Clock;
 use redlock::engine::acquire::acquire;
 use redlock::engine::release::release;
 use redlock::engine::repair_queue::{Background, RepairQueue};
-use redlock::engine::request::{Held, Request};
+use redlock::engine::request::{Held, Request, Retry, Target};
 use redlock::engine::{Masters, Session};
 use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
@@ -134,18 +134,13 @@ impl<'a> Harness<'a> {
 
     fn request(&self) -> Request {
         Request {
-            resources: vec![b"r".to_vec()],
+            target: Target::All(vec![b"r".to_vec()]),
             ttl_ms: TTL_MS,
             drift_ms: DRIFT_MS,
             quorum: majority(self.masters),
-            tries: TRIES,
+            retry: Retry::Count(TRIES),
             retry_delay: Duration::from_millis(50),
-            full_pauses: false,
-            permits: Vec::new(),
-            is_conclusive: false,
-            timeout: None,
             script: Arc::new(UnlockScript::default()),
-            key: None,
             owner: Vec::new(),
             fencing: false,
             progress: Arc::default(),

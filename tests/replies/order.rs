@@ -148,7 +148,7 @@ impl Background for Noted {
 fn nothing_is_queued_for_a_lock_that_others_hold() {
     let noted = Noted::default();
     let mut harness = Harness::awaiting(3, &[], Arc::new(RepairQueue::new(Box::new(noted.clone()))));
-    let request = Request { tries: 1, ..harness.request() };
+    let request = Request { retry: Retry::Count(1), retry_delay: Duration::ZERO, ..harness.request() };
     let (_keep, cancel) = oneshot::channel();
     let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
     harness.turn();

@@ -166,7 +166,12 @@ impl Connection {
 
     /// The oldest command that has no answer.
     pub(crate) fn unanswered(&self) -> Option<&Command> {
-        self.commands.get(self.answered.max(self.replied))
+        self.all_unanswered().first()
+    }
+
+    /// The commands that have no answer, the oldest first.
+    pub(crate) fn all_unanswered(&self) -> &[Command] {
+        self.commands.get(self.answered.max(self.replied)..).unwrap_or_default()
     }
 
     /// The names of the commands so far.

@@ -359,7 +359,7 @@ def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
     dlm.unlock(lock)
     (listed,) = re.findall(r"^\*\*The ACL LOG\*\*.*?\n\n(.*?)\n\n", DOCUMENT, re.MULTILINE | re.DOTALL)
     names = {entry.partition("|")[0] for entry in denied(server)}  # Redis 6.2 logs `client`, others `client|tracking`
-    assert {"lrange", "llen"} <= names <= {"", *re.findall(r"`(\w+)", listed)}
+    assert {"client", "llen"} <= names <= {"", *re.findall(r"`(\w+)", listed)}
 
 
 @pytest.mark.every_kind

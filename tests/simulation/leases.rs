@@ -15,6 +15,7 @@ use redlock::engine::repair::run_repairs;
 use redlock::engine::request::Held;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
+use redlock::wire::script::SHORTEN;
 use tokio::sync::oneshot;
 
 use super::extending::Hold;
@@ -148,7 +149,10 @@ impl Leases {
             abandons: *[0.0, 0.2, 0.5].choose(&mut random).unwrap(),
             extends: *[0.0, 0.5].choose(&mut random).unwrap(),
             max_hold: random.random_bool(0.3).then_some(longest),
-            is_late: *[0.0, 0.0, 0.02, 0.2].choose(&mut random).filter(|_| !plan.hands_over).unwrap_or(&0.0),
+            is_late: *[0.0, 0.0, 0.02, 0.2]
+                .choose(&mut random)
+                .filter(|_| !plan.hands_over && !plan.is_overloaded)
+                .unwrap_or(&0.0),
         };
         let drivers = plan.clients.iter().map(|_| Driver::default()).collect();
         let (inbox, books, ops, held, releases) = Default::default();
@@ -178,6 +182,11 @@ impl World {
         let (lock_state, quorum) = (Arc::clone(&held.lock_state), quorum::majority(self.nodes.len()));
         let state = Lease::new(ttl, held.expires_at);
         let lease = Arc::new(SharedLease::new(lock_state, quorum, state, Arc::new(listener)));
+        if self.plan.min_holds > 0.0 && self.leases.random.random_bool(self.plan.min_holds) {
+            let min_hold_ms = self.leases.random.random_range(0..=held.validity_ms);
+            lease.set_min_hold(self.shown(self.workers[worker].client), Duration::from_millis(min_hold_ms));
+            self.record_min_hold(op, min_hold_ms);
+        }
         let book = Book {
             lease: Arc::clone(&lease),
             worker,
@@ -533,6 +542,7 @@ impl World {
 
     /// The release of a plain lock begins.
     pub fn record_plain_release(&mut self, op: usize) {
+        self.oracle.ops[op].is_released_by_key = true;
         let (book, now) = (&self.leases.books[&op], self.now());
         let shown = self.shown(self.workers[book.worker].client);
         self.leases.books.get_mut(&op).unwrap().released_at.get_or_insert((shown, now));
@@ -677,7 +687,7 @@ pub const fn drift_ms(ttl_ms: u64) -> u64 {
 pub fn extending(request: &Request) -> Option<&[u8]> {
     let words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     match *words {
-        [b"EVAL", _, b"1", _, key, _] => Some(key),
+        [b"EVAL", text, b"1", _, key, _] if text != SHORTEN.as_bytes() => Some(key),
         _ => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redlock::wire::script::{EXTEND, UNLOCK, UnlockScript};
+use redlock::wire::script::{EXTEND, SHORTEN, UNLOCK, UnlockScript};
 
 use super::fencing::Script;
 use super::plain::WRONG_TYPE;
@@ -56,6 +56,8 @@ pub enum Did {
     Extended { resource: Vec<u8>, key: Vec<u8>, found: Option<Vec<u8>>, ttl_ms: u64 },
     /// A release with this key: whether it was there and is now gone.
     Released { resource: Vec<u8>, key: Vec<u8>, gone: bool },
+    /// A release that has found its key, and leaves it for this many milliseconds.
+    Shortened { resource: Vec<u8>, key: Vec<u8>, ttl_ms: u64 },
     /// Refused with an error.
     Refused,
     /// Nothing that matters to a lock.
@@ -236,6 +238,9 @@ impl Master {
             [b"TIME"] => (self.time(), Did::Other),
             [b"PTTL", resource] => (self.pttl(resource), Did::Other),
             [b"GET", resource] => self.get(resource, *protocol),
+            [b"EVAL", text, b"1", resource, key, ttl_ms] if text == SHORTEN.as_bytes() => {
+                self.shorten(resource, key, number(ttl_ms))
+            }
             [b"EVAL", text, b"1", resource, key, ttl_ms] => {
                 assert!([EXTEND.as_bytes(), REVIVE, OVERWRITE].contains(&text), "this server does not know the script");
                 if text == REVIVE {
@@ -332,6 +337,16 @@ impl Master {
         let gone = self.holder(resource) == Some(key);
         let removed = self.delete_key(resource);
         (integer(removed.into()), Did::Released { resource: resource.to_vec(), key: key.to_vec(), gone })
+    }
+
+    fn shorten(&mut self, resource: &[u8], key: &[u8], ttl_ms: u64) -> (Vec<u8>, Did) {
+        let Some(left) = self.left(resource).filter(|_| self.holder(resource) == Some(key)) else {
+            return self.release(resource, key);
+        };
+        if left > ttl_ms {
+            self.expire(resource, ttl_ms);
+        }
+        (integer(1), Did::Shortened { resource: resource.to_vec(), key: key.to_vec(), ttl_ms: left.min(ttl_ms) })
     }
 
     fn release(&mut self, resource: &[u8], key: &[u8]) -> (Vec<u8>, Did) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use redlock::clock::Instant;
 use redlock::engine::release::Answer;
 use redlock::engine::renew::SharedLease;
-use redlock::engine::request::{self, Held, Token, Vote};
+use redlock::engine::request::{self, Held, Retry, Token, Vote};
 use redlock::error::Error;
 use redlock::quorum;
 use redlock::wire::script::{Grant, Release};
@@ -19,7 +20,7 @@ use super::master::{Did, Kind};
 use super::network::{Conn, Taken, taking};
 use super::plan::{Broken, Sharing};
 use super::resp::Request;
-use super::time::{MS, Nanos, SECOND};
+use super::time::{MS, Nanos, SECOND, as_nanos};
 use super::wire::open;
 use super::world::{Event, World};
 
@@ -89,11 +90,15 @@ pub enum Rule {
     SleptThrough,
     /// A lease is extended if a quorum of masters has it and is well.
     NotExtended,
+    /// Without faults, a free lock for which calls wait is granted within a few round trips, whatever their timeouts.
+    LeftIdle,
+    /// Without faults, a quorum keeps a released lock until its `min_hold` is over.
+    FreedEarly,
 }
 
 #[cfg(feature = "planted-bugs")]
 impl Rule {
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 31] = [
         Self::TwoHolders,
         Self::NoQuorum,
         Self::LeftBehind,
@@ -123,6 +128,8 @@ impl Rule {
         Self::Incomplete,
         Self::SleptThrough,
         Self::NotExtended,
+        Self::LeftIdle,
+        Self::FreedEarly,
     ];
 }
 
@@ -135,7 +142,15 @@ pub struct Op {
     pub session: usize,
     /// The driver's total delay when it began to wait for the lock.
     pub parked: Option<Nanos>,
+    /// The names of its lock, or all permits of its semaphore.
+    pub wanted: Vec<Vec<u8>>,
+    /// The same, until it asks for one of the permits.
     pub resources: Vec<Vec<u8>>,
+    pub retry: Retry,
+    /// From when until when it has waited for its lock.
+    pub wait: Range<Nanos>,
+    min_hold_ms: u64,
+    pub is_released_by_key: bool,
     pub ttl_ms: u64,
     fenced: bool,
     pub progress: Arc<request::Progress>,
@@ -158,7 +173,7 @@ pub struct Op {
 
 impl Op {
     pub fn overlaps(&self, resources: &[Vec<u8>]) -> bool {
-        self.resources.iter().any(|resource| resources.contains(resource))
+        self.wanted.iter().any(|resource| resources.contains(resource))
     }
 }
 
@@ -173,6 +188,8 @@ struct Attempt {
     /// The session and its turn when the attempt was found to be decided.
     decided: Option<(usize, u64)>,
     granted: bool,
+    /// Until when each master keeps it.
+    kept_until: BTreeMap<usize, Nanos>,
 }
 
 /// What a master really did with a key.
@@ -281,9 +298,20 @@ impl Oracle {
         self.ops[op].bound += longer;
     }
 
+    /// Until when a lock that was granted to a caller keeps this resource taken.
+    pub fn granted_until(&self, resource: &Vec<u8>) -> Nanos {
+        let is_of_it = |attempt: &&Attempt| attempt.granted && self.ops[attempt.op].resources.contains(resource);
+        self.attempts
+            .values()
+            .filter(is_of_it)
+            .flat_map(|attempt| attempt.kept_until.values().copied())
+            .max()
+            .unwrap_or(0)
+    }
+
     fn owner(&self, session: usize, resource: &[u8], ttl_ms: u64) -> usize {
         let owns = |op: &Op| {
-            let wants = op.resources.iter().any(|wanted| wanted == resource);
+            let wants = op.wanted.iter().any(|wanted| wanted == resource);
             op.is_running && op.session == session && op.ttl_ms == ttl_ms && wants
         };
         self.ops.iter().rposition(owns).unwrap_or(usize::MAX)
@@ -300,13 +328,19 @@ impl World {
 
     /// The longest time that a lock may take. Each try may wait for one master and then for all others. The releases of
     /// failed tries and the pauses are added.
-    pub fn lock_bound(&self, ttl_ms: u64) -> Nanos {
-        let round = (ttl_ms * MS / 2).min(2 * self.plan.socket_timeout.max(500 * MS));
-        if let Some(timeout) = self.plan.timeout {
-            return timeout + if self.is_quick(ttl_ms) { 16 * self.plan.longest_delay() } else { self.release_bound() };
+    pub fn lock_bound(&self, request: &request::Request) -> Nanos {
+        let round = (request.ttl_ms * MS / 2).min(2 * self.plan.socket_timeout.max(500 * MS));
+        let permits = request.target.permits().len() as u64;
+        let one_try = round + self.release_bound() * if permits > 0 { 2 } else { 1 };
+        match request.retry {
+            Retry::Count(tries) => tries * (one_try + self.plan.retry_delay),
+            Retry::Never => (4 + permits) * one_try,
+            // A try that begins just before the timeout may need new connections, and has 500 ms at most.
+            Retry::Until(timeout) if self.is_quick(request.ttl_ms) => {
+                as_nanos(timeout) + (16 + 8 * permits) * self.plan.longest_delay()
+            }
+            Retry::Until(timeout) => as_nanos(timeout) + 500 * MS + self.release_bound(),
         }
-        let pauses = self.plan.tries - u64::from(!self.plan.has_full_pauses());
-        self.plan.tries * (round + self.release_bound()) + pauses * self.plan.retry_delay
     }
 
     /// Whether nothing ever goes wrong, and there is enough time for everything.
@@ -322,7 +356,7 @@ impl World {
         request: &request::Request,
         bound: Nanos,
     ) -> usize {
-        let (resources, ttl_ms, fenced) = (request.resources.clone(), request.ttl_ms, request.fencing);
+        let (resources, ttl_ms, fenced) = (request.target.names().to_vec(), request.ttl_ms, request.fencing);
         let op = self.oracle.ops.len();
         let client = self.slots[session].client;
         let others = self.oracle.ops.iter_mut().filter(|other| other.is_running && other.overlaps(&resources));
@@ -339,7 +373,12 @@ impl World {
             client,
             session,
             parked: None,
+            wanted: resources.clone(),
             resources,
+            retry: request.retry,
+            wait: self.now()..Nanos::MAX,
+            min_hold_ms: 0,
+            is_released_by_key: false,
             ttl_ms,
             fenced,
             progress: Arc::clone(&request.progress),
@@ -439,7 +478,8 @@ impl World {
         }
         let ([b"DELIFEQ", resource, key]
         | [b"DELEX", resource, _, key]
-        | [b"EVAL" | b"EVALSHA", _, b"1", resource, key]) = *words
+        | [b"EVAL" | b"EVALSHA", _, b"1", resource, key]
+        | [b"EVAL", _, b"1", resource, key, _]) = *words
         else {
             return;
         };
@@ -477,7 +517,7 @@ impl World {
     fn record_set(&mut self, conn: usize, resource: &[u8], key: &[u8], ttl_ms: u64) {
         let session = self.conns[conn].session;
         if !self.oracle.attempts.contains_key(key) {
-            self.begin_attempt(conn, self.oracle.owner(session, resource, ttl_ms), key);
+            self.begin_attempt(conn, self.oracle.owner(session, resource, ttl_ms), resource, key);
         }
         let turn = self.slots[session].turns;
         let attempt = self.oracle.attempts.get_mut(key).unwrap();
@@ -501,7 +541,7 @@ impl World {
     }
 
     /// The engine uses a new key, so the attempt before it has failed.
-    fn begin_attempt(&mut self, conn: usize, op: usize, key: &[u8]) {
+    fn begin_attempt(&mut self, conn: usize, op: usize, resource: &[u8], key: &[u8]) {
         let attempt = Attempt { op, began: self.now(), ..Attempt::default() };
         self.oracle.attempts.insert(key.to_vec(), attempt);
         if op == usize::MAX {
@@ -512,6 +552,9 @@ impl World {
         }
         self.check_wait(op);
         self.oracle.ops[op].last_tried = self.now();
+        if self.plan.is_semaphore {
+            self.oracle.ops[op].resources = vec![resource.to_vec()];
+        }
         let keys = &mut self.oracle.ops[op].keys;
         let before = keys.last().cloned();
         keys.push(key.to_vec());
@@ -602,7 +645,11 @@ impl World {
             Did::Extended { resource, key, found: Some(_), .. } => (resource, key, |facts| facts.taken = true),
             Did::Extended { resource, key, found: None, .. } => (resource, key, |facts| facts.not_there = true),
             Did::Released { resource, key, gone: true } => {
-                self.oracle.busy.insert((master, resource.clone()), self.now());
+                self.record_busy(master, resource, key, self.now());
+                (resource, key, |facts| facts.released = true)
+            }
+            Did::Shortened { resource, key, ttl_ms } => {
+                self.record_kept(master, resource, key, *ttl_ms);
                 (resource, key, |facts| facts.released = true)
             }
             Did::Released { resource, key, gone: false } => (resource, key, |facts| facts.absent = true),
@@ -629,8 +676,34 @@ impl World {
         // This allows for the slowest possible clock, and 2 ms for rounding.
         let at = self.now() + ttl_ms * MS / 1000 * 1006 + 2 * MS;
         self.oracle.due.insert((master, resource.to_vec(), key.to_vec()), at);
-        self.oracle.busy.insert((master, resource.to_vec()), at);
+        self.record_busy(master, resource, key, at);
         self.schedule(at, Event::Outlived { master, resource: resource.to_vec(), key: key.to_vec() });
+    }
+
+    fn record_busy(&mut self, master: usize, resource: &[u8], key: &[u8], until: Nanos) {
+        self.oracle.busy.insert((master, resource.to_vec()), until);
+        self.oracle.attempts.get_mut(key).map(|attempt| attempt.kept_until.insert(master, until));
+    }
+
+    /// The lease of `op` keeps its name taken for this time from now on.
+    pub fn record_min_hold(&mut self, op: usize, min_hold_ms: u64) {
+        self.oracle.ops[op].min_hold_ms = min_hold_ms;
+        let at = self.now() + (min_hold_ms * MS / 100 * 98).saturating_sub(2 * MS);
+        self.schedule(at, Event::MinHoldEnds { op });
+    }
+
+    pub fn check_min_hold(&mut self, op: usize) {
+        let Op { resources, keys, is_released_by_key, ttl_ms, .. } = &self.oracle.ops[op];
+        let having = keys.last().map_or(0, |key| self.masters_with(resources, key));
+        if having < quorum::majority(self.nodes.len()) && !is_released_by_key && self.is_quick(*ttl_ms) {
+            self.violation(Rule::FreedEarly, &format!("op {op}: {having} masters have the lock"));
+        }
+    }
+
+    /// Whether a master has this key of `op`, and keeps it for longer than its `min_hold`.
+    fn is_left(&self, op: &Op, master: usize, resource: &[u8], key: &[u8]) -> bool {
+        let master = &self.nodes[master].master;
+        master.holder(resource) == Some(key) && master.left(resource).is_some_and(|left| left > op.min_hold_ms)
     }
 
     pub fn check_outlived(&mut self, master: usize, resource: &[u8], key: &[u8]) {
@@ -647,8 +720,8 @@ impl World {
         self.log(|| format!("op {op}: GRANTED {} for {} ms", key.escape_ascii(), held.validity_ms));
         self.oracle.grants += 1;
         self.oracle.waited += self.now() - self.oracle.ops[op].began;
-        let entry = &mut self.oracle.ops[op];
-        entry.is_waiting = false;
+        self.end_wait(op);
+        let entry = &self.oracle.ops[op];
         self.oracle.contended += u64::from(entry.is_contended);
         self.look_for_places_later(op);
         self.check_turn(op);
@@ -716,7 +789,7 @@ impl World {
         self.remember(&(op, votes.len()));
         self.log(|| format!("op {op}: refused {votes:?}"));
         self.check_wait(op);
-        self.oracle.ops[op].is_waiting = false;
+        self.end_wait(op);
         self.look_for_places_later(op);
         self.check_deadline(op);
         self.check_asked(op, votes);
@@ -727,7 +800,7 @@ impl World {
             let Op { client, session, parked, .. } = self.oracle.ops[op];
             let is_its = |conn: &Conn| conn.session == session || parked.is_some() && conn.client == client;
             let is_held_back = |conn: usize| is_its(&self.conns[conn]) && self.is_held_back(conn);
-            if !(0..self.conns.len()).any(is_held_back) && self.plan.timeout.is_none() {
+            if !(0..self.conns.len()).any(is_held_back) && self.plan.timeout.is_none() && !self.plan.is_semaphore {
                 self.check_votes(op, &key, votes);
             }
             self.record_failed(key);
@@ -745,7 +818,7 @@ impl World {
         let enough = 16 * self.plan.longest_delay();
         let had_time = self.late_for(entry) == 0
             && entry.ttl_ms * MS / 2 > enough
-            && self.plan.timeout.is_none_or(|timeout| timeout > enough);
+            && (enough < 500 * MS || !matches!(entry.retry, Retry::Until(timeout) if as_nanos(timeout) <= enough));
         if entry.is_cancelled
             || paused
             || !had_time
@@ -904,7 +977,7 @@ impl World {
         let now = self.now();
         let entry = &mut self.oracle.ops[op];
         (entry.is_running, entry.last_tried) = (false, now);
-        for resource in &entry.resources {
+        for resource in &entry.wanted {
             self.oracle.quiet_since.insert(resource.clone(), now);
         }
     }
@@ -931,20 +1004,18 @@ impl World {
         // A token may take another wait of the same length, and a second round with a script that was not sent before.
         let for_token = if entry.fenced { 3 } else { 0 };
         let for_queue = if entry.progress.queue_position.load(Ordering::Relaxed) > 0 { 3 } else { 0 };
-        // If others wanted the lock lately and there is no queue, a caller looks whether the lock is free, and then
-        // waits for a random moment.
+        // If others wanted the lock lately, a caller first reads whether the lock is free. So does one of a semaphore.
         let was_refused = |other: &Op| other.client == entry.client && other.is_contended;
-        let remembers =
-            self.oracle.ops[..op].iter().any(|other| was_refused(other) && other.resources == entry.resources);
-        let (for_look, moment) = if remembers { (1, 4 * MS) } else { (0, 0) };
-        let round_trips = for_queue + for_look + for_token + if entry.is_linked { 1 } else { 7 };
+        let remembers = self.oracle.ops[..op].iter().any(|other| was_refused(other) && other.overlaps(&entry.wanted));
+        let for_read = u64::from(remembers) + u64::from(self.plan.is_semaphore);
+        let round_trips = for_queue + for_read + for_token + if entry.is_linked { 1 } else { 7 };
         if entry.is_contended || !self.is_quick(entry.ttl_ms) {
             return;
         }
         let late = self.late_for(entry);
         let took = (self.now() - entry.began).saturating_sub(late);
         // If the driver was late, the time of the first try may have been over.
-        if !granted || (entry.keys.len() != 1 && late == 0) || took > round_trips * 2 * longest + moment {
+        if !granted || (entry.keys.len() != 1 && late == 0) || took > round_trips * 2 * longest {
             let what = format!("op {op}: granted {granted}, {} tries, {} µs", entry.keys.len(), took / 1000);
             self.violation(Rule::NotAtOnce, &what);
         }
@@ -959,7 +1030,7 @@ impl World {
     /// An operator deletes a lock. A client that had it, or was about to get it, is no longer checked.
     pub fn record_deleted(&mut self, resource: Vec<u8>) {
         self.oracle.beliefs.retain(|belief| !belief.resources.contains(&resource));
-        let waits = |op: &Op| op.is_waiting && op.resources.contains(&resource);
+        let waits = |op: &Op| op.is_waiting && op.wanted.contains(&resource);
         // All of them try at once, and each failed try wakes the others.
         let count = self.oracle.ops.iter().filter(|op| waits(op)).count() as u64;
         self.oracle.ops.iter_mut().filter(|op| waits(op)).for_each(|op| op.changes += count);
@@ -1004,7 +1075,7 @@ impl World {
     pub fn look_for_key(&mut self, key: &[u8]) {
         let Some(attempt) = self.oracle.attempts.get(key) else { return };
         let Some(op) = self.oracle.ops.get(attempt.op) else { return };
-        let (client, resources, began) = (op.client, op.resources.clone(), attempt.began);
+        let (client, op, began) = (op.client, attempt.op, attempt.began);
         // If another client has released the lock, masters may still get it for a moment.
         if self.was_released_late(attempt.op) || self.plan.hands_over {
             return;
@@ -1021,8 +1092,8 @@ impl World {
             return self.schedule(sent + 1, Event::LookForKey { key: key.to_vec() });
         }
         for master in 0..self.nodes.len() {
-            let is_there = |resource: &Vec<u8>| self.nodes[master].master.holder(resource) == Some(key);
-            let there = resources.iter().any(is_there);
+            let op = &self.oracle.ops[op];
+            let there = op.wanted.iter().any(|resource| self.is_left(op, master, resource, key));
             if there && self.was_within_reach(client, master, began) {
                 self.violation(Rule::LeftBehind, &format!("{} on master {master}", key.escape_ascii()));
             }
@@ -1039,7 +1110,7 @@ impl World {
         let Some(op) = self.oracle.attempts.get(key).and_then(|attempt| self.oracle.ops.get(attempt.op)) else {
             return;
         };
-        let (client, resources) = (op.client, op.resources.clone());
+        let (client, resources, op) = (op.client, op.wanted.clone(), self.oracle.attempts[key].op);
         let since = self.now().saturating_sub(self.completion_bound());
         if self.was_away(client, since) || self.plan.broken.is_some() || self.plan.sleeps() || self.lateness() > 0 {
             return;
@@ -1052,7 +1123,7 @@ impl World {
         let can_know = !self.plan.hands_over || 2 * (0..self.nodes.len()).filter(can_tell).count() >= self.nodes.len();
         for master in 0..self.nodes.len() {
             let is_there = |resource: &Vec<u8>| {
-                self.nodes[master].master.holder(resource) == Some(key)
+                self.is_left(&self.oracle.ops[op], master, resource, key)
                     && (can_know || !self.oracle.attempts[key].facts[&(master, resource.clone())].granted_late)
             };
             if resources.iter().any(is_there) && self.was_within_reach(client, master, since) {

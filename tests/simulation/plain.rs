@@ -1,7 +1,7 @@
 //! The plain commands that the queue of waiting clients uses, on keys that are not locks.
 
-use super::master::{Kind, Master, OOM, number, unknown};
-use super::resp::{Protocol, array, integer};
+use super::master::{Master, OOM, number};
+use super::resp::{Protocol, array, bulk, integer};
 
 pub const WRONG_TYPE: &[u8] = b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
 
@@ -16,17 +16,19 @@ impl Master {
             }
             [b"PEXPIRE", name, ttl_ms] => integer(self.expire(name, number(ttl_ms)).into()),
             [b"DEL", name] => integer(self.delete_key(name).into()),
-            [b"LPOS", ..] if self.kind == Kind::Redis5 => unknown("LPOS").0,
-            [b"RPUSH" | b"LRANGE" | b"LPOS" | b"LREM", name, ..] => match self.list(name) {
-                Some(items) => return self.on_list(words, items, protocol),
+            [b"MGET", ref names @ ..] => {
+                let values = names.iter().map(|name| self.holder(name).map_or_else(|| protocol.nil(), bulk));
+                format!("*{}\r\n", names.len()).into_bytes().into_iter().chain(values.flatten()).collect()
+            }
+            [b"RPUSH" | b"LRANGE" | b"LREM", name, ..] => match self.list(name) {
+                Some(items) => return self.on_list(words, items),
                 None => WRONG_TYPE.to_vec(),
             },
             _ => return None,
         })
     }
 
-    fn on_list(&mut self, words: &[&[u8]], mut items: Vec<Vec<u8>>, protocol: Protocol) -> Option<Vec<u8>> {
-        let place = |item: &[u8]| items.iter().position(|other| other == item);
+    fn on_list(&mut self, words: &[&[u8]], mut items: Vec<Vec<u8>>) -> Option<Vec<u8>> {
         Some(match *words {
             [b"RPUSH", name, item] => {
                 items.push(item.to_vec());
@@ -35,14 +37,12 @@ impl Master {
                 size(count)
             }
             [b"LRANGE", _, from, to] => array(range(&items, from, to)),
-            [b"LPOS", _, item] => place(item).map_or_else(|| protocol.nil(), size),
-            [b"LREM", name, b"1", item] => {
-                let place = place(item);
-                if let Some(place) = place {
-                    items.remove(place);
+            [b"LREM", name, b"0", item] => {
+                let removed = items.extract_if(.., |other| other == item).count();
+                if removed > 0 {
                     self.store_list(name, items);
                 }
-                integer(place.is_some().into())
+                size(removed)
             }
             _ => return None,
         })
@@ -68,14 +68,14 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use super::super::master::Kind;
     use super::super::time::{Clock, MS, SECOND};
     use super::*;
 
     /// What a real server answers with RESP3. The commands run one after another.
-    const ANSWERS: [(&str, &str); 33] = [
+    const ANSWERS: [(&str, &str); 31] = [
         ("LRANGE q 0 1", "*0"),
-        ("LPOS q a", "_"),
-        ("LREM q 1 a", ":0"),
+        ("LREM q 0 a", ":0"),
         ("PEXPIRE q 6000", ":0"),
         ("PTTL q", ":-2"),
         ("DEL q", ":0"),
@@ -93,10 +93,8 @@ mod tests {
         ("LRANGE q 2 5", "*1 $1 c"),
         ("LRANGE q -1 0", "*0"),
         ("LRANGE q 3 4", "*0"),
-        ("LPOS q c", ":2"),
-        ("LPOS q d", "_"),
-        ("LREM q 1 b", ":1"),
-        ("LREM q 1 b", ":0"),
+        ("LREM q 0 b", ":1"),
+        ("LREM q 0 b", ":0"),
         ("LRANGE q 0 -1", "*2 $1 a $1 c"),
         ("GET q", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
         ("SET q k NX PX 9", "_"),
@@ -106,6 +104,7 @@ mod tests {
         ("PTTL t", ":-2"),
         ("PSETEX q 3000 x", "+OK"),
         ("GET q", "$1 x"),
+        ("MGET q q", "*2 $1 x $1 x"),
     ];
 
     fn master(kind: Kind) -> (Master, Arc<AtomicU64>) {
@@ -139,10 +138,10 @@ mod tests {
             ask(&mut master, Protocol::Resp3, command);
             !master.take_changed().is_empty()
         };
-        for command in ["PSETEX t 3000 x", "PEXPIRE t 3000", "RPUSH q a", "PEXPIRE q 6000", "LREM q 1 a", "DEL t"] {
+        for command in ["PSETEX t 3000 x", "PEXPIRE t 3000", "RPUSH q a", "PEXPIRE q 6000", "LREM q 0 a", "DEL t"] {
             assert!(changes(command), "{command}");
         }
-        for command in ["PEXPIRE t 3000", "LREM q 1 a", "DEL t", "LPOS q a", "LRANGE q 0 1", "PTTL t"] {
+        for command in ["PEXPIRE t 3000", "LREM q 0 a", "DEL t", "LRANGE q 0 1", "PTTL t"] {
             assert!(!changes(command), "{command}");
         }
         assert!(changes("PSETEX t 3000 x"));
@@ -159,16 +158,10 @@ mod tests {
             ("PSETEX t 9 x", true),
             ("RPUSH q b", true),
             ("PEXPIRE q 9", false),
-            ("LREM q 1 a", false),
+            ("LREM q 0 a", false),
             ("DEL q", false),
         ] {
             assert_eq!(ask(&mut master, Protocol::Resp3, command).starts_with("-OOM"), is_refused, "{command}");
         }
-    }
-
-    #[test]
-    fn redis_5_cannot_find_an_item() {
-        let (mut master, _) = master(Kind::Redis5);
-        assert!(ask(&mut master, Protocol::Resp2, "LPOS q a").starts_with("-ERR unknown command"));
     }
 }

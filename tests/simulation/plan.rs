@@ -11,6 +11,9 @@ use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND};
 /// the same worlds, because some of them are kept as tests.
 const FRESH: u64 = 1 << 40;
 
+/// How late a notification can be.
+pub const LATEST_PUSH: Nanos = 300 * MS;
+
 /// An assumption of Redlock that is broken on purpose, or one of the remedies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Broken {
@@ -84,6 +87,7 @@ pub enum Fault {
 
 /// Everything that is decided before the world begins.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "independent choices")]
 pub struct Plan {
     pub seed: u64,
     pub masters: Vec<(Kind, i64)>,
@@ -102,7 +106,17 @@ pub struct Plan {
     pub untracked: Vec<bool>,
     /// The share of notifications that are lost.
     pub lost_pushes: f64,
+    /// The share of notifications that are late, by up to [`LATEST_PUSH`].
+    pub late_pushes: f64,
     pub resources: usize,
+    /// Whether the resources are the permits of one semaphore.
+    pub is_semaphore: bool,
+    /// The share of callers that try only once or have a timeout of a few round trips, if the others have a timeout.
+    pub impatient: f64,
+    /// The share of holders that keep the name taken for a while after their release.
+    pub min_holds: f64,
+    /// Whether the callers come again at once and hold the lock only for a moment.
+    pub is_overloaded: bool,
     /// The share of callers that want a fencing token.
     pub fenced: f64,
     /// The share of callers that want several resources at once.
@@ -142,11 +156,6 @@ impl Plan {
         if self.socket_timeout == 500 * MS { 5 * SECOND } else { 0 }
     }
 
-    /// Whether calls have the pauses of `lock()`.
-    pub fn has_full_pauses(&self) -> bool {
-        self.timeout.is_none() && self.tries % 2 == 1
-    }
-
     /// The longest TTL that an extension asks for, in milliseconds.
     pub fn longest_ttl_ms(&self) -> u64 {
         if self.mixes_ttls > 0.0 { 4 * self.ttl_ms } else { self.ttl_ms }
@@ -173,7 +182,12 @@ impl Plan {
             pushes: random.random_bool(0.2),
             untracked,
             lost_pushes: *[0.0, 0.0, 0.1, 0.5, 1.0].choose(&mut random).unwrap(),
+            late_pushes: 0.1,
             resources: random.random_range(1..=3),
+            is_semaphore: false,
+            impatient: 0.0,
+            min_holds: 0.0,
+            is_overloaded: false,
             fenced: *[0.0, 0.0, 0.5, 1.0].choose(&mut random).unwrap(),
             several: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
             extends: *[0.0, 0.6].choose(&mut random).unwrap(),
@@ -221,6 +235,7 @@ impl Plan {
             6 if plan.hands_over => plan.draw_restarts(&mut random),
             9 if broken.is_none() && (!is_fresh || random.random_bool(0.3)) => plan.draw_silence(&mut random),
             1 if broken.is_none() && is_fresh => plan.draw_load(&mut random),
+            11 if broken.is_none() && is_fresh && random.random_bool(0.5) => plan.draw_overload(&mut random),
             13 if broken.is_none() && is_fresh => (plan.keeps, plan.mixes_ttls, plan.blocks) = (1.0, 0.8, 0.8),
             17 if broken.is_none() => plan.draw_deletions(&mut random),
             _ => {}
@@ -228,6 +243,9 @@ impl Plan {
         if is_fresh {
             let timeout = plan.timeout.unwrap_or(0);
             plan.retry_delay = plan.retry_delay.max(timeout / 10);
+        }
+        if broken.is_none() && !plan.is_distant && !plan.hands_over {
+            plan.draw_calls(&mut random);
         }
         plan
     }
@@ -354,6 +372,36 @@ impl Plan {
         for at in (0..self.end / (10 * MS)).map(|step| step * 10 * MS) {
             self.faults.push((at, Fault::Pause { client: 0, lasting: random.random_range(MS..=8 * MS) }));
         }
+    }
+
+    /// In some worlds, far more calls want one lock than it can serve, and each waits only for a few round trips.
+    fn draw_overload(&mut self, random: &mut StdRng) {
+        self.bring_near(random);
+        self.clients.truncate(random.random_range(1..=3));
+        self.clients.iter_mut().for_each(|client| client.workers = random.random_range(4..=8));
+        self.masters.iter_mut().for_each(|(kind, _)| *kind = Kind::Valkey9);
+        self.untracked.fill(false);
+        self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(4 * MS..=6 * MS));
+        (self.jitter, self.lost_pushes, self.late_pushes) = (0, 0.0, 0.0);
+        (self.resources, self.operations, self.rest) = (1, 100, MS / 10);
+        (self.extends, self.keeps) = (0.0, 0.0);
+        (self.tries, self.timeout) = (u64::MAX, Some(log_uniform(random, 10, 150) * MS));
+        self.is_overloaded = true;
+    }
+
+    /// Draws what callers ask for, besides plain locks.
+    fn draw_calls(&mut self, random: &mut StdRng) {
+        if random.random_bool(0.2) {
+            (self.is_semaphore, self.resources) = (true, self.resources.max(2));
+        }
+        self.impatient = *[0.0, 0.0, 0.5].choose(random).unwrap();
+        self.min_holds = if self.is_overloaded { 0.0 } else { *[0.0, 0.0, 0.5].choose(random).unwrap() };
+    }
+
+    /// Whether each master notifies of each change.
+    pub fn always_notifies(&self) -> bool {
+        let is_old = |(kind, _): &(Kind, i64)| *kind == Kind::Redis5;
+        self.lost_pushes == 0.0 && !self.untracked.contains(&true) && !self.masters.iter().any(is_old)
     }
 
     /// Whether the only trouble is a busy machine.

@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use redlock::engine::request::Retry;
+
 use super::oracle::{Op, Rule};
-use super::time::{MS, Nanos, SECOND};
+use super::plan::LATEST_PUSH;
+use super::time::{MS, Nanos, SECOND, as_nanos};
 use super::world::{Event, World};
 
 impl World {
     /// The holder of a lock did something that may wake the clients that wait for it.
     pub fn record_change(&mut self, op: usize) {
-        let resources = self.oracle.ops[op].resources.clone();
+        let resources = self.oracle.ops[op].wanted.clone();
         let waiting = |other: &&mut Op| other.is_waiting && other.overlaps(&resources);
         self.oracle.ops.iter_mut().filter(waiting).for_each(|other| other.changes += 1);
     }
@@ -41,13 +44,43 @@ impl World {
         }
     }
 
+    /// A call gets its lock or gives up. Checks that the lock was not free for long while calls waited for it.
+    pub fn end_wait(&mut self, op: usize) {
+        let now = self.now();
+        let entry = &mut self.oracle.ops[op];
+        (entry.is_waiting, entry.wait.end) = (false, now);
+        let entry = &self.oracle.ops[op];
+        let is_undisturbed = self.is_quick(entry.ttl_ms) && self.lateness() == 0 && self.plan.blocks == 0.0;
+        let is_simple = self.plan.timeout.is_some() && self.plan.several == 0.0;
+        if !is_undisturbed || !is_simple || !self.plan.always_notifies() {
+            return;
+        }
+        let mut waited_since = entry.wait.start;
+        for other in self.oracle.ops[..op].iter().rev().filter(|other| other.wanted == entry.wanted) {
+            if other.wait.end >= waited_since {
+                waited_since = other.wait.start;
+            }
+        }
+        let free_since = entry.wanted.iter().map(|resource| self.oracle.granted_until(resource)).min().unwrap_or(0);
+        let idle = now.saturating_sub(waited_since.max(free_since));
+        // Notifications may be late, of a ticket and of the lock. `MGET` does not say when a permit expires.
+        let for_pushes = if self.plan.late_pushes > 0.0 { 3 * LATEST_PUSH } else { 0 };
+        let for_expiry = if self.plan.is_semaphore && !self.plan.is_overloaded { SECOND } else { 0 };
+        if idle > 24 * self.plan.longest_delay() + for_pushes + for_expiry {
+            self.violation(Rule::LeftIdle, &format!("op {op}: calls have waited for a free lock for {} ms", idle / MS));
+        }
+    }
+
     /// How much too late a session takes a free lock. It may take a pause and two seconds, because two notifications
     /// may be lost: that a waiter is the first, and that the lock is free. If other clients have stopped, it may also
     /// take the time for which their places are kept.
     fn overslept(&self, op: &Op) -> Nanos {
-        let of_it = |(_, resource): &(usize, Vec<u8>)| op.resources.contains(resource);
-        let free = self.oracle.busy.iter().filter(|(place, _)| of_it(place)).map(|(_, &until)| until).max();
-        let ours = |other: &&Op| other.session == op.session && other.overlaps(&op.resources);
+        let busy_until = |wanted: &Vec<u8>| {
+            self.oracle.busy.iter().filter(|((_, resource), _)| resource == wanted).map(|(_, &until)| until).max()
+        };
+        let each = op.wanted.iter().map(busy_until);
+        let free = if self.plan.is_semaphore { each.min() } else { each.max() }.flatten();
+        let ours = |other: &&Op| other.session == op.session && other.overlaps(&op.wanted);
         let tried = self.oracle.ops.iter().filter(ours).map(|other| other.last_tried).max();
         let since = free.max(tried).unwrap_or(0);
         let all_go_on = self.plan.is_calm() && self.lateness() == 0;
@@ -71,7 +104,7 @@ impl World {
 
     /// Checks that the queue is empty, unless another call waits for the same lock or did so just now.
     pub fn look_for_places(&mut self, op: usize) {
-        let resources = &self.oracle.ops[op].resources;
+        let resources = &self.oracle.ops[op].wanted;
         let since = self.now() - self.time_to_leave();
         let may_stand = |other: &Op| other.overlaps(resources) && (other.is_waiting || other.last_tried > since);
         if self.oracle.ops.iter().any(may_stand) {
@@ -92,7 +125,7 @@ impl World {
         op.keys.len() as u64 > 8 * (op.changes + 1) + pauses
     }
 
-    /// A client refreshes its ticket, or the queue. It does so every second, and when it becomes the first. If a
+    /// A client refreshes its ticket, or the queue. It does so every second. If a
     /// connection is closed, it sends the command again.
     pub fn check_refresh(&mut self, name: &[u8]) {
         if name.ends_with(b"::rlqueue") {
@@ -114,7 +147,8 @@ impl World {
         let are_told = self.plan.lost_pushes == 0.0 && !self.plan.untracked.contains(&true) && self.lateness() == 0;
         let has_waited = entry.keys.len() > 1 || entry.progress.queue_position.load(Ordering::Relaxed) > 0;
         let is_untroubled = self.is_untroubled(entry) || self.plan.is_loaded();
-        if !are_told || !has_waited || self.is_at_its_end(entry) || !is_untroubled {
+        // The calls for a semaphore ask side by side.
+        if self.plan.is_semaphore || !are_told || !has_waited || self.is_at_its_end(entry) || !is_untroubled {
             return;
         }
         let sorted = |op: &Op| op.resources.iter().cloned().collect::<BTreeSet<_>>();
@@ -134,8 +168,11 @@ impl World {
     /// Whether its tries or its time may be used up, so that it leaves the queue.
     fn is_at_its_end(&self, op: &Op) -> bool {
         let waited = self.clients[op.client].clock.steady() - op.began_local;
-        let left = (self.plan.tries - 1).saturating_mul(self.plan.retry_delay) / 2;
-        let timeout = self.plan.timeout.unwrap_or(Nanos::MAX);
-        waited + 24 * self.plan.longest_delay() + SECOND / 100 > left.min(timeout)
+        let allowed = match op.retry {
+            Retry::Never => 0,
+            Retry::Until(timeout) => as_nanos(timeout),
+            Retry::Count(tries) => (tries - 1).saturating_mul(self.plan.retry_delay),
+        };
+        waited + 24 * self.plan.longest_delay() + SECOND / 100 > allowed
     }
 }

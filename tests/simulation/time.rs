@@ -64,3 +64,8 @@ impl Clock {
 fn nanos(value: i128) -> Nanos {
     Nanos::try_from(value).unwrap_or(Nanos::MAX)
 }
+
+/// A duration of the engine in the simulator's unit.
+pub fn as_nanos(duration: std::time::Duration) -> Nanos {
+    duration.as_nanos().try_into().unwrap_or(Nanos::MAX)
+}

@@ -3,7 +3,7 @@
 
 use rand::RngExt;
 
-use super::plan::log_uniform;
+use super::plan::{LATEST_PUSH, log_uniform};
 use super::resp::{Request, invalidate};
 use super::time::MS;
 use super::world::{Event, World};
@@ -11,9 +11,12 @@ use super::world::{Event, World};
 impl World {
     /// A tracked connection has read a key, so it will be told of the next change.
     pub fn arm_watch(&mut self, conn: usize, request: &Request) {
-        if let [command, name, ..] = request.as_slice()
-            && matches!(command.as_slice(), b"GET" | b"PTTL" | b"LRANGE" | b"LPOS")
-        {
+        let names = match request[0].as_slice() {
+            b"GET" | b"PTTL" | b"LRANGE" => &request[1..2],
+            b"MGET" => &request[1..],
+            _ => &[],
+        };
+        for name in names {
             self.watches.insert((self.conns[conn].master, name.clone(), conn));
         }
     }
@@ -39,8 +42,8 @@ impl World {
             return self.log(|| format!("conn {conn}: a push is lost"));
         }
         let push = invalidate(resource);
-        if self.random.random_bool(0.1) {
-            let at = self.now() + log_uniform(&mut self.random, 1, 300) * MS;
+        if self.random.random_bool(self.plan.late_pushes) {
+            let at = self.now() + log_uniform(&mut self.random, 1, LATEST_PUSH / MS) * MS;
             self.schedule(at, Event::Push { conn, push });
         } else {
             self.push(conn, push);

@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use redlock::engine::acquire::{Call, acquire};
 use redlock::engine::release::{Answer, release};
-use redlock::engine::request::{Held, Request, Vote};
+use redlock::engine::request::{Held, Request, Retry, Target, Vote};
 use redlock::host::pool::{self, Idle};
 use redlock::quorum;
 use redlock::wire::lock_state::LockState;
@@ -93,7 +93,8 @@ impl World {
     }
 
     pub fn rest(&mut self, worker: usize) {
-        let at = self.now() + log_uniform(&mut self.random, self.plan.rest, self.plan.ttl_ms * MS / 2);
+        let longest = if self.plan.is_overloaded { 20 * MS } else { self.plan.ttl_ms * MS / 2 };
+        let at = self.now() + log_uniform(&mut self.random, self.plan.rest, longest);
         self.schedule(at, Event::Step { worker });
     }
 
@@ -120,23 +121,18 @@ impl World {
         // The TTL tells the callers of one session apart, because nothing else in a `SET` shows which of them sent it.
         let ttl_ms = self.plan.ttl_ms / 8 * 8 + self.workers[worker].number as u64;
         let request = Request {
-            resources: self.draw_resources(),
+            target: self.draw_target(),
             ttl_ms,
             drift_ms: drift_ms(ttl_ms),
             quorum: quorum::majority(self.nodes.len()),
-            tries: self.plan.tries,
+            retry: self.draw_retry(),
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
-            full_pauses: self.plan.has_full_pauses(),
-            permits: Vec::new(),
-            is_conclusive: false,
-            timeout: self.plan.timeout.map(Duration::from_nanos),
             script: Arc::default(),
-            key: None,
             owner: Vec::new(),
             fencing: self.random.random_bool(self.plan.fenced),
             progress: Arc::default(),
         };
-        let op = self.begin_operation(worker, session, &request, self.lock_bound(ttl_ms));
+        let op = self.begin_operation(worker, session, &request, self.lock_bound(&request));
         let (cancel, cancelled) = oneshot::channel();
         let is_loop = self.clients[self.workers[worker].client].plan.sharing == Sharing::Loop;
         let request = Arc::new(request);
@@ -159,7 +155,7 @@ impl World {
 
     /// The thread has given its session back, and the driver waits for the lock, as in `host::lanes`.
     fn go_on_waiting(&mut self, worker: usize, op: usize, request: Arc<Request>, call: Call) {
-        assert!(request.tries > 1 || request.full_pauses, "there is nothing to wait for without another try");
+        assert!(request.retry != Retry::Never, "there is nothing to wait for without another try");
         let session = self.driver_session(self.workers[worker].client);
         let (cancel, cancelled) = oneshot::channel();
         let asked = Arc::clone(&request);
@@ -171,13 +167,27 @@ impl World {
         self.dirty.insert(session);
     }
 
-    /// One resource, or several in random order.
-    fn draw_resources(&mut self) -> Vec<Vec<u8>> {
+    /// The semaphore, or one resource, or several in random order.
+    fn draw_target(&mut self) -> Target {
         let mut names = resources(self.plan.resources);
+        if self.plan.is_semaphore {
+            return Target::Any(names);
+        }
         names.shuffle(&mut self.random);
         let several = self.random.random_bool(self.plan.several);
         names.truncate(if several { 3 } else { 1 });
-        names
+        Target::All(names)
+    }
+
+    fn draw_retry(&mut self) -> Retry {
+        let Some(mut timeout) = self.plan.timeout else { return Retry::Count(self.plan.tries) };
+        if self.plan.impatient > 0.0 && self.random.random_bool(self.plan.impatient) {
+            if self.random.random_bool(0.3) {
+                return Retry::Never;
+            }
+            timeout = log_uniform(&mut self.random, 1000, 16 * self.plan.longest_delay());
+        }
+        Retry::Until(Duration::from_nanos(timeout))
     }
 
     pub fn begin_unlock(&mut self, worker: usize, hold: &Hold) {
@@ -313,7 +323,7 @@ impl World {
     pub fn end_of_work(&mut self, worker: usize, until: Nanos) -> Nanos {
         let end = self.clients[self.workers[worker].client].clock.when_steady(until);
         let left = end.saturating_sub(self.now());
-        match self.random.random_range(0..10) {
+        match if self.plan.is_overloaded { 0 } else { self.random.random_range(0..10) } {
             0..=1 => self.now() + self.random.random_range(0..=left.min(MS)),
             2..=4 => self.now() + left / 4,
             5..=6 => self.now() + left - left / 200,

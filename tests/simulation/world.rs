@@ -70,6 +70,8 @@ pub enum Event {
     LookForLock { op: usize, lacking: Vec<usize> },
     /// By now, the clients that waited for this lock must have left the queue.
     LookForPlaces { op: usize },
+    /// The `min_hold` of a lease is nearly over.
+    MinHoldEnds { op: usize },
     /// A lease has reached its limit.
     HoldEnds { op: usize },
     /// By now, the key must be gone from the masters that can be reached.
@@ -424,6 +426,7 @@ impl World {
             Event::LookForRelease { key } => self.look_for_release(&key),
             Event::LookForLock { op, lacking } => self.look_for_lock(op, lacking),
             Event::LookForPlaces { op } => self.look_for_places(op),
+            Event::MinHoldEnds { op } => self.check_min_hold(op),
             Event::HoldEnds { op } => self.end_hold(op),
             Event::HoldEnded { op, late_before } => self.check_hold_ended(op, late_before),
             Event::Tell { worker, op } => self.tell(worker, op),

@@ -1,4 +1,4 @@
-"""The benchmark measures what it claims to measure: its waiters really share one lock."""
+"""The benchmark measures what it claims to measure: its waiters really share one lock, and its load has its rate."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import itertools
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -44,3 +45,22 @@ def test_benchmark_leases_have_their_ttl_in_milliseconds_and_are_renewed(masters
     assert kept == {"leases": 2}
     assert seen["renewals"] >= 2
     assert seen["lost"] == 0
+
+
+@pytest.mark.parametrize("library", ["leases", "leases-asyncio"])
+def test_benchmark_load_keeps_its_rates_and_its_timeout_while_nobody_is_served(masters, library):
+    (server,) = masters(1)
+    server.admin.set("bench:shared", "another holder")
+    command = [sys.executable, WORKER, library, server.url]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as worker:
+        worker.stdout.readline()
+        begin = time.perf_counter() + 0.2
+        output, _ = worker.communicate(f"callers 30 1\noffer {begin} 0.5 0.5 10 0.5 40\n")
+    _, answer = map(json.loads, output.splitlines())
+    calls = sorted(call for each in answer["calls"] for call in each)
+    due = [begin + (n + 0.5) / 10 for n in range(5)] + [begin + 0.5 + (n + 0.5) / 40 for n in range(20)]
+    assert (len(calls), answer["failed"]) == (len(due), {})
+    for at, (asked, held, ended) in zip(due, calls, strict=True):
+        assert held is None
+        assert at - 0.01 < asked < at + 0.9  # A request that waited for an earlier one would be a timeout late.
+        assert 0.9 < ended - asked < 3

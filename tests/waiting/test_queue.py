@@ -358,7 +358,6 @@ IN_QUEUE = {
     "RPUSH": b":2\r\n",
     "PEXPIRE": b":1\r\n",
     "LREM": b":1\r\n",
-    "LPOS": b":49\r\n",
     "PTTL": b":-2\r\n",
 }
 
@@ -368,32 +367,13 @@ def tickets(*names):
     return b"*%d\r\n" % len(names) + b"".join(b"$%d\r\n%s\r\n" % (len(name), name) for name in names)
 
 
-def test_a_waiter_finds_its_place_while_the_queue_moves(scripted):
-    """Its ticket is at place 49 when it asks for the place, and at 48 when it asks for the tickets there."""
-
-    def script(command):
-        own = [push.words[2] for push in server.named("RPUSH")]
-        if command.name == "SET" and not own:
-            return NIL
-        if command.name != "LRANGE":
-            return IN_QUEUE.get(command.name)
-        first, last = map(int, command.words[2:])
-        if last < 2:
-            return tickets(*own) if last >= 0 else tickets(b"other", b"later")
-        return tickets(*[b"other"] * (48 - first), *own, b"later")
-
-    server = scripted(script)
-    with manager([server]).mutex("r", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
-        assert len(server.named("LPOS")) == 1
-
-
 def test_the_first_waiter_does_not_wait_for_the_master_of_its_queue(masters, scripted):
     """This master may be far away. Here it does not confirm that the waiter is the first now."""
 
     def script(command):
         own = [push.words[2] for push in queue_master.named("RPUSH")]
         if command.name == "LRANGE":
-            return tickets(b"gone", *own) if command.words[2] == b"-2" else tickets(*own)
+            return tickets(b"gone", *own) if command.words[2] == b"-3" else tickets(*own)
         if command.name == "PEXPIRE" and command.words[1] != QUEUE.encode():
             return Act.SILENCE
         if command.name == "PTTL" and command.words[1] == b"r":

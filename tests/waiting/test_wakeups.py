@@ -184,8 +184,7 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
         wait_until(lambda: min(calls(servers, "pttl")) > 1)
         manager(servers).unlock(lock)
         assert waiter.result()
-    said = [record for record in caplog.records if "does not say when" in record.getMessage()]
-    assert len(said) == 3
+    assert caplog.text.count("keeps no queue for locks, so waiters poll") == 1
 
 
 def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):

@@ -318,9 +318,10 @@ _RIGHTS = {
         "waiting clients are not notified when the lock is free, and ask more often", by_script=False
     ),
     **dict.fromkeys(
-        ("psetex", "rpush", "lrange", "lpos", "lrem"),
+        ("psetex", "rpush", "lrange", "lrem"),
         Right("clients that wait for a lock are served in a random order", by_script=False),
     ),
+    "mget": Right("a semaphore reads each of its permits with a command of its own", by_script=False),
     "llen": Right("`status` and `inspect` do not show how many clients wait", by_script=False),
 }
 
@@ -331,7 +332,7 @@ def _rights(case: Case) -> Iterator[Finding]:
             for command, why, level in _missing(each, each.denied):
                 remedy = (
                     "ACL SETUSER: +set +get +del +eval +evalsha +pexpire +pttl +client|tracking +psetex +rpush +lrange "
-                    "+lpos +lrem +llen, on the locks' names"
+                    "+mget +lrem +llen, on the locks' names"
                 )
                 yield Finding("rights", level, each.name, f"may not call {command}", why, remedy)
         elif each.trial != {}:

@@ -44,7 +44,7 @@ NEEDED = {
     "psetex": ("PSETEX", "{name}::rlqueue:doctor", "1000", ""),
     "rpush": ("RPUSH", "{name}::rlqueue", "doctor"),
     "lrange": ("LRANGE", "{name}::rlqueue", "0", "1"),
-    "lpos": ("LPOS", "{name}::rlqueue", "doctor"),
+    "mget": ("MGET", "{name}"),
     "lrem": ("LREM", "{name}::rlqueue", "1", "doctor"),
     "llen": ("LLEN", "{name}::rlqueue"),
     "delifeq": ("DELIFEQ", "{name}", "doctor"),

@@ -1,0 +1,275 @@
+//! The calls of one session that wait for the same lock, in the order in which they came.
+//!
+//! They share one ticket in the [queue] of all processes, and one [watch] of the lock. Both stay for as long as any of
+//! the calls waits, so a call that gives up wastes nothing: the next one continues where it has stopped. Only the
+//! oldest call looks at them. When the ticket is first and the lock is free, that call asks with its own request.
+//!
+//! One turn of the ticket serves the calls that were waiting when it began. This is lock cohorting (Dice, Marathe and
+//! Shavit, 2012): within a process, the next `SET` follows the release without waiting for any answer.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use rand::seq::IndexedRandom;
+
+use crate::engine::Masters;
+use crate::engine::contention::WaiterGuard;
+use crate::engine::monitor::Monitor;
+use crate::engine::queue::{self, Place, Rank};
+use crate::engine::read::Tracking;
+use crate::engine::request::{Request, Target};
+use crate::engine::watch::{self, Availability, View};
+use crate::runtime::{Sleep, lock};
+
+/// How many grants one turn of a ticket gets at most. A hand-over to another process takes two round trips, and one
+/// within a process takes one. So this gives eight grants for nine round trips.
+const MAX_COHORT: usize = 8;
+
+#[derive(Debug)]
+struct LocalQueue {
+    target: Arc<Target>,
+    /// The calls that wait for their turn, by their numbers.
+    waiting: BTreeMap<u64, Waker>,
+    /// How many calls are in a round.
+    asking: usize,
+    next_number: u64,
+    ticket: Option<Monitor<Place>>,
+    watch: Option<Monitor<View>>,
+    /// The turn of the ticket, from its first grant on.
+    cohort: Option<Cohort>,
+    /// Whether the lock was found held, or other processes were found ahead.
+    is_contended: bool,
+}
+
+#[derive(Debug)]
+struct Cohort {
+    /// The number of the first call that came too late for this turn.
+    end: u64,
+    grants: usize,
+}
+
+/// One call. It keeps its number if it leaves the queue for a while.
+pub(super) struct Waiter<'a> {
+    masters: &'a Masters,
+    request: &'a Request,
+    queue: Arc<Mutex<LocalQueue>>,
+    number: u64,
+    is_asking: bool,
+    contention: WaiterGuard,
+}
+
+impl LocalQueue {
+    fn new(target: &Target) -> Self {
+        Self {
+            target: Arc::new(target.clone()),
+            waiting: BTreeMap::new(),
+            asking: 0,
+            next_number: 0,
+            ticket: None,
+            watch: None,
+            cohort: None,
+            is_contended: false,
+        }
+    }
+
+    /// Lets the oldest call look at the lock. If no call is left, the process leaves the queue.
+    fn wake_next(&mut self) {
+        match self.waiting.first_key_value() {
+            Some((_, waker)) => waker.wake_by_ref(),
+            None if self.asking == 0 => (self.ticket, self.watch, self.cohort) = (None, None, None),
+            None => {}
+        }
+    }
+
+    fn rank(&self) -> Option<Rank> {
+        self.ticket.as_ref().map(|ticket| ticket.with(|place| place.rank))
+    }
+}
+
+impl<'a> Waiter<'a> {
+    /// A call that comes now. It is outside the queue until it waits for its turn.
+    pub(super) fn new(masters: &'a Masters, request: &'a Request) -> Self {
+        let queue = masters.local_queue(&request.target, || Mutex::new(LocalQueue::new(&request.target)));
+        let number = {
+            let mut queue = lock(&queue);
+            queue.next_number += 1;
+            queue.next_number - 1
+        };
+        let contention = masters.contention.join(&request.target.queue_name(), masters.handle().now());
+        Self { masters, request, queue, number, is_asking: false, contention }
+    }
+
+    /// Waits until this call should ask. Returns the permit that is free, which is 0 for a lock.
+    ///
+    /// If the masters cannot say whether the lock is free, this returns `None` after `read_timeout`. Masters that do
+    /// not notify are read after each `pause`.
+    pub(super) async fn turn(&mut self, pause: Duration, read_timeout: Duration) -> Option<usize> {
+        let mut timer = None;
+        poll_fn(|cx| self.poll_turn(cx, pause, read_timeout, &mut timer)).await
+    }
+
+    fn poll_turn(
+        &mut self,
+        cx: &mut Context<'_>,
+        pause: Duration,
+        read_timeout: Duration,
+        timer: &mut Option<Sleep>,
+    ) -> Poll<Option<usize>> {
+        let queue = &mut *lock(&self.queue);
+        queue.waiting.insert(self.number, cx.waker().clone());
+        if std::mem::take(&mut self.is_asking) {
+            queue.asking -= 1;
+            queue.wake_next();
+        }
+        let is_lock = matches!(self.request.target, Target::All(_));
+        let is_oldest = queue.waiting.first_key_value().is_some_and(|(&first, _)| first == self.number);
+        if !is_oldest || (is_lock && queue.asking > 0) {
+            return Poll::Pending;
+        }
+        let rank = self.observe(queue, cx, pause);
+        let Some(watch) = &queue.watch else { return Poll::Pending };
+        let (availability, changed_at) = watch.with(|view| (view.availability(self.request.quorum), view.changed_at));
+        queue.is_contended |= availability == Availability::Held || matches!(rank, Rank::Second(_) | Rank::Behind);
+        let Some(delay) = delay(rank, &availability, read_timeout) else {
+            // A waiter that is far behind would only add to the cost of each hand-over.
+            queue.watch.take_if(|_| rank == Rank::Behind && (is_lock || availability != Availability::Unknown));
+            return Poll::Pending;
+        };
+        let handle = self.masters.handle();
+        if handle.now() < changed_at.after(delay) {
+            std::task::ready!(timer.insert(handle.sleep_until(changed_at.after(delay))).poll_unpin(cx));
+        }
+
+        let permit = match availability {
+            Availability::Free(free) => handle.with_random(|random| free.choose(random).copied()),
+            Availability::Held | Availability::Unknown => None,
+        };
+        watch.with(|view| {
+            view.changed_at = handle.now();
+            permit.inspect(|&permit| view.reserve(permit));
+        });
+        // The watch of a lock would take this call's own `SET` for a release. The next call starts another one.
+        queue.watch.take_if(|_| is_lock);
+        queue.waiting.remove(&self.number);
+        (queue.asking, self.is_asking) = (queue.asking + 1, true);
+        queue.wake_next();
+        Poll::Ready(permit)
+    }
+
+    /// Starts the ticket and the watch if they are needed, and has them wake this call. Returns the rank.
+    fn observe(&self, queue: &mut LocalQueue, cx: &Context<'_>, pause: Duration) -> Rank {
+        let Some(masters) = self.masters.me.upgrade() else { return Rank::NoQueue };
+        let join = || queue::join_queue(Arc::clone(&masters), Arc::clone(&queue.target), self.request.quorum);
+        let ticket = queue.ticket.get_or_insert_with(join);
+        ticket.register(cx);
+        let Place { rank, joined_as } = ticket.with(|place| *place);
+        _ = self.request.progress.queue_position.compare_exchange(0, joined_as, Ordering::Relaxed, Ordering::Relaxed);
+
+        // Without a queue, a notification would make all processes ask at the same moment.
+        let tracking = if rank == Rank::NoQueue { Tracking::Off } else { Tracking::On };
+        queue.watch.take_if(|watch| watch.with(|view| view.tracking != tracking));
+        if rank != Rank::Behind && queue.watch.is_none() {
+            queue.watch = Some(watch::start(masters, &queue.target, self.contention.released(), tracking, pause));
+        }
+        queue.watch.as_ref().inspect(|watch| watch.register(cx));
+        rank
+    }
+
+    /// Records that this call has got the lock. If that ends the turn, the process goes to the end of the queue. If
+    /// the call has met no other client, the next one asks at once.
+    pub(super) fn record_grant(&self) {
+        let queue = &mut *lock(&self.queue);
+        self.contention.remember(queue.is_contended, self.masters.handle().now());
+        if matches!(queue.rank(), None | Some(Rank::Joining | Rank::Behind)) {
+            return;
+        }
+        let cohort = queue.cohort.get_or_insert(Cohort { end: queue.next_number, grants: 0 });
+        cohort.grants += 1;
+        if cohort.grants >= MAX_COHORT || queue.waiting.range(..cohort.end).next().is_none() {
+            (queue.ticket, queue.cohort) = (None, None);
+        }
+    }
+
+    /// Whether the lock may be free with no other call of this session waiting for it.
+    pub(super) fn is_alone(&self) -> bool {
+        let queue = lock(&self.queue);
+        let is_held = |view: &mut View| view.availability(self.request.quorum) == Availability::Held;
+        queue.asking == 0
+            && queue.waiting.keys().all(|&number| number == self.number)
+            && !queue.watch.as_ref().is_some_and(|watch| watch.with(is_held))
+    }
+
+    /// Records that the masters have refused this call.
+    pub(super) fn record_refusal(&self) {
+        lock(&self.queue).is_contended = true;
+    }
+
+    /// Records that this call has found no quorum. The process goes to the end of the queue, so that it does not hold
+    /// up those that can reach one.
+    pub(super) fn record_outage(&self) {
+        let queue = &mut *lock(&self.queue);
+        if self.is_asking {
+            (queue.ticket, queue.cohort) = (None, None);
+        }
+    }
+
+    /// Leaves the queue.
+    pub(super) fn leave(&mut self) {
+        let queue = &mut *lock(&self.queue);
+        let was_asking = std::mem::take(&mut self.is_asking);
+        queue.asking -= usize::from(was_asking);
+        if was_asking || queue.waiting.remove(&self.number).is_some() {
+            queue.wake_next();
+        }
+        if queue.is_contended {
+            self.contention.remember(true, self.masters.handle().now());
+        }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// How long after the last change of the lock a waiter with this rank asks for it. `None` if it does not ask.
+fn delay(rank: Rank, availability: &Availability, read_timeout: Duration) -> Option<Duration> {
+    let least = match availability {
+        Availability::Held => return None,
+        Availability::Unknown => read_timeout,
+        // A queue passes one turn in two round trips, which is too slow for a large semaphore. So anybody may take a
+        // permit, as long as one is left for the first waiter.
+        Availability::Free(permits) if permits.len() > 1 => return Some(Duration::ZERO),
+        Availability::Free(_) => Duration::ZERO,
+    };
+    match rank {
+        Rank::First | Rank::NoQueue => Some(least),
+        Rank::Second(delay) => Some(least.max(delay)),
+        Rank::Joining => Some(read_timeout), // the master of the queue may hang
+        Rank::Behind => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_waiter_takes_the_last_free_permit_at_once() {
+        let (second, pause) = (Duration::from_millis(5), Duration::from_millis(200));
+        let delays = |availability| {
+            [Rank::First, Rank::Second(second), Rank::Joining, Rank::Behind]
+                .map(|rank| delay(rank, &availability, pause))
+        };
+        assert_eq!(delays(Availability::Free(vec![0])), [Some(Duration::ZERO), Some(second), Some(pause), None]);
+        assert_eq!(delays(Availability::Free(vec![0, 1])), [Some(Duration::ZERO); 4]);
+        assert_eq!(delays(Availability::Unknown), [Some(pause), Some(pause), Some(pause), None]);
+        assert_eq!(delays(Availability::Held), [None; 4]);
+    }
+}

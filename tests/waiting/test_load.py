@@ -1,0 +1,188 @@
+"""Load never lowers the rate of grants, and a waiter costs the servers little."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import QuorumUnavailable, Redlock
+from support.locks import PROMPT, manager, nothing_left, occupy, take, warm
+from support.programs import run
+from support.servers import wait_until
+
+pytestmark = pytest.mark.once
+
+
+def far(through, servers, round_trip):
+    proxies = [through(server) for server in servers]
+    for proxy in proxies:
+        proxy.delay = proxy.delay_requests = round_trip / 2
+    return proxies
+
+
+def offer(interval, count, request):
+    """Start a request after each interval, each in a thread of its own, and return their results."""
+    with ThreadPoolExecutor(count) as pool:
+        futures = []
+        for _ in range(count):
+            futures.append(pool.submit(request))
+            time.sleep(interval)
+    return [future.result() for future in futures]
+
+
+def commands(server):
+    return server.info("total_commands_processed")
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_calls_are_served_although_each_gets_its_turn_just_before_its_timeout(masters, through, face, count):
+    """Four requests come for each round trip, so at most a quarter can be served."""
+    servers = masters(count)
+    dlm = face(far(through, servers, 0.08))
+    warm(dlm, servers)
+
+    def request():
+        try:
+            lease = dlm.semaphore("r", 1).acquire(timeout=0.5)
+        except QuorumUnavailable:  # on a busy machine, the new connections of a thread can take that long
+            return False
+        return bool(lease) and not lease.release()
+
+    served = offer(0.02, 200, request)
+    assert sum(served[100:175]) >= 7  # the first calls find a short queue, and the last ones have no successors
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("timeout", [1e-6, 0.01, 0.06])
+def test_a_free_lock_is_granted_however_short_the_timeout(servers, through, face, timeout):
+    dlm = face(far(through, servers, 0.04))
+    occupy(servers, ttl=500)
+    take(dlm, timeout=PROMPT).release()  # now it expects other waiters, and joins the queue before it asks
+    take(dlm, timeout=timeout).release()
+    nothing_left(servers)
+
+
+def test_each_caller_of_a_turn_gets_its_own_ttl_owner_and_token(masters):
+    (server,) = masters(1)
+    dlm, seen = manager([server]), []
+
+    def work(number):
+        with dlm.mutex("r", ttl=100 * number, owner=f"caller {number}", fencing=number % 2 == 0) as lease:
+            left = -(-server.admin.ttl("r") // 100)
+            seen.append((left, server.get("r").startswith(b"caller %d" % number), lease.token is not None))
+
+    with ThreadPoolExecutor(4) as pool, dlm.mutex("r"):
+        for number in range(1, 5):
+            pool.submit(work, number)
+            wait_until(lambda number=number: dlm.stats().waiting == number)
+    assert seen == [(1, True, False), (2, True, True), (3, True, False), (4, True, True)]
+
+
+def test_a_process_with_many_callers_lets_another_one_in_after_eight_grants(masters):
+    (server,) = masters(1)
+    crowd, other = (Redlock([f"{server.url}?client_name={name}"]) for name in ("crowd", "other"))
+    order = []
+
+    def work(dlm):
+        with dlm.mutex("r"):
+            order.append(dlm)
+            time.sleep(0.01)
+
+    with ThreadPoolExecutor(21) as pool, manager([server]).mutex("r"):
+        pool.map(work, [crowd] * 20)
+        wait_until(lambda: crowd.stats().waiting == 20 and server.admin.llen("r::rlqueue") == 1)
+        pool.submit(work, other)
+        wait_until(lambda: server.admin.llen("r::rlqueue") == 2)
+    assert order.index(other) <= 8
+
+
+@pytest.mark.parametrize("processes", [1, 40])
+def test_a_semaphore_that_was_full_once_serves_all_calls_again(servers, through, processes):
+    """The load needs a third of the permits, but it is four times what a queue passes on one by one."""
+    proxies = far(through, servers[:1], 0.08)
+    managers = [Redlock([f"{proxies[0].url}?client_name={number}"]) for number in range(processes)]
+    semaphores = iter([dlm.semaphore("r", 50) for dlm in managers] * 160)
+    for name in ["r", *(f"r::rlpermit:{number}" for number in range(2, 51))]:
+        occupy(servers[:1], name, ttl=1000)
+
+    def request():
+        lease = next(semaphores).acquire(timeout=3)
+        time.sleep(0.1)
+        return bool(lease) and not lease.release()
+
+    assert all(offer(0.04, 160, request)[80:])
+
+
+MANY_PERMITS = """
+peak = lambda: int(open("/proc/self/status").read().split("VmHWM:")[1].split()[0])
+semaphore, start = Redlock(sys.argv[1:]).semaphore("r", 1000), threading.Barrier(100)
+semaphore.acquire().release()
+before = peak()
+def work():
+    start.wait()
+    with semaphore:
+        start.wait()
+threads = [threading.Thread(target=work) for _ in range(100)]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
+say((peak() - before) // 1024)
+"""
+
+
+@pytest.mark.linux("/proc")
+def test_the_callers_of_a_large_semaphore_need_little_memory(servers, record_property):
+    """Most of it is for the threads and their connections."""
+    mebibytes = int(run(MANY_PERMITS, *(server.url for server in servers)))
+    record_property("MiB", mebibytes)
+    assert mebibytes < 60
+
+
+def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
+    (server,) = masters(1)
+    dlm = manager([server])
+    semaphore = dlm.semaphore("r", 300, ttl=3)
+    leases = [semaphore.acquire() for _ in range(300)]
+
+    def cost(wait):
+        before, renewals = commands(server), dlm.stats().extended
+        wait()
+        return (commands(server) - before) / (dlm.stats().extended - renewals)
+
+    alone = cost(lambda: time.sleep(2))
+    assert cost(lambda: semaphore.acquire(timeout=2)) < 1.5 * alone
+    for lease in leases:
+        lease.release()
+
+
+@pytest.mark.parametrize("permits", [1, 50])
+@pytest.mark.parametrize("denied", ["-client", "-rpush", "-client -mget"])
+def test_a_waiter_that_polls_sends_fewer_commands_than_redis_pys_lock(masters, permits, denied):
+    (server,) = masters(1)
+    server.admin.acl_setuser("waiter", enabled=True, nopass=True, keys=["*"], commands=["+@all", *denied.split()])
+    names = ["r", *(f"r::rlpermit:{number}" for number in range(2, permits + 1))]
+    for name in names:
+        occupy([server], name, ttl=600_000)
+    semaphore = Redlock([server.url.replace("//", "//waiter:any@")]).semaphore("r", permits)
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(semaphore.acquire, timeout=60)
+        time.sleep(1)
+        begin, before = time.monotonic(), commands(server)
+        time.sleep(2)
+        rate = (commands(server) - before - 1) / (time.monotonic() - begin)
+        server.admin.delete(*names)
+        waiter.result().release()
+    assert rate <= 10
+
+
+def test_a_waiter_that_polls_sees_at_once_that_all_names_of_its_lock_are_free(masters):
+    (server,) = masters(1)
+    names = [f"r{number}" for number in range(200)]
+    for name in names:
+        occupy([server], name, ttl=600_000)
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(take, Redlock([f"{server.url}?protocol=2"]), names, timeout=PROMPT)
+        time.sleep(1)
+        server.admin.delete(*names)
+        waiter.result().release()
