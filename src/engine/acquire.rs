@@ -68,7 +68,8 @@ impl Call {
     /// Asks once, without waiting. Returns `None` if the caller has to wait.
     ///
     /// If others are known to wait, this does not ask at all. Otherwise a newcomer could take a lock that is free for a
-    /// moment, ahead of those who wait. But if no quorum is known to be healthy, only an answer can show that it is
+    /// moment, ahead of those who wait. Nor does it ask if as many calls are asking as can be granted: the refusals of
+    /// a burst would delay the grants. But if no quorum is known to be healthy, only an answer can show that it is
     /// again.
     pub async fn begin(
         &mut self,
@@ -76,8 +77,10 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let is_behind = masters.may_queue(request) && queue::has_waiters(masters, request);
-        if is_behind && !masters.needs_suspects(request.quorum) {
+        let name = request.target.queue_name();
+        let first_try = masters.contention.begin_first_try(&name);
+        let is_behind = || first_try.others >= request.target.capacity() || queue::has_waiters(masters, request);
+        if masters.may_queue(request) && is_behind() && !masters.needs_suspects(request.quorum) {
             return None;
         }
         let result = self.ask_outside_queue(masters, request, None, cancel).await;

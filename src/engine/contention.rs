@@ -23,6 +23,8 @@ const MAX_PROBES: usize = 4096;
 pub struct ContentionTracker {
     waiters: Mutex<HashMap<Vec<u8>, Arc<Contention>>>,
     probes: Mutex<HashMap<Vec<u8>, Probe>>,
+    /// How many calls have their first try on its way.
+    first_tries: Mutex<HashMap<Vec<u8>, usize>>,
 }
 
 /// What is known about the queue of a resource that this process has got without waiting.
@@ -56,6 +58,14 @@ impl ContentionTracker {
             tracker.retain(|_, contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now));
         }
         WaiterGuard(Arc::clone(tracker.entry(resource.to_vec()).or_default()))
+    }
+
+    /// Counts the caller among those whose first try for `resource` is on its way, until the result is dropped.
+    pub(super) fn begin_first_try<'a>(&'a self, resource: &'a [u8]) -> FirstTry<'a> {
+        let mut first_tries = lock(&self.first_tries);
+        let count = first_tries.entry(resource.to_vec()).or_default();
+        *count += 1;
+        FirstTry { tracker: self, resource, others: *count - 1 }
     }
 
     /// How many calls wait for a lock, over all resources.
@@ -108,6 +118,24 @@ impl ContentionTracker {
 impl Contention {
     fn is_remembered(&self, now: Instant) -> bool {
         lock(&self.remembered_until).is_some_and(|until| now < until)
+    }
+}
+
+/// Marks one call as making its first try.
+pub(super) struct FirstTry<'a> {
+    tracker: &'a ContentionTracker,
+    resource: &'a [u8],
+    /// How many other calls were making theirs when it began.
+    pub(super) others: usize,
+}
+
+impl Drop for FirstTry<'_> {
+    fn drop(&mut self) {
+        let mut first_tries = lock(&self.tracker.first_tries);
+        match first_tries.get_mut(self.resource) {
+            Some(count @ 2..) => *count -= 1,
+            _ => _ = first_tries.remove(self.resource),
+        }
     }
 }
 

@@ -49,6 +49,11 @@ impl Target {
         }
     }
 
+    /// How many callers can hold it at the same time.
+    pub(super) fn capacity(&self) -> usize {
+        self.permits().len().max(1)
+    }
+
     pub(super) fn queue_name(&self) -> Cow<'_, [u8]> {
         queue_name(self.resources())
     }

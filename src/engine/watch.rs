@@ -60,7 +60,7 @@ impl View {
             Target::Any(_) => states[permit],
         };
         let has_quorum = |permit, least| self.states.iter().filter(|at| state(at, permit) >= least).count() >= quorum;
-        let mut permits = 0..self.target.permits().len().max(1);
+        let mut permits = 0..self.target.capacity();
         let free: Vec<_> = permits.clone().filter(|&permit| has_quorum(permit, KeyState::Free)).collect();
         if !free.is_empty() {
             Availability::Free(free)

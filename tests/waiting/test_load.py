@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
-from support.locks import PROMPT, manager, nothing_left, occupy, take, warm
+from support.locks import PROMPT, amanager, manager, nothing_left, occupy, take, warm
 from support.programs import run
 from support.servers import wait_until
 
@@ -53,6 +54,24 @@ def test_calls_are_served_although_each_gets_its_turn_just_before_its_timeout(ma
     served = offer(0.02, 200, request)
     assert sum(served[100:175]) >= 7  # the first calls find a short queue, and the last ones have no successors
     nothing_left(servers)
+
+
+@pytest.mark.parametrize("permits", [1, 3])
+def test_a_burst_makes_no_more_first_tries_than_can_be_granted(masters, permits):
+    (server,) = masters(1)
+    adlm = amanager([server])
+
+    async def work():
+        async with adlm.mutex("r") if permits == 1 else adlm.semaphore("r", permits):
+            pass
+
+    async def burst():
+        await asyncio.gather(*(work() for _ in range(300)))
+
+    server.admin.config_resetstat()
+    asyncio.run(burst())
+    assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 450  # with a refusal for each call, it is 600
+    nothing_left([server])
 
 
 @pytest.mark.parametrize("timeout", [1e-6, 0.01, 0.06])
