@@ -106,8 +106,8 @@ impl Call {
         let needs_last_try = match request.retry {
             // Others may be ahead in the queue, but they may be dead.
             Retry::Count(tries) => self.asked_at < Some(after_pauses(tries.saturating_sub(1))),
-            // The timeout may have been too short to learn that nobody else wants the lock.
-            Retry::Until(_) | Retry::Never => self.votes.is_none() && waiting.waiter.is_alone(),
+            // The timeout may have been too short to learn that the lock is free, or that the masters are silent.
+            Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.waiter.is_behind_others(),
         };
         // Leave the queue before the caller continues.
         drop(waiting);

@@ -22,7 +22,7 @@ use crate::engine::contention::WaiterGuard;
 use crate::engine::monitor::Monitor;
 use crate::engine::queue::{self, Place, Rank};
 use crate::engine::read::Tracking;
-use crate::engine::request::{Request, Target};
+use crate::engine::request::{AcquireFailure, Request, Target, failure_reason};
 use crate::engine::watch::{self, Availability, View};
 use crate::runtime::{Sleep, lock};
 
@@ -128,13 +128,17 @@ impl<'a> Waiter<'a> {
         }
         let is_lock = matches!(self.request.target, Target::All(_));
         let is_oldest = queue.waiting.first_key_value().is_some_and(|(&first, _)| first == self.number);
-        if !is_oldest || (is_lock && queue.asking > 0) {
+        if !is_oldest || queue.asking >= self.request.target.capacity() {
             return Poll::Pending;
         }
         let rank = self.observe(queue, cx, pause);
         let Some(watch) = &queue.watch else { return Poll::Pending };
         let (availability, changed_at) = watch.with(|view| (view.availability(self.request.quorum), view.changed_at));
         queue.is_contended |= availability == Availability::Held || matches!(rank, Rank::Second(_) | Rank::Behind);
+        // Masters that are known to fail will not answer the read. Only a try tells the call why.
+        let is_outage = || failure_reason(&self.masters.presumed(), self.request.quorum) != AcquireFailure::Contended;
+        let is_read_hopeless = availability == Availability::Unknown && is_outage();
+        let read_timeout = if is_read_hopeless { Duration::ZERO } else { read_timeout };
         let Some(delay) = delay(rank, &availability, read_timeout) else {
             // A waiter that is far behind would only add to the cost of each hand-over.
             queue.watch.take_if(|_| rank == Rank::Behind && (is_lock || availability != Availability::Unknown));
@@ -149,10 +153,9 @@ impl<'a> Waiter<'a> {
             Availability::Free(free) => handle.with_random(|random| free.choose(random).copied()),
             Availability::Held | Availability::Unknown => None,
         };
-        watch.with(|view| {
-            view.changed_at = handle.now();
-            permit.inspect(|&permit| view.reserve(permit));
-        });
+        if let Some(permit) = permit {
+            watch.with(|view| view.reserve(permit, handle.now()));
+        }
         // The watch of a lock would take this call's own `SET` for a release. The next call starts another one.
         queue.watch.take_if(|_| is_lock);
         queue.waiting.remove(&self.number);
@@ -195,18 +198,21 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Whether the lock may be free with no other call of this session waiting for it.
-    pub(super) fn is_alone(&self) -> bool {
+    /// Whether a call that has never asked may conclude that others hold the lock, or are ahead of it.
+    pub(super) fn is_behind_others(&self) -> bool {
         let queue = lock(&self.queue);
         let is_held = |view: &mut View| view.availability(self.request.quorum) == Availability::Held;
-        queue.asking == 0
-            && queue.waiting.keys().all(|&number| number == self.number)
-            && !queue.watch.as_ref().is_some_and(|watch| watch.with(is_held))
+        let others = queue.asking + queue.waiting.keys().filter(|&&number| number != self.number).take(1).count();
+        queue.is_contended && others > 0 || queue.watch.as_ref().is_some_and(|watch| watch.with(is_held))
     }
 
-    /// Records that the masters have refused this call.
+    /// Records that the masters have refused this call. If they cannot be read, the next call asks after a pause.
     pub(super) fn record_refusal(&self) {
-        lock(&self.queue).is_contended = true;
+        let queue = &mut *lock(&self.queue);
+        queue.is_contended = true;
+        if let Some(watch) = queue.watch.as_ref().filter(|_| self.is_asking) {
+            watch.with(|view| view.changed_at = self.masters.handle().now());
+        }
     }
 
     /// Records that this call has found no quorum. The process goes to the end of the queue, so that it does not hold

@@ -72,7 +72,8 @@ impl View {
     }
 
     /// Records that a caller asks for this permit, so that the next caller chooses another.
-    pub(super) fn reserve(&mut self, permit: usize) {
+    pub(super) fn reserve(&mut self, permit: usize, now: Instant) {
+        self.changed_at = now;
         self.states.iter_mut().for_each(|states| states[permit] = KeyState::Held);
     }
 }

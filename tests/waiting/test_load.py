@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, QuorumUnavailable, Redlock
 from support.locks import PROMPT, amanager, manager, nothing_left, occupy, take, warm
 from support.programs import run
 from support.servers import wait_until
@@ -31,6 +31,11 @@ def offer(interval, count, request):
             futures.append(pool.submit(request))
             time.sleep(interval)
     return [future.result() for future in futures]
+
+
+async def at_once(count, call):
+    """Make calls in tasks that begin together, and return their results or errors."""
+    return await asyncio.gather(*(call() for _ in range(count)), return_exceptions=True)
 
 
 def commands(server):
@@ -65,13 +70,62 @@ def test_a_burst_makes_no_more_first_tries_than_can_be_granted(masters, permits)
         async with adlm.mutex("r") if permits == 1 else adlm.semaphore("r", permits):
             pass
 
-    async def burst():
-        await asyncio.gather(*(work() for _ in range(300)))
-
     server.admin.config_resetstat()
-    asyncio.run(burst())
+    assert asyncio.run(at_once(300, work)) == [None] * 300
     assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 450  # with a refusal for each call, it is 600
     nothing_left([server])
+
+
+def test_free_permits_are_granted_to_all_calls_with_short_timeouts_after_a_peak(servers, through):
+    semaphore = amanager(far(through, servers, 0.04)).semaphore("r", 10)
+
+    async def hold():
+        async with semaphore:
+            await asyncio.sleep(0.1)
+
+    async def main():
+        await at_once(15, hold)
+        await asyncio.sleep(0.3)
+        leases = await at_once(4, lambda: semaphore.acquire(timeout=0.01))
+        assert None not in leases
+        await asyncio.gather(*(lease.release() for lease in leases))
+
+    asyncio.run(main())
+
+
+def test_no_call_of_a_burst_takes_silent_servers_for_contention(servers):
+    adlm = amanager(servers, retry_delay=1)
+
+    async def main():
+        async with adlm.mutex("warm"):
+            pass
+        for server in servers:
+            server.freeze()
+        return await at_once(10, lambda: adlm.mutex("r").acquire(timeout=0.3))
+
+    assert {type(result) for result in asyncio.run(main())} == {QuorumUnavailable}
+
+
+def test_a_wrong_password_ends_all_waits_of_a_burst_without_a_pause_for_each(spawn):
+    adlm = AsyncRedlock([f"redis://:wrong@127.0.0.1:{spawn(password='right').port}"], retry_delay=1)
+    start = time.monotonic()
+    results = asyncio.run(at_once(30, lambda: adlm.mutex("r").acquire()))
+    assert {type(result) for result in results} == {QuorumUnavailable}
+    assert time.monotonic() - start < 10
+
+
+def test_permits_that_cannot_be_read_are_not_granted_one_for_each_pause(masters):
+    (server,) = masters(1)
+    server.admin.execute_command("ACL SETUSER blind on nopass ~* +@all -pttl -mget")
+    semaphore = AsyncRedlock([f"redis://blind:x@127.0.0.1:{server.port}"], retry_delay=0.2).semaphore(
+        "r", 10, timeout=8
+    )
+
+    async def hold():
+        async with semaphore:
+            await asyncio.sleep(0.01)
+
+    assert asyncio.run(at_once(70, hold)) == [None] * 70
 
 
 @pytest.mark.parametrize("timeout", [1e-6, 0.01, 0.06])
