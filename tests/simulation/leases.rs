@@ -613,7 +613,7 @@ impl World {
     /// the drift, one exchange, and the loss by rounding. The exchange is needed because a script that the master does
     /// not know is sent again.
     pub fn left_of(&self, op: usize) -> u64 {
-        let Book { lease, worker, .. } = &self.leases.books[&op];
+        let Book { lease, worker, is_extending, .. } = &self.leases.books[&op];
         let client = self.workers[*worker].client;
         let paused = self.clients[client].paused_in_all > 0 || self.clients[client].paused_at > 0;
         // The thread that runs repairs does not know yet of an extension that begins at the same moment.
@@ -621,7 +621,9 @@ impl World {
         if self.is_just_extended(op, client) || is_late {
             return u64::MAX;
         }
-        let left = lease.with(|state| state.expires_at().since(self.shown(client)));
+        // A renewal that has its quorum may still wait for masters that are connecting, before it tells the lease.
+        let renewed_until = lease.lock_state().status().until.filter(|_| *is_extending).unwrap_or_default();
+        let left = lease.with(|state| state.expires_at()).max(renewed_until).since(self.shown(client));
         // The lock may have been queued for repair since before an extension to a shorter TTL. It then has the drift of
         // the longer one.
         let longest = self.oracle.ttl_ms(op).max(self.plan.longest_ttl_ms());
