@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 68] = [
+const FAILED: [(u64, &str); 69] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -221,6 +221,7 @@ const FAILED: [(u64, &str); 68] = [
     (1_798_252_844_526_661_007, "an extension by key succeeded while a repair was about to release the lock"),
     (1_798_252_844_526_643_836, "a release waited for a late vote that could not make a quorum"),
     (1_798_252_844_526_544_691, "the simulator expected an extension from a master that got the lock only later"),
+    (1_798_256_138_857_522_444, "the simulator dropped `min_hold` when it extended a lease as a plain lock"),
 ];
 
 #[test]
