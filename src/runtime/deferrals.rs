@@ -56,7 +56,9 @@ impl Deferrals {
             let still_waiting = state.waiting.split_off(state.active.first().unwrap_or(&u64::MAX));
             std::mem::replace(&mut state.waiting, still_waiting)
         });
-        due.values().for_each(|ended| ended.notify_waiters());
+        for ended in due.values() {
+            ended.notify_waiters();
+        }
     }
 
     fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
