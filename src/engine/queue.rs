@@ -46,8 +46,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How much later than the first waiter the second one asks for the lock: this many round trips of the slower of both.
 ///
 /// Measured by the benchmark `waiters`: without a minimum, a grant costs 30 commands. With 5 ms or 25 ms it costs 26.
+/// With 5 ms, the second waiter passes the first whenever a busy machine delays one answer.
 const DELAY_ROUND_TRIPS: u32 = 4;
-const MIN_DELAY: Duration = Duration::from_millis(5);
+const MIN_DELAY: Duration = Duration::from_millis(25);
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
 /// Where a waiter stands.
@@ -360,7 +361,7 @@ mod tests {
     fn a_waiter_asks_after_the_one_ahead_of_it_had_time() {
         let (session, _) = session();
         let queue = WaitQueue::new(&session.masters[0], b"r", session.handle());
-        for (first, millis) in [("near-0", 5), ("far-50", 200), ("farther-900", 500)] {
+        for (first, millis) in [("near-0", 25), ("far-50", 200), ("farther-900", 500)] {
             assert_eq!(queue.rank(&[first.into()]), Rank::Second(Duration::from_millis(millis)));
         }
     }
