@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
+use crate::engine::request::queue_name;
 use crate::runtime::lock;
 
 /// How long contention is remembered. The other clients may be in other processes.
@@ -82,6 +83,12 @@ impl ContentionTracker {
             || lock(&self.waiters)
                 .get(resource)
                 .is_some_and(|contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now))
+    }
+
+    /// Whether calls of this process wait for the lock of these resources.
+    #[must_use]
+    pub fn has_waiters(&self, resources: &[Vec<u8>]) -> bool {
+        self.released(&queue_name(resources)).is_some()
     }
 
     /// What tells the calls that wait for `resource` of its release. `None` if no call waits.

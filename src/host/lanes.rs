@@ -17,6 +17,7 @@ use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
 use crate::runtime::{HostWaker, Source};
+use crate::wire::lock_state::LockState;
 
 type Acquired = Result<Held, Vec<Vote>>;
 
@@ -52,6 +53,28 @@ impl ProcessPool {
             Some(ended) => ended,
             None => self.run(None, Duration::ZERO, go_on, wait),
         }
+    }
+
+    /// Runs an `operation` that releases a lock. If threads wait for that lock, the driver runs it. The next `SET` then
+    /// follows on the same connection. Over another one it would often arrive first, and be refused.
+    pub fn release<T, E, F>(
+        self: &Arc<Self>,
+        lock_state: &LockState,
+        answer_timeout: Duration,
+        host_waker: fn() -> Option<HostWaker>,
+        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
+        mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
+    ) -> Completion<T, E>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        if self.contention.has_waiters(&lock_state.resources)
+            && let Some(ended) = self.delegate(driver::current(), host_waker, operation.clone(), &mut wait)
+        {
+            return ended;
+        }
+        self.perform(Some(&lock_state.key), answer_timeout, host_waker, operation, wait)
     }
 
     /// Runs an operation in this thread, as [`ProcessPool::run`] does. If the threads at work already use too many

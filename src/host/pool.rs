@@ -53,7 +53,7 @@ pub struct ProcessPool {
     pub(super) pid: Pid,
     event_log: Arc<EventLog>,
     masters: Vec<(Arc<Endpoint>, Arc<Health>)>,
-    contention: Arc<ContentionTracker>,
+    pub(super) contention: Arc<ContentionTracker>,
     repair_queue: Arc<RepairQueue>,
     system: System,
     sessions: Mutex<Sessions>,

@@ -149,8 +149,12 @@ fn run(
             wait,
         );
     }
-    let (key, job) = (job.lock_state().map(|lock_state| &lock_state.key[..]), Arc::clone(job));
-    pool.perform(key, answer_timeout, host_waker, |masters, cancel| job.perform(masters, cancel), wait)
+    let own = Arc::clone(job);
+    let perform = |masters, cancel| own.perform(masters, cancel);
+    match job.lock_state() {
+        Some(lock_state) if job.is_release() => pool.release(lock_state, answer_timeout, host_waker, perform, wait),
+        other => pool.perform(other.map(|lock_state| &lock_state.key[..]), answer_timeout, host_waker, perform, wait),
+    }
 }
 
 /// Drops what belongs to the parent process, in a child that was just forked.

@@ -311,6 +311,10 @@ impl Job {
         if let Kind::Acquire(request) = &self.kind { Some(request) } else { None }
     }
 
+    pub(super) const fn is_release(&self) -> bool {
+        matches!(self.kind, Kind::Release(_) | Kind::ReleaseLease(_))
+    }
+
     /// Records that it is about to be performed on the masters of this pool.
     pub(super) fn begin(self: &Arc<Self>, pool: &Arc<ProcessPool>) {
         let mut state = lock(&self.state);

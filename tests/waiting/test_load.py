@@ -153,6 +153,22 @@ def test_each_caller_of_a_turn_gets_its_own_ttl_owner_and_token(masters):
     assert seen == [(1, True, False), (2, True, True), (3, True, False), (4, True, True)]
 
 
+def test_no_thread_is_refused_because_its_set_has_overtaken_the_release_before_it(masters, through):
+    (server,) = masters(1)
+    (proxy,) = far(through, [server], 0.004)
+    proxy.jitter, dlm = 0.004, manager([proxy])
+
+    def work(_):
+        for _ in range(10):
+            with dlm.mutex("r"):
+                pass
+
+    server.admin.config_resetstat()
+    with ThreadPoolExecutor(10) as pool:
+        list(pool.map(work, range(10)))
+    assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 115
+
+
 def test_a_process_with_many_callers_lets_another_one_in_after_eight_grants(masters):
     (server,) = masters(1)
     crowd, other = (Redlock([f"{server.url}?client_name={name}"]) for name in ("crowd", "other"))
