@@ -137,6 +137,14 @@ def test_a_token_is_granted_although_one_master_runs_no_scripts(servers, dlm):
 
 
 @pytest.mark.every_kind
+def test_fencing_says_so_if_a_provider_has_removed_the_command_time(spawn):
+    server = spawn("--rename-command", "TIME", "")
+    with pytest.raises(redlock.FencingUnavailable, match="a script may not call TIME"):
+        redlock.Redlock([server.url]).mutex("r", fencing=True, timeout=PROMPT).acquire()
+    assert not server.keys()
+
+
+@pytest.mark.every_kind
 @pytest.mark.parametrize("denied", ["-time", "-pexpire -set", "resetkeys ~r"])
 def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, denied):
     without_rights(servers, denied)

@@ -4,7 +4,10 @@ local function greater(a, b)
 end
 
 -- What this server's clock will show after this number of seconds, in microseconds.
-local time = redis.call('TIME')
+local has_time, time = pcall(redis.call, 'TIME')
+if not has_time then
+    return redis.error_reply('NOPERM a script may not call TIME on this server, and fencing tokens need it')
+end
 local function clock(seconds)
     return string.format('%d%06d', math.max(1, time[1] + seconds), time[2])
 end
