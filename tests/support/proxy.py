@@ -52,6 +52,7 @@ class Proxy:
         seed: the seed of the jitter.
 
     Attributes:
+        target: the host and the port to which new connections lead.
         mode: see `Mode`.
         delay: seconds by which replies are delayed.
         delay_requests: seconds by which requests are delayed.
@@ -61,7 +62,7 @@ class Proxy:
     """
 
     def __init__(self, server: Server | TlsFront, seed: int = 1) -> None:
-        self._target = (server.host, server.port)
+        self.target = (server.host, server.port)
         self.host = "127.0.0.1"
         self.mode = Mode.PASS
         self.delay = self.delay_requests = self.jitter = 0.0
@@ -108,7 +109,7 @@ class Proxy:
 
     async def _serve(self, client_in: asyncio.StreamReader, client_out: asyncio.StreamWriter) -> None:
         try:
-            server_in, server_out = await asyncio.open_connection(*self._target)
+            server_in, server_out = await asyncio.open_connection(*self.target)
         except OSError:
             _abort(client_out)
             return

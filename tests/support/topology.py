@@ -154,31 +154,57 @@ class Cluster:
         shards: the number of shards.
         replicas: the number of additional nodes, all replicas of the first shard.
         password: the password of all nodes.
+        spread: whether the replicas are divided among all shards instead.
+        node_timeout: the milliseconds of silence after which a node counts as failed.
+
+    Attributes:
+        nodes: the members of the cluster.
+        removed: the nodes that have left it.
     """
 
-    def __init__(self, kind: ServerKind, shards: int = 3, replicas: int = 0, password: str | None = None) -> None:
+    def __init__(
+        self,
+        kind: ServerKind,
+        shards: int = 3,
+        replicas: int = 0,
+        password: str | None = None,
+        *,
+        spread: bool = False,
+        node_timeout: int = 1500,
+    ) -> None:
+        self._kind, self._password, self._spread, self._node_timeout = kind, password, spread, node_timeout
         self.nodes: list[Server] = []
+        self.removed: list[Server] = []
         with _stopped_if_it_fails(self):
             for _ in range(shards + replicas):
-                self.nodes.append(_node(kind, password))
+                self._start_node()
             self._join(shards)
+
+    def _start_node(self) -> Server:
+        self.nodes.append(_node(self._kind, self._password, self._node_timeout))
+        return self.nodes[-1]
 
     def _join(self, shards: int) -> None:
         for number, node in enumerate(self.nodes):
             _run(node, "SET-CONFIG-EPOCH", number + 1)
         for number, node in enumerate(self.nodes[:shards]):
             _run(node, "ADDSLOTS", *range(SLOTS * number // shards, SLOTS * (number + 1) // shards))
-        for node in self.nodes[1:]:
-            _run(node, "MEET", self.nodes[0].host, self.nodes[0].port)
-        wait_until(lambda: all(self._is_complete(node) for node in self.nodes), GOSSIP, "a complete cluster")
+        self._meet(self.nodes)
         replicas = self.nodes[shards:]
-        for node in replicas:
-            _run(node, "REPLICATE", self.identity(self.nodes[0]))
+        for number, node in enumerate(replicas):
+            _run(node, "REPLICATE", self.identity(self.nodes[number % shards if self._spread else 0]))
         wait_until(lambda: {each.info("master_link_status") for each in replicas} <= {"up"}, GOSSIP, "replicas in step")
+
+    def _meet(self, newcomers: list[Server]) -> None:
+        for node in newcomers:
+            for other in self.nodes[: self.nodes.index(node)]:  # this is faster than gossip
+                _run(node, "MEET", other.host, other.port)
+        wait_until(lambda: all(self._is_complete(node) for node in self.nodes), GOSSIP, "a complete cluster")
 
     def _is_complete(self, node: Server) -> bool:
         info = _ask(node, "CLUSTER INFO")
-        return info["cluster_state"] == "ok" and int(info["cluster_known_nodes"]) == len(self.nodes)
+        known = [each for each in _ask(node, "CLUSTER NODES").values() if "handshake" not in each["flags"]]
+        return info["cluster_state"] == "ok" and len(known) == len(self.nodes)
 
     def identity(self, node: Server) -> str:
         """The ID of a node in the cluster."""
@@ -205,34 +231,95 @@ class Cluster:
         """The value of ``key`` in the cluster."""
         return self.owner(key).get(key)
 
+    def slots(self, node: Server, according_to: Server | None = None) -> list[int]:
+        """The slots that ``node`` owns, by default according to itself."""
+        ranges = _ask(according_to or node, "CLUSTER SLOTS")
+        owned = [range(first, last + 1) for first, last, (_, port, *_), *_ in ranges if port == node.port]
+        return sorted(slot for each in owned for slot in each)
+
     def begin_migration(self, key: str, target: Server) -> Server:
         """Begin to move the slot of ``key`` to ``target``. Returns the node that still owns it."""
-        source, slot = self.owner(key), key_slot(key.encode())
-        _run(target, "SETSLOT", slot, "IMPORTING", self.identity(source))
-        _run(source, "SETSLOT", slot, "MIGRATING", self.identity(target))
+        source = self.owner(key)
+        self._open([key_slot(key.encode())], source, target)
         return source
+
+    def move_keys(self, key: str, target: Server) -> None:
+        """Move the keys in the slot of ``key`` to ``target``, and leave the slot open."""
+        self._transfer([key_slot(key.encode())], self.begin_migration(key, target), target)
 
     def migrate(self, key: str, target: Server) -> None:
         """Move the slot of ``key``, and the keys in it, to ``target``."""
-        source, slot = self.begin_migration(key, target), key_slot(key.encode())
-        keys = _run(source, "GETKEYSINSLOT", slot, 100)
-        if keys:
-            auth = ["AUTH", target.password] if target.password else []
-            _ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, *auth, "KEYS", *keys)
-        for node in (target, source, *self.nodes):
+        slots = [key_slot(key.encode())]
+        self.move_slots(slots, self.owner(key), target)
+        self._assign(slots, target, self.nodes)
+
+    def move_slots(self, slots: list[int], source: Server, target: Server) -> None:
+        """Move these slots, and the keys in them. The other nodes learn of it from ``target``, a moment later."""
+        self._open(slots, source, target)
+        self._transfer(slots, source, target)
+        self._assign(slots, target, [target, source])
+
+    def _assign(self, slots: list[int], target: Server, nodes: list[Server]) -> None:
+        for node in nodes:
             with contextlib.suppress(redis.ResponseError):  # a replica refuses this
-                _run(node, "SETSLOT", slot, "NODE", self.identity(target))
+                _set_slots(node, slots, "NODE", self.identity(target))
+
+    def _open(self, slots: list[int], source: Server, target: Server) -> None:
+        _set_slots(target, slots, "IMPORTING", self.identity(source))
+        _set_slots(source, slots, "MIGRATING", self.identity(target))
+
+    def _transfer(self, slots: list[int], source: Server, target: Server) -> None:
+        auth = ["AUTH", target.password] if target.password else []
+        for slot in {key_slot(key) for key in source.keys()}.intersection(slots):  # noqa: SIM118 - not a dict
+            while keys := _run(source, "GETKEYSINSLOT", slot, 100):
+                _ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, *auth, "KEYS", *keys)
+
+    def add_nodes(self, count: int = 1) -> list[Server]:
+        """Add masters without slots. Adding several at once saves time, since a new master waits for two seconds."""
+        newcomers = [self._start_node() for _ in range(count)]
+        self._meet(newcomers)
+        return newcomers
+
+    def remove_node(self, node: Server, heir: Server) -> None:
+        """Move all slots of a master without replicas to ``heir``, and remove it as ``--cluster del-node`` does.
+
+        The node keeps running, and answers commands for keys with CLUSTERDOWN.
+        """
+        node.admin.config_set("cluster-allow-replica-migration", "no")  # otherwise it becomes a replica of the heir
+        slots = self.slots(node)
+        self.move_slots(slots, node, heir)
+        self.nodes.remove(node)
+        self.removed.append(node)
+        for other in self.nodes:
+            with contextlib.suppress(redis.ResponseError):  # newer servers tell each other what they have forgotten
+                _run(other, "FORGET", self.identity(node))
+        _run(node, "RESET", "SOFT")
+        wait_until(
+            lambda: all(self._is_complete(each) and set(slots) <= set(self.slots(heir, each)) for each in self.nodes),
+            GOSSIP,
+            f"a cluster without {node}",
+        )
 
     def stop(self) -> None:
         """Stop all nodes."""
-        for node in self.nodes:
+        for node in (*self.nodes, *self.removed):
             node.stop()
 
 
-def _node(kind: ServerKind, password: str | None) -> Server:
+def _node(kind: ServerKind, password: str | None, timeout: int) -> Server:
     auth = ("--masterauth", password) if password else ()
-    options = ("--cluster-enabled", "yes", "--cluster-node-timeout", "1500", "--cluster-replica-validity-factor", "0")
-    return Server(kind, *options, *auth, password=password)
+    timing = ("--cluster-node-timeout", str(timeout), "--cluster-replica-validity-factor", "0")
+    return Server(
+        kind, "--cluster-enabled", "yes", *timing, "--repl-diskless-sync-delay", "0", *auth, password=password
+    )
+
+
+def _set_slots(node: Server, slots: list[int], state: str, identity: str) -> None:
+    pipeline: Any = node.admin.pipeline(transaction=False)
+    for first in range(0, len(slots), 1000):  # a slow machine must answer each batch within the client's timeout
+        for slot in slots[first : first + 1000]:
+            pipeline.execute_command("CLUSTER", "SETSLOT", slot, state, identity)
+        pipeline.execute()
 
 
 def _run(node: Server, *words: object) -> Any:
