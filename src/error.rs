@@ -9,29 +9,31 @@ const MAX_TEXT_CHARS: usize = 300;
 
 /// The codes of errors that will pass: the server loads its data, a script keeps it busy, its cluster changes, too few
 /// replicas follow it, its disk is full.
-pub(crate) const TRANSIENT: [&str; 8] =
-    ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "READONLY", "NOREPLICAS", "MISCONF"];
+pub(crate) const TRANSIENT: [&str; 10] =
+    ["LOADING", "BUSY", "MASTERDOWN", "MOVED", "ASK", "CLUSTERDOWN", "TRYAGAIN", "READONLY", "NOREPLICAS", "MISCONF"];
 
 /// The codes of errors with which a server denies a client access.
 pub(crate) const DENIALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
 
-/// The errors of a proxy that has lost the connection to its server. twemproxy sends the text of `errno`, or "unknown"
-/// if the server has closed the connection. The last one is from "Redis proxy" in Envoy's documentation.
-const PROXY_ERRORS: [&str; 10] = [
-    "ERR Connection reset by peer",
-    "ERR Connection timed out",
-    "ERR Operation timed out",
-    "ERR Broken pipe",
-    "ERR Host is down",
-    "ERR No route to host",
-    "ERR Network is unreachable",
-    "ERR Software caused connection abort",
-    "ERR unknown",
-    "upstream failure",
+/// The words by which proxies say that they have lost the connection to their server. Such errors have no code of their
+/// own. twemproxy sends the text of `errno`, and Envoy and managed services speak of an upstream or a backend.
+const PROXY_FAILURES: [&str; 12] = [
+    "connection",
+    "timed out",
+    "timeout",
+    "broken pipe",
+    "is down",
+    "no route",
+    "unreachable",
+    "unavailable",
+    "upstream",
+    "backend",
+    "try again",
+    "temporar",
 ];
 
-/// The errors of a proxy that has no connection to its server, and so has not sent the command.
-const PROXY_REFUSALS: [&str; 2] = ["ERR Connection refused", "no upstream host"];
+/// The words by which a proxy says that it has no connection to its server, and so has not sent the command.
+const PROXY_REFUSALS: [&str; 2] = ["refused", "no upstream"];
 
 /// Why a master gave no vote. All callers that wait for one connection get a clone of its error.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
@@ -113,14 +115,19 @@ impl Error {
     /// Whether the master answered with an error that will pass by itself.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        let is_refusal = matches!(self, Self::Reply(text) if PROXY_REFUSALS.contains(&&**text));
-        is_refusal || self.is_from_proxy() || self.has_code_in(&TRANSIENT)
+        self.is_proxy_failure() || self.has_code_in(&TRANSIENT)
     }
 
     /// Whether a proxy has answered in place of its server, which may have executed the command.
     #[must_use]
     pub fn is_from_proxy(&self) -> bool {
-        matches!(self, Self::Reply(text) if PROXY_ERRORS.contains(&&**text))
+        self.is_proxy_failure() && !matches!(self, Self::Reply(text) if mentions(text, &PROXY_REFUSALS))
+    }
+
+    fn is_proxy_failure(&self) -> bool {
+        // twemproxy says "unknown" if the server has closed the connection.
+        let is_failure = |text: &str| text == "ERR unknown" || mentions(text, &PROXY_FAILURES);
+        matches!(self, Self::Reply(text) if is_failure(text)) && !self.has_code_in(&TRANSIENT) && !self.is_denial()
     }
 
     fn has_code_in(&self, codes: &[&str]) -> bool {
@@ -144,6 +151,18 @@ impl Error {
     pub fn reply(error: &dyn std::fmt::Display) -> Self {
         Self::Reply(one_line(&error.to_string()).into())
     }
+}
+
+/// Whether the message of an error has one of these `words`, which are in lower case. What follows a quotation mark
+/// does not count: servers quote the arguments of the command, and the name of a lock may be any word.
+pub(crate) fn mentions(message: &str, words: &[&str]) -> bool {
+    let own = message.split(['\'', '`', '"']).next().unwrap_or_default().to_lowercase();
+    words.iter().any(|word| own.contains(word))
+}
+
+/// Whether a node of a cluster has not carried out a command, but another node or a later try may do so.
+pub(crate) fn is_redirection(error: &redis::ServerError) -> bool {
+    matches!(error.code(), "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN")
 }
 
 impl From<RedisError> for Error {
@@ -203,6 +222,24 @@ pub(crate) fn server_error(line: &str) -> redis::ServerError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_failure_of_a_proxy_is_recognised_in_the_words_of_any_provider() {
+        for (text, is_transient, may_be_executed) in [
+            ("ERR Connection timed out", true, true),
+            ("ERR unknown", true, true),
+            ("upstream failure", true, true),
+            ("ERR backend server temporarily unavailable", true, true),
+            ("ERR Connection refused", true, false),
+            ("no upstream host", true, false),
+            ("MOVED 1 backend:6379", true, false),
+            ("NOPERM no permissions to access the connection key", false, false),
+            ("ERR unknown command 'x', with args beginning with: 'timeout'", false, false),
+        ] {
+            let error = Error::reply(&text);
+            assert_eq!((error.is_transient(), error.is_from_proxy()), (is_transient, may_be_executed), "{text}");
+        }
+    }
 
     #[test]
     fn the_error_of_a_command_inside_a_script_is_unwrapped() {

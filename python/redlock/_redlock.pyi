@@ -86,6 +86,9 @@ class Endpoint:
         sentinel_username: the ACL user at the sentinels.
         sentinel_password: the password at the sentinels.
         seeds: host and port of further nodes of a cluster, which are asked if the first one fails.
+        max_connections: how many connections a process may have to the server; ``None``: no limit.
+        credentials_id: the ``id`` of the provider that ``credentials`` asks. Only endpoints with the same provider
+            share connections.
 
     The keys of ``tls`` correspond to redis-py's ``ssl_*`` arguments. All are optional:
 
@@ -124,6 +127,8 @@ class Endpoint:
         sentinel_username: str | None = None,
         sentinel_password: str | None = None,
         seeds: Sequence[tuple[str, int]] | None = None,
+        max_connections: int | None = None,
+        credentials_id: int | None = None,
     ) -> Endpoint: ...
     @staticmethod
     def delegated(name: str) -> Endpoint:
@@ -155,6 +160,9 @@ class Engine:
 
     def outcome(self, operation: Operation) -> Outcome:
         """Return the outcome of an operation that has ended, and count it once."""
+
+    def set_seeds(self, server: int, nodes: Sequence[tuple[str, int]]) -> None:
+        """Give the cluster with this index the hosts and ports of the nodes that the caller's client knows now."""
 
     def close(self) -> None:
         """Keep no idle connections from now on, unless another engine shares them. Operations still work."""

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
-use crate::error::Error;
+use crate::error::{Error, is_redirection};
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::wire::fence;
@@ -15,7 +15,7 @@ use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Repl
 
 /// How many resources of one lock are asked for at once, at most. The rest follows only after these have answered, so
 /// the deadline of a round limits how much is sent.
-const MAX_AT_ONCE: usize = 1000;
+pub(super) const MAX_AT_ONCE: usize = 1000;
 
 /// Calls `ask` for each resource, for up to [`MAX_AT_ONCE`] of them at the same time. Returns all answers, or the
 /// first error.
@@ -38,11 +38,11 @@ where
 }
 
 /// Makes an error of the server the answer of an exchange, so that it does not count against the health of the master.
-/// A master that may not be asked about a key still votes as well as any other. `MOVED` stays as it is, since it says
-/// where to ask instead.
+/// A master that may not be asked about a key still votes as well as any other. A redirection stays as it is, since it
+/// says where to ask instead.
 pub(super) fn tolerate_error<T>(reply: Reply<T>) -> Reply<Reply<T>> {
     match reply {
-        Err(BadReply::Refused(error)) if error.code() == "MOVED" => Err(BadReply::Refused(error)),
+        Err(BadReply::Refused(error)) if is_redirection(&error) => Err(BadReply::Refused(error)),
         other => Ok(other),
     }
 }

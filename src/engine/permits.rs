@@ -4,10 +4,14 @@
 //! AB, BC and AC.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::{Either, select};
+use futures_util::{FutureExt, StreamExt, stream};
 use rand::seq::SliceRandom;
 
 use crate::engine::Masters;
+use crate::engine::exchange::MAX_AT_ONCE;
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::Request;
@@ -49,12 +53,26 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
     open.min_by_key(|(permit, refusals)| (tried.contains(permit), *refusals)).map(|(permit, _)| permit)
 }
 
-/// Which of these names are held at this master.
+/// Which of these names are held at this master. A name counts as held if its shard of a cluster does not answer.
 async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
-    let keys: Vec<&[u8]> = names.iter().map(Vec::as_slice).collect();
-    let statuses = match read::together(&master, &keys, Tracking::Off).await? {
-        Some(statuses) => statuses,
-        None => read::each(&master, &keys, Tracking::Off, &handle).await?,
-    };
-    Ok(statuses.iter().map(|status| status.exists).collect())
+    let (start, keys): (_, Vec<&[u8]>) = (handle.now(), names.iter().map(Vec::as_slice).collect());
+    if let Some(statuses) = read::together(&master, &keys, Tracking::Off).await? {
+        return Ok(statuses.iter().map(|status| status.exists).collect());
+    }
+    let mut failure = None;
+    let read = |(index, key)| read::one(&master, key, Tracking::Off, &handle).map(move |status| (index, status));
+    let mut statuses =
+        stream::iter(keys.iter().copied().enumerate().map(read).collect::<Vec<_>>()).buffer_unordered(MAX_AT_ONCE);
+    let (mut held, mut end) = (vec![true; keys.len()], handle.sleep(Duration::MAX));
+    while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut end).await {
+        match status {
+            Ok(status) if !status.exists && master.is_cluster() && !held.contains(&false) => {
+                // The other shards have as long again.
+                (held[index], end) = (false, handle.sleep(handle.now().since(start)));
+            }
+            Ok(status) => held[index] = status.exists,
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.filter(|_| !held.contains(&false)).map_or(Ok(held), Err)
 }

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, join, pending, select};
+use redis::cluster_routing::Slot;
 
 use crate::clock::Instant;
 use crate::engine::exchange::{for_all_resources, tolerate_error};
@@ -75,7 +76,8 @@ pub(super) async fn together(
     keys: &[&[u8]],
     tracking: Tracking,
 ) -> Result<Option<Vec<KeyStatus>>, Error> {
-    if keys.len() < 2 || master.is_delegated() {
+    let is_scattered = master.is_cluster() && keys.iter().any(|key| Slot::for_key(key) != Slot::for_key(keys[0]));
+    if keys.len() < 2 || master.is_delegated() || is_scattered {
         return Ok(None);
     }
     let exchange = |connection: Connection| async move {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -21,6 +21,8 @@ use crate::runtime::{Effects, Executor, Handle, Wait};
 pub struct Session {
     executor: Executor,
     pub(super) masters: Arc<Masters>,
+    /// Its share of `max_connections` at each master.
+    permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl Session {
@@ -39,7 +41,20 @@ impl Session {
             .iter()
             .map(|(endpoint, health)| Master::new(Arc::clone(endpoint), Arc::clone(health), handle.clone()))
             .collect();
-        Self { executor, masters: Masters::new(list, handle, contention, repair_queue) }
+        Self { executor, masters: Masters::new(list, handle, contention, repair_queue), permits: Vec::new() }
+    }
+
+    /// The same session, which keeps these permits for its connections until it is closed.
+    #[must_use]
+    pub fn with_permits(mut self, permits: Vec<OwnedSemaphorePermit>) -> Self {
+        self.permits = permits;
+        self
+    }
+
+    /// Whether it has masters. Otherwise it only waits for another session.
+    #[must_use]
+    pub fn has_masters(&self) -> bool {
+        !self.masters.is_empty()
     }
 
     /// The timers, the tasks and the outside world of this session.

@@ -124,6 +124,11 @@ pub fn read_late_votes(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     _ = current().post(Job { pool, task: Task::ReadVotes(lease, due) }, due);
 }
 
+/// Calls `work` at the instant `due`, unless the process ends before.
+pub(super) fn run_later(pool: Arc<dyn SessionSource>, due: Instant, work: impl FnOnce() + Send + 'static) {
+    _ = current().post(Job { pool, task: Task::Later(due, Box::new(work)) }, due);
+}
+
 /// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.
 pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
     let operation = |masters: Arc<Masters>| async move { drop(release(&masters, &lock_state).await) }.boxed();
@@ -237,6 +242,7 @@ enum Task {
     Release(Arc<SharedLease>),
     EnsureRelease(Arc<SharedLease>, Instant),
     ReadVotes(Arc<SharedLease>, Instant),
+    Later(Instant, Box<dyn FnOnce() + Send>),
     Repair,
     Flush(Option<Session>),
 }
@@ -480,7 +486,7 @@ impl Lanes {
             }
             Task::Release(lease) => pool.lend_awaiting(&lease.lock_state().key),
             Task::Flush(session) => session.take(),
-            Task::Run(..) | Task::EnsureRelease(..) | Task::ReadVotes(..) | Task::Repair => None,
+            Task::Run(..) | Task::EnsureRelease(..) | Task::ReadVotes(..) | Task::Later(..) | Task::Repair => None,
         };
         let is_lent = awaiting.is_some();
         let known = self.list.iter_mut().find(|lane| !is_lent && !lane.is_lent && Arc::ptr_eq(&lane.pool, &pool));
@@ -608,6 +614,11 @@ impl Lane {
             Task::Release(lease) => self.session.spawn(|masters| async move {
                 lease.release_at_exit(&masters).await;
                 drop(workers);
+            }),
+            Task::Later(due, work) => self.session.spawn(|masters| async move {
+                masters.handle().sleep_until(due).await;
+                work();
+                drop(background);
             }),
             Task::Flush(_) => {}
             Task::Repair => self.session.spawn(|masters| repair::run_repairs(masters).map(|()| drop(background))),

@@ -6,7 +6,7 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
@@ -77,8 +77,8 @@ impl ProcessPool {
         self.perform(Some(&lock_state.key), answer_timeout, host_waker, operation, wait)
     }
 
-    /// Runs an operation in this thread, as [`ProcessPool::run`] does. If the threads at work already use too many
-    /// descriptors for their connections, the driver runs the operation instead.
+    /// Runs an operation in this thread, as `ProcessPool::try_run` does. If the threads at work already use too
+    /// many descriptors or connections, the driver runs the operation instead.
     pub fn perform<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
@@ -91,12 +91,36 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        if !self.has_room()
-            && let Some(ended) = self.delegate(driver::current(), host_waker, operation.clone(), &mut wait)
-        {
-            return ended;
-        }
-        self.run(key, answer_timeout, operation, wait)
+        self.try_run(key, answer_timeout, operation.clone(), &mut wait)
+            .or_else(|| self.delegate(driver::current(), host_waker, operation.clone(), &mut wait))
+            .unwrap_or_else(|| self.run(key, answer_timeout, operation, wait))
+    }
+
+    /// Has the driver run an operation over its connections, for a session that has none. That session must be woken
+    /// by other threads. Returns `None` if the driver cannot be started, or has panicked.
+    pub fn share<T, F, O>(self: &Arc<Self>, operation: O, cancel: Cancel) -> BoxFuture<'static, Option<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+        O: FnOnce(Arc<Masters>, Cancel) -> F + Send + 'static,
+    {
+        let posted = self.post(driver::current(), operation);
+        async move { posted?.result(cancel).await }.boxed()
+    }
+
+    fn post<T, F>(
+        self: &Arc<Self>,
+        driver: &Arc<Driver>,
+        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Send + 'static,
+    ) -> Option<Posted<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
+        let operation = |masters, cancel| operation(masters, cancel).map(|value| _ = done.send(value)).boxed();
+        driver.run(self.clone(), Box::new(operation), cancelled).ok()?;
+        Some(Posted { result, cancel })
     }
 
     /// Has the driver run an operation, and waits for the result. Returns `None` if the driver cannot do so.
@@ -126,24 +150,32 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
-        let operation = |masters, cancel| operation(masters, cancel).map(|value| _ = done.send(value)).boxed();
-        driver.run(self.clone(), Box::new(operation), cancelled).ok()?;
-        let await_result = |_, interrupted: Cancel| async move {
-            match select(result, interrupted).await {
-                Either::Left((result, _)) => result,
-                Either::Right((_, result)) => {
-                    _ = cancel.send(());
-                    result.await
-                }
-            }
-        };
+        let posted = self.post(driver, operation)?;
         let mut wake_session = self.wake_session();
         wake_session.handle().enable_remote_wake(host_waker());
-        match blocking::run(&mut wake_session, self.pid, await_result, wait) {
-            Completion::Finished(result) => result.ok().map(Completion::Finished),
-            Completion::Interrupted(Ok(value), why) => Some(Completion::Interrupted(value, why)),
-            Completion::Interrupted(Err(_), why) | Completion::Forked(why) => Some(Completion::Forked(why)),
+        match blocking::run(&mut wake_session, self.pid, |_, interrupted| posted.result(interrupted), wait) {
+            Completion::Finished(result) => result.map(Completion::Finished),
+            Completion::Interrupted(Some(value), why) => Some(Completion::Interrupted(value, why)),
+            Completion::Interrupted(None, why) | Completion::Forked(why) => Some(Completion::Forked(why)),
+        }
+    }
+}
+
+/// An operation that the driver runs. It is cancelled if this is dropped.
+struct Posted<T> {
+    result: oneshot::Receiver<T>,
+    cancel: oneshot::Sender<()>,
+}
+
+impl<T> Posted<T> {
+    /// Waits for the result, and passes a cancellation on. Returns `None` if the driver has panicked.
+    async fn result(self, cancel: Cancel) -> Option<T> {
+        match select(self.result, cancel).await {
+            Either::Left((result, _)) => result.ok(),
+            Either::Right((_, result)) => {
+                _ = self.cancel.send(());
+                result.await.ok()
+            }
         }
     }
 }

@@ -1,10 +1,11 @@
 //! The sessions of one manager. Each caller at work has one, which is then kept for the next caller.
 
+use std::collections::HashMap;
 use std::ops::DerefMut;
 use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::{SetOnce, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, oneshot};
 
 use crate::clock::{Clock, Instant};
 use crate::engine::contention::ContentionTracker;
@@ -14,6 +15,7 @@ use crate::engine::{Masters, Session};
 use crate::host::System;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
+use crate::host::per_process::PerProcess;
 use crate::master::endpoint::Endpoint;
 use crate::master::health::{EventLog, Health, Summary};
 use crate::master::quarantine::Guards;
@@ -28,8 +30,8 @@ const MAX_IDLE_SESSIONS: usize = 64;
 /// How many sessions are kept for the releases of their locks, before other calls use them, too. See [`choose`].
 const MAX_RESERVED_SESSIONS: usize = 4;
 
-/// A session that was unused for this long is closed when another comes back. A burst of threads leaves many.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A session that was unused for this long is closed, unless it is the last one. A burst of threads leaves many.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session that was used this recently sends without reading first. To the engine, what has arrived meanwhile is
 /// only that much longer on the network.
@@ -37,6 +39,23 @@ const DRAIN_BYPASS: Duration = Duration::from_micros(250);
 
 /// The connections of threads at work may use one in this many of the descriptors that the process may have.
 const DESCRIPTORS_SHARE: u64 = 4;
+
+/// The limits on connections, by the address of the server and by `max_connections`.
+type Limits = HashMap<(String, usize), Weak<Semaphore>>;
+static LIMITS: PerProcess<std::sync::Mutex<Limits>> = PerProcess::new();
+
+/// The connections that this process may have to a server. Managers with other guards, or with other lists of servers,
+/// have pools of their own, but share this.
+fn limit_of(endpoint: &Endpoint) -> Arc<Semaphore> {
+    let mut limits = crate::runtime::lock(LIMITS.current());
+    limits.retain(|_, limit| limit.strong_count() > 0);
+    let known = limits.entry((endpoint.address.to_string(), endpoint.max_connections)).or_default();
+    known.upgrade().unwrap_or_else(|| {
+        let limit = Arc::new(Semaphore::new(endpoint.max_connections.min(Semaphore::MAX_PERMITS)));
+        *known = Arc::downgrade(&limit);
+        limit
+    })
+}
 
 /// The endpoints of one manager and its sessions to them, in this process and in those forked from it.
 #[derive(Debug)]
@@ -72,6 +91,8 @@ struct Sessions {
     /// The locks about which sessions at work still waited for answers when they were lent. Each entry has the key, and
     /// the thread that works on the session.
     awaited: Vec<(Vec<u8>, ThreadId)>,
+    /// Whether the driver will look for sessions that are unused for too long.
+    is_trim_due: bool,
 }
 
 /// A pool without masters, for threads that only wait.
@@ -96,6 +117,11 @@ impl Pool {
         self.guards.matches(guards)
             && self.endpoints.len() == endpoints.len()
             && self.endpoints.iter().zip(endpoints).all(|(mine, other)| mine.is_same(other))
+    }
+
+    /// Whether a provider is asked for the login to one of its masters.
+    pub(super) fn has_credentials(&self) -> bool {
+        self.endpoints.iter().any(|endpoint| endpoint.credentials.is_some())
     }
 
     /// Returns the sessions of the current process. The process can only change when the caller's own code forks.
@@ -177,7 +203,7 @@ impl Sessions {
     /// Takes out the session that was used longest ago, if that was too long ago or if there are too many sessions. A
     /// session that still waits for answers stays, since no release may overtake what it has sent.
     fn take_old(&mut self, now: Instant) -> Option<Session> {
-        let parked_at = self.idle.first()?.parked_at();
+        let parked_at = self.idle.first().filter(|_| self.idle.len() > 1)?.parked_at();
         let is_old = parked_at.is_some_and(|parked_at| now.since(parked_at) > IDLE_TIMEOUT);
         ((is_old || self.idle.len() > MAX_IDLE_SESSIONS) && is_free(&mut self.idle, 0)).then(|| self.idle.remove(0))
     }
@@ -224,7 +250,8 @@ impl ProcessPool {
     fn new(endpoints: &[Arc<Endpoint>], guards: &Arc<Guards>) -> Arc<Self> {
         let event_log = Arc::new(EventLog::default());
         let health = |endpoint: &Arc<Endpoint>| {
-            Arc::new(Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(guards)))
+            let health = Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(guards));
+            Arc::new(health.with_limit(limit_of(endpoint)))
         };
         let masters = endpoints.iter().map(|endpoint| (Arc::clone(endpoint), health(endpoint))).collect();
         let (contention, system, sessions) = (Arc::default(), System::default(), Mutex::default());
@@ -260,20 +287,20 @@ impl ProcessPool {
         self.masters.len()
     }
 
-    /// Whether one more thread may work with connections of its own.
-    pub(super) fn has_room(&self) -> bool {
-        let needs = |sessions: usize| (sessions * self.masters.len()) as u64;
-        let allowed = || os::max_descriptors() / DESCRIPTORS_SHARE;
-        !lock(&self.sessions).idle.is_empty() || needs(Arc::strong_count(&self.workers)) <= allowed()
+    /// Reserves a connection to each master for one more session. One more is left for a session that has to replace a
+    /// connection. `None` if `max_connections` has no room for that.
+    fn reserve_connections(&self) -> Option<Vec<OwnedSemaphorePermit>> {
+        self.masters.iter().map(|(_, health)| health.reserve_connection(1)).collect()
     }
 
-    /// Runs an operation with [`blocking::run`].
-    ///
-    /// It prefers the session that still waits for an answer about `key`, since nothing that is said about a lock may
-    /// overtake the `SET` that took it. Otherwise it takes the last used session, or a new one.
-    ///
-    /// If another thread works on the preferred session, for example to extend the lock, this waits for that thread,
-    /// but no longer than `answer_timeout`.
+    /// Makes a session for one more thread, unless that would take too many descriptors or connections.
+    fn thread_session(&self) -> Option<Session> {
+        let needs = (Arc::strong_count(&self.workers) * self.masters.len()) as u64;
+        let permits = self.reserve_connections().filter(|_| needs <= os::max_descriptors() / DESCRIPTORS_SHARE)?;
+        Some(self.new_session().with_permits(permits))
+    }
+
+    /// Runs an operation with [`blocking::run`], whatever the limits on connections are. See [`Self::try_run`].
     pub fn run<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
@@ -285,9 +312,44 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let _worker = Arc::clone(&self.workers);
         let (session, pending) = self.take(key, answer_timeout);
-        let mut session = session.unwrap_or_else(|| self.new_session());
+        self.run_in(session.unwrap_or_else(|| self.new_session()), pending, operation, wait)
+    }
+
+    /// Runs an operation with [`blocking::run`]. Returns `None` if there is no room for another session.
+    ///
+    /// It prefers the session that still waits for an answer about `key`, since nothing that is said about a lock may
+    /// overtake the `SET` that took it. Otherwise it takes the last used session, or a new one.
+    ///
+    /// If another thread works on the preferred session, for example to extend the lock, this waits for that thread,
+    /// but no longer than `answer_timeout`.
+    pub(super) fn try_run<T, E, F>(
+        self: &Arc<Self>,
+        key: Option<&[u8]>,
+        answer_timeout: Duration,
+        operation: impl FnOnce(Arc<Masters>, Cancel) -> F,
+        wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
+    ) -> Option<Completion<T, E>>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let (session, pending) = self.take(key, answer_timeout);
+        Some(self.run_in(session.or_else(|| self.thread_session())?, pending, operation, wait))
+    }
+
+    fn run_in<T, E, F>(
+        self: &Arc<Self>,
+        mut session: Session,
+        pending: Option<PendingAnswers<'_>>,
+        operation: impl FnOnce(Arc<Masters>, Cancel) -> F,
+        wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
+    ) -> Completion<T, E>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let _worker = Arc::clone(&self.workers);
         let ended = blocking::run(&mut session, self.pid, operation, wait);
         if matches!(ended, Completion::Forked(_)) {
             return ended; // in a child that was forked meanwhile, not even the mutex can be used
@@ -318,7 +380,18 @@ impl ProcessPool {
         } else {
             std::iter::from_fn(|| sessions.take_old(now)).collect()
         };
+        // No further call may come to close what a burst has left. A pool without masters has no connections.
+        let has_surplus = sessions.idle.len() > 1 && !self.masters.is_empty();
+        let is_trim_due = has_surplus && !std::mem::replace(&mut sessions.is_trim_due, true);
         drop(sessions);
+        if is_trim_due {
+            let pool = Arc::clone(self);
+            driver::run_later(self.clone(), now.after(IDLE_TIMEOUT), move || {
+                let mut sessions = lock(&pool.sessions);
+                sessions.is_trim_due = false;
+                pool.trim(sessions, pool.system.now());
+            });
+        }
         for mut session in evicted {
             drain(&mut session);
             if session.awaits(None) {
@@ -327,10 +400,18 @@ impl ProcessPool {
         }
     }
 
-    /// Lends the session that [`Self::run`] would take, without waiting for other threads.
+    /// Lends the session that [`Self::try_run`] would take, without waiting for other threads.
     #[must_use]
-    pub fn lend(&self, key: Option<&[u8]>) -> Session {
-        self.take(key, Duration::ZERO).0.unwrap_or_else(|| self.new_session())
+    pub fn lend(&self, key: Option<&[u8]>) -> Option<Session> {
+        let new = || Some(self.new_session().with_permits(self.reserve_connections()?));
+        self.take(key, Duration::ZERO).0.or_else(new)
+    }
+
+    /// Gives one master the nodes of its cluster that the caller's own client knows now.
+    pub fn set_seeds(&self, master: usize, nodes: &[(String, u16)]) {
+        if let Some((endpoint, health)) = self.masters.get(master) {
+            health.topology().set_seeds(endpoint.seeds_with(nodes));
+        }
     }
 
     /// How many calls wait for a lock.
@@ -371,14 +452,19 @@ impl ProcessPool {
     }
 
     /// Makes a session without masters, for a thread that waits for another one.
-    pub(super) fn wake_session(&self) -> Session {
+    #[must_use]
+    pub fn wake_session(&self) -> Session {
         Session::new(&[], Arc::default(), Arc::default(), Arc::new(self.system.clone()))
     }
 
     /// Makes a session for an event loop, which runs its own repairs. It wakes the loop when this pool is closed.
+    ///
+    /// If `max_connections` has no room for it, the session has no masters, and the loop must [share](Self::share) the
+    /// connections of the driver.
     #[must_use]
     pub fn loop_session(&self) -> Session {
-        let (session, closed) = (self.session(Arc::default()), Arc::clone(&self.closed));
+        let own = self.reserve_connections().map(|permits| self.session(Arc::default()).with_permits(permits));
+        let (session, closed) = (own.unwrap_or_else(|| self.wake_session()), Arc::clone(&self.closed));
         session.spawn(|masters| async move {
             masters.handle().enable_remote_wake(None);
             closed.wait().await;

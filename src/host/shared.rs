@@ -65,10 +65,6 @@ impl SharedPool {
     /// Returns the pool of these masters. It is made if this process has none.
     #[must_use]
     pub fn of(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
-        // An endpoint with a provider of credentials equals no other, so no other manager would find its pool.
-        if endpoints.iter().any(|endpoint| endpoint.credentials.is_some()) {
-            return Self::alone(endpoints, guards);
-        }
         Self::new(CACHE.current().get(endpoints, guards))
     }
 
@@ -105,6 +101,8 @@ impl Deref for SharedPool {
 impl Drop for SharedPool {
     fn drop(&mut self) {
         self.leave();
+        // The cache must not keep the caller's provider of credentials alive.
+        CACHE.current().evict(|pool| pool.has_credentials());
         CACHE.current().trim(MAX_UNUSED);
     }
 }

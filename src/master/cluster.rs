@@ -1,119 +1,120 @@
-//! A cluster counts as one master. Each key belongs to one node, and any other node names that node when it is asked.
+//! A cluster counts as one master. This file has the connections of one session to its nodes, and reads the errors by
+//! which a node says where a key is. The [topology](super::topology) says which node to ask first.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::ServerError;
+use redis::{RedisError, ServerError};
 
+use crate::address::Address;
 use crate::master::node::Node;
+use crate::master::topology::{Topology, address_of};
 use crate::wire::lock_state::LockState;
 
-/// How many nodes are remembered: a server could invent any number of redirections. The cluster specification
-/// recommends no more nodes.
-const MAX_NODES: usize = 1000;
-
-/// The nodes that redirections have named so far. They are never dropped, so that a release follows its `SET` on the
-/// same connection.
+/// The nodes that one session has used.
 #[derive(Debug)]
-pub(super) struct Routes {
-    nodes: Vec<Arc<Node>>,
-    slots: HashMap<u16, Arc<Node>>,
+pub(super) struct Nodes {
+    /// The first is the seed.
+    list: Vec<Arc<Node>>,
+    /// The version of the topology for which there is no needless connection.
+    version: u64,
 }
 
-impl Routes {
-    /// No routes: all commands go to `seed`, the node that the caller named. Most masters have no other.
+impl Nodes {
+    /// Only `seed`, the node that the caller named. Most masters have no other.
     pub(super) fn new(seed: Arc<Node>) -> Self {
-        let endpoint = seed.endpoint();
-        let others =
-            endpoint.seeds.iter().map(|(host, port)| Arc::new(seed.elsewhere(endpoint.at(host.clone(), *port))));
-        let mut nodes: Vec<_> = others.collect();
-        nodes.insert(0, seed);
-        Self { nodes, slots: HashMap::new() }
+        Self { list: vec![seed], version: 0 }
     }
 
-    /// The node to ask for `key`.
-    pub(super) fn node_for(&self, key: &[u8]) -> Arc<Node> {
-        let seed = &self.nodes[0];
-        let node = if self.slots.is_empty() { seed } else { self.slots.get(&slot(key)).unwrap_or(seed) };
-        Arc::clone(node)
+    /// The node to ask for `key`. This also closes the connections to nodes that are no longer in use.
+    pub(super) fn for_key(&mut self, key: &[u8], topology: &Topology) -> Arc<Node> {
+        if !topology.is_cluster() {
+            return Arc::clone(&self.list[0]);
+        }
+        if self.version != topology.version() {
+            let (seed, mut is_done) = (Arc::clone(&self.list[0]), true);
+            self.list.retain(|node| {
+                let is_needless = !topology.is_in_use(&node.endpoint().address);
+                let is_closed = is_needless && node.close_if_idle();
+                is_done &= is_closed || !is_needless;
+                !is_closed || Arc::ptr_eq(node, &seed)
+            });
+            self.version = if is_done { topology.version() } else { self.version };
+        }
+        match topology.route(key) {
+            Some(address) => self.at(address),
+            None => Arc::clone(&self.list[0]),
+        }
+    }
+
+    /// The node to which a release goes. An address that is no longer in use may lead to the same server as one that
+    /// is, and the release must not overtake a `SET` that was sent there.
+    pub(super) fn for_release(&mut self, key: &[u8], topology: &Topology) -> Arc<Node> {
+        let is_former = |node: &&Arc<Node>| node.awaits(None) && !topology.is_in_use(&node.endpoint().address);
+        let former = topology.is_cluster().then(|| self.list.iter().find(is_former).cloned());
+        former.flatten().unwrap_or_else(|| self.for_key(key, topology))
+    }
+
+    /// The node at this address.
+    pub(super) fn at(&mut self, address: &Address) -> Arc<Node> {
+        if let Some(known) = self.list.iter().find(|node| node.endpoint().address == *address) {
+            return Arc::clone(known);
+        }
+        let node = Arc::new(self.list[0].elsewhere(address.clone()));
+        self.list.push(Arc::clone(&node));
+        node
     }
 
     /// Whether a node has not answered a lock yet: the one with this key, or any.
     pub(super) fn awaits(&self, key: Option<&[u8]>) -> bool {
-        self.nodes.iter().any(|node| node.awaits(key))
+        self.list.iter().any(|node| node.awaits(key))
     }
 
     /// How many commands that take this lock have no answer yet, in all nodes.
     pub(super) fn unanswered(&self, lock_state: &LockState) -> usize {
-        self.nodes.iter().map(|node| node.unanswered(lock_state)).sum()
+        self.list.iter().map(|node| node.unanswered(lock_state)).sum()
     }
 
-    /// How long the quickest node usually takes to answer.
+    /// How long the quickest node usually takes to answer. Zero if none has answered.
     pub(super) fn round_trip_time(&self) -> Duration {
-        self.nodes.iter().map(|node| node.round_trip_time()).min().unwrap_or_default()
+        self.list.iter().map(|node| node.round_trip_time()).filter(|time| !time.is_zero()).min().unwrap_or_default()
     }
 
     /// Whether a connection to any node is being made.
     pub(super) fn is_connecting(&self) -> bool {
-        self.nodes.iter().any(|node| node.is_connecting())
+        self.list.iter().any(|node| node.is_connecting())
     }
+}
 
-    /// Remembers the node to which an `error` of the node `asked` redirects `key`, and returns it. `None` if `error` is
-    /// no redirection.
-    pub(super) fn learn(&mut self, key: &[u8], error: &ServerError, asked: &Node) -> Option<Arc<Node>> {
-        let (host, port) = moved_to(error)?;
-        let endpoint = asked.sibling(host, port)?;
-        let known = self.nodes.iter().find(|node| node.endpoint().address == endpoint.address);
-        let node = match known {
-            Some(node) => Arc::clone(node),
-            None if self.nodes.len() >= MAX_NODES => return None,
-            None => {
-                self.nodes.push(Arc::new(asked.elsewhere(endpoint)));
-                Arc::clone(self.nodes.last()?)
-            }
+/// Why a node has not carried out a command that another node, or a later try, may carry out.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Redirection {
+    /// The slot belongs to this node.
+    Moved(Address),
+    /// The slot is on its way to this node, and its owner does not have the key. This holds for one command.
+    Ask(Address),
+    /// The slot is on its way, and the keys of the command are not all in one place.
+    TryAgain,
+    /// The node serves no keys: the cluster is down, or the node is no longer a part of it.
+    Down,
+}
+
+impl Redirection {
+    /// Reads an `error` of the server at `asked`. Returns `None` if it is no redirection.
+    pub(super) fn of(error: &ServerError, asked: &Address) -> Option<Self> {
+        let target = || {
+            let error = RedisError::from(error.clone());
+            let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
+            address_of(host, port.parse().ok()?, asked)
         };
-        self.slots.insert(slot(key), Arc::clone(&node));
-        Some(node)
-    }
-
-    /// Sends the commands that `node` got to the seed again. If it is the seed, the next node becomes the seed.
-    pub(super) fn forget(&mut self, node: &Arc<Node>) {
-        self.slots.retain(|_, known| !Arc::ptr_eq(known, node));
-        if Arc::ptr_eq(&self.nodes[0], node) {
-            self.nodes.rotate_left(1);
+        match error.code() {
+            "MOVED" => target().map(Self::Moved),
+            "ASK" => target().map(Self::Ask),
+            "TRYAGAIN" => Some(Self::TryAgain),
+            "CLUSTERDOWN" => Some(Self::Down),
+            _ => None,
         }
     }
-}
-
-/// The host and the port in `MOVED slot host:port`. An empty host is that of the node that sent it.
-///
-/// `ASK` is not followed. It is valid for one command while a slot moves, and does not say where a release would find
-/// the key.
-fn moved_to(error: &ServerError) -> Option<(&str, u16)> {
-    let details = error.details().filter(|_| error.code() == "MOVED")?;
-    let (_, address) = details.split_once(' ')?;
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host, port.parse().ok()?))
-}
-
-/// The slot of a key: CRC-16/XMODEM of it, or of its hash tag, modulo 16384.
-///
-/// Source: "Key distribution model" and "Hash tags" in the Redis cluster specification.
-fn slot(key: &[u8]) -> u16 {
-    let crc = hashed_part(key).iter().fold(0_u16, |crc, &byte| {
-        (0..8).fold(crc ^ u16::from(byte) << 8, |crc, _| crc << 1 ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 })
-    });
-    crc % 16_384
-}
-
-/// The part between the first `{` and the next `}`, or all of `key` if there is no such part or it is empty.
-fn hashed_part(key: &[u8]) -> &[u8] {
-    let tag = key.iter().position(|&byte| byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        rest.iter().position(|&byte| byte == b'}').map(|close| &rest[..close])
-    });
-    tag.filter(|tag| !tag.is_empty()).unwrap_or(key)
 }
 
 #[cfg(test)]
@@ -122,41 +123,21 @@ mod tests {
     use crate::error::server_error;
 
     #[test]
-    fn slots_are_those_of_the_specification() {
-        assert_eq!(slot(b"123456789"), 0x31C3);
-        assert_eq!(slot(b"foo"), 12_182);
-        assert_eq!(slot(b""), 0);
-    }
-
-    #[test]
-    fn a_hash_tag_is_hashed_alone() {
-        for (key, part) in [
-            ("{user1000}.following", "user1000"),
-            ("foo{bar}{zap}", "bar"),
-            ("foo{{bar}}zap", "{bar"),
-            ("foo{}{bar}", "foo{}{bar}"),
-            ("foo{bar", "foo{bar"),
-            ("foo}{bar}", "bar"),
+    fn a_redirection_names_a_valid_address() {
+        let at = |host: &str| Address::Tcp { host: host.into(), port: 6381 };
+        for (text, redirection) in [
+            ("MOVED 3999 10.0.0.1:6381", Some(Redirection::Moved(at("10.0.0.1")))),
+            ("MOVED 3999 2001:db8::1:6381", Some(Redirection::Moved(at("2001:db8::1")))),
+            ("ASK 3999 :6381", Some(Redirection::Ask(at("asked")))),
+            ("TRYAGAIN Multiple keys request during rehashing of slot", Some(Redirection::TryAgain)),
+            ("CLUSTERDOWN Hash slot not served", Some(Redirection::Down)),
+            ("MOVED", None),
+            ("MOVED 3999", None),
+            ("MOVED 3999 10.0.0.1", None),
+            ("MOVED 3999 ?:6381", None),
+            ("ASK 3999 10.0.0.1:65536", None),
         ] {
-            assert_eq!(hashed_part(key.as_bytes()), part.as_bytes(), "{key}");
-        }
-    }
-
-    #[test]
-    fn only_moved_is_a_redirection() {
-        assert_eq!(moved_to(&server_error("MOVED 3999 10.0.0.1:6381")), Some(("10.0.0.1", 6381)));
-        assert_eq!(moved_to(&server_error("MOVED 3999 2001:db8::1:6381")), Some(("2001:db8::1", 6381)));
-        assert_eq!(moved_to(&server_error("MOVED 3999 :6381")), Some(("", 6381)));
-        for other in [
-            "ASK 3999 10.0.0.1:6381",
-            "TRYAGAIN Multiple keys request during rehashing of slot",
-            "CLUSTERDOWN The cluster is down",
-            "MOVED",
-            "MOVED 3999",
-            "MOVED 3999 10.0.0.1",
-            "MOVED 3999 10.0.0.1:65536",
-        ] {
-            assert_eq!(moved_to(&server_error(other)), None, "{other}");
+            assert_eq!(Redirection::of(&server_error(text), &at("asked")), redirection, "{text}");
         }
     }
 }

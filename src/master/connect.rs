@@ -8,11 +8,11 @@ use futures_util::future::join4;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, Value, cmd};
 
-use crate::error::{DENIALS, Error, TRANSIENT, one_line, server_text};
+use crate::error::{DENIALS, Error, TRANSIENT, mentions, one_line, server_text};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
-use crate::master::identity::identify;
+use crate::master::identity::{ask_topology, identify};
 use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls;
@@ -169,6 +169,12 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
     let hello = hello?;
     identified?;
     check_role(&hello)?;
+    if hello.text("mode") == "cluster" {
+        connection.learn(|server| server.is_cluster = true);
+        if health.topology().is_unknown() {
+            ask_topology(connection, health, handle.now()).await?;
+        }
+    }
     let compare_command = CompareAndDelete::of(hello.text("server"), hello.text("version"));
     let is_refused = matches!(may_eval, Err(Error::Denied(_)));
     if !is_refused || !may_run(connection, compare_command).await? {
@@ -285,7 +291,7 @@ pub(super) fn setup_error(error: &RedisError) -> Error {
 fn is_final(code: &str, details: Option<&str>) -> bool {
     match code {
         code if DENIALS.contains(&code) || TRANSIENT.contains(&code) => true,
-        _ => details.is_some_and(|details| details.starts_with("max number of clients")),
+        _ => details.is_some_and(|details| mentions(details, &["number of clients", "connections"])),
     }
 }
 

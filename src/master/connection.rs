@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::{BoxFuture, Either, join, select};
 use futures_util::task::AtomicWaker;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value};
@@ -43,8 +43,11 @@ const MAX_WAIT: Duration = Duration::from_millis(125);
 pub(super) type WaitReply = futures_util::future::Shared<oneshot::Receiver<Result<Value, Error>>>;
 
 /// A connection after its handshake. Clones are the same connection.
+///
+/// The second field says whether each command is sent after `ASKING`, which lets a node of a cluster serve a slot that
+/// it is still importing.
 #[derive(Clone)]
-pub struct Connection(Arc<Shared>);
+pub struct Connection(Arc<Shared>, bool);
 
 /// What carries the commands.
 enum Transport {
@@ -54,8 +57,13 @@ enum Transport {
 }
 
 impl Transport {
-    async fn send(&self, command: &Cmd) -> Result<Value, Error> {
+    async fn send(&self, command: &Cmd, is_asking: bool) -> Result<Value, Error> {
         match self {
+            Self::Socket(connection) if is_asking => {
+                // Both are queued in the same poll, so no other command gets between them.
+                let (mut first, mut second, asking) = (connection.clone(), connection.clone(), redis::cmd("ASKING"));
+                Ok(join(first.send_packed_command(&asking), second.send_packed_command(command)).boxed().await.1?)
+            }
             Self::Socket(connection) => Ok(connection.clone().send_packed_command(command).await?),
             Self::Delegate(delegate, master) => delegate.call(*master, command).await,
         }
@@ -89,6 +97,8 @@ struct Shared {
 pub struct Capabilities {
     /// The command with which it compares and deletes.
     pub compare_command: CompareAndDelete,
+    /// Whether it is a node of a cluster.
+    pub is_cluster: bool,
     /// Whether it refuses `EVAL`.
     pub forbids_scripts: bool,
     /// Whether it refuses `MGET`, for example because it is a node of a cluster.
@@ -134,6 +144,8 @@ struct Pending {
     sent_lock: SentLock,
     /// The release was sent after it, on the same connection.
     is_released: bool,
+    /// It was sent after `ASKING`, and so must its release be.
+    is_asking: bool,
 }
 
 /// When the last answer came, and how long answers usually take.
@@ -221,7 +233,7 @@ impl Connection {
         invalidations: Option<Arc<Invalidations>>,
         outstanding: Outstanding,
     ) -> Self {
-        Self(Arc::new(Shared {
+        let shared = Shared {
             transport,
             address,
             handle: handle.clone(),
@@ -237,7 +249,14 @@ impl Connection {
             server_ids: Mutex::default(),
             next_wait: Mutex::default(),
             wait_in_flight: AsyncMutex::default(),
-        }))
+        };
+        Self(Arc::new(shared), false)
+    }
+
+    /// The same connection. If `is_asking`, it sends `ASKING` before each command.
+    #[must_use]
+    pub fn asking(&self, is_asking: bool) -> Self {
+        Self(Arc::clone(&self.0), is_asking)
     }
 
     /// Whether commands can still be sent.
@@ -270,10 +289,16 @@ impl Connection {
         self.is_idle_for(check_interval.map_or(IDLE_THRESHOLD, |interval| interval.min(IDLE_THRESHOLD)), now)
     }
 
+    /// Whether no reply is expected, and no key is watched.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.0.outstanding.is_none()
+    }
+
     /// Whether no reply is expected, and the last one came more than `long` ago.
     #[must_use]
     pub fn is_idle_for(&self, long: Duration, now: Instant) -> bool {
-        self.0.outstanding.is_none() && now.since(self.last_reply_at()) > long
+        self.is_idle() && now.since(self.last_reply_at()) > long
     }
 
     /// How long its answers usually take.
@@ -374,7 +399,7 @@ impl Connection {
         let _expected = self.0.outstanding.expect();
         self.0.commands_sent.fetch_add(1, Ordering::Relaxed);
         let (sent, absent) = (self.0.handle.now(), self.0.handle.unattended());
-        let reply = std::pin::pin!(self.0.transport.send(command));
+        let reply = std::pin::pin!(self.0.transport.send(command, self.1));
         let timeout = std::pin::pin!(async {
             self.0.handle.sleep_until(sent.after(self.0.timeout)).await;
             if self.0.is_deferrable {
@@ -466,16 +491,18 @@ impl Connection {
         let Transport::Socket(socket) = &self.0.transport else { return };
         let mut unanswered: Vec<_> = std::mem::take(&mut *lock(&self.0.unanswered)).into_values().collect();
         unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_lock.lock_state, &other.sent_lock.lock_state));
-        for Pending { sent_lock: SentLock { lock_state, master }, .. } in unanswered {
+        for Pending { sent_lock: SentLock { lock_state, master }, is_asking, .. } in unanswered {
             if !lock_state.apply_at(master, MasterEvent::Withdrawn) {
                 continue;
             }
             for resource in &lock_state.resources {
-                let mut release = lock_state.release_command(self.capabilities().compare_command, resource);
-                release.set_no_response(true);
-                let mut connection = socket.clone();
-                let last_release = async move { _ = connection.send_packed_command(&release).await };
-                lock(&self.0.life.last_releases).push(last_release.boxed());
+                let release = lock_state.release_command(self.capabilities().compare_command, resource);
+                for mut command in is_asking.then(|| redis::cmd("ASKING")).into_iter().chain([release]) {
+                    command.set_no_response(true);
+                    let mut connection = socket.clone();
+                    let last_release = async move { _ = connection.send_packed_command(&command).await };
+                    lock(&self.0.life.last_releases).push(last_release.boxed());
+                }
             }
         }
         self.0.life.enter(State::Aborted);
@@ -547,7 +574,8 @@ impl<'a> Unanswered<'a> {
     fn new(connection: &'a Connection, sent_lock: SentLock) -> Option<Self> {
         let id = (ids_of(&sent_lock.lock_state.key).start().0, connection.commands_sent());
         // This comes first, so that a release in another thread finds the session that has sent the lock.
-        lock(&connection.0.unanswered).insert(id, Pending { sent_lock: sent_lock.clone(), is_released: false });
+        lock(&connection.0.unanswered)
+            .insert(id, Pending { sent_lock: sent_lock.clone(), is_released: false, is_asking: connection.1 });
         let is_sent = sent_lock.lock_state.apply_at(sent_lock.master, MasterEvent::Sent);
         let unanswered = Self { connection, id, sent_lock, is_sent };
         is_sent.then_some(unanswered)

@@ -29,6 +29,9 @@ pub struct Login {
 pub trait Credentials: Send + Sync {
     /// Asks for a login. The error is logged, so it must not contain a secret.
     fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>>;
+
+    /// Identifies the caller's provider. Two that exist at the same time have different numbers.
+    fn id(&self) -> usize;
 }
 
 /// One Redis master. Immutable; its `Debug` shows no secret.
@@ -38,6 +41,8 @@ pub struct Endpoint {
     pub address: Address,
     /// Host and port of further nodes of its cluster, which are asked if that one fails.
     pub seeds: Vec<(String, u16)>,
+    /// How many connections a process may have to the server, or to each node of a cluster. It is at least 1.
+    pub max_connections: usize,
     /// The database.
     pub db: i64,
     /// The ACL user; `None` is the default user.
@@ -73,6 +78,7 @@ impl Endpoint {
         Self {
             address,
             seeds: Vec::new(),
+            max_connections: usize::MAX,
             db: 0,
             username: None,
             password: None,
@@ -96,6 +102,7 @@ impl Endpoint {
         let Self {
             address,
             seeds,
+            max_connections,
             db,
             username,
             password,
@@ -111,10 +118,11 @@ impl Endpoint {
             tls,
         } = self;
         let credentials = match (credentials, &other.credentials) {
-            (Some(mine), Some(others)) => Arc::ptr_eq(mine, others),
+            (Some(mine), Some(others)) => mine.id() == others.id(),
             (mine, others) => mine.is_none() && others.is_none(),
         };
         credentials
+            && *max_connections == other.max_connections
             && (address, db, username, password) == (&other.address, &other.db, &other.username, &other.password)
             && (sentinel_username, sentinel_password) == (&other.sentinel_username, &other.sentinel_password)
             && (client_name, resp2, keepalive) == (&other.client_name, &other.resp2, &other.keepalive)
@@ -126,6 +134,13 @@ impl Endpoint {
     #[must_use]
     pub fn at(&self, host: String, port: u16) -> Self {
         Self { address: Address::Tcp { host, port }, seeds: Vec::new(), ..self.clone() }
+    }
+
+    /// Its own address, and then these further nodes of its cluster.
+    #[must_use]
+    pub fn seeds_with(&self, nodes: &[(String, u16)]) -> Vec<Address> {
+        let others = nodes.iter().map(|(host, port)| Address::Tcp { host: host.clone(), port: *port });
+        std::iter::once(self.address.clone()).chain(others.filter(|other| *other != self.address)).collect()
     }
 
     /// The endpoint of one of its sentinels.

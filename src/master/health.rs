@@ -2,15 +2,17 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rand::Rng;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason};
 use crate::master::quarantine::{Guards, MasterHistory, Quarantine, Reading, ServerIdentity};
+use crate::master::topology::Topology;
 use crate::runtime::lock;
 
 /// How long calls do not wait for a master after it has failed. The time doubles with each further failure.
@@ -41,6 +43,8 @@ pub struct EventLog {
     any: AtomicBool,
     events: Mutex<Vec<(Level, String)>>,
     servers: Mutex<HashMap<String, Vec<String>>>,
+    /// For the ID of each node of a cluster, the master that has found it first.
+    nodes: Mutex<HashMap<String, String>>,
 }
 
 impl EventLog {
@@ -89,6 +93,10 @@ pub struct Health {
     record: Mutex<Record>,
     is_new: AtomicBool,
     history: Mutex<MasterHistory>,
+    topology: Mutex<Topology>,
+    /// The connections that `max_connections` allows.
+    connections: Arc<Semaphore>,
+    _driver_permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +107,8 @@ struct Record {
     slow: bool,
     reported: Option<Error>,
     identified: bool,
+    /// The version of the topology for which the restart guard has identified all nodes.
+    identified_version: Option<u64>,
     is_silence_logged: bool,
     queue_refused_at: Option<Instant>,
     clock_due: Instant,
@@ -128,7 +138,48 @@ impl Health {
             is_new: AtomicBool::new(true),
             record: Mutex::default(),
             history: Mutex::default(),
+            topology: Mutex::default(),
+            connections: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
+            _driver_permit: None,
         }
+    }
+
+    /// The same with a limit on its connections, which other pools may share. One of them is kept for the driver.
+    #[must_use]
+    pub fn with_limit(self, connections: Arc<Semaphore>) -> Self {
+        Self { _driver_permit: Arc::clone(&connections).try_acquire_owned().ok(), connections, ..self }
+    }
+
+    /// Reserves one connection until the result is dropped, if that leaves room for `spare` more.
+    #[must_use]
+    pub fn reserve_connection(&self, spare: u32) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.connections).try_acquire_many_owned(1 + spare).ok()?.split(1)
+    }
+
+    /// What is known about its cluster.
+    pub fn topology(&self) -> MutexGuard<'_, Topology> {
+        lock(&self.topology)
+    }
+
+    /// Records that the nodes with these IDs are its cluster. `Err` if they are that of another master: each key is on
+    /// one node, so only one of the two could grant a lock.
+    pub(super) fn claim_nodes<'a>(&self, ids: impl Iterator<Item = &'a str> + Clone) -> Result<(), Error> {
+        let mut nodes = lock(&self.event_log.nodes);
+        if let Some(other) = ids.clone().find_map(|id| nodes.get(id).filter(|&other| *other != self.name)) {
+            let why = format!("it is in the same cluster as {other}: a cluster is one server, so list one node only");
+            return Err(Error::Denied(why.into()));
+        }
+        nodes.retain(|_, master| *master != self.name);
+        nodes.extend(ids.map(|id| (id.to_owned(), self.name.clone())));
+        Ok(())
+    }
+
+    pub(super) fn identified_version(&self) -> Option<u64> {
+        lock(&self.record).identified_version
+    }
+
+    pub(super) fn record_identified_version(&self, version: u64) {
+        lock(&self.record).identified_version = Some(version);
     }
 
     /// Whether this process has not yet taken or extended a lock, with or without this master.
@@ -296,7 +347,7 @@ impl Health {
 
     /// Records a reason not to count its vote.
     pub fn start_quarantine(&self, reason: QuarantineReason, now: Instant) {
-        let quarantine = lock(&self.history).start_quarantine(reason, now);
+        let quarantine = lock(&self.history).start_quarantine(reason, Duration::ZERO, now);
         self.publish(Some(quarantine), now);
     }
 

@@ -8,14 +8,17 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{join, join3};
+use futures_util::future::{join, join_all, join3};
 use futures_util::stream::FuturesUnordered;
 use redis::{Value, cmd};
 
-use crate::error::Error;
+use crate::address::Address;
+use crate::clock::Instant;
+use crate::error::{Error, is_redirection};
 use crate::master::connection::Connection;
 use crate::master::health::Health;
 use crate::master::quarantine::{Promotion, Reading, ServerIdentity};
+use crate::master::topology::{address_of, parse_slots};
 use crate::runtime::{Handle, lock};
 use crate::wire::script::Reply;
 
@@ -26,6 +29,13 @@ type Info = HashMap<String, String>;
 /// server, and its age is what is missing from its TTL.
 const MARKER: &str = "redlock::failover";
 const MARKER_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
+
+/// How many names are tried at once for the marker of a node of a cluster, and how often.
+const MARKER_BATCH: usize = 32;
+const MARKER_BATCHES: usize = 64;
+
+/// The room for a reply to `CLUSTER SLOTS` or `CLUSTER NODES`, in kibibytes. That is enough even if no two slots form a range.
+const SLOT_MAP_KIB: usize = 8192;
 
 /// Asks which server this is. Two masters with the same `run_id` are one server.
 ///
@@ -65,7 +75,8 @@ pub(super) async fn identify_after<T>(
     }
 }
 
-async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+/// Asks the server for all that the restart guard needs, if it is another one than before.
+pub(super) async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     let info = ask_ids(connection).await?;
     if *lock(connection.server_ids()) == ids(&info) {
         return Ok(());
@@ -78,7 +89,7 @@ async fn ask_identity(connection: &Connection, health: &Health, handle: &Handle)
         return Box::pin(ask_in_full(ask_ids(connection), connection, health, handle)).await;
     }
     if !health.is_identified() {
-        let server = ask_info(connection, "server").await.ok().and_then(|info| identity(&info, connection));
+        let server = ask_info(connection, "server").await.ok().and_then(|info| identity(&info));
         health.identify(server.as_ref(), handle.now());
     }
     Ok(())
@@ -94,15 +105,19 @@ fn ids(info: &Info) -> [Option<String>; 2] {
     ["run_id", "master_replid"].map(|field| info.get(field).cloned())
 }
 
-fn identity(info: &Info, connection: &Connection) -> Option<ServerIdentity> {
+fn identity(info: &Info) -> Option<ServerIdentity> {
     // The server subtracts two times in whole seconds, so it reports up to a second too much.
     let uptime = info
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
         .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
-    let mode = info.get("redis_mode").or_else(|| info.get("server_mode"));
-    let node = mode.is_some_and(|mode| mode == "cluster").then(|| connection.address().to_string());
-    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), node, uptime, is_durable: false, promotion: None })
+    let run_id = info.get("run_id")?.clone();
+    let node = is_cluster(info).then(|| run_id.clone());
+    Some(ServerIdentity { run_id, node, uptime, is_durable: false, promotion: None })
+}
+
+fn is_cluster(info: &Info) -> bool {
+    info.get("redis_mode").or_else(|| info.get("server_mode")).is_some_and(|mode| mode == "cluster")
 }
 
 /// Asks all that the restart guard needs beside the `info` of [`ask_ids`], and starts a quarantine if one is due.
@@ -116,14 +131,17 @@ async fn ask_in_full(
     let (info, persistence, fsync) =
         join3(info, ask_info(connection, "persistence"), connection.call(&config, None)).await;
     let info = info?;
-    let server = identity(&info, connection)
+    let server = identity(&info)
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
     let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
     // If the user may not ask, the server is assumed not to write everything to disk.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
     let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
     let promotion = ask_promotion(connection, &info).await;
-    health.identify(Some(&ServerIdentity { is_durable: has_aof && always, promotion, ..server }), handle.now());
+    // What a replica of a cluster has lost matters only after its promotion, unless it has had slots since its start.
+    let is_replica = is_cluster(&info) && info.get("role").is_some_and(|role| role != "master");
+    let is_durable = has_aof && always || is_replica && !may_have_moved_slots(connection).await?;
+    health.identify(Some(&ServerIdentity { is_durable, promotion, ..server }), handle.now());
     *lock(connection.server_ids()) = ids(&info);
     Ok(())
 }
@@ -137,19 +155,74 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
         return None;
     }
     let id = replication.get("master_replid")?.clone();
-    let marker =
-        join(connection.call(cmd("GET").arg(MARKER), None), connection.call(cmd("PTTL").arg(MARKER), None)).await;
+    let name = if is_cluster(replication) { marker_of_node(connection).await } else { MARKER.to_owned() };
+    let (get, pttl) = (cmd("GET").arg(&name).take(), cmd("PTTL").arg(&name).take());
+    let marker = join(connection.call(&get, None), connection.call(&pttl, None)).await;
     let age_ms = match marker {
         (Ok(Value::BulkString(value)), Ok(Value::Int(left @ 0..))) if value == id.as_bytes() => {
             MARKER_TTL_MS.saturating_sub(left.unsigned_abs())
         }
         (Ok(Value::BulkString(_) | Value::Nil), Ok(Value::Int(_))) => {
-            _ = connection.call(cmd("SET").arg(MARKER).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
+            _ = connection.call(cmd("SET").arg(&name).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
             0
         }
         _ => 0,
     };
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
+}
+
+/// Whether a node has run a command that moves slots since its start. Before Redis 7, subcommands are not told apart.
+async fn may_have_moved_slots(connection: &Connection) -> Result<bool, Error> {
+    let moves = |name: &String| name == "cmdstat_cluster" || name.contains("setslot") || name.contains("migrat");
+    Ok(ask_info(connection, "commandstats").await?.keys().any(moves))
+}
+
+/// Asks a node of a cluster for the other nodes that own no slot and have not failed. The map of the slots lacks some
+/// of them. Source: "Serialization format" of `CLUSTER NODES`.
+pub(super) async fn ask_nodes_without_slots(connection: &Connection) -> Result<Vec<Address>, Error> {
+    let _room = connection.expect_values(SLOT_MAP_KIB);
+    let text = match connection.call(cmd("CLUSTER").arg("NODES"), None).await?.extract_error().map_err(Error::from) {
+        Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
+        Err(error) if error.is_transient() => return Err(error),
+        Err(_) => return Err(Error::Denied("on a cluster, restart_guard needs the right +cluster|nodes".into())),
+    };
+    let address = |line: &str| {
+        let [_, place, flags, _, _, _, _, _] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let (ip, port) = place.split('@').next()?.rsplit_once(':')?;
+        let host = place.split(',').nth(1).filter(|name| !name.is_empty()).unwrap_or(ip);
+        let is_other = !flags.split(',').any(|flag| matches!(flag, "myself" | "fail" | "noaddr" | "handshake"));
+        address_of(host, port.parse().ok()?, connection.address()).filter(|_| is_other)
+    };
+    Ok(text.lines().filter_map(address).collect())
+}
+
+/// The name of the marker on one node of a cluster: the first of a series of names that is in one of its slots.
+async fn marker_of_node(connection: &Connection) -> String {
+    for batch in 0..MARKER_BATCHES {
+        let names: Vec<_> =
+            (0..MARKER_BATCH).map(|index| format!("{MARKER}:{}", batch * MARKER_BATCH + index)).collect();
+        let ask = |name| async move { connection.call(cmd("PTTL").arg(name), None).await };
+        let is_elsewhere = |reply: &_| matches!(reply, Ok(Value::ServerError(error)) if is_redirection(error));
+        if let Some(index) = join_all(names.iter().map(ask)).await.iter().position(|reply| !is_elsewhere(reply)) {
+            return names[index].clone();
+        }
+    }
+    MARKER.to_owned()
+}
+
+/// Asks a node of a cluster for the owners of all slots. It is an error if another master is the same cluster.
+pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
+    let _room = connection.expect_values(SLOT_MAP_KIB);
+    match connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?.extract_error().map_err(Error::from) {
+        Ok(reply) => {
+            let ranges = parse_slots(reply, connection.address());
+            health.claim_nodes(ranges.iter().filter_map(|range| range.owner_id.as_deref()))?;
+            health.topology().record_map(ranges, now);
+        }
+        Err(error) if error.is_transient() => {}
+        Err(_) => health.topology().record_refusal(),
+    }
+    Ok(())
 }
 
 /// Asks for the `name:value` lines of one section of `INFO`.

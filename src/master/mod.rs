@@ -12,13 +12,14 @@ mod node;
 pub mod quarantine;
 pub mod replication;
 mod sentinel;
+pub mod topology;
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join_all, select};
 
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason, is_read_only};
@@ -26,7 +27,7 @@ use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::LockState;
 use crate::wire::script::{BadReply, Reply};
-use cluster::Routes;
+use cluster::{Nodes, Redirection};
 use connection::Connection;
 use delegate::Delegate;
 use endpoint::{Address, Endpoint};
@@ -37,6 +38,9 @@ use replication::Replication;
 /// How many redirections of one command are followed. One is usual; there are two while a slot moves.
 const MAX_REDIRECTIONS: usize = 4;
 
+/// The pause after `TRYAGAIN`. A slot with few keys moves within milliseconds.
+const TRY_AGAIN_PAUSE: Duration = Duration::from_millis(10);
+
 /// One master in one session. It has at most one connection to each node, so that commands are carried out in the order
 /// in which they were sent.
 ///
@@ -44,7 +48,7 @@ const MAX_REDIRECTIONS: usize = 4;
 #[derive(Debug)]
 pub struct Master {
     seed: Arc<Node>,
-    routes: Mutex<Routes>,
+    nodes: Mutex<Nodes>,
     health: Arc<Health>,
     handle: Handle,
 }
@@ -54,6 +58,23 @@ struct MasterCall<E, W> {
     exchange: E,
     still_needed: W,
     purpose: Purpose,
+}
+
+/// The way of one command through a cluster.
+struct Route {
+    /// The node to ask next, and whether `ASK` has named it.
+    node: Arc<Node>,
+    is_asking: bool,
+    /// The nodes that were asked, and those of them that serve no keys.
+    asked: Vec<Address>,
+    failed: Vec<Address>,
+    redirections: usize,
+}
+
+impl Route {
+    const fn to(node: Arc<Node>) -> Self {
+        Self { node, is_asking: false, asked: Vec::new(), failed: Vec::new(), redirections: 0 }
+    }
 }
 
 /// What an exchange with a master is for.
@@ -87,15 +108,24 @@ impl Master {
     /// A master without connections.
     #[must_use]
     pub fn new(endpoint: Arc<Endpoint>, health: Arc<Health>, handle: Handle) -> Arc<Self> {
+        if !health.topology().has_seeds() {
+            health.topology().set_seeds(endpoint.seeds_with(&endpoint.seeds));
+        }
         let seed = Arc::new(Node::new(endpoint, Arc::clone(&health), handle.clone()));
-        let routes = Mutex::new(Routes::new(Arc::clone(&seed)));
-        Arc::new(Self { seed, routes, health, handle })
+        let nodes = Mutex::new(Nodes::new(Arc::clone(&seed)));
+        Arc::new(Self { seed, nodes, health, handle })
     }
 
     /// Whether only a [`Delegate`] reaches it.
     #[must_use]
     pub fn is_delegated(&self) -> bool {
         matches!(self.seed.endpoint().address, Address::Client(_))
+    }
+
+    /// Whether it is known to be a cluster.
+    #[must_use]
+    pub fn is_cluster(&self) -> bool {
+        self.health.topology().is_cluster()
     }
 
     /// The same master for one operation, whose `delegate` knows it by `index`.
@@ -106,8 +136,8 @@ impl Master {
         }
         let seed =
             Arc::new(self.seed.with_connection(Connection::delegated(Arc::clone(delegate), index, &self.handle)));
-        let routes = Mutex::new(Routes::new(Arc::clone(&seed)));
-        Arc::new(Self { seed, routes, health: Arc::clone(&self.health), handle: self.handle.clone() })
+        let nodes = Mutex::new(Nodes::new(Arc::clone(&seed)));
+        Arc::new(Self { seed, nodes, health: Arc::clone(&self.health), handle: self.handle.clone() })
     }
 
     /// Writes its answer about a lock to the debug log.
@@ -222,31 +252,31 @@ impl Master {
     /// How long it usually takes to answer over its present connections.
     #[must_use]
     pub fn round_trip_time(&self) -> Duration {
-        lock(&self.routes).round_trip_time()
+        lock(&self.nodes).round_trip_time()
     }
 
     /// Whether a connection to it is being made.
     #[must_use]
     pub fn is_connecting(&self) -> bool {
-        lock(&self.routes).is_connecting()
+        lock(&self.nodes).is_connecting()
     }
 
     /// Whether it has not answered a lock yet: the one with this key, or any.
     #[must_use]
     pub fn awaits(&self, key: Option<&[u8]>) -> bool {
-        lock(&self.routes).awaits(key)
+        lock(&self.nodes).awaits(key)
     }
 
     /// How many commands that take this lock it has not answered yet in this session.
     #[must_use]
     pub fn unanswered(&self, lock_state: &LockState) -> usize {
-        lock(&self.routes).unanswered(lock_state)
+        lock(&self.nodes).unanswered(lock_state)
     }
 
     /// Whether there is a connection on which a command about `resource` could be sent at once.
     #[must_use]
     pub fn is_connected(&self, resource: &[u8]) -> bool {
-        lock(&self.routes).node_for(resource).is_connected()
+        self.node_for(resource, Purpose::Ask).is_connected()
     }
 
     /// Carries out `exchange`, which is about `resource`, on the connection to the node that has this key. The
@@ -277,12 +307,23 @@ impl Master {
         if purpose == Purpose::Verify {
             request.purpose = Purpose::Ask; // the new connection is not dead, however long its answer takes
         }
-        let result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
+        let mut result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
+        if purpose == Purpose::Take && self.health.guards().restart && matches!(result, Ok(Ok(_))) {
+            result = self.identify_nodes(resource).boxed().await.and(result);
+        }
         self.record(&result, start);
         result.map(|reply| Response { reply, repeated })
     }
 
-    /// Asks the node that last had the key, and follows its redirections.
+    fn node_for(&self, resource: &[u8], purpose: Purpose) -> Arc<Node> {
+        let (mut nodes, topology) = (lock(&self.nodes), self.health.topology());
+        match purpose {
+            Purpose::Release | Purpose::ReleaseLater => nodes.for_release(resource, &topology),
+            Purpose::Ask | Purpose::Verify | Purpose::Take => nodes.for_key(resource, &topology),
+        }
+    }
+
+    /// Asks the node that is believed to have the key, and other nodes until one has carried out the command.
     async fn call_once<T, F, E, W>(
         &self,
         resource: &[u8],
@@ -295,33 +336,94 @@ impl Master {
         F: Future<Output = Result<Reply<T>, Error>> + Send,
         T: Send,
     {
-        let mut node = lock(&self.routes).node_for(resource);
-        let mut result = self.ask(&node, request, start).await;
-        if matches!(result, Err(Error::Connect(_))) {
-            let failed = std::mem::replace(&mut node, lock(&self.routes).node_for(resource));
-            if !Arc::ptr_eq(&node, &failed) {
-                result = self.ask(&node, request, self.handle.now()).await;
+        let mut route = Route::to(self.node_for(resource, request.purpose));
+        // If no node serves the key, the error of the first one that failed tells most.
+        let mut first_failure = None;
+        loop {
+            let result = self.ask(&route.node, route.is_asking, request).await;
+            let address = &route.node.endpoint().address;
+            let redirection = match &result {
+                Ok(Err(BadReply::Refused(error))) => Redirection::of(error, address),
+                // The node cannot be used, and no answer is outstanding.
+                Err(Error::Connect(_) | Error::Setup(_) | Error::Denied(_) | Error::Reply(_)) => {
+                    Some(Redirection::Down)
+                }
+                _ => None,
+            };
+            let Some(redirection) = redirection else { return result };
+            route.redirections += usize::from(result.is_ok());
+            let is_failure = redirection == Redirection::Down;
+            if redirection == Redirection::TryAgain {
+                self.handle.sleep(TRY_AGAIN_PAUSE).await;
             }
-        }
-        for _ in 0..MAX_REDIRECTIONS {
-            let Ok(Err(BadReply::Refused(error))) = &result else { break };
-            let Some(next) = lock(&self.routes).learn(resource, error, &node) else { break };
-            let now = self.handle.now();
-            if now.since(start) >= self.answer_timeout().max(DEFAULT_TIMEOUT) {
-                break;
+            let is_in_time = self.handle.now().since(start) < self.answer_timeout().max(DEFAULT_TIMEOUT);
+            if !(self.follow(&mut route, redirection, resource) && is_in_time) {
+                return first_failure.unwrap_or(result);
             }
-            node = next;
-            result = self.ask(&node, request, now).await;
+            first_failure = first_failure.or(is_failure.then_some(result));
         }
-        result
     }
 
-    /// Asks one node. If it fails, its keys are asked for at the seed again: the cluster may have replaced the node.
+    /// Records what a redirection says about the cluster, and changes `route` to the node that is to be asked next.
+    /// Returns `false` if there is none.
+    fn follow(&self, route: &mut Route, redirection: Redirection, resource: &[u8]) -> bool {
+        let (mut nodes, mut topology) = (lock(&self.nodes), self.health.topology());
+        let asked = route.node.endpoint().address.clone();
+        route.is_asking = matches!(redirection, Redirection::Ask(_));
+        let next = match redirection {
+            Redirection::Moved(owner) if route.failed.contains(&owner) => None,
+            Redirection::Moved(owner) => {
+                topology.record_move(resource, &owner);
+                Some(owner)
+            }
+            Redirection::Ask(target) => Some(target),
+            // Each try begins at the owner: only that node knows whether the key has left.
+            Redirection::TryAgain => {
+                route.redirections = 0;
+                topology.route(resource).cloned()
+            }
+            Redirection::Down => {
+                topology.record_failure(&asked);
+                route.failed.push(asked.clone());
+                topology.any_except(&[&route.failed[..], &route.asked].concat()).cloned()
+            }
+        };
+        route.asked.push(asked);
+        let next = next.filter(|_| route.redirections <= MAX_REDIRECTIONS);
+        next.map(|address| route.node = nodes.at(&address)).is_some()
+    }
+
+    /// Has the restart guard identify all nodes of a cluster, whenever its map has changed. One of them may have lost
+    /// its locks, and given the slot of `resource` away since. A node that is slow is identified when it answers.
+    async fn identify_nodes(&self, resource: &[u8]) -> Result<(), Error> {
+        let (version, mut addresses) = {
+            let topology = self.health.topology();
+            if !topology.is_cluster() || self.health.identified_version() == Some(topology.version()) {
+                return Ok(());
+            }
+            (topology.version(), topology.owners())
+        };
+        let connect = |node: Arc<Node>| async move { node.connection(Some(node.endpoint().connection_wait())).await };
+        let connection = connect(self.node_for(resource, Purpose::Ask)).await?;
+        if addresses.len() == 1 {
+            addresses.clear(); // the only owner has just answered, and may announce an address that cannot be reached
+        }
+        addresses.extend(identity::ask_nodes_without_slots(&connection).await?);
+        let identify = |address: Address| async move {
+            let node = lock(&self.nodes).at(&address);
+            identity::check_identity(&connect(node).await?, &self.health, &self.handle).await
+        };
+        select(join_all(addresses.into_iter().map(identify)), self.handle.sleep(DEFAULT_TIMEOUT)).await;
+        self.health.record_identified_version(version);
+        Ok(())
+    }
+
+    /// Asks one node. `is_asking` says that another node has sent the command there with `ASK`.
     async fn ask<T, F, E, W>(
         &self,
         node: &Arc<Node>,
+        is_asking: bool,
         request: &MasterCall<E, W>,
-        now: Instant,
     ) -> Result<Reply<T>, Error>
     where
         E: Fn(Connection) -> F + Send + Sync,
@@ -329,7 +431,7 @@ impl Master {
         F: Future<Output = Result<Reply<T>, Error>> + Send,
         T: Send,
     {
-        let is_awaited = request.purpose != Purpose::ReleaseLater;
+        let (now, is_awaited) = (self.handle.now(), request.purpose != Purpose::ReleaseLater);
         let asks_first = matches!(request.purpose, Purpose::Ask | Purpose::Verify | Purpose::Take);
         let result = async {
             let connection = node.connection(is_awaited.then(|| node.endpoint().connection_wait())).await?;
@@ -349,11 +451,11 @@ impl Master {
                         return Err(Error::NotSent);
                     }
                 }
+                let exchange = (request.exchange)(connection.asking(is_asking));
                 if request.purpose == Purpose::Take && self.health.guards().restart {
-                    let exchange = (request.exchange)(connection.clone());
                     return identity::identify_after(exchange, &connection, &self.health, &self.handle).boxed().await;
                 }
-                (request.exchange)(connection.clone()).await
+                exchange.await
             });
             let may_be_dead = request.purpose == Purpose::Verify || connection.may_be_forgotten(interval, now);
             let reply = self.exchange(node, &connection, connection.grace().filter(|_| may_be_dead), exchange).await?;
@@ -362,15 +464,28 @@ impl Master {
                 connection.abort();
                 self.health.start_quarantine(QuarantineReason::Demoted, self.handle.now());
             }
+            if connection.capabilities().is_cluster {
+                self.refresh_topology(&connection);
+            }
             // The reply of a server that was replaced meanwhile does not count.
             node.check_current(&connection).await?;
             Ok(reply)
         }
         .await;
-        if matches!(&result, Err(error) if !matches!(error, Error::NotSent | Error::StaleConnection)) {
-            lock(&self.routes).forget(node);
+        if matches!(result, Err(Error::Timeout)) {
+            // The node may have carried out the command. Only the next command asks another one.
+            self.health.topology().record_failure(&node.endpoint().address);
         }
         result
+    }
+
+    /// Asks a node of a cluster for the map of the slots, if that is due. No caller waits for the answer.
+    fn refresh_topology(&self, connection: &Connection) {
+        let now = self.handle.now();
+        if self.health.topology().begin_refresh(now) {
+            let (connection, health) = (connection.clone(), Arc::clone(&self.health));
+            self.handle.spawn(async move { _ = identity::ask_topology(&connection, &health, now).await });
+        }
     }
 
     /// Waits for an exchange on `connection`. If there is no answer within `grace`, a new connection is made beside it,

@@ -63,20 +63,22 @@ impl Node {
         &self.endpoint
     }
 
-    /// The endpoint of another node of the same master. An empty `host` means the host of this node; `None` if this one
-    /// has no host.
-    pub(super) fn sibling(&self, host: &str, port: u16) -> Option<Endpoint> {
-        let host = match &self.endpoint.address {
-            Address::Tcp { host: own, .. } if host.is_empty() => own,
-            _ if host.is_empty() => return None,
-            _ => host,
-        };
-        Some(self.endpoint.at(host.to_owned(), port))
+    /// Another node of the same master, without a connection.
+    pub(super) fn elsewhere(&self, address: Address) -> Self {
+        let endpoint = Endpoint { address, ..Endpoint::clone(&self.endpoint) };
+        Self::new(Arc::new(endpoint), Arc::clone(&self.health), self.handle.clone())
     }
 
-    /// Another node of the same master, without a connection.
-    pub(super) fn elsewhere(&self, endpoint: Endpoint) -> Self {
-        Self::new(Arc::new(endpoint), Arc::clone(&self.health), self.handle.clone())
+    /// Closes its connection, unless that is in use. Returns whether there is none now.
+    pub(super) fn close_if_idle(&self) -> bool {
+        let mut state = lock(&self.state);
+        match &*state {
+            State::Connected(connection) if connection.is_idle() || !connection.is_open() => connection.abort(),
+            State::Connected(_) | State::Connecting { .. } => return false,
+            State::Disconnected => {}
+        }
+        *state = State::Disconnected;
+        true
     }
 
     /// Whether there is a connection on which a command could be sent at once.
@@ -170,14 +172,15 @@ impl Node {
     }
 
     /// Makes a new connection beside `old`, which a NAT may have forgotten. It takes the place of `old` if there was no
-    /// answer on `old` meanwhile.
+    /// answer on `old` meanwhile. This does nothing if `max_connections` has no room for it.
     pub(super) fn replace(self: &Arc<Self>, old: &Connection) {
+        let Some(permit) = self.health.reserve_connection(0) else { return };
         if self.is_replacing.swap(true, Ordering::Relaxed) {
             return;
         }
         let (node, old, last_reply_at) = (Arc::clone(self), old.clone(), old.last_reply_at());
         self.handle.spawn(async move {
-            let made = node.connect_in_time().await;
+            let (_permit, made) = (permit, node.connect_in_time().await);
             // An answer on the old connection may have arrived together with the end of the handshake. It is read
             // before this timer fires, so that it counts. Otherwise a grant would be released, and asked for again.
             node.handle.sleep(Duration::ZERO).await;

@@ -84,7 +84,8 @@ fn allowance(time: Duration) -> Duration {
 pub struct ServerIdentity {
     /// The server has a new one after each start.
     pub run_id: String,
-    /// Its address, if it is a node of a cluster. It does not replace the nodes at other addresses.
+    /// Its run ID again, if it is a node of a cluster. It replaces no other node, since one address may lead to all of
+    /// them. A node gets its slots by a promotion, or together with their keys.
     pub node: Option<String>,
     /// The server was started at least this long ago.
     pub uptime: Duration,
@@ -109,15 +110,22 @@ pub struct Promotion {
 pub struct Quarantine {
     /// The reason.
     pub reason: QuarantineReason,
-    since: Instant,
+    /// When it was found, and how long ago it had happened then. That may be before the zero of the clock, if this
+    /// machine has just been started.
+    found_at: Instant,
+    age: Duration,
 }
 
 impl Quarantine {
+    fn age(&self, now: Instant) -> Duration {
+        self.age.saturating_add(now.since(self.found_at))
+    }
+
     /// Whether the vote does not count now: the guard is on, and a lock from before that time may still be held.
     #[must_use]
     pub fn is_active(&self, guards: &Guards, now: Instant) -> bool {
         let is_guarded = if matches!(self.reason, QuarantineReason::Clock(_)) { guards.clock } else { guards.restart };
-        is_guarded && now < self.since.after(guards.memory())
+        is_guarded && self.age(now) < guards.memory()
     }
 }
 
@@ -140,12 +148,13 @@ impl MasterHistory {
         quarantines.into_iter().flatten().find(|quarantine| quarantine.is_active(guards, now))
     }
 
-    /// Starts a quarantine, unless there is one that ends later. Returns the one that holds.
-    pub fn start_quarantine(&mut self, reason: QuarantineReason, since: Instant) -> Quarantine {
-        let quarantine = Quarantine { reason, since };
+    /// Starts a quarantine for what has happened `age` ago, unless there is one that ends later. Returns the one that
+    /// holds.
+    pub fn start_quarantine(&mut self, reason: QuarantineReason, age: Duration, now: Instant) -> Quarantine {
+        let quarantine = Quarantine { reason, found_at: now, age };
         let is_clock = matches!(reason, QuarantineReason::Clock(_));
         let latest = if is_clock { &mut self.clock_doubt } else { &mut self.data_doubt };
-        *latest.insert(latest.filter(|latest| latest.since > since).unwrap_or(quarantine))
+        *latest.insert(latest.filter(|latest| latest.age(now) < age).unwrap_or(quarantine))
     }
 
     /// Compares a server with the one that was there before. Returns a quarantine if the master may have lost its data.
@@ -155,8 +164,7 @@ impl MasterHistory {
         let known = before.and_then(|(server, _)| server.promotion);
         match &server.promotion {
             Some(Promotion { id, age }) if known.is_none_or(|known| known.id != *id) => {
-                let since = Instant::from_zero(now.since_zero().saturating_sub(*age));
-                Some(self.start_quarantine(QuarantineReason::Replaced, since))
+                Some(self.start_quarantine(QuarantineReason::Replaced, *age, now))
             }
             _ => restarted,
         }
@@ -168,14 +176,13 @@ impl MasterHistory {
         before: Option<&(ServerIdentity, Instant)>,
         now: Instant,
     ) -> Option<Quarantine> {
-        let started = Instant::from_zero(now.since_zero().saturating_sub(server.uptime));
         let is_new = before.is_none_or(|(seen, _)| seen.run_id != server.run_id);
-        let was_running = before.is_some_and(|(_, seen_at)| started < *seen_at);
+        let was_running = before.is_some_and(|(_, seen_at)| server.uptime > now.since(*seen_at));
         match (is_new, was_running) {
             (false, _) => None,
-            (true, true) => Some(self.start_quarantine(QuarantineReason::Replaced, now)),
+            (true, true) => Some(self.start_quarantine(QuarantineReason::Replaced, Duration::ZERO, now)),
             (true, false) if server.is_durable => None,
-            (true, false) => Some(self.start_quarantine(QuarantineReason::Restarted, started)),
+            (true, false) => Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now)),
         }
     }
 
@@ -183,7 +190,7 @@ impl MasterHistory {
     pub fn read_clock(&mut self, reading: Reading) -> Option<Quarantine> {
         let before = self.clock.replace(reading)?;
         let moved_ms = reading.moved_since(&before)?;
-        Some(self.start_quarantine(QuarantineReason::Clock(moved_ms), reading.received))
+        Some(self.start_quarantine(QuarantineReason::Clock(moved_ms), Duration::ZERO, reading.received))
     }
 }
 
@@ -252,6 +259,12 @@ mod tests {
     }
 
     #[test]
+    fn a_master_may_have_started_before_the_machine_of_the_client() {
+        let quarantine = MasterHistory::default().check_server(&server("a", 500, false), at(5)).unwrap();
+        assert!(!quarantine.is_active(&guards(60_000), at(5)));
+    }
+
+    #[test]
     fn a_master_that_restarted_stays_out_for_the_longest_ttl() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, false), at(1000));
@@ -295,8 +308,8 @@ mod tests {
             history.quarantine(&Guards::new(restart, clock, 10_000), at(1001)).map(|quarantine| quarantine.reason)
         };
         for [first, second] in [[QuarantineReason::Replaced, jump], [jump, QuarantineReason::Demoted]] {
-            history.start_quarantine(first, at(1000));
-            history.start_quarantine(second, at(1001));
+            history.start_quarantine(first, Duration::ZERO, at(1000));
+            history.start_quarantine(second, Duration::ZERO, at(1001));
             assert_eq!(reason(&history, first != jump, first == jump), Some(first));
             assert_eq!(reason(&history, second != jump, second == jump), Some(second));
         }

@@ -25,7 +25,10 @@ type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 ///
 /// The thread that asks may be the driver's, or hold a mutex. So it must not wait for the interpreter, and leaves it to
 /// another thread to start the Python thread.
-pub(super) struct CredentialProvider(Arc<Py<PyAny>>);
+pub(super) struct CredentialProvider {
+    ask: Arc<Py<PyAny>>,
+    id: usize,
+}
 
 /// A provider that is to be asked, and the place for its answer.
 struct Question {
@@ -41,10 +44,14 @@ pub(super) static HAS_GREENLETS: AtomicBool = AtomicBool::new(false);
 static QUESTIONS: PerProcess<Mutex<Vec<Question>>> = PerProcess::new();
 
 impl Credentials for CredentialProvider {
+    fn id(&self) -> usize {
+        self.id
+    }
+
     fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
         let answer = Arc::new(Mutex::new(unanswered()));
         let begun = socket_waker(handle).and_then(|(done, receiver)| {
-            let question = Question { ask: Arc::clone(&self.0), answer: Arc::clone(&answer), done: Arc::new(done) };
+            let question = Question { ask: Arc::clone(&self.ask), answer: Arc::clone(&answer), done: Arc::new(done) };
             if HAS_GREENLETS.load(Ordering::Relaxed) {
                 lock(QUESTIONS.current()).push(question);
             } else {
@@ -61,8 +68,8 @@ impl Credentials for CredentialProvider {
 }
 
 impl CredentialProvider {
-    pub(super) fn new(ask: Py<PyAny>) -> Self {
-        Self(Arc::new(ask))
+    pub(super) fn new(ask: Py<PyAny>, id: Option<usize>) -> Self {
+        Self { id: id.unwrap_or(ask.as_ptr().addr()), ask: Arc::new(ask) }
     }
 }
 

@@ -1,11 +1,14 @@
 //! Passes the engine's requests to `redlock._clients.delegate.Delegate`, and its replies back.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
+use futures_util::task::AtomicWaker;
 use pyo3::exceptions::PyBaseException;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyList, PyString};
@@ -32,6 +35,8 @@ pub(super) struct Outbox {
     ready: Mutex<Vec<ClientCall>>,
     /// For each take or release without a reply, the calls that wait for it.
     held_back: Mutex<HashMap<Place, Vec<ClientCall>>>,
+    /// Wakes the host, if the requests come from the driver.
+    host: AtomicWaker,
 }
 
 impl Outbox {
@@ -53,6 +58,16 @@ impl Outbox {
             call.outbox = Arc::downgrade(self);
         }
         lock(&self.ready).push(call);
+        self.host.wake();
+    }
+
+    /// Ends each wait of the host that runs this task when a request comes. It never ends.
+    pub(super) async fn wake_host(self: Arc<Self>) {
+        poll_fn::<(), _>(|cx| {
+            self.host.register(cx.waker());
+            Poll::Pending
+        })
+        .await;
     }
 
     /// Lets the calls begin that have waited for one. Only releases are made after the engine has given up on them.

@@ -23,7 +23,7 @@ impl Endpoint {
     #[pyo3(signature = (*, host = "localhost", port = 6379, path = None, db = 0, username = None, password = None,
         credentials = None, client_name = None, protocol = None, socket_timeout = None, socket_connect_timeout = None, socket_keepalive = false,
         socket_keepalive_options = None, health_check_interval = None, tls = None, service = None, sentinels = None, sentinel_username = None,
-        sentinel_password = None, seeds = None))]
+        sentinel_password = None, seeds = None, max_connections = None, credentials_id = None))]
     #[expect(clippy::too_many_arguments, reason = "redis-py's own keyword arguments")]
     fn new(
         host: &str,
@@ -46,6 +46,8 @@ impl Endpoint {
         sentinel_username: Option<String>,
         sentinel_password: Option<String>,
         seeds: Option<Vec<(String, u16)>>,
+        max_connections: Option<i64>,
+        credentials_id: Option<usize>,
     ) -> PyResult<Self> {
         let address = match (path, service) {
             (Some(path), _) => Address::Unix(path),
@@ -59,11 +61,12 @@ impl Endpoint {
         Ok(Self(Arc::new(endpoint::Endpoint {
             address,
             seeds: seeds.unwrap_or_default(),
+            max_connections: max_connections.map_or(Ok(usize::MAX), connection_limit)?,
             db: database(db)?,
             username,
             password,
             credentials: credentials
-                .map(|ask| Arc::new(CredentialProvider::new(ask)) as Arc<dyn endpoint::Credentials>),
+                .map(|ask| Arc::new(CredentialProvider::new(ask, credentials_id)) as Arc<dyn endpoint::Credentials>),
             sentinel_username,
             sentinel_password,
             client_name,
@@ -113,6 +116,11 @@ fn sentinel(service: String, sentinels: Vec<(String, i64)>) -> PyResult<Address>
     let checked = |(host, port): (String, i64)| Ok((host_name(&host)?, port_number(port)?));
     let sentinels = sentinels.into_iter().map(checked).collect::<PyResult<_>>()?;
     Ok(Address::Sentinel { service, sentinels })
+}
+
+fn connection_limit(limit: i64) -> PyResult<usize> {
+    let checked = usize::try_from(limit).ok().filter(|&limit| limit > 0);
+    checked.ok_or_else(|| PyValueError::new_err(format!("max_connections {limit}: expected 1 or more")))
 }
 
 fn database(db: i64) -> PyResult<i64> {

@@ -105,6 +105,11 @@ impl Engine {
         self.pool.current().waiting()
     }
 
+    #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
+    fn set_seeds(&self, server: usize, nodes: Vec<(String, u16)>) {
+        self.pool.current().set_seeds(server, &nodes);
+    }
+
     /// Keeps no idle connections from now on, unless another engine shares them. Operations still work.
     fn close(&self) {
         self.pool.close();

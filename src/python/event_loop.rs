@@ -12,8 +12,8 @@ use rustix::fd::{AsRawFd, RawFd};
 use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::Session;
 use crate::engine::release::release;
+use crate::engine::{Masters, Session};
 use crate::host::driver::SessionSource;
 use crate::host::poller::Poller;
 use crate::host::pool::ProcessPool;
@@ -38,7 +38,8 @@ pub(super) struct LoopSession {
 struct State {
     session: Session,
     finished: Arc<Mutex<Finished>>,
-    cancels: HashMap<u64, oneshot::Sender<()>>,
+    /// The operations in progress, and what cancels each of them.
+    running: HashMap<u64, (Arc<Job>, Option<oneshot::Sender<()>>)>,
     last_operation: u64,
     last_turn: Instant,
     due: Option<Instant>,
@@ -46,19 +47,20 @@ struct State {
     poller: Option<Poller>,
 }
 
-/// The operations that have ended. `None` if the operation has panicked.
-type Finished = Vec<(u64, Option<Arc<Job>>)>;
+/// The operations that have ended, and whether they have panicked.
+type Finished = Vec<(u64, bool)>;
 
 /// The operations that have ended and whether they have panicked, the calls for delegates, the descriptor that the loop
 /// is to watch, the seconds until the next turn, and whether there is something to log.
-type Report = (Vec<(u64, bool)>, Vec<ClientCall>, Option<RawFd>, Option<f64>, bool);
+type Report = (Finished, Vec<ClientCall>, Option<RawFd>, Option<f64>, bool);
 
 #[pymethods]
 impl LoopSession {
     #[new]
     fn new(engine: &Engine) -> Self {
         let pool = Arc::clone(engine.pool.current());
-        Self { state: Mutex::new(State::new(&pool)), outbox: Arc::default(), pool }
+        let outbox = Arc::default();
+        Self { state: Mutex::new(State::new(&pool, &outbox)), outbox, pool }
     }
 
     fn is_closed(&self) -> bool {
@@ -67,7 +69,7 @@ impl LoopSession {
 
     fn disconnect(&self) {
         let mut state = lock(&self.state);
-        let new = State { last_operation: state.last_operation, ..State::new(&self.pool) };
+        let new = State { last_operation: state.last_operation, ..State::new(&self.pool, &self.outbox) };
         let old = std::mem::replace(&mut *state, new);
         drop(state);
         drop(old); // without the mutex: this may call Python
@@ -80,7 +82,7 @@ impl LoopSession {
         }
         operation.job.begin(&self.pool);
         let delegate = delegate.map(|object| PyDelegate::new(object, Arc::clone(&self.outbox)));
-        Ok(lock(&self.state).start(Arc::clone(&operation.job), delegate))
+        Ok(lock(&self.state).start(&self.pool, Arc::clone(&operation.job), delegate))
     }
 
     fn turn(&self) -> Report {
@@ -89,7 +91,6 @@ impl LoopSession {
         }
         let (finished, poller, pause) = lock(&self.state).turn();
         credentials::start_greenlets();
-        let finished = finished.into_iter().map(|(number, job)| (number, job.is_none())).collect();
         let has_records = self.pool.event_log().has_events() || debug_log::has_waited(Duration::ZERO);
         (finished, self.outbox.take(), poller, pause, has_records)
     }
@@ -130,11 +131,15 @@ impl Drop for LoopSession {
 }
 
 impl State {
-    fn new(pool: &ProcessPool) -> Self {
+    fn new(pool: &ProcessPool, outbox: &Arc<Outbox>) -> Self {
+        let session = pool.loop_session();
+        if !session.has_masters() {
+            session.spawn(|_| Arc::clone(outbox).wake_host());
+        }
         Self {
-            session: pool.loop_session(),
+            session,
             finished: Arc::default(),
-            cancels: HashMap::new(),
+            running: HashMap::new(),
             last_operation: 0,
             last_turn: BootClock.now(),
             due: None,
@@ -142,23 +147,28 @@ impl State {
         }
     }
 
-    fn start(&mut self, job: Arc<Job>, delegate: Option<Arc<PyDelegate>>) -> u64 {
+    fn start(&mut self, pool: &Arc<ProcessPool>, job: Arc<Job>, delegate: Option<Arc<PyDelegate>>) -> u64 {
         self.last_operation += 1;
         let number = self.last_operation;
         let (cancel, cancelled) = oneshot::channel();
-        self.cancels.insert(number, cancel);
+        self.running.insert(number, (Arc::clone(&job), Some(cancel)));
         let finished = Arc::clone(&self.finished);
-        self.session.spawn(|masters| {
-            let masters = delegate.map(|delegate| masters.with_delegate(delegate)).unwrap_or(masters);
-            let work = AssertUnwindSafe(Arc::clone(&job).perform(masters, cancelled.fuse())).catch_unwind();
-            work.map(move |ended| lock(&finished).push((number, ended.is_ok().then_some(job))))
-        });
+        let finish = move |has_ended: bool| lock(&finished).push((number, !has_ended));
+        let perform = |masters: Arc<Masters>, cancel| {
+            job.perform(delegate.map(|delegate| masters.with_delegate(delegate)).unwrap_or(masters), cancel)
+        };
+        if self.session.has_masters() {
+            let work = |masters| AssertUnwindSafe(perform(masters, cancelled.fuse())).catch_unwind();
+            self.session.spawn(|masters| work(masters).map(move |ended| finish(ended.is_ok())));
+        } else {
+            self.session.spawn(|_| pool.share(perform, cancelled.fuse()).map(move |ended| finish(ended.is_some())));
+        }
         number
     }
 
     /// Cancels an operation, unless it has ended.
     fn cancel(&mut self, operation: u64) {
-        if let Some(cancel) = self.cancels.remove(&operation) {
+        if let Some(cancel) = self.running.get_mut(&operation).and_then(|(_, cancel)| cancel.take()) {
             _ = cancel.send(());
         }
     }
@@ -176,7 +186,7 @@ impl State {
         self.session.turn();
         let finished = std::mem::take(&mut *lock(&self.finished));
         for (operation, _) in &finished {
-            self.cancels.remove(operation);
+            self.running.remove(operation);
         }
         let wait = self.session.wait();
         self.due = wait.deadline;
@@ -195,11 +205,16 @@ impl State {
     }
 
     fn abandon(&mut self) {
-        self.cancels.drain().for_each(|(_, cancel)| _ = cancel.send(()));
+        // Each operation is cancelled when its sender is dropped.
+        let jobs: Vec<_> = self.running.drain().map(|(_, (job, _))| job).collect();
         self.session.handle().deferrals().clear();
         self.session.turn();
-        for lock_state in lock(&self.finished).iter().filter_map(|(_, job)| job.as_ref()?.take_grant()) {
-            self.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });
+        for job in jobs {
+            if !self.session.has_masters() {
+                job.abandon();
+            } else if let Some(lock_state) = job.take_grant() {
+                self.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });
+            }
         }
         self.session.turn();
     }

@@ -331,7 +331,7 @@ impl Job {
     }
 
     /// Has the driver release the grant, now or when it comes, since the caller cannot wait for that.
-    fn abandon(&self) {
+    pub(super) fn abandon(&self) {
         let mut state = lock(&self.state);
         if state.phase == Phase::Running {
             state.phase = Phase::Abandoned;

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use pyo3::prelude::*;
 use tokio::sync::oneshot;
 
-use crate::engine::Session;
+use crate::engine::{Masters, Session};
 use crate::host::blocking;
 use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
@@ -35,13 +35,21 @@ impl Steps {
     fn new(py: Python<'_>, engine: &Engine, operation: &Operation) -> Self {
         let (pool, job, outbox) = (Arc::clone(engine.pool.current()), Arc::clone(&operation.job), Arc::default());
         job.begin(&pool);
-        let session = pool.lend(job.lock_state().map(|lock_state| &lock_state.key[..]));
+        let own = pool.lend(job.lock_state().map(|lock_state| &lock_state.key[..]));
         let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
-        let ended = session.start(|masters| async move {
+        let perform = |masters: Arc<Masters>, cancel| async move {
             let masters = masters.with_delegate(delegate);
             masters.connect_before_delegates().await;
-            job.perform(masters, cancelled.fuse()).await;
-        });
+            job.perform(masters, cancel).await;
+        };
+        let session = own.unwrap_or_else(|| pool.wake_session());
+        let ended = if session.has_masters() {
+            session.start(|masters| perform(masters, cancelled.fuse()))
+        } else {
+            session.handle().enable_remote_wake(None);
+            session.spawn(|_| Arc::clone(&outbox).wake_host());
+            session.start(|_| pool.share(perform, cancelled.fuse()).map(drop))
+        };
         Self { pool, session: Mutex::new(Some(session)), outbox, cancel: Some(cancel), ended }
     }
 
@@ -65,7 +73,7 @@ impl Steps {
                 None => py.detach(|| poll(sources, timeout)),
             })?;
         }
-        if let Some(session) = slot.take() {
+        if let Some(session) = slot.take().filter(Session::has_masters) {
             Arc::clone(&self.pool).take_back(session);
         }
         Ok(Vec::new())

@@ -9,6 +9,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use redis::cluster_routing::Slot;
 use redis::{Cmd, ServerError, Value, cmd};
 
 use crate::error::Error;
@@ -232,10 +233,12 @@ fn decimal(number: u64) -> Vec<u8> {
 /// The name of the fence of `resource`. It begins with the name of the lock, so that a user's right to a prefix
 /// includes both. In a cluster, a name without a hash tag becomes the hash tag of the fence.
 fn fence_of(resource: &[u8], tagged: bool) -> Vec<u8> {
-    if tagged && !resource.contains(&b'{') {
-        [b"{", resource, b"}::rlfence"].concat()
+    let plain = [resource, b"::rlfence"].concat();
+    // If the plain name happens to be in the right slot, a new connection uses it without ever needing a tag.
+    if tagged && !resource.contains(&b'{') && Slot::for_key(&plain) != Slot::for_key(resource) {
+        [&plain[..], b"{", resource, b"}"].concat()
     } else {
-        [resource, b"::rlfence"].concat()
+        plain
     }
 }
 
@@ -314,7 +317,7 @@ mod tests {
         };
         assert_eq!(words(b"a", Form::default()), ["EVAL", BUMP, "2", "a", "a::rlfence", "key", "7", "86400000"]);
         let tagged = Form { call: ScriptCall::EvalSha, tagged: true };
-        assert_eq!(words(b"a", tagged)[..5], ["EVALSHA", &BUMP_SCRIPT.hash, "2", "a", "{a}::rlfence"]);
+        assert_eq!(words(b"a", tagged)[..5], ["EVALSHA", &BUMP_SCRIPT.hash, "2", "a", "a::rlfence{a}"]);
         assert_eq!(words(b"{t}a", tagged)[3..5], ["{t}a", "{t}a::rlfence"]);
     }
 

@@ -259,10 +259,18 @@ impl CompareAndDelete {
     }
 }
 
-/// Whether the server has no such command, or has it only under another name.
+/// Whether the server has no such command, has it only under another name, or has it turned off. Each provider has its
+/// own words for that.
 #[must_use]
 pub fn is_unknown_command(error: &ServerError) -> bool {
-    error.details().is_some_and(|details| details.starts_with("unknown command"))
+    let words = ["unknown", "unsupported", "not supported", "not allowed", "not available", "disabled", "restricted"];
+    let message = format!("{} {}", error.code(), error.details().unwrap_or_default());
+    // The name of the command may be quoted before these words, and its arguments after them.
+    let message = message.split("with args").next().unwrap_or_default();
+    // A server whose memory or disk is full also says that commands are not allowed, even from within a script.
+    let is_passing = ["OOM ", "MISCONF "].iter().any(|code| message.contains(code));
+    let message = message.to_lowercase();
+    !is_passing && message.contains("command") && words.iter().any(|word| message.contains(word))
 }
 
 /// Reads a reply to [`set`].
@@ -346,6 +354,22 @@ pub(crate) fn unexpected(command: &str, reply: &Value) -> Error {
 mod tests {
     use super::*;
     use crate::error::server_error;
+
+    #[test]
+    fn a_missing_command_is_recognised_in_the_words_of_any_provider() {
+        for (text, is_unknown) in [
+            ("ERR unknown command 'DELEX', with args beginning with: 'r'", true),
+            ("ERR Command is not available: 'DELEX'", true),
+            ("ERR command 'EVALSHA' is disabled", true),
+            ("unsupported command 'delex'", true),
+            ("ERR Unknown Redis command called from script", true),
+            ("OOM command not allowed when used memory > 'maxmemory'.", false),
+            ("ERR Error running script: -MISCONF Commands that may modify the data set are disabled", false),
+            ("WRONGTYPE Operation against a key holding the wrong kind of value", false),
+        ] {
+            assert_eq!(is_unknown_command(&crate::error::server_error(text)), is_unknown, "{text}");
+        }
+    }
 
     #[test]
     fn only_an_exact_ok_grants() {

@@ -58,13 +58,14 @@ def test_doctor_reads_urls_from_standard_input(masters, doctor, monkeypatch):
 
 
 def test_doctor_can_ask_the_nodes_of_a_cluster(doctor):
-    """A node refuses names that belong to another node."""
+    """A node refuses names that belong to another node. The only mistake is to list all of them."""
     cluster = Cluster(ServerKind.VALKEY91)
     try:
         _, found = doctor(*places(cluster.nodes), ignore=("same-machine", "persistence", "version"))
     finally:
         cluster.stop()
-    assert [each for each in found if each[:2] != ("latency", "warning")] == []  # this machine may be busy
+    others = [each for each in found if each[:2] != ("latency", "warning")]  # this machine may be busy
+    assert others == [("same-server", "wrong", None)]
 
 
 def test_doctor_with_read_only_writes_nothing(masters, doctor):

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
 import valkey.asyncio
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
+from support import programs
 from support.locks import TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
@@ -50,7 +52,7 @@ def test_a_fence_in_a_cluster_is_in_the_slot_of_its_lock(cluster):
     tokens = []
     for node in cluster.nodes:
         plain = cluster.key_at(node)
-        for key, fence in [(plain, f"{{{plain}}}::rlfence"), (f"{{{plain}}}.x", f"{{{plain}}}.x::rlfence")]:
+        for key, fence in [(plain, f"{plain}::rlfence{{{plain}}}"), (f"{{{plain}}}.x", f"{{{plain}}}.x::rlfence")]:
             for each in (dlm, other):
                 with each.mutex(key, ttl=TTL_SECONDS, fencing=True, renew=False) as lease:
                     assert node.get(key) == lease.key
@@ -88,17 +90,118 @@ def test_a_manager_has_one_connection_to_each_cluster_node(cluster):
     nothing_left(cluster.nodes)
 
 
-def test_the_nodes_of_one_cluster_count_as_one_master(cluster):
-    """If they are listed as separate masters, they have only one vote together, and never reach a quorum."""
-    assert manager(cluster.nodes, retry_count=1).lock("r", TTL) is False
+def test_nodes_of_one_cluster_that_are_listed_as_servers_are_a_mistake_with_a_name(interface, cluster, caplog):
+    """They have only one vote together, and would never reach a majority."""
+    dlm = interface.manager([node.url for node in cluster.nodes])
+    with pytest.raises(QuorumUnavailable, match="a cluster is one server, so list one node only"):
+        dlm.mutex("r").acquire()
+    assert dlm.lock("r", TTL) is False
+    assert "in the same cluster as" in caplog.text
     nothing_left(cluster.nodes)
 
 
+def test_a_user_with_a_prefix_gets_fencing_tokens_without_the_map_of_the_slots(cluster):
+    for node in cluster.nodes:
+        node.admin.execute_command(
+            "ACL SETUSER fenced reset on >p ~lock:* +set +get +del +eval +evalsha +pexpire +time"
+        )
+    dlm = Redlock([f"redis://fenced:p@{cluster.nodes[0].host}:{cluster.nodes[0].port}"])
+    for node in cluster.nodes:
+        with dlm.mutex(cluster.key_at(node, "lock:"), timeout=0, fencing=True) as lease:
+            assert lease.token
+
+
+@pytest.mark.parametrize("timeout", [0, 5])
+def test_a_semaphore_has_the_permits_of_the_shards_that_answer(face, kind, timeout):
+    cluster = Cluster(kind, node_timeout=60_000)
+    try:
+        semaphore = face([cluster]).semaphore("r", 12)
+        semaphore.acquire().release()
+        cluster.nodes[1].freeze()
+        for _ in range(10):
+            semaphore.acquire(timeout=timeout).release()
+    finally:
+        cluster.stop()
+
+
+# -- restart_guard -----------------------------------------------------------------------------------------------------
+
+
+def outlast(nodes, seconds):
+    wait_until(lambda: all(node.info("uptime_in_seconds") >= seconds + 2 for node in nodes))
+
+
 def test_restart_guard_does_not_take_a_further_node_for_a_replacement(cluster):
-    wait_until(lambda: all(node.info("uptime_in_seconds") >= 4 for node in cluster.nodes))
+    outlast(cluster.nodes, 2)
     dlm = Redlock([cluster.url], 1, restart_guard=True)
     for node in cluster.nodes:
         assert dlm.lock(cluster.key_at(node), 2000)
+
+
+def test_restart_guard_allows_one_address_that_leads_to_any_node(cluster, through):
+    outlast(cluster.nodes, 2)
+    service = through(cluster.nodes[0])
+    dlm = Redlock([service.url], 1, restart_guard=2)
+    for node in cluster.nodes:
+        service.target = (node.host, node.port)
+        service.close()
+        dlm.unlock(dlm.lock(cluster.key_at(node), 2000))
+
+
+def test_restart_guard_knows_on_each_node_how_long_ago_its_promotion_was(kind):
+    cluster = Cluster(kind, replicas=1)
+    try:
+        old, *others, heir = cluster.nodes
+        key = cluster.key_at(old)
+        if cluster.owner("redlock::failover") is old:
+            cluster.migrate("redlock::failover", others[0])
+        wait_until(lambda: heir.info("master_link_status") == "up")
+        heir.admin.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
+        wait_until(lambda: old.info("role") == "slave" and cluster.owner(key) is heir)
+        source = "print(bool(Redlock([sys.argv[1]], 1, restart_guard=2).lock(sys.argv[2], 1000)))"
+        outlast(cluster.nodes, 2)
+        assert programs.run(f"logging.disable(); {source}", heir.url, key) == "False\n"
+        time.sleep(2.1)
+        assert programs.run(source, heir.url, key) == "True\n"
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize("left", ["other slots", "no slot", "no slot, as a master"])
+def test_restart_guard_finds_a_node_that_has_lost_its_locks_and_given_their_slot_away(kind, left):
+    cluster = Cluster(kind, node_timeout=60_000)
+    try:
+        seed, forgetful, _ = cluster.nodes
+        key = cluster.key_at(forgetful)
+        if left != "other slots":
+            (forgetful,) = cluster.add_nodes(1)
+            cluster.migrate(key, forgetful)
+        outlast(cluster.nodes, 6)
+        forgetful.kill()
+        forgetful.start()
+        if "master" in left:
+            forgetful.admin.config_set("cluster-allow-replica-migration", "no")
+        wait_until(lambda: forgetful.admin.cluster("INFO")["cluster_state"] == "ok")
+        cluster.migrate(key, seed)
+        with pytest.raises(QuorumUnavailable, match="it restarted"):
+            take(Redlock([seed.url], restart_guard=6), key, ttl=6, timeout=0)
+    finally:
+        cluster.stop()
+
+
+def test_restart_guard_ignores_the_restart_of_a_replica(kind):
+    cluster = Cluster(kind, replicas=1, node_timeout=60_000)
+    try:
+        replica = cluster.nodes[-1]
+        outlast(cluster.nodes, 3)
+        replica.kill()
+        replica.start()
+        assert Redlock([replica.url], 10, restart_guard=3).lock("r", 3000)
+    finally:
+        cluster.stop()
+
+
+# -- nodes and slots that change ---------------------------------------------------------------------------------------
 
 
 def test_idle_connections_that_nodes_have_closed_are_replaced(cluster):
@@ -125,19 +228,61 @@ def test_a_lock_follows_its_slot_to_another_cluster_node(cluster):
         assert target.get(key) == lock.key
 
 
-def test_a_lock_in_a_migrating_slot_can_be_released_but_not_taken(cluster, caplog):
-    """The node answers -ASK: it is not decided yet on which node a release would look for the key."""
-    first, second, _ = cluster.nodes
-    key = cluster.key_at(second)
-    dlm = manager([cluster], retry_count=1)
-    lock, name = dlm.lock(key, TTL), f"{{{key}}}.new"
-    cluster.begin_migration(key, first)
-    assert dlm.lock(name, TTL) is False
-    assert "ASK" in caplog.text
-    dlm.unlock(lock)
-    cluster.migrate(key, first)
-    nothing_left(cluster.nodes)
-    assert dlm.lock(name, TTL)
+@pytest.mark.every_kind
+def test_locks_work_on_both_sides_of_an_open_slot(face, cluster):
+    """One key stays, one has moved, and one is new. Each is in one place only, so others are refused."""
+    target, source, _ = cluster.nodes
+    tag, dlm, other = cluster.key_at(source), face([cluster]), manager([cluster], retry_count=1)
+    names = [f"{{{tag}}}.{word}" for word in ("stays", "moved", "new")]
+    leases = [take(dlm, name, ttl=0.9) for name in names[:2]]
+    cluster.begin_migration(tag, target)
+    try:
+        source.admin.migrate(target.host, target.port, names[1], 0, 5000)
+        leases.append(take(dlm, names[2], ttl=0.9, timeout=0))
+        time.sleep(1.2)  # they are renewed
+        assert [other.lock(name, TTL) for name in names] == [False] * 3
+        assert target.keys() == {name.encode() for name in names[1:]}
+        with ThreadPoolExecutor() as pool:
+            waiter = pool.submit(lambda: take(manager([cluster]), names[1], timeout=10).release())
+            wait_until(lambda: other.stats().waiting)
+            for lease in leases:
+                lease.release()
+            waiter.result()
+        nothing_left(cluster.nodes)
+    finally:
+        cluster.migrate(tag, target)
+        cluster.migrate(tag, source)
+
+
+def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
+    """A script with two keys gets TRYAGAIN, unless both exist on one side."""
+    target, source, _ = cluster.nodes
+    key, dlm = cluster.key_at(source), manager([cluster])
+    with dlm.mutex(key, fencing=True) as first:
+        cluster.begin_migration(key, target)
+    (closing := threading.Timer(0.1, cluster.migrate, (key, target))).start()
+    with dlm.mutex(key, fencing=True, timeout=10) as second:
+        assert second.token > first.token
+    closing.join()
+    assert dlm.stats().servers[0].failure is None
+    cluster.migrate(key, source)
+
+
+def test_a_lease_survives_the_death_of_the_seed_although_no_node_has_ever_redirected(kind):
+    cluster = Cluster(kind, replicas=1)
+    try:
+        seed, *_, heir = cluster.nodes
+        key = cluster.key_at(seed)
+        with manager([seed]).mutex(key, ttl=20) as lease:
+            wait_until(lambda: heir.admin.dbsize() == 1)
+            seed.kill()
+            wait_until(
+                lambda: heir.info("role") == "master" and heir.admin.cluster("INFO")["cluster_state"] == "ok", 30
+            )
+            lease.extend()
+        nothing_left([heir])
+    finally:
+        cluster.stop()
 
 
 def test_a_cluster_that_is_down_has_no_vote(kind, masters, caplog):
@@ -215,13 +360,26 @@ def test_a_loop_of_redirections_ends_after_five_requests(scripted, caplog):
     assert "MOVED" in caplog.text
 
 
-@pytest.mark.parametrize("code", ["ASK 1 {}", "TRYAGAIN Multiple keys", "CLUSTERDOWN Hash slot not served", "MOVED 1"])
-def test_cluster_errors_except_a_valid_moved_are_no_vote_and_not_followed(scripted, code):
-    target = scripted()
-    text = code.format(f"127.0.0.1:{target.port}")
-    seed = redirecting(scripted, f"-{text}\r\n".encode())
+@pytest.mark.parametrize("code", ["TRYAGAIN Multiple keys", "CLUSTERDOWN Hash slot not served", "MOVED 1", "ASK 1"])
+def test_cluster_errors_that_last_or_name_no_node_are_no_vote(scripted, code):
+    seed = redirecting(scripted, f"-{code}\r\n".encode())
     assert manager([seed], retry_count=1).lock("r", TTL) is False
-    assert target.connections == 0
+
+
+def test_ask_holds_for_one_command(scripted):
+    target = scripted(lambda command: OK if command.name == "ASKING" else None)
+    seed = scripted(lambda command: f"-ASK 1 127.0.0.1:{target.port}\r\n".encode() if b"r" in command.words else None)
+    dlm = manager([seed], retry_count=1)
+    dlm.unlock(dlm.lock("r", TTL))
+    assert [command.name for command in target.commands][-4:] == ["ASKING", "SET", "ASKING", "EVAL"]
+    assert [command.name for command in seed.commands][-2:] == ["SET", "EVAL"]
+
+
+def test_a_set_that_is_given_up_after_ask_is_released_after_asking(scripted):
+    target = scripted(lambda command: {"ASKING": OK, "SET": Act.SILENCE}.get(command.name))
+    seed = redirecting(scripted, f"-ASK 1 127.0.0.1:{target.port}\r\n".encode())
+    assert Redlock([f"{seed.url}?socket_timeout=0.2"], 1).lock("r", TTL) is False
+    wait_until(lambda: [command.name for command in target.commands][-3:] == ["SET", "ASKING", "EVAL"])
 
 
 def test_a_redirection_to_a_dead_node_is_no_vote(scripted, spawn, caplog):
@@ -369,7 +527,7 @@ def test_two_managers_exclude_each_other_over_masters_of_different_types(cluster
         thread.join(60)
     assert min(entered.count(0), entered.count(1)) >= sections
     assert overlaps == []
-    nothing_left([server, watched.master])  # a release during a migration may leave the cluster's key until its TTL
+    nothing_left([server, watched.master, *cluster.nodes])
 
 
 # -- waiting -----------------------------------------------------------------------------------------------------------

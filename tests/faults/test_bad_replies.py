@@ -84,7 +84,7 @@ def releases(server):
 # -- votes -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", [name for name in ERRORS if name != "MOVED"])  # MOVED is followed
+@pytest.mark.parametrize("name", [name for name in ERRORS if name not in {"MOVED", "ASK"}])  # these are followed
 def test_error_reply_is_not_a_vote_and_is_logged(scripted, caplog, name):
     server = scripted(always("SET", ERRORS[name]))
     assert prompt(lambda: manager([server]).lock("r", TTL)) is False

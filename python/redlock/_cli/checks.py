@@ -160,6 +160,16 @@ def _distinct(case: Case) -> Iterator[Finding]:
                 "it has several votes: less than a majority of servers can grant a lock",
                 "list each server once, with one database",
             )
+    for cluster in {each.cluster for each in case.asked} - {None}:
+        if len(names := [each.name for each in case.asked if each.cluster == cluster]) > 1:
+            yield Finding(
+                "same-server",
+                "wrong",
+                None,
+                f"{len(names)} nodes of one cluster: {', '.join(names)}",
+                "each key is on one node, so only one of them can grant a lock",
+                "list one node only: a cluster counts as one server",
+            )
 
 
 def _machines(case: Case) -> Iterator[Finding]:

@@ -69,6 +69,7 @@ class Facts:
         commands: the commands of :data:`NEEDED` that it has.
         denied: the commands of :data:`NEEDED` that the user may not call.
         sentinels: how many sentinels watch it.
+        cluster: the least ID of a node with slots, if it is in a cluster.
         trial: the errors of a test lock by step; ``None`` if there was no test lock.
     """
 
@@ -86,6 +87,7 @@ class Facts:
     commands: set[str] | None = None
     denied: set[str] | None = None
     sentinels: int | None = None
+    cluster: str | None = None
     trial: dict[str, str] | None = None
 
     @property
@@ -137,6 +139,8 @@ def _ask(client: Any, name: str) -> Facts:
     facts.config = _allowed(lambda: {_text(name): _text(value) for name, value in client.config_get("*").items()})
     facts.commands = _allowed(lambda: _existing(client))
     facts.denied = _allowed(lambda: _denied(client, name, facts.commands))
+    if facts.info.get("cluster_enabled"):
+        facts.cluster = _allowed(lambda: min(_text(each[2][2]) for each in client.execute_command("CLUSTER SLOTS")))
     # Sentinels talk to each other through the masters that they watch.
     facts.sentinels = _allowed(lambda: sum(dict(client.pubsub_numsub("__sentinel__:hello")).values()))
     return facts

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 TIMEOUT = 1.0  # seconds for each question
 BATCH = 1_000  # keys per SCAN
 MAX_KEY = 1_024  # bytes of a value that are read: a lock's key is 22
-FENCE = b"::rlfence"  # the end of the names that store fencing tokens
+FENCE = b"::rlfence"  # a part of the names that store fencing tokens
 CLEAR = "\x1b[H\x1b[2J"
 
 
@@ -106,7 +106,7 @@ def _find(client: Any, pattern: str, limit: int) -> dict[bytes, ServerView]:
     cursor = None
     while cursor != 0 and len(found) < limit:
         cursor, names = client.scan(cursor or 0, pattern, BATCH, "string")
-        found.update(_read(client, [name for name in names if not name.endswith(FENCE)]))
+        found.update(_read(client, [name for name in names if FENCE not in name]))
     return found
 
 

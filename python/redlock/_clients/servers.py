@@ -23,6 +23,7 @@ _PLAIN_URL = re.compile(
 _PLAIN_TYPES = {"host": (str,), "port": (int, str), "db": (int, str, type(None)), "password": (str, type(None))}
 # The defaults of redis-py 8.
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+_MAX_CONNECTIONS = 100
 
 
 @functools.cache
@@ -54,6 +55,7 @@ def _plain_endpoint(item: object) -> Endpoint | None:
             password=settings.get("password") or None,
             socket_keepalive=True,
             socket_keepalive_options=_KEEPALIVE,
+            max_connections=_MAX_CONNECTIONS,
         )
     except (ValueError, OverflowError):
         return None
@@ -71,6 +73,7 @@ class Servers:
     Attributes:
         engine: decides for all servers.
         names: their names in logs.
+        clusters: the node managers of redis-py's cluster clients, by the index of their server.
         delegated: the indexes of the servers whose clients must be called.
         world: what they share if they are in memory; otherwise ``None``.
 
@@ -79,6 +82,7 @@ class Servers:
     """
 
     clients: Any
+    clusters: dict[int, Any]
     delegated: list[int]
     engine: Engine
     names: list[str]
@@ -101,6 +105,8 @@ class Servers:
         ]
         self.names = [endpoint.address for endpoint in endpoints]
         self.engine = Engine(endpoints, counters, self._guards)
+        managers = {index: getattr(client, "nodes_manager", None) for index, client in enumerate(clients or ())}
+        self.clusters = {index: nodes for index, nodes in managers.items() if nodes and index not in self.delegated}
         self.snapshot = _NO_REDIS_PY
         self._all_delegated: Servers | None = None
 
@@ -146,6 +152,12 @@ class Servers:
     def scope(self) -> object:
         """Equal for all managers of this process whose locks are known to exclude each other."""
         return self.world or self.engine.pool_id
+
+    def update_seeds(self) -> None:
+        """Tell the engine which nodes the cluster clients know. All others may have left since its last call."""
+        for index, nodes in self.clusters.items():
+            known = (nodes.startup_nodes | nodes.nodes_cache).values()
+            self.engine.set_seeds(index, [(node.host, int(node.port)) for node in known])
 
     def delegated_clients(self) -> dict[int, Any]:
         """Return the clients that must be called, by the index of their server."""

@@ -32,6 +32,8 @@ class BaseRoute:
     def __init__(self, manager: Any, servers: Servers, overridden: Mapping[str, Callable[..., Any]]) -> None:
         self.manager, self.servers, self.overridden = manager, servers, overridden
         self.hooks: Sequence[Hook] = manager.hooks
+        if servers.clusters:
+            servers.update_seeds()
 
     def check_supports(self, name: object, options: Options) -> None:
         """Refuse options that the caller's own clients and methods cannot carry out.

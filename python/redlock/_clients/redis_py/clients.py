@@ -331,10 +331,7 @@ def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
             settings = dict(server.connection_kwargs)
             kind = settings.pop("connection_class")
         else:
-            node = nodes.default_node
-            kind, settings = connection_settings(
-                getattr(node, "redis_connection", None) or getattr(node, "valkey_connection", None)
-            )
+            kind, settings = connection_settings(_node_client(nodes))
         return kind, {name: value for name, value in settings.items() if not name.endswith("_connect_func")}
     pool: Any = getattr(server, "connection_pool", None)
     if not (_is_library(type(pool)) and _is_library(pool.connection_class)):
@@ -377,6 +374,7 @@ def _read(server: Any, connection: Connection) -> Endpoint:
         username=username,
         password=password or ("" if username else None),  # redis-py logs in with an empty password then
         credentials=functools.partial(_ask_for_login, provider) if provider else None,
+        credentials_id=id(provider),
         client_name=_text(connection.client_name),
         protocol=connection.protocol,
         # For redis-py, 0 means no timeout either.
@@ -384,6 +382,22 @@ def _read(server: Any, connection: Connection) -> Endpoint:
         socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
         health_check_interval=connection.health_check_interval or None,
         tls=_tls(connection),
+        max_connections=_max_connections(server),
+    )
+
+
+def _max_connections(server: Any) -> int | None:
+    """Return the limit of a client's pool. A cluster client has such a limit for each node."""
+    if nodes := getattr(server, "nodes_manager", None):
+        limit = server.connection_kwargs.get("max_connections") if _is_async(server) else None
+        return limit or _max_connections(_node_client(nodes))
+    return getattr(getattr(server, "connection_pool", None), "max_connections", None)
+
+
+def _node_client(nodes: Any) -> Any:
+    """Return the client that a synchronous cluster client has for one of its nodes."""
+    return getattr(nodes.default_node, "redis_connection", None) or getattr(
+        nodes.default_node, "valkey_connection", None
     )
 
 

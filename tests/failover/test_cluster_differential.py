@@ -1,0 +1,181 @@
+"""What redis-py's client survives, we survive: one program runs on both libraries while its servers change."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from compat.test_differential import redlock_py  # noqa: F401 - a fixture
+from support.locks import PROMPT, nothing_left
+from support.topology import Cluster
+
+pytestmark = pytest.mark.once
+
+# It reads one call from each line, and answers with one line. It uses only the interface of redlock-py.
+WORKER = """
+import faulthandler, json, sys
+from concurrent.futures import ThreadPoolExecutor
+import redis
+from redlock import Redlock
+
+faulthandler.dump_traceback_later(100, exit=True)
+TTL = 200_000  # longer than the program can run, so a missing key was released
+port, tries, max_connections = json.loads(sys.argv[1])
+options = {"host": "127.0.0.1", "port": port, "socket_timeout": 10, "socket_connect_timeout": 10}
+if max_connections:
+    client = redis.Redis(connection_pool=redis.BlockingConnectionPool(max_connections=max_connections, **options))
+else:
+    client = redis.RedisCluster(**options)
+dlm, held = Redlock([client], tries, 0.2), {}
+
+def lock(name):
+    if granted := dlm.lock(name, TTL):
+        held[name] = granted
+    return bool(granted)
+
+def unlock(name):
+    dlm.unlock(held.pop(name))
+
+def job(name):
+    if granted := lock(name):
+        unlock(name)
+    return granted
+
+def count_refusals(names, threads=1):
+    with ThreadPoolExecutor(threads) as pool:
+        return list(pool.map(job, names)).count(False)
+
+def read(names):
+    for name in names:
+        client.get(name)
+
+print("null", flush=True)
+for line in sys.stdin:
+    function, *arguments = json.loads(line)
+    print(json.dumps(globals()[function](*arguments)), flush=True)
+"""
+
+
+def answer(process):
+    line = process.stdout.readline()
+    assert line, "the worker has ended"
+    return json.loads(line)
+
+
+@pytest.fixture(params=["redlock-py", "redlock-rs"])
+def start_worker(request):
+    """Starts the worker with each library in turn, and returns a function that calls the worker's functions."""
+    python = request.getfixturevalue("redlock_py") if request.param == "redlock-py" else sys.executable
+    processes = []
+
+    def start(place, tries=3, max_connections=None):
+        command = [python, "-E", "-c", WORKER, json.dumps([place.port, tries, max_connections])]
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        processes.append(process)
+        answer(process)
+
+        def call(*words):
+            print(json.dumps(words), file=process.stdin, flush=True)
+            return answer(process)
+
+        return call
+
+    yield start
+    for process in processes:
+        process.kill()
+        process.communicate()
+
+
+@pytest.fixture
+def cluster(kind):
+    """A cluster for this test only. Its nodes do not take a slow machine for a failure."""
+    cluster = Cluster(kind, node_timeout=30_000)
+    yield cluster
+    cluster.stop()
+
+
+def names(count):
+    """Different names. Even the first ten are spread over all three shards."""
+    return [f"job{number}" for number in range(count)]
+
+
+def test_a_lock_is_released_after_its_key_has_moved_out_of_an_open_slot(start_worker, cluster):
+    source, target, _ = cluster.nodes
+    name, worker = cluster.key_at(source), start_worker(source, tries=1)
+    assert worker("lock", name)
+    cluster.move_keys(name, target)
+    assert target.keys() == {name.encode()}
+    assert not worker("lock", name)
+    worker("unlock", name)
+    nothing_left(cluster.nodes, PROMPT)
+    cluster.migrate(name, target)
+    assert worker("lock", name)
+
+
+def test_an_open_slot_grants_free_locks_and_refuses_held_ones(start_worker, cluster):
+    source, target, _ = cluster.nodes
+    old, worker = cluster.key_at(source), start_worker(source, tries=1)
+    new = f"{{{old}}}.new"
+    assert worker("lock", old)
+    cluster.begin_migration(old, target)
+    assert worker("lock", new)
+    assert (source.keys(), target.keys()) == ({old.encode()}, {new.encode()})
+    assert [worker("lock", old), worker("lock", new)] == [False, False]
+    cluster.migrate(old, target)
+    assert [worker("lock", old), worker("lock", new)] == [False, False]
+    worker("unlock", old)
+    worker("unlock", new)
+    nothing_left(cluster.nodes, PROMPT)
+
+
+def replace_all_nodes(cluster):
+    """Replace the nodes one by one, and yield whenever one has stopped."""
+    for old, new in zip(cluster.nodes.copy(), cluster.add_nodes(3), strict=True):
+        cluster.remove_node(old, new)
+        old.kill()
+        yield
+
+
+def test_threads_get_free_locks_after_all_nodes_were_replaced(start_worker, cluster):
+    """Only one thread works during the replacement, so the others cannot have learned of it by themselves."""
+    worker = start_worker(cluster.nodes[0])
+    assert worker("count_refusals", names(10)) == 0
+    for _ in replace_all_nodes(cluster):
+        assert worker("count_refusals", names(10)) == 0
+    assert worker("count_refusals", names(160), 8) == 0
+    nothing_left(cluster.nodes, PROMPT)
+
+
+def test_an_idle_manager_gets_free_locks_after_its_client_has_seen_all_nodes_replaced(start_worker, cluster):
+    worker = start_worker(cluster.nodes[0])
+    assert worker("count_refusals", names(10)) == 0
+    nothing_left(cluster.nodes, PROMPT)
+    for _ in replace_all_nodes(cluster):
+        worker("read", names(10))
+    assert worker("count_refusals", names(10), 8) == 0
+    nothing_left(cluster.nodes, PROMPT)
+
+
+def test_one_try_is_enough_after_a_node_was_removed_and_keeps_running(start_worker, cluster):
+    removed, heir, _ = cluster.nodes
+    worker = start_worker(removed, tries=1)
+    everywhere = [cluster.key_at(node) for node in cluster.nodes]
+    assert worker("count_refusals", everywhere) == 0
+    nothing_left(cluster.nodes, PROMPT)
+    cluster.remove_node(removed, heir)
+    assert worker("count_refusals", everywhere * 3) == 0
+    nothing_left(cluster.nodes, PROMPT)
+
+
+def test_many_threads_stay_within_max_connections_and_get_free_locks(start_worker, spawn, through):
+    """The server has room only for the pool and the test, so it counts each further connection, however brief."""
+    server = spawn()
+    server.admin.config_set("maxclients", 4 + 1)
+    proxy = through(server)
+    proxy.delay = 0.001
+    refused = start_worker(proxy, max_connections=4)("count_refusals", names(640), 32)
+    assert {"locks": refused, "connections": server.info("rejected_connections")} == {"locks": 0, "connections": 0}
+    nothing_left([server], PROMPT)
