@@ -184,9 +184,10 @@ model: planted ## check all states of the fencing protocol within large bounds: 
 sim-docs: planted # the tables of docs/simulation.md
 	WRITE_DOCS=1 PLANTED_SEEDS=500 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
 
-chaos: $(TESTABLE) ## real servers: random faults for SECONDS=120 (SEED=n), then FAILOVERS=50
+chaos: $(TESTABLE) ## real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
 	$(BIN)/python tests/chaos.py --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/chaos_failover.py $(if $(FAILOVERS),--failovers $(FAILOVERS))
+	$(BIN)/python tests/chaos_cluster.py $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
 test-install: .venv/.engine ## the wheel and the sdist, installed in an empty home directory; needs the right to mount
 	.ci/install
