@@ -17,12 +17,12 @@ use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
 use crate::master::connection::{Connection, SentLock};
-use crate::master::{Master, Purpose};
+use crate::master::{Master, Purpose, Response};
 use crate::quorum::{self, Deadlines, Verdict};
 use crate::runtime::{Handle, Sleep, lock};
 use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
-use crate::wire::script::Grant;
+use crate::wire::script::{BadReply, Grant};
 
 /// What differs between the rounds of one request.
 #[derive(Debug, Clone, Copy)]
@@ -278,7 +278,14 @@ impl AcquireAttempt {
         };
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
-        let response = master.call(Purpose::Take, resource, exchange, still_needed).await;
+        let response = loop {
+            match master.call(Purpose::Take, resource, exchange, still_needed).await {
+                // The fencing script cannot run while its slot moves. The round waits for that as for a silent master.
+                Ok(Response { reply: Err(BadReply::Refused(error)), .. })
+                    if self.proposal.is_some() && matches!(error.code(), "ASK" | "TRYAGAIN") => {}
+                response => break response,
+            }
+        };
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
         lock(&self.state).answered[index] = true;
         if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {

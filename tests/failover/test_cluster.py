@@ -260,8 +260,8 @@ def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
     key, dlm = cluster.key_at(source), manager([cluster])
     with dlm.mutex(key, fencing=True) as first:
         cluster.begin_migration(key, target)
-    (closing := threading.Timer(0.1, cluster.migrate, (key, target))).start()
-    with dlm.mutex(key, fencing=True, timeout=10) as second:
+    (closing := threading.Timer(1.2, cluster.migrate, (key, target))).start()
+    with dlm.mutex(key, fencing=True, timeout=0) as second:
         assert second.token > first.token
     closing.join()
     assert dlm.stats().servers[0].failure is None
