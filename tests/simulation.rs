@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 69] = [
+const FAILED: [(u64, &str); 71] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -222,6 +222,8 @@ const FAILED: [(u64, &str); 69] = [
     (1_798_252_844_526_643_836, "a release waited for a late vote that could not make a quorum"),
     (1_798_252_844_526_544_691, "the simulator expected an extension from a master that got the lock only later"),
     (1_798_256_138_857_522_444, "the simulator dropped `min_hold` when it extended a lease as a plain lock"),
+    (1_798_259_311_207_191_890, "two releases during `min_hold` found one name, which hid that another was lost"),
+    (1_798_259_311_207_207_315, "the same"),
 ];
 
 #[test]

@@ -162,12 +162,16 @@ pub(super) async fn release_unawaited(
 pub(super) fn track_delete(
     lock_state: &LockState,
     index: usize,
+    resource: &[u8],
     send: impl Future<Output = Result<Reply<Release>, Error>>,
 ) -> impl Future<Output = Result<Reply<Release>, Error>> {
     lock_state.apply_at(index, MasterEvent::DeleteSent);
     send.inspect(move |reply| {
+        if matches!(reply, Ok(Ok(Release::Released))) {
+            lock_state.record_deleted(index, resource);
+        }
         let is_answered = match reply {
-            Ok(Ok(answer)) => *answer == Release::Absent || lock_state.apply_at(index, MasterEvent::Deleted),
+            Ok(Ok(_)) => true,
             Ok(Err(refusal)) => !Error::from(refusal.clone()).is_from_proxy(),
             Err(error) => *error == Error::NotSent,
         };
@@ -193,7 +197,7 @@ async fn release_resource(
         lock_state.apply_at(index, MasterEvent::ReleaseSent);
         let release = lock_state.release_command(connection.capabilities().compare_command, resource);
         let send = async move { Ok(script::read(connection.call(&release, None).await?, script::release)) };
-        track_delete(lock_state, index, send)
+        track_delete(lock_state, index, resource, send)
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
 }

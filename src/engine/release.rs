@@ -435,7 +435,7 @@ async fn ask_for(
         reply
     };
     let read = |reply: Reply<Value>| reply.and_then(|value| script::read(value, script::release));
-    let exchange = |connection| track_delete(lock_state, index, exchange(connection).map_ok(read));
+    let exchange = |connection| track_delete(lock_state, index, resource, exchange(connection).map_ok(read));
     Ok(master.call(Purpose::Release, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
 }
 

@@ -1,5 +1,6 @@
 //! The lock that one attempt asks for, and what is known about it at each master.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
@@ -167,6 +168,8 @@ struct State {
     masters: Vec<MasterState>,
     /// The state of a master before its first event.
     initial: MasterState,
+    /// Which of several resources a release has found at which master.
+    found: HashSet<(usize, Vec<u8>)>,
 }
 
 impl Status {
@@ -373,7 +376,7 @@ impl LockState {
     /// Applies an event at one master. Returns `false` if it is refused.
     pub fn apply_at(&self, master: usize, event: MasterEvent) -> bool {
         let is_accepted = {
-            let State { status, masters, initial } = &mut *lock(&self.state);
+            let State { status, masters, initial, .. } = &mut *lock(&self.state);
             masters.resize(masters.len().max(master + 1), *initial);
             masters[master].transition(event, status)
         };
@@ -387,6 +390,14 @@ impl LockState {
             self.release_progress.notify_waiters();
         }
         is_accepted
+    }
+
+    /// Records that a release has found one resource at a master. During `min_hold`, each release finds it again, and
+    /// that must not make up for another resource that is lost.
+    pub fn record_deleted(&self, master: usize, resource: &[u8]) {
+        if self.resources.len() == 1 || lock(&self.state).found.insert((master, resource.to_vec())) {
+            self.apply_at(master, MasterEvent::Deleted);
+        }
     }
 
     /// Records that a master has got the lock. It is a witness if that is within [`VOTE_GRACE`] of the last proof.
@@ -481,6 +492,16 @@ mod tests {
         let lock_state = Arc::new(LockState::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(1));
         assert!(lock_state.seen_from(1).at(0).is_untouched && !lock_state.seen_from(2).at(0).is_untouched);
         assert!(lock_state.seen_from(2).is(&lock_state));
+    }
+
+    #[test]
+    fn a_resource_that_two_releases_find_does_not_stand_for_another() {
+        let lock_state = LockState::of_key(vec![b"a".to_vec(), b"b".to_vec()], Vec::new(), Arc::default());
+        lock_state.apply(LockEvent::ReleaseBegun);
+        for (resource, has_kept) in [(b"a", false), (b"a", false), (b"b", true)] {
+            lock_state.record_deleted(0, resource);
+            assert_eq!(lock_state.at(0).has_kept(2), has_kept);
+        }
     }
 
     #[test]
