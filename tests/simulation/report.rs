@@ -64,15 +64,15 @@ mod planted_bugs {
 
     /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
     const SHOWN_BY: [(Bug, u64); 9] = [
-        (Bug::AcceptEqual, 1_797_840_700_652_220_460),
+        (Bug::AcceptEqual, 1_797_840_700_652_220_732),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
         (Bug::TrustPushes, 1_797_840_700_652_220_149),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
         (Bug::LastTtlWins, 1_797_840_700_652_219_673),
         (Bug::ShunHung, 1_797_840_700_652_220_909),
-        (Bug::TrustsLateGrants, 1_797_840_700_652_233_926),
+        (Bug::TrustsLateGrants, 1_797_840_700_652_261_566),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
-        (Bug::AwaitsAll, 674),
+        (Bug::AwaitsAll, 1_797_840_700_652_222_651),
     ];
 
     pub fn bug_from_environment() -> Option<Bug> {
