@@ -261,10 +261,13 @@ def test_the_queue_moves_to_another_master_when_its_master_dies(servers):
 
 
 def test_commands_per_hand_over_do_not_grow_with_the_number_of_waiters(servers):
-    """Commands inside scripts count as well."""
+    """Commands inside scripts count as well. Those that connect or keep a place do not: no hand-over causes them."""
+
+    def total():
+        return sum(server.info("total_commands_processed") for server in servers), time.monotonic()
 
     def commands(count, turns=200):
-        held = []
+        held, lock = [], manager(servers).lock("r", 10 * TTL)
 
         def work(name):
             dlm = apart(servers, name)
@@ -273,11 +276,17 @@ def test_commands_per_hand_over_do_not_grow_with_the_number_of_waiters(servers):
                     held.append(None)
                     time.sleep(0.001)
 
-        before = sum(server.info("total_commands_processed") for server in servers)
         threads = [threading.Thread(target=work, args=[name]) for name in range(count)]
         [thread.start() for thread in threads]
+        wait_until(lambda: waiting(servers) == count, timeout=30)
+        queued, queued_at = total()
+        time.sleep(2)
+        before, released_at = total()
+        manager(servers).unlock(lock)
         [thread.join() for thread in threads]
-        return (sum(server.info("total_commands_processed") for server in servers) - before) / len(held)
+        after, ended_at = total()
+        for_places = (before - queued) / (released_at - queued_at) * (ended_at - released_at)
+        return (after - before - for_places) / len(held)
 
     few, many = commands(4), commands(60)
     assert many < 1.5 * few
