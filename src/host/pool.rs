@@ -300,7 +300,7 @@ impl ProcessPool {
         Some(self.new_session().with_permits(permits))
     }
 
-    /// Runs an operation with [`blocking::run`], whatever the limits on connections are. See [`Self::try_run`].
+    /// Runs an operation with [`blocking::run`], whatever the limits on connections are. See `try_run`.
     pub fn run<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
@@ -400,7 +400,7 @@ impl ProcessPool {
         }
     }
 
-    /// Lends the session that [`Self::try_run`] would take, without waiting for other threads.
+    /// Lends the session that `try_run` would take, without waiting for other threads.
     #[must_use]
     pub fn lend(&self, key: Option<&[u8]>) -> Option<Session> {
         let new = || Some(self.new_session().with_permits(self.reserve_connections()?));
