@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 71] = [
+const FAILED: [(u64, &str); 73] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -224,6 +224,8 @@ const FAILED: [(u64, &str); 71] = [
     (1_798_256_138_857_522_444, "the simulator dropped `min_hold` when it extended a lease as a plain lock"),
     (1_798_259_311_207_191_890, "two releases during `min_hold` found one name, which hid that another was lost"),
     (1_798_259_311_207_207_315, "the same"),
+    (1_798_260_296_743_764_691, "under overload, no call lived long enough to learn that the votes were being split"),
+    (1_798_260_296_743_803_311, "the same"),
 ];
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tracks who else wants a lock, as far as this process knows. A new caller cannot learn that from the masters.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub(super) enum Probe {
 #[derive(Debug, Default)]
 struct Contention {
     remembered_until: Mutex<Option<Instant>>,
+    /// Whether the last round of any call here had some votes, but too few.
+    is_split: AtomicBool,
     /// Says that this process has sent a release.
     released: Arc<Notify>,
 }
@@ -154,6 +157,17 @@ impl WaiterGuard {
     /// Records whether others competed for the resource. If they did, the next call joins the queue before it asks.
     pub(super) fn remember(&self, is_contended: bool, now: Instant) {
         *lock(&self.0.remembered_until) = is_contended.then(|| now.after(CONTENTION_MEMORY));
+    }
+
+    /// Records whether a round has split the votes with another client.
+    pub(super) fn record_split(&self, is_split: bool) {
+        self.0.is_split.store(is_split, Ordering::Relaxed);
+    }
+
+    /// Whether the last round has split the votes. That may have been the round of another call: under overload, no
+    /// call has the time for a second one.
+    pub(super) fn is_split(&self) -> bool {
+        self.0.is_split.load(Ordering::Relaxed)
     }
 
     /// Says that this process has sent a release of the resource.

@@ -46,6 +46,7 @@ impl Try {
 pub(super) struct Waiting<'a> {
     pub(super) waiter: Waiter<'a>,
     pub(super) schedule: Schedule<'a>,
+    /// The master that the last try has asked first.
     first_master: Option<usize>,
     /// How many rounds had the vote of the master that was asked first, but no quorum.
     splits: usize,
@@ -109,21 +110,18 @@ impl<'a> Waiting<'a> {
                 return None;
             }
         };
-        if permit.is_none() {
-            // Nothing says that it is this call's turn, so others may ask at the same moment.
-            self.first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
-        }
+        // Others ask at the same moment if the votes were split, and they may if nothing says whose turn it is.
+        let may_split = self.waiter.contention.is_split() || permit.is_none();
+        let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
+        self.first_master = first_master.filter(|_| may_split);
         let unhurried = Try::unhurried(masters.handle().now(), self.schedule.timeout_at);
         Some(Try { permit, first_master: self.first_master, ..unhurried })
     }
 
-    /// If the votes were split, others have asked at the same moment. Then all of them ask one master first next time.
     fn record_refusal(&mut self, votes: &[Vote]) {
-        let Schedule { masters, request, .. } = self.schedule;
         let is_split = votes.contains(&Ok(Grant::Granted));
         self.splits += usize::from(is_split && self.first_master.is_some());
-        let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
-        self.first_master = first_master.filter(|_| is_split);
+        self.waiter.contention.record_split(is_split);
         self.waiter.record_refusal();
     }
 }
