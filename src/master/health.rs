@@ -107,8 +107,6 @@ struct Record {
     slow: bool,
     reported: Option<Error>,
     identified: bool,
-    /// The version of the topology for which the restart guard has identified all nodes.
-    identified_version: Option<u64>,
     is_silence_logged: bool,
     queue_refused_at: Option<Instant>,
     clock_due: Instant,
@@ -172,14 +170,6 @@ impl Health {
         nodes.retain(|_, master| *master != self.name);
         nodes.extend(ids.map(|id| (id.to_owned(), self.name.clone())));
         Ok(())
-    }
-
-    pub(super) fn identified_version(&self) -> Option<u64> {
-        lock(&self.record).identified_version
-    }
-
-    pub(super) fn record_identified_version(&self, version: u64) {
-        lock(&self.record).identified_version = Some(version);
     }
 
     /// Whether this process has not yet taken or extended a lock, with or without this master.
@@ -466,13 +456,8 @@ mod tests {
     #[test]
     fn one_server_under_two_names_is_logged_once() {
         let (health, event_log, _) = health();
-        let server = ServerIdentity {
-            node: None,
-            run_id: "run".into(),
-            uptime: Duration::from_secs(9),
-            is_durable: false,
-            promotion: None,
-        };
+        let server =
+            ServerIdentity { run_id: "run".into(), uptime: Duration::from_secs(9), is_durable: false, promotion: None };
         health.identify(Some(&server), at(0));
         health.identify(Some(&server), at(1));
         assert_eq!(event_log.take(), []);
@@ -487,13 +472,8 @@ mod tests {
     fn a_master_that_was_replaced_has_no_vote_even_if_its_clock_moves() {
         let guards = Arc::new(Guards::new(true, false, 10_000));
         let health = Health::new("a:1/0".into(), Arc::default(), guards);
-        let server = |run_id: &str| ServerIdentity {
-            node: None,
-            run_id: run_id.into(),
-            uptime: LONG,
-            is_durable: false,
-            promotion: None,
-        };
+        let server =
+            |run_id: &str| ServerIdentity { run_id: run_id.into(), uptime: LONG, is_durable: false, promotion: None };
         let reading = |shown, millis| Reading { shown, sent: at(millis), received: at(millis) };
         health.identify(Some(&server("first")), at(100_000));
         health.read_clock(Some(reading(LONG, 100_000)));

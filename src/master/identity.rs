@@ -8,17 +8,16 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join3};
 use futures_util::stream::FuturesUnordered;
 use redis::{Value, cmd};
 
-use crate::address::Address;
 use crate::clock::Instant;
-use crate::error::{Error, is_redirection};
+use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::health::Health;
 use crate::master::quarantine::{Promotion, Reading, ServerIdentity};
-use crate::master::topology::{address_of, parse_slots};
+use crate::master::topology::parse_slots;
 use crate::runtime::{Handle, lock};
 use crate::wire::script::Reply;
 
@@ -30,11 +29,11 @@ type Info = HashMap<String, String>;
 const MARKER: &str = "redlock::failover";
 const MARKER_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
-/// How many names are tried at once for the marker of a node of a cluster, and how often.
-const MARKER_BATCH: usize = 32;
-const MARKER_BATCHES: usize = 64;
+/// Why the restart guard refuses a cluster.
+const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node can lose its locks and then give their \
+    slot to a node that has not restarted; use min_replicas and fencing tokens instead";
 
-/// The room for a reply to `CLUSTER SLOTS` or `CLUSTER NODES`, in kibibytes. That is enough even if no two slots form a range.
+/// The room for a reply to `CLUSTER SLOTS`, in kibibytes. That is enough even if no two slots form a range.
 const SLOT_MAP_KIB: usize = 8192;
 
 /// Asks which server this is. Two masters with the same `run_id` are one server.
@@ -76,7 +75,7 @@ pub(super) async fn identify_after<T>(
 }
 
 /// Asks the server for all that the restart guard needs, if it is another one than before.
-pub(super) async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     let info = ask_ids(connection).await?;
     if *lock(connection.server_ids()) == ids(&info) {
         return Ok(());
@@ -111,9 +110,7 @@ fn identity(info: &Info) -> Option<ServerIdentity> {
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
         .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
-    let run_id = info.get("run_id")?.clone();
-    let node = is_cluster(info).then(|| run_id.clone());
-    Some(ServerIdentity { run_id, node, uptime, is_durable: false, promotion: None })
+    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, is_durable: false, promotion: None })
 }
 
 fn is_cluster(info: &Info) -> bool {
@@ -131,6 +128,9 @@ async fn ask_in_full(
     let (info, persistence, fsync) =
         join3(info, ask_info(connection, "persistence"), connection.call(&config, None)).await;
     let info = info?;
+    if is_cluster(&info) {
+        return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
+    }
     let server = identity(&info)
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
     let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
@@ -138,10 +138,7 @@ async fn ask_in_full(
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
     let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
     let promotion = ask_promotion(connection, &info).await;
-    // What a replica of a cluster has lost matters only after its promotion, unless it has had slots since its start.
-    let is_replica = is_cluster(&info) && info.get("role").is_some_and(|role| role != "master");
-    let is_durable = has_aof && always || is_replica && !may_have_moved_slots(connection).await?;
-    health.identify(Some(&ServerIdentity { is_durable, promotion, ..server }), handle.now());
+    health.identify(Some(&ServerIdentity { is_durable: has_aof && always, promotion, ..server }), handle.now());
     *lock(connection.server_ids()) = ids(&info);
     Ok(())
 }
@@ -155,59 +152,19 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
         return None;
     }
     let id = replication.get("master_replid")?.clone();
-    let name = if is_cluster(replication) { marker_of_node(connection).await } else { MARKER.to_owned() };
-    let (get, pttl) = (cmd("GET").arg(&name).take(), cmd("PTTL").arg(&name).take());
+    let (get, pttl) = (cmd("GET").arg(MARKER).take(), cmd("PTTL").arg(MARKER).take());
     let marker = join(connection.call(&get, None), connection.call(&pttl, None)).await;
     let age_ms = match marker {
         (Ok(Value::BulkString(value)), Ok(Value::Int(left @ 0..))) if value == id.as_bytes() => {
             MARKER_TTL_MS.saturating_sub(left.unsigned_abs())
         }
         (Ok(Value::BulkString(_) | Value::Nil), Ok(Value::Int(_))) => {
-            _ = connection.call(cmd("SET").arg(&name).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
+            _ = connection.call(cmd("SET").arg(MARKER).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
             0
         }
         _ => 0,
     };
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
-}
-
-/// Whether a node has run a command that moves slots since its start. Before Redis 7, subcommands are not told apart.
-async fn may_have_moved_slots(connection: &Connection) -> Result<bool, Error> {
-    let moves = |name: &String| name == "cmdstat_cluster" || name.contains("setslot") || name.contains("migrat");
-    Ok(ask_info(connection, "commandstats").await?.keys().any(moves))
-}
-
-/// Asks a node of a cluster for the other nodes that own no slot and have not failed. The map of the slots lacks some
-/// of them. Source: "Serialization format" of `CLUSTER NODES`.
-pub(super) async fn ask_nodes_without_slots(connection: &Connection) -> Result<Vec<Address>, Error> {
-    let _room = connection.expect_values(SLOT_MAP_KIB);
-    let text = match connection.call(cmd("CLUSTER").arg("NODES"), None).await?.extract_error().map_err(Error::from) {
-        Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
-        Err(error) if error.is_transient() => return Err(error),
-        Err(_) => return Err(Error::Denied("on a cluster, restart_guard needs the right +cluster|nodes".into())),
-    };
-    let address = |line: &str| {
-        let [_, place, flags, _, _, _, _, _] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-        let (ip, port) = place.split('@').next()?.rsplit_once(':')?;
-        let host = place.split(',').nth(1).filter(|name| !name.is_empty()).unwrap_or(ip);
-        let is_other = !flags.split(',').any(|flag| matches!(flag, "myself" | "fail" | "noaddr" | "handshake"));
-        address_of(host, port.parse().ok()?, connection.address()).filter(|_| is_other)
-    };
-    Ok(text.lines().filter_map(address).collect())
-}
-
-/// The name of the marker on one node of a cluster: the first of a series of names that is in one of its slots.
-async fn marker_of_node(connection: &Connection) -> String {
-    for batch in 0..MARKER_BATCHES {
-        let names: Vec<_> =
-            (0..MARKER_BATCH).map(|index| format!("{MARKER}:{}", batch * MARKER_BATCH + index)).collect();
-        let ask = |name| async move { connection.call(cmd("PTTL").arg(name), None).await };
-        let is_elsewhere = |reply: &_| matches!(reply, Ok(Value::ServerError(error)) if is_redirection(error));
-        if let Some(index) = join_all(names.iter().map(ask)).await.iter().position(|reply| !is_elsewhere(reply)) {
-            return names[index].clone();
-        }
-    }
-    MARKER.to_owned()
 }
 
 /// Asks a node of a cluster for the owners of all slots. It is an error if another master is the same cluster.

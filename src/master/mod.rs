@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason, is_read_only};
@@ -307,10 +307,7 @@ impl Master {
         if purpose == Purpose::Verify {
             request.purpose = Purpose::Ask; // the new connection is not dead, however long its answer takes
         }
-        let mut result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
-        if purpose == Purpose::Take && self.health.guards().restart && matches!(result, Ok(Ok(_))) {
-            result = self.identify_nodes(resource).boxed().await.and(result);
-        }
+        let result = if repeated { self.call_once(resource, &request, self.handle.now()).await } else { first };
         self.record(&result, start);
         result.map(|reply| Response { reply, repeated })
     }
@@ -391,31 +388,6 @@ impl Master {
         route.asked.push(asked);
         let next = next.filter(|_| route.redirections <= MAX_REDIRECTIONS);
         next.map(|address| route.node = nodes.at(&address)).is_some()
-    }
-
-    /// Has the restart guard identify all nodes of a cluster, whenever its map has changed. One of them may have lost
-    /// its locks, and given the slot of `resource` away since. A node that is slow is identified when it answers.
-    async fn identify_nodes(&self, resource: &[u8]) -> Result<(), Error> {
-        let (version, mut addresses) = {
-            let topology = self.health.topology();
-            if !topology.is_cluster() || self.health.identified_version() == Some(topology.version()) {
-                return Ok(());
-            }
-            (topology.version(), topology.owners())
-        };
-        let connect = |node: Arc<Node>| async move { node.connection(Some(node.endpoint().connection_wait())).await };
-        let connection = connect(self.node_for(resource, Purpose::Ask)).await?;
-        if addresses.len() == 1 {
-            addresses.clear(); // the only owner has just answered, and may announce an address that cannot be reached
-        }
-        addresses.extend(identity::ask_nodes_without_slots(&connection).await?);
-        let identify = |address: Address| async move {
-            let node = lock(&self.nodes).at(&address);
-            identity::check_identity(&connect(node).await?, &self.health, &self.handle).await
-        };
-        select(join_all(addresses.into_iter().map(identify)), self.handle.sleep(DEFAULT_TIMEOUT)).await;
-        self.health.record_identified_version(version);
-        Ok(())
     }
 
     /// Asks one node. `is_asking` says that another node has sent the command there with `ASK`.

@@ -3,7 +3,6 @@
 //! Source: "Performance, crash recovery and fsync" in the Redis documentation. A master that has restarted must give no
 //! votes for longer than the longest TTL in use.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -84,9 +83,6 @@ fn allowance(time: Duration) -> Duration {
 pub struct ServerIdentity {
     /// The server has a new one after each start.
     pub run_id: String,
-    /// Its run ID again, if it is a node of a cluster. It replaces no other node, since one address may lead to all of
-    /// them. A node gets its slots by a promotion, or together with their keys.
-    pub node: Option<String>,
     /// The server was started at least this long ago.
     pub uptime: Duration,
     /// Whether each lock is on disk before it is granted: AOF with `appendfsync always`.
@@ -132,8 +128,8 @@ impl Quarantine {
 /// What is known about the history of one master.
 #[derive(Debug, Default)]
 pub struct MasterHistory {
-    /// The last server that was seen as each [`ServerIdentity::node`], and when.
-    seen: BTreeMap<Option<String>, (ServerIdentity, Instant)>,
+    /// The last server that was seen, and when.
+    seen: Option<(ServerIdentity, Instant)>,
     clock: Option<Reading>,
     /// The latest quarantine of each guard, since neither may end that of the other.
     data_doubt: Option<Quarantine>,
@@ -159,7 +155,7 @@ impl MasterHistory {
 
     /// Compares a server with the one that was there before. Returns a quarantine if the master may have lost its data.
     pub fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
-        let before = self.seen.insert(server.node.clone(), (server.clone(), now));
+        let before = self.seen.replace((server.clone(), now));
         let restarted = self.check_run_id(server, before.as_ref(), now);
         let known = before.and_then(|(server, _)| server.promotion);
         match &server.promotion {
@@ -239,13 +235,7 @@ mod tests {
     }
 
     fn server(run_id: &str, uptime: u64, is_durable: bool) -> ServerIdentity {
-        ServerIdentity {
-            run_id: run_id.into(),
-            node: None,
-            uptime: Duration::from_secs(uptime),
-            is_durable,
-            promotion: None,
-        }
+        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), is_durable, promotion: None }
     }
 
     fn guards(ttl_ms: u64) -> Guards {

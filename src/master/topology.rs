@@ -100,12 +100,6 @@ impl Topology {
         self.has_redirected && self.nodes.contains(address) || self.any_except(&[]) == Some(address)
     }
 
-    /// The nodes that own slots, by the last map.
-    pub(super) fn owners(&self) -> Vec<Address> {
-        let owns = |node: &&Address| self.owners.values().any(|owner| **owner == **node);
-        self.nodes.iter().filter(owns).cloned().collect()
-    }
-
     /// Records that the slot of `key` has moved to `owner`.
     pub(super) fn record_move(&mut self, key: &[u8], owner: &Address) {
         if !self.nodes.contains(owner) {
@@ -271,7 +265,7 @@ mod tests {
         topology.record_map(shard(&[4]), NOW);
         topology.record_map(Vec::new(), NOW);
         topology.record_map(shard(&[5]), NOW.before(MAX_AGE));
-        assert_eq!(topology.owners(), [node(4)]);
+        assert_eq!(topology.nodes, [node(4)]);
         assert!(!topology.is_in_use(&node(2)));
     }
 

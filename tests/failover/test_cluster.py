@@ -127,78 +127,15 @@ def test_a_semaphore_has_the_permits_of_the_shards_that_answer(face, kind, timeo
 # -- restart_guard -----------------------------------------------------------------------------------------------------
 
 
-def outlast(nodes, seconds):
-    wait_until(lambda: all(node.info("uptime_in_seconds") >= seconds + 2 for node in nodes))
-
-
-def test_restart_guard_does_not_take_a_further_node_for_a_replacement(cluster):
-    outlast(cluster.nodes, 2)
-    dlm = Redlock([cluster.url], 1, restart_guard=True)
+def test_restart_guard_refuses_a_cluster_at_once_and_says_why(cluster, caplog):
+    dlm = Redlock([cluster.url], 1, restart_guard=0.1)
     for node in cluster.nodes:
-        assert dlm.lock(cluster.key_at(node), 2000)
-
-
-def test_restart_guard_allows_one_address_that_leads_to_any_node(cluster, through):
-    outlast(cluster.nodes, 2)
-    service = through(cluster.nodes[0])
-    dlm = Redlock([service.url], 1, restart_guard=2)
-    for node in cluster.nodes:
-        service.target = (node.host, node.port)
-        service.close()
-        dlm.unlock(dlm.lock(cluster.key_at(node), 2000))
-
-
-def test_restart_guard_knows_on_each_node_how_long_ago_its_promotion_was(kind):
-    cluster = Cluster(kind, replicas=1)
-    try:
-        old, *others, heir = cluster.nodes
-        key = cluster.key_at(old)
-        if cluster.owner("redlock::failover") is old:
-            cluster.migrate("redlock::failover", others[0])
-        wait_until(lambda: heir.info("master_link_status") == "up")
-        heir.admin.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
-        wait_until(lambda: old.info("role") == "slave" and cluster.owner(key) is heir)
-        source = "print(bool(Redlock([sys.argv[1]], 1, restart_guard=2).lock(sys.argv[2], 1000)))"
-        outlast(cluster.nodes, 2)
-        assert programs.run(f"logging.disable(); {source}", heir.url, key) == "False\n"
-        time.sleep(2.1)
-        assert programs.run(source, heir.url, key) == "True\n"
-    finally:
-        cluster.stop()
-
-
-@pytest.mark.parametrize("left", ["other slots", "no slot", "no slot, as a master"])
-def test_restart_guard_finds_a_node_that_has_lost_its_locks_and_given_their_slot_away(kind, left):
-    cluster = Cluster(kind, node_timeout=60_000)
-    try:
-        seed, forgetful, _ = cluster.nodes
-        key = cluster.key_at(forgetful)
-        if left != "other slots":
-            (forgetful,) = cluster.add_nodes(1)
-            cluster.migrate(key, forgetful)
-        outlast(cluster.nodes, 6)
-        forgetful.kill()
-        forgetful.start()
-        if "master" in left:
-            forgetful.admin.config_set("cluster-allow-replica-migration", "no")
-        wait_until(lambda: forgetful.admin.cluster("INFO")["cluster_state"] == "ok")
-        cluster.migrate(key, seed)
-        with pytest.raises(QuorumUnavailable, match="it restarted"):
-            take(Redlock([seed.url], restart_guard=6), key, ttl=6, timeout=0)
-    finally:
-        cluster.stop()
-
-
-def test_restart_guard_ignores_the_restart_of_a_replica(kind):
-    cluster = Cluster(kind, replicas=1, node_timeout=60_000)
-    try:
-        replica = cluster.nodes[-1]
-        outlast(cluster.nodes, 3)
-        replica.kill()
-        replica.start()
-        assert Redlock([replica.url], 10, restart_guard=3).lock("r", 3000)
-    finally:
-        cluster.stop()
+        name = cluster.key_at(node)
+        with pytest.raises(QuorumUnavailable, match="restart_guard cannot protect a cluster.*use min_replicas"):
+            dlm.mutex(name).acquire()
+        assert dlm.lock(name, 100) is False
+        assert not node.admin.exists(name)
+    assert "restart_guard cannot protect a cluster" in caplog.text
 
 
 # -- nodes and slots that change ---------------------------------------------------------------------------------------

@@ -208,7 +208,9 @@ def _failover(case: Case) -> Iterator[Finding]:
             continue
         automatic = each.info.get("cluster_enabled") or each.sentinels or each.by_sentinels
         how = "fails over automatically to" if automatic else "has"
-        if len(case.servers) == 1:
+        if len(case.servers) == 1 and each.info.get("cluster_enabled"):
+            remedy = f"use min_replicas={replicas} (--min-replicas) and fencing tokens in all clients"
+        elif len(case.servers) == 1:
             remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
         else:
             remedy = "remove the replicas: the other servers are the redundancy"
@@ -247,8 +249,8 @@ def _eviction(case: Case) -> Iterator[Finding]:
 
 
 def _persistence(case: Case) -> Iterator[Finding]:
-    otherwise = "or restart_guard=True in all clients"
     for each in case.asked:
+        otherwise = "or fencing tokens" if each.info.get("cluster_enabled") else "or restart_guard=True in all clients"
         if not int(each.info["aof_enabled"]):
             yield Finding(
                 "persistence",

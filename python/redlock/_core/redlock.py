@@ -77,7 +77,8 @@ class BaseRedlock(Unpicklable):
                 ``default_retry_delay``.
             restart_guard: ignore the votes of a server that has restarted without all its data, or was replaced, until
                 the longest ttl in use is over. If other programs use longer ttls than this one, pass the longest in
-                seconds. See "Performance, crash recovery and fsync" in the Redis documentation.
+                seconds. A cluster then gives no vote, since the guard cannot follow slots that move. See "Performance,
+                crash recovery and fsync" in the Redis documentation.
             clock_guard: ignore the votes of a server whose clock drifts more than ``clock_drift_factor`` allows.
             min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
                 for which they have 125 ms. See ``WAIT`` in the Redis documentation.
