@@ -130,6 +130,12 @@ impl Error {
         matches!(self, Self::Reply(text) if is_failure(text)) && !self.has_code_in(&TRANSIENT) && !self.is_denial()
     }
 
+    /// Whether the name is in use for something that is no string. Redisson's locks are hashes, for example.
+    #[must_use]
+    pub fn is_wrong_type(&self) -> bool {
+        matches!(self, Self::Reply(text) if mentions(text, &["wrongtype"]))
+    }
+
     fn has_code_in(&self, codes: &[&str]) -> bool {
         matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| codes.contains(&code)))
     }

@@ -60,6 +60,7 @@ pub(super) async fn has(master: &Master, lock_state: &LockState, purpose: Purpos
         let holder = master.call(purpose, resource, exchange, || true).await?.reply?;
         match holder.map_err(Error::from) {
             Ok(holder) => Ok(Some(holder.as_ref() == Some(&lock_state.key))),
+            Err(error) if error.is_wrong_type() => Ok(Some(false)),
             Err(error) if error.is_transient() => Err(error),
             Err(_) => Ok(None),
         }
@@ -152,7 +153,7 @@ pub(super) async fn release_unawaited(
         for_all_resources(&lock_state.resources, |resource| release_resource(resource, &master, &lock_state, index))
             .await;
     master.log_answer("release", &lock_state, answers.as_ref().map(|_| format_args!("done")));
-    answers.map(|all| _ = record_releases(&lock_state, index, &all))
+    record_releases(&lock_state, index, answers).map(drop)
 }
 
 /// Runs `send`, which releases one resource, and records whether its effect is known. It is not known without an
@@ -173,7 +174,7 @@ pub(super) fn track_delete(
         let is_answered = match reply {
             Ok(Ok(_)) => true,
             Ok(Err(refusal)) => !Error::from(refusal.clone()).is_from_proxy(),
-            Err(error) => *error == Error::NotSent,
+            Err(error) => *error == Error::NotSent || error.is_wrong_type(),
         };
         let event = if is_answered { MasterEvent::DeleteAnswered } else { MasterEvent::DeleteUnanswered };
         lock_state.apply_at(index, event);
@@ -181,9 +182,17 @@ pub(super) fn track_delete(
 }
 
 /// Records what a master has answered to the release of each resource, and returns its answer for all of them.
-pub(super) fn record_releases(lock_state: &LockState, index: usize, answers: &[Release]) -> Release {
-    lock_state.apply_at(index, MasterEvent::Released);
-    if answers.contains(&Release::Absent) { Release::Absent } else { Release::Released }
+///
+/// A value of another type is an error, as in redlock-py. But it also shows that the lock is not there.
+pub(super) fn record_releases(
+    lock_state: &LockState,
+    index: usize,
+    answers: Result<Vec<Release>, Error>,
+) -> Result<Release, Error> {
+    if answers.as_ref().err().is_none_or(Error::is_wrong_type) {
+        lock_state.apply_at(index, MasterEvent::Released);
+    }
+    Ok(if answers?.contains(&Release::Absent) { Release::Absent } else { Release::Released })
 }
 
 async fn release_resource(

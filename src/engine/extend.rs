@@ -21,7 +21,7 @@ use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
-use crate::wire::script::{self, Extension};
+use crate::wire::script::{self, BadReply, Extension};
 
 /// A request to extend a lock.
 #[derive(Debug, Clone)]
@@ -279,9 +279,13 @@ impl ExtendAttempt {
         };
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
-        let reply = master.call(Purpose::Ask, resource, exchange, still_needed).await?.reply;
-        let answer = reply
-            .map_err(|reply| if lacks_script.load(Ordering::Relaxed) { Error::NeedsScripts } else { reply.into() })?;
+        let explain =
+            |reply: BadReply| if lacks_script.load(Ordering::Relaxed) { Error::NeedsScripts } else { reply.into() };
+        let response = master.call(Purpose::Ask, resource, exchange, still_needed).await;
+        let answer = match response.and_then(|response| response.reply.map_err(explain)) {
+            Err(error) if error.is_wrong_type() => Extension::Taken,
+            answer => answer?,
+        };
         if answer == Extension::Extended {
             replication.confirmed().await?;
         }

@@ -393,7 +393,7 @@ async fn release_at(
 ) -> Answer {
     let ask_for = |resource| ask_for(resource, &master, &lock_state, index, || unsent.record_sent(index));
     let answers = for_all_resources(&lock_state.resources, ask_for).await;
-    let answer = answers.map(|all| record_releases(&lock_state, index, &all));
+    let answer = record_releases(&lock_state, index, answers);
     master.log_answer("release", &lock_state, answer.as_ref());
     unsent.set(index, 0); // what was not sent by now will not be sent
     if answer == Err(Error::Timeout) && master.is_connecting() {

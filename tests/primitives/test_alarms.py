@@ -338,6 +338,19 @@ def test_a_loss_is_found_although_the_answer_is_read_after_the_validity(face, ma
         proxy.delay = 0.4
 
 
+@pytest.mark.parametrize("then", ["ends at once", "ends later", "is extended"])
+def test_a_loss_is_found_although_the_name_is_now_of_another_type(face, masters, then):
+    (server,) = masters(1)
+    with pytest.raises(LockLost), face([server]).mutex("r") as lease:
+        server.admin.pipeline().delete("r").hset("r", "redisson", 1).execute()
+        if then == "ends later":
+            time.sleep(0.3)
+        elif then == "is extended":
+            with pytest.raises(LockLost, match="another client holds it"):
+                lease.extend()
+    assert server.admin.type("r") == b"hash"
+
+
 @pytest.mark.parametrize("late_set", ["arrives", "arrives and is extended", "is still on its way"])
 def test_a_forced_release_is_noticed_although_a_set_and_a_delete_are_late(face, servers, through, late_set):
     late, forcing = through(servers[2]), through(servers[1])
