@@ -457,6 +457,12 @@ impl Connection {
         lock(&self.0.next_wait).get_or_insert_with(start).clone()
     }
 
+    /// Whether the master has not answered a command that takes `resource` yet.
+    pub(super) fn is_taking(&self, resource: &[u8]) -> bool {
+        let takes = |pending: &Pending| pending.sent_lock.lock_state.resources.iter().any(|name| name == resource);
+        self.is_open() && lock(&self.0.unanswered).values().any(takes)
+    }
+
     /// Whether the master has not answered a lock yet: the one with this key, or any. A lock does not count if its
     /// release was sent after it.
     #[must_use]

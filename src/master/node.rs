@@ -91,6 +91,11 @@ impl Node {
         matches!(&*lock(&self.state), State::Connected(connection) if connection.awaits(key))
     }
 
+    /// Whether the server has not answered a command that takes `resource` yet.
+    pub(super) fn is_taking(&self, resource: &[u8]) -> bool {
+        matches!(&*lock(&self.state), State::Connected(connection) if connection.is_taking(resource))
+    }
+
     /// How many commands that take this lock have no answer yet on the present connection.
     pub(super) fn unanswered(&self, lock_state: &LockState) -> usize {
         match &*lock(&self.state) {
@@ -172,12 +177,13 @@ impl Node {
     }
 
     /// Makes a new connection beside `old`, which a NAT may have forgotten. It takes the place of `old` if there was no
-    /// answer on `old` meanwhile. This does nothing if `max_connections` has no room for it.
+    /// answer on `old` meanwhile. If `max_connections` has no room for both, this gives `old` up at once.
     pub(super) fn replace(self: &Arc<Self>, old: &Connection) {
-        let Some(permit) = self.health.reserve_connection(0) else { return };
-        if self.is_replacing.swap(true, Ordering::Relaxed) {
+        if self.is_replacing.load(Ordering::Relaxed) {
             return;
         }
+        let Some(permit) = self.health.reserve_connection(0) else { return old.forget() };
+        self.is_replacing.store(true, Ordering::Relaxed);
         let (node, old, last_reply_at) = (Arc::clone(self), old.clone(), old.last_reply_at());
         self.handle.spawn(async move {
             let (_permit, made) = (permit, node.connect_in_time().await);

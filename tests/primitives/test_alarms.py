@@ -237,6 +237,15 @@ def test_a_loss_is_found_although_the_idle_connection_is_dead(face, masters, thr
         proxy.forget()
 
 
+def test_a_loss_is_found_although_no_connection_may_be_made_beside_the_dead_one(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    with pytest.raises(LockLost), face([SimpleNamespace(url=f"{proxy.url}?max_connections=1")]).mutex("r"):
+        time.sleep(0.4)
+        occupy([server])
+        proxy.forget()
+
+
 @pytest.mark.parametrize("block", [0.4, 1.1])
 def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, masters, through, block):
     (server,) = masters(1)
