@@ -158,6 +158,18 @@ def test_a_grant_over_the_shared_connection_is_released_if_its_task_is_gone(prox
     task.get_coro().close()
 
 
+def test_a_release_needs_no_new_connection_because_a_thread_waits(spawn):
+    server = spawn()
+    dlm = Redlock([server.url], retry_count=5)
+    lock = dlm.lock("r", TTL)
+    server.admin.config_set("maxclients", server.info("connected_clients"))
+    with ThreadPoolExecutor() as pool:
+        pool.submit(dlm.lock, "r", TTL)
+        wait_until(lambda: dlm.stats().waiting)
+        dlm.unlock(lock)
+        assert server.get("r") != lock.key
+
+
 def test_idle_connections_are_given_back_after_a_burst(proxy):
     dlm = Redlock([proxy.url])
     lock_often(dlm)
