@@ -3,7 +3,6 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, join, pending, select};
-use redis::cluster_routing::Slot;
 
 use crate::clock::Instant;
 use crate::engine::exchange::{for_all_resources, tolerate_error};
@@ -70,18 +69,17 @@ pub(super) async fn each(
 }
 
 /// Reads several keys with one `MGET`, which says nothing about their expiry. Returns `None` if the master refuses
-/// that, as a cluster does for keys in several slots.
+/// that. A cluster may do so even for the keys of one slot, while that moves.
 pub(super) async fn together(
     master: &Master,
     keys: &[&[u8]],
     tracking: Tracking,
 ) -> Result<Option<Vec<KeyStatus>>, Error> {
-    let is_scattered = master.is_cluster() && keys.iter().any(|key| Slot::for_key(key) != Slot::for_key(keys[0]));
-    if keys.len() < 2 || master.is_delegated() || is_scattered {
+    if keys.len() < 2 || master.is_delegated() || master.is_cluster() {
         return Ok(None);
     }
     let exchange = |connection: Connection| async move {
-        if connection.capabilities().refuses_mget {
+        if connection.capabilities().refuses_mget || connection.capabilities().is_cluster {
             return Ok(Ok(None));
         }
         let _room = connection.expect_values(keys.len());

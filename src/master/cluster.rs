@@ -50,7 +50,7 @@ impl Nodes {
     /// The node to which a release goes. An address that is no longer in use may lead to the same server as one that
     /// is, and the release must not overtake a `SET` that was sent there.
     pub(super) fn for_release(&mut self, key: &[u8], topology: &Topology) -> Arc<Node> {
-        let is_former = |node: &&Arc<Node>| node.awaits(None) && !topology.is_in_use(&node.endpoint().address);
+        let is_former = |node: &&Arc<Node>| !topology.is_in_use(&node.endpoint().address) && node.is_taking(key);
         let former = topology.is_cluster().then(|| self.list.iter().find(is_former).cloned());
         former.flatten().unwrap_or_else(|| self.for_key(key, topology))
     }
@@ -95,8 +95,10 @@ pub(super) enum Redirection {
     Ask(Address),
     /// The slot is on its way, and the keys of the command are not all in one place.
     TryAgain,
-    /// The node serves no keys: the cluster is down, or the node is no longer a part of it.
-    Down,
+    /// The node serves no keys for now, since it cannot reach all shards. It may well keep its slots.
+    ClusterDown,
+    /// The node has failed, or is no longer a part of the cluster.
+    Gone,
 }
 
 impl Redirection {
@@ -111,7 +113,8 @@ impl Redirection {
             "MOVED" => target().map(Self::Moved),
             "ASK" => target().map(Self::Ask),
             "TRYAGAIN" => Some(Self::TryAgain),
-            "CLUSTERDOWN" => Some(Self::Down),
+            "CLUSTERDOWN" if error.details().is_some_and(|details| details.contains("slot")) => Some(Self::Gone),
+            "CLUSTERDOWN" => Some(Self::ClusterDown),
             _ => None,
         }
     }
@@ -130,7 +133,8 @@ mod tests {
             ("MOVED 3999 2001:db8::1:6381", Some(Redirection::Moved(at("2001:db8::1")))),
             ("ASK 3999 :6381", Some(Redirection::Ask(at("asked")))),
             ("TRYAGAIN Multiple keys request during rehashing of slot", Some(Redirection::TryAgain)),
-            ("CLUSTERDOWN Hash slot not served", Some(Redirection::Down)),
+            ("CLUSTERDOWN Hash slot not served", Some(Redirection::Gone)),
+            ("CLUSTERDOWN The cluster is down", Some(Redirection::ClusterDown)),
             ("MOVED", None),
             ("MOVED 3999", None),
             ("MOVED 3999 10.0.0.1", None),

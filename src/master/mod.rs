@@ -343,13 +343,13 @@ impl Master {
                 Ok(Err(BadReply::Refused(error))) => Redirection::of(error, address),
                 // The node cannot be used, and no answer is outstanding.
                 Err(Error::Connect(_) | Error::Setup(_) | Error::Denied(_) | Error::Reply(_)) => {
-                    Some(Redirection::Down)
+                    Some(Redirection::Gone)
                 }
                 _ => None,
             };
             let Some(redirection) = redirection else { return result };
             route.redirections += usize::from(result.is_ok());
-            let is_failure = redirection == Redirection::Down;
+            let is_failure = matches!(redirection, Redirection::ClusterDown | Redirection::Gone);
             if redirection == Redirection::TryAgain {
                 self.handle.sleep(TRY_AGAIN_PAUSE).await;
             }
@@ -366,6 +366,7 @@ impl Master {
     fn follow(&self, route: &mut Route, redirection: Redirection, resource: &[u8]) -> bool {
         let (mut nodes, mut topology) = (lock(&self.nodes), self.health.topology());
         let asked = route.node.endpoint().address.clone();
+        route.asked.push(asked.clone());
         route.is_asking = matches!(redirection, Redirection::Ask(_));
         let next = match redirection {
             Redirection::Moved(owner) if route.failed.contains(&owner) => None,
@@ -379,13 +380,14 @@ impl Master {
                 route.redirections = 0;
                 topology.route(resource).cloned()
             }
-            Redirection::Down => {
-                topology.record_failure(&asked);
-                route.failed.push(asked.clone());
-                topology.any_except(&[&route.failed[..], &route.asked].concat()).cloned()
+            Redirection::ClusterDown | Redirection::Gone => {
+                if redirection == Redirection::Gone {
+                    topology.record_failure(&asked);
+                }
+                route.failed.push(asked);
+                topology.any_except(&route.asked).cloned()
             }
         };
-        route.asked.push(asked);
         let next = next.filter(|_| route.redirections <= MAX_REDIRECTIONS);
         next.map(|address| route.node = nodes.at(&address)).is_some()
     }

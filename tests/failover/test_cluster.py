@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -191,6 +193,19 @@ def test_locks_work_on_both_sides_of_an_open_slot(face, cluster):
         cluster.migrate(tag, source)
 
 
+def test_a_semaphore_with_a_hash_tag_works_while_its_slot_is_open(cluster):
+    target, source, _ = cluster.nodes
+    tag = cluster.key_at(source)
+    semaphore = manager([cluster]).semaphore(f"{{{tag}}}", 3, timeout=0.3)
+    cluster.begin_migration(tag, target)
+    try:
+        for _ in range(2):
+            semaphore.acquire().release()
+    finally:
+        cluster.migrate(tag, target)
+        cluster.migrate(tag, source)
+
+
 def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
     """A script with two keys gets TRYAGAIN, unless both exist on one side."""
     target, source, _ = cluster.nodes
@@ -232,6 +247,34 @@ def test_a_cluster_that_is_down_has_no_vote(kind, masters, caplog):
         assert alone.lock(key, TTL) is False
         assert "CLUSTERDOWN" in caplog.text
         assert amid.lock(key, TTL)
+    finally:
+        cluster.stop()
+
+
+def test_a_frozen_node_delays_no_other_shard_after_its_failover(kind):
+    """It has a lock unanswered, and all nodes say for a moment that the cluster is down."""
+    cluster = Cluster(kind, replicas=1)
+    frozen, healthy, _, heir = cluster.nodes
+    stuck, name = cluster.key_at(frozen), cluster.key_at(healthy)
+
+    async def main():
+        adlm = AsyncRedlock([f"{healthy.url}?socket_timeout=60"], 1)
+        await adlm.unlock(await adlm.lock(stuck, TTL))
+        await asyncio.to_thread(wait_until, lambda: heir.info("master_link_status") == "up")
+        frozen.freeze()
+        pending = asyncio.create_task(adlm.lock(stuck, 600_000))
+        while cluster.owner(stuck) is frozen or healthy.admin.cluster("INFO")["cluster_state"] != "ok":
+            with contextlib.suppress(QuorumUnavailable):
+                async with adlm.mutex(f"{{{name}}}.{time.monotonic()}", timeout=0.1):
+                    await asyncio.sleep(0.01)
+        for _ in range(10):
+            await adlm.unlock(await adlm.lock(name, TTL))
+            assert healthy.get(name) is None
+            await asyncio.sleep(0.6)  # the map is refreshed
+        assert not pending.done()
+
+    try:
+        run(asyncio.wait_for(main(), 30))
     finally:
         cluster.stop()
 
