@@ -185,6 +185,7 @@ impl SharedLease {
         let known = masters.known(&self.lock_state);
         let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
         known.apply(LockEvent::Linger(self.lock_state.status().linger_ms));
+        known.apply(LockEvent::LetGo);
         let end = prepare(Arc::clone(&known)).await;
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);

@@ -70,6 +70,8 @@ pub enum LockEvent {
     Lost,
     /// From now on, a release leaves it on the masters for this many milliseconds.
     Linger(u64),
+    /// Its holder has let go, and will release it after a read. No extension that has begun is sent any more.
+    LetGo,
     /// Its release begins.
     ReleaseBegun,
     /// Its key is about to be used for another lock: no release of this one may be sent any more.
@@ -191,6 +193,7 @@ impl Status {
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
             LockEvent::Proven(now) => self.proven_at = self.proven_at.max(now),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
+            LockEvent::LetGo => self.releases += 1,
             LockEvent::ReleaseBegun => {
                 (self.phase, self.has_withdrawal) = (Phase::Releasing, false);
                 self.releases += 1;

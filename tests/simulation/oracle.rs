@@ -312,7 +312,8 @@ impl Oracle {
     fn owner(&self, session: usize, resource: &[u8], ttl_ms: u64) -> usize {
         let owns = |op: &Op| {
             let wants = op.wanted.iter().any(|wanted| wanted == resource);
-            op.is_running && op.session == session && op.ttl_ms == ttl_ms && wants
+            let is_granted = op.keys.last().is_some_and(|key| self.attempts[key].granted);
+            op.is_running && !is_granted && op.session == session && op.ttl_ms == ttl_ms && wants
         };
         self.ops.iter().rposition(owns).unwrap_or(usize::MAX)
     }
