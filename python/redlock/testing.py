@@ -148,13 +148,14 @@ class MemoryServer(InMemory):
         (name,), (key, *ttl) = keys_and_args[:numkeys], keys_and_args[numkeys:]
         with self._world.mutex:
             found = self._find(name)
+            released = encode("key", key) + b":released"
+            if words == _SHORTEN and found and found[0] in {encode("key", key), released}:
+                self._put(name, released, min(int(ttl[0]), self.pttl(name)))
+                return 1
             if found is None or found[0] != encode("key", key):
                 return (found and found[0]) if words == _EXTEND else 0
             if words == _RELEASE:
                 return self.delete(name)
-            if words == _SHORTEN:
-                self._put(name, found[0], min(int(ttl[0]), self.pttl(name)))
-                return 1
             if not self._world.now() + int(ttl[0]) / 1000 <= found[1] < math.inf:
                 self._put(name, found[0], int(ttl[0]))
             return found[0]

@@ -38,16 +38,21 @@ pub const EXTEND: &str = r#"
 
 /// The script that releases a lock before its `min_hold` is over. It never lengthens a TTL, so it may be repeated.
 ///
+/// It adds `:released` to the key. So a renewal that arrives later over another connection extends nothing. A server
+/// whose memory is full may refuse that, which is no reason to fail.
+///
 /// - `KEYS[1]`: the resource
 /// - `ARGV[1]`: the key that the caller believes to hold
 /// - `ARGV[2]`: the greatest TTL in milliseconds
 /// - returns 1 if the key was ours, otherwise 0
 pub const SHORTEN: &str = r#"
-    if redis.call("get",KEYS[1]) ~= ARGV[1] then
+    local found, released = redis.call("get",KEYS[1]), ARGV[1]..":released"
+    if found ~= ARGV[1] and found ~= released then
         return 0
     elseif redis.call("pttl",KEYS[1]) > tonumber(ARGV[2]) then
         redis.call("pexpire",KEYS[1],ARGV[2])
     end
+    redis.pcall("set",KEYS[1],released,"XX","KEEPTTL")
     return 1"#;
 
 /// What a server replies to a command: its answer, or something else.

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from redlock import Lease, LockContended, LockLost, Redlock
+from redlock import Lease, Lock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
 from support.command import redlock_, urls
 from support.locks import manager, nothing_left, take
@@ -32,6 +32,13 @@ def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
     assert 99.91 >= left(servers) >= 99.99 - (time.monotonic() - start)
     assert dlm.force_release("r")
     assert not dlm.locked("r")
+
+
+def test_a_renewal_that_arrives_after_the_release_extends_nothing(servers):
+    with manager(servers).mutex("r", min_hold=100) as lease:
+        pass
+    assert manager(servers).extend(Lock(0, "r", lease.key), 600_000) is False
+    assert 80 < left(servers) <= 100
 
 
 def test_a_longer_grant_is_renewed_as_often_and_not_shortened(servers):

@@ -55,7 +55,7 @@ impl Master {
     fn acquire(&mut self, script: Script, call: &Call<'_>, ttl_ms: u64, token: u64) -> (Vec<u8>, Did) {
         let (floor, greatest) = self.fences(call.fence);
         let (resource, key) = (call.lock.to_vec(), call.key.to_vec());
-        if self.holder(call.lock).is_some_and(|owner| owner != call.key) {
+        if self.value(call.lock).is_some_and(|owner| owner != call.key) {
             return (reply(false, false, greatest), Did::Set { resource, key, granted: false, ttl_ms });
         }
         if self.out_of_memory {
@@ -74,7 +74,7 @@ impl Master {
 
     fn bump(&mut self, script: Script, call: &Call<'_>, token: u64) -> (Vec<u8>, Did) {
         let (floor, greatest) = self.fences(call.fence);
-        if self.holder(call.lock) != Some(call.key) {
+        if self.value(call.lock) != Some(call.key) {
             return (reply(false, false, greatest), Did::Other);
         }
         let accepted = script.accepts(token, floor);

@@ -74,6 +74,9 @@ enum Value {
     List(Vec<Vec<u8>>),
 }
 
+/// What a release during `min_hold` adds to the key.
+const RELEASED: &[u8] = b":released";
+
 /// When a key without a TTL expires.
 const NEVER: u64 = u64::MAX;
 
@@ -108,8 +111,13 @@ impl Master {
         Self { kind, clock, loading, out_of_memory, tracks, index, starts, started_at, hash, store, scripts, changed }
     }
 
-    /// The key that holds a resource, if it is held.
+    /// The key that holds a resource, if it is held. That may be only for the rest of its `min_hold`.
     pub fn holder(&self, resource: &[u8]) -> Option<&[u8]> {
+        self.value(resource).map(|value| value.strip_suffix(RELEASED).unwrap_or(value))
+    }
+
+    /// What `GET` returns.
+    pub fn value(&self, resource: &[u8]) -> Option<&[u8]> {
         let Stored { value: Value::Text(key), expires_at_ms } = self.store.get(resource)? else { return None };
         (self.now_ms() < *expires_at_ms).then_some(key)
     }
@@ -306,7 +314,7 @@ impl Master {
     }
 
     fn extend(&mut self, resource: &[u8], key: &[u8], ttl_ms: u64, protocol: Protocol) -> (Vec<u8>, Did) {
-        let found = self.holder(resource).map(<[u8]>::to_vec);
+        let found = self.value(resource).map(<[u8]>::to_vec);
         if found.as_deref() == Some(key) {
             self.store(resource, key, ttl_ms);
         }
@@ -318,7 +326,7 @@ impl Master {
         if self.list(resource).is_some_and(|items| !items.is_empty()) {
             return (WRONG_TYPE.to_vec(), Did::Refused);
         }
-        let value = self.holder(resource).map(<[u8]>::to_vec);
+        let value = self.value(resource).map(<[u8]>::to_vec);
         (value.as_deref().map_or_else(|| protocol.nil(), bulk), Did::Got { resource: resource.to_vec(), value })
     }
 
@@ -343,14 +351,12 @@ impl Master {
         let Some(left) = self.left(resource).filter(|_| self.holder(resource) == Some(key)) else {
             return self.release(resource, key);
         };
-        if left > ttl_ms {
-            self.expire(resource, ttl_ms);
-        }
+        self.store(resource, &[key, RELEASED].concat(), left.min(ttl_ms));
         (integer(1), Did::Shortened { resource: resource.to_vec(), key: key.to_vec(), ttl_ms: left.min(ttl_ms) })
     }
 
     fn release(&mut self, resource: &[u8], key: &[u8]) -> (Vec<u8>, Did) {
-        let gone = self.holder(resource) == Some(key);
+        let gone = self.value(resource) == Some(key);
         if gone {
             self.store.remove(resource);
             self.changed.insert(resource.to_vec());

@@ -17,7 +17,7 @@ impl Master {
             [b"PEXPIRE", name, ttl_ms] => integer(self.expire(name, number(ttl_ms)).into()),
             [b"DEL", name] => integer(self.delete_key(name).into()),
             [b"MGET", ref names @ ..] => {
-                let values = names.iter().map(|name| self.holder(name).map_or_else(|| protocol.nil(), bulk));
+                let values = names.iter().map(|name| self.value(name).map_or_else(|| protocol.nil(), bulk));
                 format!("*{}\r\n", names.len()).into_bytes().into_iter().chain(values.flatten()).collect()
             }
             [b"RPUSH" | b"LRANGE" | b"LREM", name, ..] => match self.list(name) {
