@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 75] = [
+const FAILED: [(u64, &str); 77] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -228,6 +228,11 @@ const FAILED: [(u64, &str); 75] = [
     (1_798_260_296_743_803_311, "the same"),
     (1_798_264_971_456_254_402, "an extension by key was still sent while the lease was read before its release"),
     (1_798_264_971_456_318_794, "the simulator took a late SET for a try of a call that already had its permit"),
+    (1_798_266_156_050_351_901, "a renewal overtook a release during min_hold, and kept the name for a whole TTL"),
+    (
+        1_798_266_156_050_300_711,
+        "calls that may not wait kept splitting the votes, since each asked all masters at once",
+    ),
 ];
 
 #[test]

@@ -83,7 +83,9 @@ impl Call {
         if masters.may_queue(request) && is_behind() && !masters.needs_suspects(request.quorum) {
             return None;
         }
-        let result = self.ask_outside_queue(masters, request, None, cancel).await;
+        let is_split = masters.contention.is_split(&name, masters.handle().now());
+        let first_master = is_split.then(|| masters.first_master(request.target.resources(), request.quorum, 0));
+        let result = self.ask_outside_queue(masters, request, first_master.flatten(), cancel).await;
         if masters.may_queue(request) && matches!(result, Some(Ok(_))) {
             queue::probe(masters, request);
         }
@@ -212,13 +214,19 @@ impl Call {
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let plan = RoundPlan { resources, key: key.as_deref(), first_master, limit, stall_budget };
             let votes = match round(masters, request, plan, &mut self.highest_seen, cancel).await {
-                Ok(held) => return Some(Ok(held)),
+                Ok(held) => {
+                    masters.contention.forget_split(&request.target.queue_name());
+                    return Some(Ok(held));
+                }
                 // The timeout may have cut this round short. Then the round before it tells more.
                 Err(votes) if masters.handle().now() >= limit => {
                     return Some(Err(self.votes.take().unwrap_or(votes)));
                 }
                 Err(votes) => votes,
             };
+            if votes.contains(&Ok(Grant::Granted)) && votes.contains(&Ok(Grant::Refused)) {
+                masters.contention.record_split(&request.target.queue_name(), masters.handle().now());
+            }
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
             // A dropped connection is no answer of the master. There are new connections now, so ask again.

@@ -1,7 +1,6 @@
 //! Tracks who else wants a lock, as far as this process knows. A new caller cannot learn that from the masters.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,6 +16,9 @@ const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
 /// How often a process that takes a lock again and again asks whether others wait for it.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a split of the votes is remembered.
+const SPLIT_MEMORY: Duration = Duration::from_secs(1);
+
 /// For how many resources probes are remembered. Then all are forgotten, which delays the next probe of each by a call.
 const MAX_PROBES: usize = 4096;
 
@@ -27,6 +29,8 @@ pub struct ContentionTracker {
     probes: Mutex<HashMap<Vec<u8>, Probe>>,
     /// How many calls have their first try on its way.
     first_tries: Mutex<HashMap<Vec<u8>, usize>>,
+    /// When a round last had some votes but too few, unless there was a grant since.
+    splits: Mutex<HashMap<Vec<u8>, Instant>>,
 }
 
 /// What is known about the queue of a resource that this process has got without waiting.
@@ -44,8 +48,6 @@ pub(super) enum Probe {
 #[derive(Debug, Default)]
 struct Contention {
     remembered_until: Mutex<Option<Instant>>,
-    /// Whether the last round of any call here had some votes, but too few.
-    is_split: AtomicBool,
     /// Says that this process has sent a release.
     released: Arc<Notify>,
 }
@@ -70,6 +72,26 @@ impl ContentionTracker {
         let count = first_tries.entry(resource.to_vec()).or_default();
         *count += 1;
         FirstTry { tracker: self, resource, others: *count - 1 }
+    }
+
+    /// Records that a round has split the votes for `resource` with another client.
+    pub(super) fn record_split(&self, resource: &[u8], now: Instant) {
+        let mut splits = lock(&self.splits);
+        if splits.len() == splits.capacity() {
+            splits.retain(|_, at| now.since(*at) < SPLIT_MEMORY);
+        }
+        splits.insert(resource.to_vec(), now);
+    }
+
+    /// Records that a round has got a quorum of the votes.
+    pub(super) fn forget_split(&self, resource: &[u8]) {
+        lock(&self.splits).remove(resource);
+    }
+
+    /// Whether the votes were split lately. That may have happened to another call: under overload, no call has the
+    /// time for a second round.
+    pub(super) fn is_split(&self, resource: &[u8], now: Instant) -> bool {
+        lock(&self.splits).get(resource).is_some_and(|&at| now.since(at) < SPLIT_MEMORY)
     }
 
     /// How many calls wait for a lock, over all resources.
@@ -157,17 +179,6 @@ impl WaiterGuard {
     /// Records whether others competed for the resource. If they did, the next call joins the queue before it asks.
     pub(super) fn remember(&self, is_contended: bool, now: Instant) {
         *lock(&self.0.remembered_until) = is_contended.then(|| now.after(CONTENTION_MEMORY));
-    }
-
-    /// Records whether a round has split the votes with another client.
-    pub(super) fn record_split(&self, is_split: bool) {
-        self.0.is_split.store(is_split, Ordering::Relaxed);
-    }
-
-    /// Whether the last round has split the votes. That may have been the round of another call: under overload, no
-    /// call has the time for a second one.
-    pub(super) fn is_split(&self) -> bool {
-        self.0.is_split.load(Ordering::Relaxed)
     }
 
     /// Says that this process has sent a release of the resource.

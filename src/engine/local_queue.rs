@@ -60,7 +60,7 @@ pub(super) struct Waiter<'a> {
     queue: Arc<Mutex<LocalQueue>>,
     number: u64,
     is_asking: bool,
-    pub(super) contention: WaiterGuard,
+    contention: WaiterGuard,
 }
 
 impl LocalQueue {
@@ -188,7 +188,6 @@ impl<'a> Waiter<'a> {
     pub(super) fn record_grant(&self) {
         let queue = &mut *lock(&self.queue);
         self.contention.remember(queue.is_contended, self.masters.handle().now());
-        self.contention.record_split(false);
         if matches!(queue.rank(), None | Some(Rank::Joining | Rank::Behind)) {
             return;
         }

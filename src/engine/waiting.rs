@@ -111,7 +111,8 @@ impl<'a> Waiting<'a> {
             }
         };
         // Others ask at the same moment if the votes were split, and they may if nothing says whose turn it is.
-        let may_split = self.waiter.contention.is_split() || permit.is_none();
+        let may_split =
+            permit.is_none() || masters.contention.is_split(&request.target.queue_name(), masters.handle().now());
         let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
         self.first_master = first_master.filter(|_| may_split);
         let unhurried = Try::unhurried(masters.handle().now(), self.schedule.timeout_at);
@@ -121,7 +122,6 @@ impl<'a> Waiting<'a> {
     fn record_refusal(&mut self, votes: &[Vote]) {
         let is_split = votes.contains(&Ok(Grant::Granted));
         self.splits += usize::from(is_split && self.first_master.is_some());
-        self.waiter.contention.record_split(is_split);
         self.waiter.record_refusal();
     }
 }
