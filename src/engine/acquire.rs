@@ -83,7 +83,8 @@ impl Call {
         if masters.may_queue(request) && is_behind() && !masters.needs_suspects(request.quorum) {
             return None;
         }
-        let is_split = masters.contention.is_split(&name, masters.handle().now());
+        // The first master may have a stale key. A call with one try asks it alone only if it needs that vote anyway.
+        let is_split = masters.needs_all(request.quorum) && masters.contention.is_split(&name, masters.handle().now());
         let first_master = is_split.then(|| masters.first_master(request.target.resources(), request.quorum, 0));
         let result = self.ask_outside_queue(masters, request, first_master.flatten(), cancel).await;
         if masters.may_queue(request) && matches!(result, Some(Ok(_))) {
@@ -226,6 +227,9 @@ impl Call {
             };
             if votes.contains(&Ok(Grant::Granted)) && votes.contains(&Ok(Grant::Refused)) {
                 masters.contention.record_split(&request.target.queue_name(), masters.handle().now());
+            } else if !masters.needs_all(request.quorum) {
+                // The lock may be free at a quorum without the first master, so the next try asks all of them.
+                masters.contention.forget_split(&request.target.queue_name());
             }
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };

@@ -29,7 +29,7 @@ pub struct ContentionTracker {
     probes: Mutex<HashMap<Vec<u8>, Probe>>,
     /// How many calls have their first try on its way.
     first_tries: Mutex<HashMap<Vec<u8>, usize>>,
-    /// When a round last had some votes but too few, unless there was a grant since.
+    /// When a round last had some votes but too few.
     splits: Mutex<HashMap<Vec<u8>, Instant>>,
 }
 
@@ -83,7 +83,7 @@ impl ContentionTracker {
         splits.insert(resource.to_vec(), now);
     }
 
-    /// Records that a round has got a quorum of the votes.
+    /// Lets the next round ask all masters at once again.
     pub(super) fn forget_split(&self, resource: &[u8]) {
         lock(&self.splits).remove(resource);
     }

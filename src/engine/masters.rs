@@ -207,6 +207,11 @@ impl Masters {
         self.iter().filter(|master| master.is_healthy()).count() < quorum
     }
 
+    /// Whether a quorum needs every master, as with two of them.
+    pub(super) fn needs_all(&self, quorum: usize) -> bool {
+        quorum >= self.len()
+    }
+
     /// After the first grant in a process, waits for the masters that are still connecting: for 1 % of the TTL and
     /// [`MAX_CONNECTING_WAIT`] at most. Job runners end with `_exit`, and a lock that only a bare majority has would
     /// not survive the restart of one master.
