@@ -83,10 +83,7 @@ impl Call {
         if masters.may_queue(request) && is_behind() && !masters.needs_suspects(request.quorum) {
             return None;
         }
-        // The first master may have a stale key. A call with one try asks it alone only if it needs that vote anyway.
-        let is_split = masters.needs_all(request.quorum) && masters.contention.is_split(&name, masters.handle().now());
-        let first_master = is_split.then(|| masters.first_master(request.target.resources(), request.quorum, 0));
-        let result = self.ask_outside_queue(masters, request, first_master.flatten(), cancel).await;
+        let result = self.ask_outside_queue(masters, request, None, cancel).await;
         if masters.may_queue(request) && matches!(result, Some(Ok(_))) {
             queue::probe(masters, request);
         }
@@ -209,6 +206,7 @@ impl Call {
             },
             None => None,
         };
+        let first_master = first_master.or_else(|| masters.arbiter(request));
         loop {
             let asked_at = *self.asked_at.insert(masters.handle().now());
             let stall_budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
@@ -216,7 +214,7 @@ impl Call {
             let plan = RoundPlan { resources, key: key.as_deref(), first_master, limit, stall_budget };
             let votes = match round(masters, request, plan, &mut self.highest_seen, cancel).await {
                 Ok(held) => {
-                    masters.contention.forget_split(&request.target.queue_name());
+                    masters.record_votes(request, &[]);
                     return Some(Ok(held));
                 }
                 // The timeout may have cut this round short. Then the round before it tells more.
@@ -225,12 +223,7 @@ impl Call {
                 }
                 Err(votes) => votes,
             };
-            if votes.contains(&Ok(Grant::Granted)) && votes.contains(&Ok(Grant::Refused)) {
-                masters.contention.record_split(&request.target.queue_name(), masters.handle().now());
-            } else if !masters.needs_all(request.quorum) {
-                // The lock may be free at a quorum without the first master, so the next try asks all of them.
-                masters.contention.forget_split(&request.target.queue_name());
-            }
+            masters.record_votes(request, &votes);
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
             // A dropped connection is no answer of the master. There are new connections now, so ask again.

@@ -207,9 +207,29 @@ impl Masters {
         self.iter().filter(|master| master.is_healthy()).count() < quorum
     }
 
-    /// Whether a quorum needs every master, as with two of them.
-    pub(super) fn needs_all(&self, quorum: usize) -> bool {
-        quorum >= self.len()
+    /// Whether a quorum needs all of several masters, as with two of them.
+    fn needs_all(&self, quorum: usize) -> bool {
+        quorum >= self.len().max(2)
+    }
+
+    /// Records whether the next rounds must expect a split of the votes. `votes` are those of a round that has failed,
+    /// and empty after a grant.
+    pub(super) fn record_votes(&self, request: &Request, votes: &[Vote]) {
+        let (name, needs_all) = (request.target.queue_name(), self.needs_all(request.quorum));
+        if votes.contains(&Ok(Grant::Refused)) && (needs_all || votes.contains(&Ok(Grant::Granted))) {
+            self.contention.record_split(&name, self.handle.now());
+        } else if !needs_all {
+            // The first master may have a stale key while the lock is free at a quorum, so the next try asks all.
+            self.contention.forget_split(&name);
+        }
+    }
+
+    /// The master that every round asks first while a lock is contended, if a quorum needs all masters. Then that costs
+    /// no grant, and a single client that asks all of them at once would keep the lock from everybody.
+    pub(super) fn arbiter(&self, request: &Request) -> Option<usize> {
+        let is_split = || self.contention.is_split(&request.target.queue_name(), self.handle.now());
+        let is_needed = self.needs_all(request.quorum) && is_split();
+        is_needed.then(|| self.first_master(request.target.resources(), request.quorum, 0)).flatten()
     }
 
     /// After the first grant in a process, waits for the masters that are still connecting: for 1 % of the TTL and
