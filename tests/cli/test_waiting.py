@@ -55,7 +55,8 @@ def test_an_outage_that_begins_during_a_wait_is_reported(masters, words, fault):
         time.sleep(1)
         for server in servers[:2]:
             getattr(server, fault)()
-        check_warning(next_line(waiting, LIMIT), servers[:2], fault)
+        # An idle waiter asks the servers only once a second, so it may notice a freeze that much later.
+        check_warning(next_line(waiting, LIMIT + (fault == "freeze")), servers[:2], fault)
         assert waiting.poll() is None
         waiting.terminate()
 
