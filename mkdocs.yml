@@ -59,6 +59,7 @@ nav:
       - Testing without Redis: testing.md
   - Command line: cli.md
   - Operations:
+      - A lock is stuck: stuck.md
       - Running the servers: operating.md
       - One server with failover: failover.md
       - Sentinel and clusters: reach.md

@@ -62,7 +62,7 @@ impl Client {
             retry: timeout.map_or(Retry::Never, Retry::Until),
             retry_delay: Duration::from_millis(200),
             script: Arc::default(),
-            owner: Vec::new(),
+            holder: Vec::new(),
             fencing: false,
             progress: Arc::<Progress>::default(),
         });

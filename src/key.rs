@@ -1,4 +1,7 @@
-//! The key of a lock: 22 random letters and digits, as in redlock-py, but from the operating system's generator.
+//! The key of a lock: 22 random letters and digits, as in redlock-py, but from the operating system's generator. The
+//! key of a lease also records its holder.
+
+use std::time::Duration;
 
 /// The length of a key in bytes.
 pub const KEY_LEN: usize = 22;
@@ -7,6 +10,33 @@ pub const KEY_LEN: usize = 22;
 pub type Key = [u8; KEY_LEN];
 
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+
+/// The beginning of the record of a holder.
+const TAG: &[u8] = b"redlock/";
+
+/// The part of a key that names its holder: `[owner:]redlock/host/pid/`. `redlock._core.status` reads it.
+#[must_use]
+pub fn holder(owner: &[u8], host: &str, pid: u32) -> Vec<u8> {
+    let host = host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !".-".contains(letter), "_");
+    [owner, if owner.is_empty() { b"" } else { b":" }, TAG, format!("{host}/{pid}/").as_bytes()].concat()
+}
+
+/// The key for a `holder` that asks at this time: the holder, the milliseconds since 1970, `/` and the `unique` part.
+/// Without a holder it is only the latter, as in redlock-py.
+#[must_use]
+pub fn with_holder(holder: &[u8], since_epoch: impl FnOnce() -> Duration, unique: &[u8]) -> Vec<u8> {
+    if holder.is_empty() {
+        return unique.to_vec();
+    }
+    [holder, format!("{}/", since_epoch().as_millis()).as_bytes(), unique].concat()
+}
+
+/// Whether a value is worth a closer look in a search for locks.
+#[must_use]
+pub fn may_be_key(value: &[u8]) -> bool {
+    value.len() == KEY_LEN && value.iter().all(u8::is_ascii_alphanumeric)
+        || value.windows(TAG.len()).any(|at| at == TAG)
+}
 
 /// Makes a key with random bytes from `fill`, which must be the operating system's generator. redlock-py uses Python's
 /// `random`: there, two workers that both call `random.seed(42)` have the same keys.
@@ -39,6 +69,14 @@ mod tests {
         let key = generate(|bytes| System::default().fill_random(bytes));
         assert_eq!(key.len(), 22);
         assert!(key.iter().all(u8::is_ascii_alphanumeric), "{key:?}");
+    }
+
+    #[test]
+    fn a_key_records_its_holder_and_the_time() {
+        let key = |holder: &[u8]| with_holder(holder, || Duration::from_millis(1500), b"k");
+        assert_eq!(key(&holder(b"", "web-1.lan", 7)), b"redlock/web-1.lan/7/1500/k");
+        assert_eq!(key(&holder(b"worker", "a/b c", 7)), b"worker:redlock/a_b_c/7/1500/k");
+        assert_eq!(key(b""), b"k");
     }
 
     #[test]

@@ -21,7 +21,8 @@ from redlock._core.exceptions import (
     QuorumUnavailable,
 )
 from redlock._core.stats import Histogram, ServerStats, Stats
-from redlock._core.types import Lock, ServerView
+from redlock._core.status import Holder, LockStatus
+from redlock._core.types import Lock
 from redlock._redlock import __version__
 from redlock._threads.lease import Lease
 from redlock._threads.mutex import Mutex
@@ -36,17 +37,18 @@ __all__ = [
     "CannotObtainLock",
     "FencingUnavailable",
     "Histogram",
+    "Holder",
     "Lease",
     "Lock",
     "LockContended",
     "LockLost",
+    "LockStatus",
     "MultipleRedlockException",
     "Mutex",
     "QuorumUnavailable",
     "Redlock",
     "Semaphore",
     "ServerStats",
-    "ServerView",
     "Stats",
     "__version__",
 ]

@@ -245,16 +245,25 @@ class Operation:
     def lock(manager: object, resource: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
     def acquire(
-        manager: object, resources: Sequence[Any], permits: Sequence[Any], options: Options, timeout: float
+        manager: object,
+        resources: Sequence[Any],
+        permits: Sequence[Any],
+        options: Options,
+        timeout: float,
+        records_holder: bool,
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...
     @staticmethod
     def extend(manager: object, resource: Any, key: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
-    def inspect(manager: object, *resources: Any) -> Operation: ...
+    def inspect(manager: object, resources: Sequence[Any], permits: Sequence[Any]) -> Operation: ...
+    @staticmethod
+    def scan(manager: object, pattern: bytes, before: Outcome | None) -> Operation:
+        """Scan one batch of keys on each server: the first, or the one after the outcome ``before``."""
+
     @property
-    def kind(self) -> Literal["acquire", "extend", "release", "inspect"]:
+    def kind(self) -> Literal["acquire", "extend", "release", "inspect", "scan"]:
         """What it does."""
 
     @property
@@ -278,8 +287,8 @@ class Operation:
         """The TTL."""
 
     @property
-    def owner(self) -> bytes:
-        """The beginning of each new key."""
+    def records_holder(self) -> bool:
+        """Whether each new key begins with its holder."""
 
     @property
     def key(self) -> Any:
@@ -362,16 +371,19 @@ class Outcome:
         """The indexes of the servers that gave one."""
 
     @property
-    def views(self) -> list[tuple[bytes | None, int | None, int]]:
-        """After ``inspect``, for each server: the key, its milliseconds, and how many calls wait."""
+    def entries(self) -> list[tuple[bytes, bytes | None, str | None, int | None]]:
+        """After ``inspect``, for each name that a server has: the name, its string value, its type and milliseconds.
+
+        An ``acquire`` that has given up waiting may have these, too, without the milliseconds.
+        """
 
     @property
-    def permits(self) -> list[Outcome]:
-        """After ``inspect``: the outcomes for all names but the first."""
+    def waiting(self) -> list[int]:
+        """After ``inspect``: how many processes wait for each name."""
 
     @property
-    def is_locked(self) -> bool:
-        """After ``inspect``: whether a majority has the same key."""
+    def batch(self) -> tuple[list[bytes], int, bool]:
+        """After ``scan``: the names that may be locks, how many keys were seen so far, and whether these are all."""
 
 @final
 class Steps:
@@ -397,11 +409,15 @@ class ClientCall:
         """The index of the server."""
 
     @property
-    def kind(self) -> Literal["take", "release", "extend", "fence", "get", "pttl", "key", "skip"]:
+    def kind(
+        self,
+    ) -> Literal["take", "release", "extend", "fence", "get", "mget", "peek", "pttl", "scan", "key", "skip"]:
         """What to do. ``key`` asks for the key of the next round, and ``skip`` offers to skip a pause."""
 
     @property
     def name(self) -> bytes: ...
+    @property
+    def names(self) -> list[bytes]: ...
     @property
     def key(self) -> bytes: ...
     @property

@@ -15,8 +15,10 @@ fixture ``redlock_servers`` gives these servers, and resets them before and afte
 import contextlib
 import itertools
 import math
+import re
 import threading
 import time
+from collections.abc import Iterable
 from typing import Any
 from weakref import WeakSet
 
@@ -110,6 +112,10 @@ class MemoryServer(InMemory):
             found = self._find(name)
             return found[0] if found else None
 
+    def mget(self, names: Iterable[Encodable]) -> list[bytes | None]:
+        """Return the result of :meth:`get` for each key."""
+        return [self.get(name) for name in names]
+
     def pttl(self, name: Encodable) -> int:
         """Return the milliseconds until a key expires; -1: it never does; -2: there is no such key.
 
@@ -121,6 +127,18 @@ class MemoryServer(InMemory):
             if found is None:
                 return -2
             return -1 if found[1] == math.inf else math.ceil((found[1] - self._world.now()) * 1000)
+
+    def scan(self, cursor: int = 0, match: bytes = b"*", count: int | None = None) -> tuple[int, list[bytes]]:  # noqa: ARG002
+        """Return the cursor 0 and the names of all keys that ``match``, in which only ``*`` is a wildcard.
+
+        Raises:
+            RedisError: the server fails.
+        """
+        parts = re.findall(rb"(\*)|\\?(.)", match, re.DOTALL)
+        pattern = re.compile(b"".join(b".*" if star else re.escape(letter) for star, letter in parts), re.DOTALL)
+        with self._world.mutex:
+            self._find(match)
+            return 0, [name for name in self._values if pattern.fullmatch(name) and self._find(name)]
 
     def delete(self, *names: Encodable) -> int:
         """Delete keys, and return how many there were.

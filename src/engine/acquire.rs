@@ -13,10 +13,11 @@ use crate::engine::request::{
 };
 use crate::engine::round::{RoundPlan, round};
 use crate::engine::waiting::{Try, Waiting};
-use crate::engine::{Masters, permits, queue};
+use crate::engine::{Masters, inspect, permits, queue};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
+use crate::runtime::lock;
 use crate::wire::script::Grant;
 
 /// How often a conclusive try is repeated at most, besides once for each permit.
@@ -124,7 +125,13 @@ impl Call {
         if let (Retry::Count(tries), false) = (request.retry, cancel.is_terminated()) {
             masters.pause(after_pauses(tries), after_pauses(tries), &mut cancel).await;
         }
-        Err(self.votes.unwrap_or_else(|| masters.presumed()))
+        let votes = self.votes.unwrap_or_else(|| masters.presumed());
+        let is_contended = failure_reason(&votes, request.quorum) == AcquireFailure::Contended;
+        if is_contended && !request.holder.is_empty() && !cancel.is_terminated() {
+            let holders = Box::pin(inspect::holders(masters, request)).await;
+            *lock(&request.progress.holders) = holders;
+        }
+        Err(votes)
     }
 
     /// Makes a try without a turn in the queue. Except for `lock()`, it is conclusive, as that of a local mutex is: it

@@ -34,6 +34,8 @@ where
     for some in resources.chunks(MAX_AT_ONCE) {
         replies.extend(join_all(some.iter().map(|resource| ask(resource.as_ref()))).await);
     }
+    // Any other error leaves more in doubt.
+    replies.sort_by_key(|reply| reply.as_ref().is_err_and(Error::is_wrong_type));
     replies.into_iter().collect()
 }
 

@@ -1,55 +1,153 @@
-//! Finds out who holds a lock, and for how long.
+//! Finds out what is stored under the name of a lock, and for how long.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
+use futures_util::{FutureExt, StreamExt};
+use redis::{Value, cmd};
 
-use crate::engine::exchange::ask_holder;
+use crate::engine::exchange::{MAX_AT_ONCE, ask_holder, tolerate_error};
+use crate::engine::fanout::Fanout;
+use crate::engine::read::{self, Tracking};
+use crate::engine::request::{Entry, Request, Stored};
 use crate::engine::{Masters, queue};
-use crate::error::Error;
+use crate::error::{Error, mentions};
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
-use crate::wire::script;
+use crate::runtime::Handle;
+use crate::wire::script::{self, BadReply, Reply};
 
-/// The holder of a lock, as one master knows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
-    /// The key that proves the ownership.
-    pub key: Vec<u8>,
-    /// How long the master will keep the lock, in milliseconds. `None` if the lock never expires.
-    pub ttl_ms: Option<u64>,
-}
+/// How long a call that gives up waits to learn who holds the lock, and for how many of its names it asks.
+const HOLDER_TIMEOUT: Duration = Duration::from_millis(100);
+const MAX_HOLDERS: usize = 8;
 
-/// What one master knows about a lock.
+/// What one master knows about some locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Known {
-    /// The holder, if the lock is held.
-    pub holder: Option<Holder>,
-    /// How many processes wait in the queue on this master. Only one of the masters keeps the queue.
-    pub waiting: u64,
+    /// The names that are in use.
+    pub entries: Vec<Entry>,
+    /// For each name, how many processes wait in the queue on this master. Only one of the masters keeps that queue.
+    pub waiting: Vec<u64>,
+    /// Why some permits could not be read. They may be on a shard that is down.
+    pub failure: Option<Error>,
 }
 
-/// What one master knows, or why it did not answer.
-pub type MasterView = Result<Known, Error>;
-
-/// Asks every master who holds `resource`.
-pub async fn inspect(masters: &Masters, resource: &[u8]) -> Vec<MasterView> {
-    let look = |master| async move {
-        let (holder, waiting) = join(holder(master, resource), queue::length(master, resource, masters.handle())).await;
-        Ok(Known { holder: holder?, waiting })
+/// Asks every master about these `names`, and about the further `permits` that a semaphore of such a name may have.
+pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) -> Vec<Result<Known, Error>> {
+    let handle = masters.handle();
+    let look = |index: usize| async move {
+        let master = &masters[index];
+        let waiting = each(master, names, |name| queue::length(master, name, handle));
+        let (entries, waiting, held) = join3(entries(master, names), waiting, held(master, permits, handle)).await;
+        let (held, failure) = held?;
+        Ok(Known { entries: [entries?, held].concat(), waiting, failure })
     };
-    join_all(masters.iter().map(look)).await
+    join_all((0..masters.len()).map(look)).await
 }
 
-async fn holder(master: &Arc<Master>, resource: &[u8]) -> Result<Option<Holder>, Error> {
-    let pttl = &script::pttl(resource);
-    let exchange = |connection: Connection| async move {
-        let (key, ttl) = join(ask_holder(connection.clone(), resource), connection.call(pttl, None)).await;
-        let ttl = script::read(ttl?, script::ttl);
-        Ok(key?.map(|key| (key, ttl)))
+/// Asks who holds the lock that a call has waited for in vain. Returns what the masters say at once.
+pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> {
+    let Some(permit) = masters.may_ask_for_holders() else { return Vec::new() };
+    let names: Arc<[_]> = request.target.names().iter().take(MAX_HOLDERS).cloned().collect();
+    let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
+    for (index, master) in masters.iter().enumerate().filter(|(_, master)| master.is_healthy()) {
+        fanout.ask(index, values(Arc::clone(master), Arc::clone(&names)));
+    }
+    let is_agreed = |fanout: &Fanout<Vec<Entry>>| {
+        let answers = || fanout.answers.iter().flatten();
+        answers().any(|one| answers().filter(|&other| other == one).count() >= request.quorum)
     };
-    let (key, ttl) = master.call(Purpose::Ask, resource, exchange, || true).await?.reply?;
-    let ttl = ttl?;
-    // The key may be gone before the second command.
-    Ok(key.filter(|_| ttl != -2).map(|key| Holder { key, ttl_ms: u64::try_from(ttl).ok() }))
+    masters.handle().within(HOLDER_TIMEOUT, std::pin::pin!(fanout.take_until(is_agreed))).await;
+    // The connections must still expect the other answers.
+    masters.handle().spawn(fanout.rest.count().map(|_| drop(permit)));
+    fanout.answers.into_iter().flatten().flatten().collect()
+}
+
+/// Calls `read` for each name, for many at the same time. But a client would open a connection for each of them.
+pub(super) async fn each<'a, F: Future>(
+    master: &Master,
+    names: &'a [Vec<u8>],
+    read: impl Fn(&'a [u8]) -> F,
+) -> Vec<F::Output> {
+    let mut results = Vec::with_capacity(names.len());
+    for some in names.chunks(if master.is_delegated() { 1 } else { MAX_AT_ONCE }) {
+        results.extend(join_all(some.iter().map(|name| read(name))).await);
+    }
+    results
+}
+
+async fn values(master: Arc<Master>, names: Arc<[Vec<u8>]>) -> Result<Vec<Entry>, Error> {
+    let master = &master;
+    let read = |name| async move {
+        let exchange = |connection| async move { Ok(tolerate_error(peek(&connection, name).await?)) };
+        let stored = master.call(Purpose::Ask, name, exchange, || true).await?.reply??;
+        Ok(stored.map(|stored| Entry { name: name.to_vec(), stored, ttl_ms: None }))
+    };
+    each(master, &names, read).await.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// Reads those of many `permits` that are held, and returns the first failure, too. An ACL may allow only some of them.
+async fn held(master: &Master, permits: &[Vec<u8>], handle: &Handle) -> Result<(Vec<Entry>, Option<Error>), Error> {
+    let keys: Vec<&[u8]> = permits.iter().map(Vec::as_slice).collect();
+    let statuses = match read::together(master, &keys, Tracking::Off).await? {
+        Some(statuses) => statuses.into_iter().map(Ok).collect(),
+        None => each(master, permits, |name| read::one(master, name, Tracking::Off, handle)).await,
+    };
+    let failure = statuses.iter().filter_map(|status| status.as_ref().err()).find(|error| !error.is_denial()).cloned();
+    let held = permits.iter().zip(statuses).filter(|(_, status)| status.as_ref().is_ok_and(|status| status.exists));
+    Ok((entries(master, &held.map(|(name, _)| name.clone()).collect::<Vec<_>>()).await?, failure))
+}
+
+async fn entries(master: &Master, names: &[Vec<u8>]) -> Result<Vec<Entry>, Error> {
+    let read = |name| async move {
+        let exchange = |connection| async move { Ok(tolerate_error(entry(connection, name).await?)) };
+        Ok(master.call(Purpose::Ask, name, exchange, || true).await?.reply??)
+    };
+    each(master, names, read).await.into_iter().filter_map(Result::transpose).collect()
+}
+
+async fn entry(connection: Connection, name: &[u8]) -> Result<Reply<Option<Entry>>, Error> {
+    let (stored, ttl) = join(peek(&connection, name), connection.call(&script::pttl(name), None)).await;
+    let (stored, ttl) = match (stored?, script::read(ttl?, script::ttl)) {
+        (Err(error), _) | (_, Err(error)) => return Ok(Err(error)),
+        (Ok(_), Ok(-2)) => return Ok(Ok(None)),
+        (Ok(stored), Ok(ttl)) => (stored, ttl),
+    };
+    let stored = match stored {
+        // The value is empty, or the key was set between the two commands.
+        None => ask_holder(connection, name).await?.map(|value| value.map(Stored::String)),
+        Some(Stored::Other(_)) => Ok(Some(Stored::Other(ask_type(&connection, name).await?))),
+        stored => Ok(stored),
+    };
+    let entry = |stored| Entry { name: name.to_vec(), stored, ttl_ms: u64::try_from(ttl).ok() };
+    Ok(stored.map(|stored| stored.map(entry)))
+}
+
+async fn ask_type(connection: &Connection, name: &[u8]) -> Result<Option<String>, Error> {
+    let Value::SimpleString(name) = connection.call(cmd("TYPE").arg(name), None).await? else { return Ok(None) };
+    Ok(Some(name).filter(|name| name.len() < 40 && name.bytes().all(|byte| byte.is_ascii_graphic())))
+}
+
+/// Reads the beginning of what is stored under `name`. That may be the application's data, of any size. Returns `None`
+/// if there is no such key, or if its value is empty.
+pub(super) async fn peek(connection: &Connection, name: &[u8]) -> Result<Reply<Option<Stored>>, Error> {
+    let mut reply = connection.call(&script::getrange(name), None).await;
+    if matches!(&reply, Ok(Value::ServerError(error)) if refuses_command(error)) {
+        reply = connection.call(&script::get(name), None).await;
+    }
+    match reply.map(|reply| script::read(reply, script::holder)) {
+        Err(error) if error.is_wrong_type() => Ok(Ok(Some(Stored::Other(None)))),
+        Ok(Err(BadReply::Refused(error))) if error.code() == "WRONGTYPE" => Ok(Ok(Some(Stored::Other(None)))),
+        reply => Ok(reply?.map(|value| value.filter(|value| !value.is_empty()).map(Stored::String))),
+    }
+}
+
+fn refuses_command(error: &redis::ServerError) -> bool {
+    script::is_unknown_command(error) || error.code() == "NOPERM" && !refuses_key(error)
+}
+
+/// Whether the user may run a command, but not with this key.
+pub(super) fn refuses_key(error: &redis::ServerError) -> bool {
+    error.code() == "NOPERM" && mentions(error.details().unwrap_or_default(), &["to access"])
 }

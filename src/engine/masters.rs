@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::{join_all, select};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::clock::Instant;
 use crate::engine::contention::ContentionTracker;
@@ -45,6 +45,9 @@ const SILENCE_WARNING: Duration = Duration::from_millis(700);
 /// limit, they need 1.8 times the memory.
 const MAX_RENEWALS: usize = 256;
 
+/// How many calls that give up may ask for the holder at the same time. Under overload, the grants come first.
+const MAX_HOLDER_READS: usize = 64;
+
 /// The local queues of one session, by the name of their shared queue and their number of permits. Their type is not
 /// named here, since it depends on this file.
 type LocalQueues = HashMap<(Vec<u8>, usize), Weak<dyn Any + Send + Sync>>;
@@ -60,6 +63,7 @@ pub struct Masters {
     pub(super) repair_queue: Arc<RepairQueue>,
     pub(super) me: Weak<Self>,
     renewals: Semaphore,
+    holder_reads: Arc<Semaphore>,
 }
 
 impl Deref for Masters {
@@ -86,6 +90,7 @@ impl Masters {
             repair_queue,
             me: Weak::clone(me),
             renewals: Semaphore::new(MAX_RENEWALS),
+            holder_reads: Arc::new(Semaphore::new(MAX_HOLDER_READS)),
         })
     }
 
@@ -101,6 +106,7 @@ impl Masters {
             repair_queue: Arc::clone(&self.repair_queue),
             me: Weak::clone(&self.me),
             renewals: Semaphore::new(MAX_RENEWALS),
+            holder_reads: Arc::clone(&self.holder_reads),
         })
     }
 
@@ -145,6 +151,11 @@ impl Masters {
     /// came.
     pub(super) async fn may_renew(&self) -> Option<SemaphorePermit<'_>> {
         self.renewals.acquire().await.ok()
+    }
+
+    /// Allows one more call to ask who holds a lock, until the result is dropped. `None` if too many are doing so.
+    pub(super) fn may_ask_for_holders(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.holder_reads).try_acquire_owned().ok()
     }
 
     /// The deadlines of a round that begins at `start`, and that must end at `limit`.
@@ -302,7 +313,11 @@ impl Masters {
             let causes: Vec<_> = failed.iter().map(|(master, error)| master.health().describe(error)).collect();
             let name: String =
                 String::from_utf8_lossy(least_of(request.target.resources())).chars().take(200).collect();
-            first.health().warn(format!("{}; still waiting for lock '{}'", causes.join("; "), name.escape_debug()));
+            first.health().warn_of_wait(format!(
+                "{}; still waiting for lock '{}'",
+                causes.join("; "),
+                name.escape_debug()
+            ));
         }
     }
 

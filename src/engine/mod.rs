@@ -4,7 +4,7 @@
 //! - For a semaphore, it first chooses one of the `permits`.
 //! - Between two rounds, a call is `waiting`: it stands in the `local_queue` of its session. That has one ticket in
 //!   the `queue` of all processes, and one `watch` of the lock.
-//! - [`extend`], [`release`] and [`inspect`] are the other operations. [`renew`] extends a lease until it ends.
+//! - [`extend`], [`release`], [`inspect`] and [`scan`] are the other operations. [`renew`] extends a lease until it ends.
 //! - A `fanout` asks all [`Masters`] until a quorum decides. An `exchange` asks one of them.
 //! - Masters that were slower than the quorum get its decision later: see [`repair_queue`] and [`repair`].
 
@@ -26,6 +26,7 @@ pub mod repair;
 pub mod repair_queue;
 pub mod request;
 mod round;
+pub mod scan;
 mod session;
 #[cfg(test)]
 mod tests;

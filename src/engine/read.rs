@@ -75,7 +75,7 @@ pub(super) async fn together(
     keys: &[&[u8]],
     tracking: Tracking,
 ) -> Result<Option<Vec<KeyStatus>>, Error> {
-    if keys.len() < 2 || master.is_delegated() || master.is_cluster() {
+    if keys.len() < 2 || master.is_cluster() {
         return Ok(None);
     }
     let exchange = |connection: Connection| async move {
@@ -84,6 +84,9 @@ pub(super) async fn together(
         }
         let _room = connection.expect_values(keys.len());
         let (reply, changes) = call(&connection, &script::mget(keys), keys, tracking).await?;
+        if master.is_delegated() && reply == redis::Value::Nil {
+            return Ok(Ok(None));
+        }
         let existence = tolerate_error(script::read(reply, |reply| script::existence(reply, keys.len())));
         if matches!(&existence, Ok(Err(refusal)) if !Error::from(refusal.clone()).is_transient()) {
             connection.learn(|server| server.refuses_mget = true);

@@ -94,8 +94,8 @@ pub struct Request {
     pub retry_delay: Duration,
     /// The script that releases the lock.
     pub script: Arc<UnlockScript>,
-    /// What stands before the random part of each fresh key, so that everyone can see who holds the lock.
-    pub owner: Vec<u8>,
+    /// Who asks, as [`crate::key::holder`] writes it. If this is empty, the keys have the form of redlock-py's.
+    pub holder: Vec<u8>,
     /// Whether to get a fencing token with the lock.
     pub fencing: bool,
     /// How far the call has got.
@@ -132,6 +132,28 @@ pub struct Progress {
     pub has_warned: AtomicBool,
     /// The lock that its last round has asked for.
     pub attempt: Mutex<Option<Arc<LockState>>>,
+    /// What the masters had under its names when it gave up waiting, without the TTLs.
+    pub holders: Mutex<Vec<Entry>>,
+}
+
+/// A name that is in use on one master.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The name.
+    pub name: Vec<u8>,
+    /// What is stored there.
+    pub stored: Stored,
+    /// How long the master will keep it, in milliseconds. `None` if it never expires.
+    pub ttl_ms: Option<u64>,
+}
+
+/// What is stored under a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Stored {
+    /// The key of a lock, or the beginning of any other string.
+    String(Vec<u8>),
+    /// Something else, with the name of its type if that is known.
+    Other(Option<String>),
 }
 
 /// What one master answered in a round.

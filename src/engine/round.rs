@@ -16,6 +16,7 @@ use crate::engine::release::{ReleaseMode, enqueue_releases, release_where, uncon
 use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
+use crate::key;
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose, Response};
 use crate::quorum::{self, Deadlines, Verdict};
@@ -228,7 +229,9 @@ impl AcquireAttempt {
         own_key: Option<&[u8]>,
         highest_seen: u64,
     ) -> Self {
-        let key = own_key.map_or_else(|| [&request.owner[..], &masters.fresh_key()].concat(), <[u8]>::to_vec);
+        let with_holder =
+            |unique: &[u8]| key::with_holder(&request.holder, || masters.handle().effects().since_epoch(), unique);
+        let key = own_key.map_or_else(|| with_holder(&masters.fresh_key()), with_holder);
         let lock_state = LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
         lock_state.apply(LockEvent::Proven(masters.handle().now()));
         if own_key.is_some() {

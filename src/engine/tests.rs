@@ -28,7 +28,7 @@ pub(super) fn request() -> Request {
         retry: Retry::Count(3),
         retry_delay: Duration::from_millis(200),
         script: Arc::default(),
-        owner: Vec::new(),
+        holder: Vec::new(),
         fencing: false,
         progress: Arc::default(),
     }

@@ -37,11 +37,14 @@ pub enum Level {
     Error = 40,
 }
 
+/// What an event is about. Log handlers find this in the attribute `redlock_event` of a record.
+pub type Topic = &'static str;
+
 /// The events about the masters of one manager that are not logged yet, and which servers the masters are.
 #[derive(Debug, Default)]
 pub struct EventLog {
     any: AtomicBool,
-    events: Mutex<Vec<(Level, String)>>,
+    events: Mutex<Vec<(Level, Topic, String)>>,
     servers: Mutex<HashMap<String, Vec<String>>>,
     /// For the ID of each node of a cluster, the master that has found it first.
     nodes: Mutex<HashMap<String, String>>,
@@ -49,7 +52,11 @@ pub struct EventLog {
 
 impl EventLog {
     fn push(&self, level: Level, message: String) {
-        lock(&self.events).push((level, message));
+        self.push_about("server", level, message);
+    }
+
+    fn push_about(&self, topic: Topic, level: Level, message: String) {
+        lock(&self.events).push((level, topic, message));
         self.any.store(true, Ordering::Release);
     }
 
@@ -64,7 +71,7 @@ impl EventLog {
         if let [first, _, ..] = names.as_slice() {
             let message =
                 format!("{first} and {name} are one server: list it once, since its failure would cost two votes");
-            self.push(Level::Warning, message);
+            self.push_about("duplicate_server", Level::Warning, message);
         }
     }
 
@@ -76,7 +83,7 @@ impl EventLog {
 
     /// Takes the events since the last call. If there are none, it costs one atomic operation.
     #[must_use]
-    pub fn take(&self) -> Vec<(Level, String)> {
+    pub fn take(&self) -> Vec<(Level, Topic, String)> {
         if !self.any.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
@@ -284,16 +291,16 @@ impl Health {
         }
     }
 
-    /// Logs a warning.
-    pub fn warn(&self, message: String) {
-        self.event_log.push(Level::Warning, message);
+    /// Logs that a call goes on waiting.
+    pub fn warn_of_wait(&self, message: String) {
+        self.event_log.push_about("waiting", Level::Warning, message);
     }
 
     /// Logs that a caller still waits for it, and for what. This is logged once until it answers, since thousands of
     /// leases may wait for it.
     pub fn warn_of_silence(&self, purpose: std::fmt::Arguments<'_>) {
         if !std::mem::replace(&mut lock(&self.record).is_silence_logged, true) {
-            self.warn(format!("{}; still waiting {purpose}", self.describe(&Error::Timeout)));
+            self.warn_of_wait(format!("{}; still waiting {purpose}", self.describe(&Error::Timeout)));
         }
     }
 
@@ -415,11 +422,11 @@ mod tests {
             health.failed(&Error::Timeout, at(0), at(0), &mut random);
         }
         let warning = "no answer from Redis at a:1/0; it does not count for a majority until it works";
-        assert_eq!(event_log.take(), [(Level::Warning, warning.to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Warning, "server", warning.to_owned())]);
         assert_eq!(event_log.take(), []);
         health.answered();
         health.answered();
-        assert_eq!(event_log.take(), [(Level::Info, "Redis at a:1/0 answers again".to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 answers again".to_owned())]);
     }
 
     #[test]
@@ -450,7 +457,7 @@ mod tests {
         health.answered_with(&Error::Reply("OOM".into()));
         assert_eq!(event_log.take().len(), 1);
         health.voted();
-        assert_eq!(event_log.take(), [(Level::Info, "Redis at a:1/0 answers again".to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 answers again".to_owned())]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::health::Health;
 use crate::master::quarantine::{Promotion, Reading, ServerIdentity};
-use crate::master::topology::parse_slots;
+use crate::master::topology::{SlotRange, parse_slots};
 use crate::runtime::{Handle, lock};
 use crate::wire::script::Reply;
 
@@ -167,12 +167,17 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
 }
 
-/// Asks a node of a cluster for the owners of all slots. It is an error if another master is the same cluster.
-pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
+/// Asks a node of a cluster for the owners of all slots. The inner error is its refusal.
+pub(super) async fn ask_slots(connection: &Connection) -> Result<Result<Vec<SlotRange>, Error>, Error> {
     let _room = connection.expect_values(SLOT_MAP_KIB);
-    match connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?.extract_error().map_err(Error::from) {
-        Ok(reply) => {
-            let ranges = parse_slots(reply, connection.address());
+    let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?.extract_error();
+    Ok(reply.map(|reply| parse_slots(reply, connection.address())).map_err(Error::from))
+}
+
+/// Refreshes the map of the slots. It is an error if another master is the same cluster.
+pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
+    match ask_slots(connection).await? {
+        Ok(ranges) => {
             health.claim_nodes(ranges.iter().filter_map(|range| range.owner_id.as_deref()))?;
             health.topology().record_map(ranges, now);
         }

@@ -312,6 +312,47 @@ impl Master {
         result.map(|reply| Response { reply, repeated })
     }
 
+    /// The nodes that have keys. `None` stands for the only one, which may announce an address that cannot be reached.
+    pub async fn shards(&self) -> Result<Vec<Option<Address>>, Error> {
+        let exchange = |connection: Connection| async move {
+            if !connection.capabilities().is_cluster {
+                return Ok(Ok(Ok(Vec::new())));
+            }
+            // If there is only one shard, a redirection leads there.
+            match connection.call(&crate::wire::script::pttl(b""), None).await? {
+                redis::Value::ServerError(error) if error.code() == "MOVED" => Ok(Err(BadReply::Refused(error))),
+                _ => Ok(Ok(identity::ask_slots(&connection).await?)),
+            }
+        };
+        let ranges = self.call(Purpose::Ask, b"", exchange, || true).await?.reply??;
+        let mut owners = Vec::new();
+        for owner in ranges.iter().map(|range| Some(range.owner().clone())) {
+            if !owners.contains(&owner) {
+                owners.push(owner);
+            }
+        }
+        Ok(if owners.len() > 1 { owners } else { vec![None] })
+    }
+
+    /// Carries out `exchange` at one of the [shards](Self::shards).
+    pub async fn call_shard<T, F>(
+        &self,
+        shard: Option<&Address>,
+        exchange: impl Fn(Connection) -> F + Send + Sync,
+    ) -> Result<Reply<T>, Error>
+    where
+        F: Future<Output = Result<Reply<T>, Error>> + Send,
+        T: Send,
+    {
+        let Some(address) = shard else { return Ok(self.call(Purpose::Ask, b"", exchange, || true).await?.reply) };
+        let node = lock(&self.nodes).at(address);
+        let request = MasterCall { exchange, still_needed: || true, purpose: Purpose::Ask };
+        match self.ask(&node, false, &request).await {
+            Err(Error::Closed | Error::StaleConnection) => self.ask(&node, false, &request).await,
+            result => result,
+        }
+    }
+
     fn node_for(&self, resource: &[u8], purpose: Purpose) -> Arc<Node> {
         let (mut nodes, topology) = (lock(&self.nodes), self.health.topology());
         match purpose {

@@ -63,6 +63,12 @@ pub(super) struct SlotRange {
     pub(super) owner_id: Option<String>,
 }
 
+impl SlotRange {
+    pub(super) fn owner(&self) -> &Address {
+        &self.nodes[0]
+    }
+}
+
 impl Topology {
     /// Whether it is known to have, or to have had, more than one address.
     pub(super) const fn is_cluster(&self) -> bool {
@@ -165,7 +171,7 @@ impl Topology {
             Refresh::Never | Refresh::Refused => self.refresh = Refresh::At(asked_at, MAX_AGE),
         }
         self.nodes.clear();
-        let owners = ranges.iter().map(|range| &range.nodes[0]);
+        let owners = ranges.iter().map(SlotRange::owner);
         for node in owners.chain(ranges.iter().flat_map(|range| &range.nodes[1..])) {
             if self.nodes.len() < MAX_NODES && !self.nodes.contains(node) {
                 self.nodes.push(node.clone());
@@ -173,7 +179,7 @@ impl Topology {
         }
         self.owners.clear();
         for range in &ranges {
-            let owner = Arc::new(range.nodes[0].clone());
+            let owner = Arc::new(range.owner().clone());
             self.owners.extend((range.first..=range.last).map_while(Slot::new).map(|slot| (slot, Arc::clone(&owner))));
         }
         self.ranges = ranges;

@@ -12,7 +12,7 @@ use log::{LevelFilter, Log, Metadata, Record};
 use pyo3::exceptions::PyException;
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::PyBool;
+use pyo3::types::{IntoPyDict, PyBool};
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::host::per_process::PerProcess;
@@ -157,8 +157,9 @@ fn flush(py: Python<'_>) -> PyResult<()> {
 pub(super) fn write_all(py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
     let Some(logger) = LOGGER.get().map(|logger| logger.bind(py)) else { return Ok(()) };
     let mut result = flush(py);
-    for (level, message) in event_log.take() {
-        match run_handlers(|| logger.call_method1("log", (level as i32, message)).map(drop)) {
+    for (level, topic, message) in event_log.take() {
+        let extra = || [("extra", [("redlock_event", topic)].into_py_dict(py)?)].into_py_dict(py);
+        match run_handlers(|| logger.call_method("log", (level as i32, message), Some(&extra()?)).map(drop)) {
             Err(error) if error.is_instance_of::<PyException>(py) => error.write_unraisable(py, Some(logger)),
             other => result = result.and(other),
         }

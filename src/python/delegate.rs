@@ -91,6 +91,8 @@ pub(super) struct ClientCall {
     #[pyo3(get)]
     name: Vec<u8>,
     #[pyo3(get)]
+    names: Vec<Vec<u8>>,
+    #[pyo3(get)]
     key: Vec<u8>,
     #[pyo3(get)]
     script: String,
@@ -138,6 +140,11 @@ impl ClientCall {
         let mut call = match words[..] {
             [b"SET", name, key, b"NX", b"PX", ttl] => Self::new("take", name, key, numbers(&[ttl])?),
             [b"GET", name] => Self::new("get", name, b"", Vec::new()),
+            [b"GETRANGE", name, ..] => Self::new("peek", name, b"", Vec::new()),
+            [b"SCAN", cursor, b"MATCH", pattern, b"COUNT", count, ..] => {
+                Self::new("scan", pattern, b"", numbers(&[cursor, count])?)
+            }
+            [b"MGET", ..] => Self::new("mget", b"", b"", Vec::new()),
             [b"PTTL", name] => Self::new("pttl", name, b"", Vec::new()),
             [b"EVAL", _, b"2", name, _, key, ref rest @ ..] => Self::new("fence", name, key, numbers(rest)?),
             [b"EVAL", script, b"1", name, key, ref rest @ ..] => {
@@ -147,6 +154,9 @@ impl ClientCall {
         };
         if let [b"EVAL", script, ..] = words[..] {
             call.script = String::from_utf8_lossy(script).into_owned();
+        }
+        if let [b"MGET", ref names @ ..] = words[..] {
+            call.names = names.iter().map(|name| name.to_vec()).collect();
         }
         Some(call)
     }

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
@@ -22,9 +21,12 @@ use crate::engine::inspect::inspect;
 use crate::engine::release::release;
 use crate::engine::renew::{ExtendError, SharedLease};
 use crate::engine::request::{Cancel, Request, Retry, Target};
+use crate::engine::scan::{self, Scan};
+use crate::error::Error;
 use crate::host::driver;
 use crate::host::per_process::PerProcess;
 use crate::host::pool::ProcessPool;
+use crate::key;
 use crate::lease::{Reason, Ttl};
 use crate::python::arguments::{Object, Settings, duration, milliseconds, tries, whole_ms};
 use crate::python::counters::Counts;
@@ -100,7 +102,10 @@ pub(super) enum Kind {
     Extend(extend::ExtendRequest),
     ReleaseLease(Arc<SharedLease>),
     ExtendLease(Arc<SharedLease>, Ttl),
-    Inspect(Vec<Vec<u8>>),
+    /// Names, and the further permits of a semaphore.
+    Inspect(Vec<Vec<u8>>, Vec<Vec<u8>>),
+    /// A glob pattern, and how far the scan has got.
+    Scan(Vec<u8>, Vec<Result<Scan, Error>>),
 }
 
 #[pymethods]
@@ -120,6 +125,7 @@ impl Operation {
         permits: Vec<Py<PyAny>>,
         options: &Options,
         timeout: f64,
+        records_holder: bool,
     ) -> PyResult<Self> {
         let settings = Settings(manager);
         let mut ttl = settings.usable_ttl("ttl", whole_ms(options.ttl))?;
@@ -139,8 +145,13 @@ impl Operation {
             Duration::ZERO => Retry::Never,
             timeout => Retry::Until(timeout),
         };
-        let request =
-            Request { owner: options.owner.clone(), fencing: options.fencing, ..request(manager, target, ttl, retry)? };
+        let holder = if records_holder || !options.owner.is_empty() {
+            let host = manager.getattr(intern!(manager.py(), "_host"))?;
+            key::holder(&options.owner, host.extract()?, std::process::id())
+        } else {
+            Vec::new()
+        };
+        let request = Request { holder, fencing: options.fencing, ..request(manager, target, ttl, retry)? };
         let quorum = request.quorum;
         let job = Job { kind: Kind::Acquire(Arc::new(request)), quorum, terms: Some(terms), state: Mutex::default() };
         Ok(Self { resources, permits, key: Mutex::default(), is_cleanup: false, job: Arc::new(job) })
@@ -169,10 +180,16 @@ impl Operation {
     }
 
     #[staticmethod]
-    #[pyo3(signature = (manager, *resources))]
-    fn inspect(manager: Object<'_, '_>, resources: Vec<Py<PyAny>>) -> PyResult<Self> {
+    fn inspect(manager: Object<'_, '_>, resources: Vec<Py<PyAny>>, permits: Vec<Py<PyAny>>) -> PyResult<Self> {
         let settings = Settings(manager);
-        Ok(Self::new(settings.quorum()?, Kind::Inspect(settings.names(&resources)?), resources, None))
+        let kind = Kind::Inspect(settings.names(&resources)?, settings.names(&permits)?);
+        Ok(Self { permits, ..Self::new(settings.quorum()?, kind, resources, None) })
+    }
+
+    #[staticmethod]
+    fn scan(manager: Object<'_, '_>, pattern: Vec<u8>, before: Option<&Outcome>) -> PyResult<Self> {
+        let kind = Kind::Scan(pattern, before.map(|before| before.scans.clone()).unwrap_or_default());
+        Ok(Self::new(Settings(manager).quorum()?, kind, Vec::new(), None))
     }
 
     #[getter]
@@ -181,7 +198,8 @@ impl Operation {
             Kind::Acquire(_) => "acquire",
             Kind::Release(_) | Kind::ReleaseLease(_) => "release",
             Kind::Extend(_) | Kind::ExtendLease(..) => "extend",
-            Kind::Inspect(_) => "inspect",
+            Kind::Inspect(..) => "inspect",
+            Kind::Scan(..) => "scan",
         }
     }
 
@@ -189,14 +207,18 @@ impl Operation {
     fn names(&self) -> &[Vec<u8>] {
         match &self.job.kind {
             Kind::Acquire(request) => request.target.resources(),
-            Kind::Inspect(names) => names,
+            Kind::Inspect(names, _) => names,
             _ => self.job.lock_state().map_or(&[], |lock_state| &lock_state.resources),
         }
     }
 
     #[getter]
     fn permit_names(&self) -> &[Vec<u8>] {
-        self.job.request().map_or(&[], |request| request.target.permits())
+        match &self.job.kind {
+            Kind::Acquire(request) => request.target.permits(),
+            Kind::Inspect(_, permits) => permits,
+            _ => &[],
+        }
     }
 
     #[getter]
@@ -211,8 +233,8 @@ impl Operation {
     }
 
     #[getter]
-    fn owner(&self) -> &[u8] {
-        self.job.request().map_or(&[], |request| &request.owner)
+    fn records_holder(&self) -> bool {
+        self.job.request().is_some_and(|request| !request.holder.is_empty())
     }
 
     #[getter]
@@ -364,7 +386,7 @@ impl Job {
             Kind::Release(lock_state) => Some(lock_state),
             Kind::Extend(request) => Some(&request.lock_state),
             Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, _) => Some(lease.lock_state()),
-            Kind::Acquire(_) | Kind::Inspect(_) => None,
+            Kind::Acquire(_) | Kind::Inspect(..) | Kind::Scan(..) => None,
         }
     }
 
@@ -406,8 +428,11 @@ impl Job {
             }
             (Kind::Release(lock_state), _) => Outcome::released(release(&masters, lock_state).await, quorum),
             (Kind::Extend(request), _) => Outcome::extended(extend(&masters, request).await, quorum),
-            (Kind::Inspect(names), _) => {
-                Outcome::inspected(join_all(names.iter().map(|name| inspect(&masters, name))).await, quorum)
+            (Kind::Inspect(names, permits), _) => {
+                Outcome::inspected(Box::pin(inspect(&masters, names, permits)).await, quorum)
+            }
+            (Kind::Scan(pattern, scans), _) => {
+                Outcome::scanned(Box::pin(scan::next_batch(&masters, pattern, scans)).await, quorum)
             }
             (Kind::ReleaseLease(lease), _) => match lease.release(&masters).await {
                 Some(answers) => Outcome::released(answers, quorum),
@@ -444,7 +469,9 @@ impl Job {
         }
         let mut outcome = state.outcome.clone();
         outcome.names = Arc::clone(names);
-        outcome.permits.iter_mut().for_each(|permit| permit.names = Arc::clone(names));
+        if let Some(request) = self.request().filter(|_| outcome.reason.is_some()) {
+            outcome.entries.clone_from(&lock(&request.progress.holders));
+        }
         if outcome.is_late() {
             outcome.reason = Some(if self.request().is_some() { "expired" } else { "unavailable" });
         }
@@ -471,7 +498,7 @@ impl Job {
                 counts.round_trip.record(elapsed);
             }
             (Kind::ReleaseLease(_), _) => counts.round_trip.record(elapsed),
-            (Kind::ExtendLease(..) | Kind::Inspect(_), _) => {}
+            (Kind::ExtendLease(..) | Kind::Inspect(..) | Kind::Scan(..), _) => {}
         }
     }
 }
@@ -486,7 +513,7 @@ impl State {
     }
 }
 
-/// A request without an owner and without fencing.
+/// A request without a holder and without fencing.
 fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> PyResult<Request> {
     let (py, settings) = (manager.py(), Settings(manager));
     if manager.getattr(intern!(py, "_is_closed"))?.is_truthy()? {
@@ -500,7 +527,7 @@ fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> P
         retry,
         retry_delay: duration("retry_delay", &manager.getattr(intern!(py, "retry_delay"))?)?,
         script: settings.script()?,
-        owner: Vec::new(),
+        holder: Vec::new(),
         fencing: false,
         progress: Arc::default(),
     })

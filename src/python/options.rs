@@ -31,7 +31,7 @@ pub(super) struct Options {
     pub(super) max_hold: Option<Duration>,
     #[pyo3(get)]
     pub(super) fencing: bool,
-    /// What stands before the random part of each key.
+    /// Empty if there is none.
     pub(super) owner: Vec<u8>,
     #[pyo3(get)]
     on_lost: Option<Py<PyAny>>,
@@ -112,7 +112,6 @@ impl Options {
     }
 }
 
-/// The beginning of a key, which shows who holds the lock.
 fn owner_label(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
     if !owner.is_instance_of::<PyString>() {
         return Err(wrong_type("owner", "a str", owner));
@@ -122,5 +121,5 @@ fn owner_label(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
         let expected = format!("1 to {MAX_OWNER} bytes of printable text");
         return Err(PyValueError::new_err(format!("owner must be {expected}, not {}", shown(owner))));
     }
-    Ok([&label[..], b":"].concat())
+    Ok(label)
 }

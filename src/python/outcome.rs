@@ -6,16 +6,17 @@ use pyo3::prelude::*;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::extend::{self, Extended};
-use crate::engine::inspect::MasterView;
+use crate::engine::inspect::Known;
 use crate::engine::release;
-use crate::engine::request::{self, AcquireFailure, Held, Token, Vote};
+use crate::engine::request::{self, AcquireFailure, Entry, Held, Stored, Token, Vote};
+use crate::engine::scan::Scan;
 use crate::error::Error;
 use crate::lease::Reason;
 use crate::wire::lock_state::LockState;
 use crate::wire::script::{Extension, Grant, Release};
 
-/// The holder's key, the milliseconds until it expires, and how many calls wait.
-type View = (Option<Vec<u8>>, Option<u64>, u64);
+/// A name, its value or its type, and the milliseconds until it expires.
+type PyEntry<'a> = (&'a [u8], Option<&'a [u8]>, Option<&'a str>, Option<u64>);
 
 /// How an operation has ended. `_redlock.pyi` documents the attributes.
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -25,12 +26,11 @@ pub(super) struct Outcome {
     pub(super) reason: Option<&'static str>,
     #[pyo3(get)]
     pub(super) is_timeout: bool,
+    /// The names that are in use, once for each master that has them.
+    pub(super) entries: Vec<Entry>,
     #[pyo3(get)]
-    is_locked: bool,
-    #[pyo3(get)]
-    views: Vec<View>,
-    #[pyo3(get)]
-    pub(super) permits: Vec<Outcome>,
+    waiting: Vec<u64>,
+    pub(super) scans: Vec<Result<Scan, Error>>,
     pub(super) names: Arc<[String]>,
     pub(super) answers: Vec<Result<&'static str, Error>>,
     /// The lock that was granted.
@@ -67,6 +67,22 @@ impl Outcome {
         let errors =
             self.answers.iter().enumerate().filter_map(|(index, answer)| Some((index, answer.as_ref().err()?)));
         errors.filter(|(_, error)| error.is_failure()).map(|(index, error)| (index, error.to_string())).collect()
+    }
+
+    #[getter]
+    fn entries(&self) -> Vec<PyEntry<'_>> {
+        let entries = self.entries.iter().map(|Entry { name, stored, ttl_ms }| match stored {
+            Stored::String(value) => (&name[..], Some(&value[..]), Some("string"), *ttl_ms),
+            Stored::Other(kind) => (&name[..], None, kind.as_deref(), *ttl_ms),
+        });
+        entries.collect()
+    }
+
+    #[getter]
+    fn batch(&self) -> (Vec<&[u8]>, usize, bool) {
+        let scans = || self.scans.iter().flatten();
+        let names = scans().flat_map(|scan| &scan.names).map(Vec::as_slice).collect();
+        (names, scans().map(|scan| scan.scanned).sum(), scans().all(Scan::is_complete))
     }
 
     #[getter]
@@ -124,24 +140,24 @@ impl Outcome {
         Self::of(answers, reason, |answer| if answer == Release::Released { "released" } else { "absent" })
     }
 
-    /// The outcome for the first name. Those for the further permits of a semaphore are in `permits`.
-    pub(super) fn inspected(names: Vec<Vec<MasterView>>, quorum: usize) -> Self {
-        let mut all = names.into_iter().map(|answers| Self::inspected_one(answers, quorum));
-        let first = all.next().unwrap_or_default();
-        Self { permits: all.collect(), ..first }
+    pub(super) fn inspected(answers: Vec<Result<Known, Error>>, quorum: usize) -> Self {
+        let (mut entries, mut waiting) = (Vec::new(), Vec::new());
+        for known in answers.iter().flatten() {
+            entries.extend_from_slice(&known.entries);
+            waiting.resize(known.waiting.len(), 0_u64);
+            waiting.iter_mut().zip(&known.waiting).for_each(|(sum, &here)| *sum = sum.saturating_add(here));
+        }
+        let complete = answers.into_iter().map(|known| known?.failure.map_or(Ok(()), Err)).collect();
+        Self { entries, waiting, ..Self::read(complete, quorum) }
     }
 
-    fn inspected_one(answers: Vec<MasterView>, quorum: usize) -> Self {
-        let view = |answer: &MasterView| {
-            let known = answer.clone().unwrap_or_default();
-            let (key, ttl_ms) = known.holder.map(|holder| (holder.key, holder.ttl_ms)).unzip();
-            (key, ttl_ms.flatten(), known.waiting)
-        };
-        let views: Vec<View> = answers.iter().map(view).collect();
-        let keys = || views.iter().filter_map(|(key, ..)| key.as_ref());
-        let is_locked = keys().any(|key| keys().filter(|other| *other == key).count() >= quorum);
+    pub(super) fn scanned(scans: Vec<Result<Scan, Error>>, quorum: usize) -> Self {
+        Self { scans: scans.clone(), ..Self::read(scans, quorum) }
+    }
+
+    fn read<T>(answers: Vec<Result<T, Error>>, quorum: usize) -> Self {
         let reason = (answers.iter().flatten().count() < quorum).then_some("unavailable");
-        Self { is_locked, views, ..Self::of(answers, reason, |_| "answered") }
+        Self::of(answers, reason, |_| "answered")
     }
 
     /// Whether this is a grant or an extension whose validity is over.

@@ -151,6 +151,13 @@ pub fn get(resource: &[u8]) -> Cmd {
     command
 }
 
+/// `GETRANGE resource 0 899`: asks for as much of a value as the longest key of a lease has. [`holder`] reads the reply,
+/// which is empty if there is no such key.
+#[must_use]
+pub fn getrange(resource: &[u8]) -> Cmd {
+    cmd("GETRANGE").arg(resource).arg(0).arg(899).take()
+}
+
 /// Runs [`EXTEND`], and sends the whole script: when a quorum has decided, no task may be left to react to another
 /// master's `NOSCRIPT`. [`extension`] reads the reply.
 #[must_use]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import io
 import json
-from datetime import date
 
 import pytest
 
@@ -15,7 +14,7 @@ from redlock.cli import main
 from support.servers import Server, ServerKind, wait_until
 from support.topology import Cluster, Watched
 
-QUIET = ("same-machine", "persistence", "version", "latency")  # checks that can fail for any server on this machine
+QUIET = ("same-machine", "persistence", "latency")  # checks that can fail for any server on this machine
 
 
 @pytest.fixture
@@ -61,7 +60,7 @@ def test_doctor_can_ask_the_nodes_of_a_cluster(doctor):
     """A node refuses names that belong to another node. The only mistake is to list all of them."""
     cluster = Cluster(ServerKind.VALKEY91)
     try:
-        _, found = doctor(*places(cluster.nodes), ignore=("same-machine", "persistence", "version"))
+        _, found = doctor(*places(cluster.nodes), ignore=("same-machine", "persistence"))
     finally:
         cluster.stop()
     others = [each for each in found if each[:2] != ("latency", "warning")]  # this machine may be busy
@@ -168,7 +167,7 @@ def test_doctor_warns_of_memory_that_is_nearly_full(masters, doctor):
 
 def test_doctor_warns_of_servers_that_lose_keys_in_a_restart(spawn, doctor):
     servers = [spawn(), spawn(aof=True), spawn("--appendonly", "yes", "--appendfsync", "everysec")]
-    code, found = doctor(*places(servers), ignore=("same-machine", "version", "latency"))
+    code, found = doctor(*places(servers), ignore=("same-machine", "latency"))
     expected = [("persistence", "warning", name(server)) for server in (servers[0], servers[2])]
     assert (code, found) == (1, expected)
 
@@ -177,7 +176,7 @@ def test_doctor_finds_a_slow_server(masters, doctor, through):
     servers = masters(3)
     proxy = through(servers[2])
     proxy.delay = 0.05
-    ignore = ("same-machine", "persistence", "version", "same-server", "clock")
+    ignore = ("same-machine", "persistence", "same-server", "clock")
     words = ["--samples=3", "--ttl=200ms", "--read-only", *places([*servers[:2], proxy])]
     code, found = doctor(*words, ignore=(*ignore, "rights"))
     assert code == 1
@@ -201,7 +200,6 @@ def test_doctor_finds_a_user_without_rights(spawn, doctor):
         "failover",
         "eviction",
         "persistence",
-        "version",
         "clock",
         "commands",
         "rights",
@@ -253,7 +251,7 @@ def test_doctor_finds_commands_that_the_provider_disabled(spawn, doctor):
 
 def test_doctor_reports_unknown_persistence_if_config_is_denied(spawn, doctor):
     server = spawn("--rename-command", "CONFIG", "", aof=True)
-    code, found = doctor(server.url, ignore=("count", "version", "latency"))
+    code, found = doctor(server.url, ignore=("count", "latency"))
     assert (code, found) == (1, [("persistence", "unknown", name(server))])
 
 
@@ -292,20 +290,6 @@ def test_clock_check_blames_this_machine_if_the_servers_agree():
 
 def test_clock_check_does_not_mistake_a_slow_network_for_a_wrong_clock():
     assert judged("clock", Facts("a", offset_ms=1_500.0, offset_error_ms=1_600.0), Facts("b", offset_ms=0.0)) == []
-
-
-@pytest.mark.parametrize(
-    "product, version, end",
-    [
-        ("Redis", "6.2.14", date(2025, 2, 28)),
-        ("Redis", "5.0.3", date.min),
-        ("Redis", "99.0.0", None),
-        ("Valkey", "8.0.1", date(2027, 9, 15)),
-        ("Redis", "odd", None),
-    ],
-)
-def test_end_of_life_of_server_versions(product, version, end):
-    assert checks.end_of_life(product, version) == end
 
 
 @pytest.mark.parametrize(

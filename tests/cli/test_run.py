@@ -684,8 +684,19 @@ def test_documented_crontab_lines_run_in_the_environment_of_cron(masters, tmp_pa
         value = value.replace(place, f"{server.host}:{server.port}")
     environment = ["env", "-i", "HOME=/", "PATH=/usr/bin:/bin", f"{name}{value}"]
     line = line.replace("/usr/local/bin", str(tmp_path))
-    done = subprocess.run([*environment, "sh", "-c", line], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "polled\n", "")
+    hosts = [
+        subprocess.Popen([*environment, "sh", "-c", line], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        for _ in range(3)
+    ]
+    assert sorted((host.communicate()[0], host.returncode) for host in hosts) == [("", 75), ("", 75), ("polled\n", 0)]
+
+
+def test_run_tries_once_unless_it_is_asked_to_wait(masters):
+    (server,) = masters(1)
+    assert redlock_(*urls([server]), "lock", "--owner=worker-7", "r", "60s")[0] == 0
+    server.admin.config_resetstat()
+    code, _, _ = redlock_(*urls([server]), "run", "r", "--", "true")
+    assert (code, server.admin.info("commandstats")["cmdstat_set"]["calls"]) == (75, 1)
 
 
 def test_run_writes_json_to_stderr(masters):

@@ -1,83 +1,122 @@
-"""`redlock status`."""
+"""`redlock status` and `redlock list`."""
 
 from __future__ import annotations
 
+import os
 import re
+import socket
+import sys
+from datetime import datetime
+from types import SimpleNamespace
 
 import pytest
 
-from redlock import Redlock
-from redlock._core.types import digest
+from redlock._cli import status
 from support.command import command, urls
-from support.locks import nothing_left
+from support.locks import TTL, manager, nothing_left, warm
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-TTL = "20s"
+ME = f"{socket.gethostname()}:{os.getpid()}"
+SINCE = r"since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC \([\d.]+m?s\)"
 
 
-def place(server):
-    return f"127.0.0.1:{server.port}/0"
+@pytest.fixture
+def dlm(servers):
+    made = manager(servers)
+    warm(made, servers)
+    return made
 
 
-# -- status ------------------------------------------------------------------------------------------------------------
-
-
-def test_status_shows_the_holder_and_the_remaining_time(masters, run, decoded):
-    servers = masters(3)
-    with Redlock([server.url for server in servers]).mutex("r", ttl=20, renew=False) as lease:
+def test_status_shows_the_process_and_since_when_it_holds_the_lock(servers, dlm, run, decoded):
+    with dlm.mutex("r", owner="worker-7") as lease:
         code, facts = decoded(*urls(servers), "status", "r")
-        assert (code, facts["name"], facts["held"], facts["holder"], facts["majority"]) == (
-            0,
-            "r",
-            True,
-            digest(lease.key),
-            2,
-        )
-        assert 0 < facts["ttl_ms"] <= 20_000
-        assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
+        assert (code, facts["name"], facts["held"], facts["owner"], facts["servers"]) == (0, "r", True, "worker-7", 3)
+        assert datetime.fromisoformat(facts["since"]) == dlm.status("r").since
+        assert (facts["holders"][0]["pid"], 0 < facts["remaining"] <= 30) == (os.getpid(), True)
         code, out, err = run(*urls(servers), "status", "r")
         assert (code, err) == (0, "")
-        assert re.match(rf"r: held by {digest(lease.key)}, \d+\.\ds left\n\nSERVER +HOLDER +LEFT\n", out)
-        assert lease.key.decode() not in out
-    nothing_left(servers)
-    assert decoded(*urls(servers), "status", "r")[0] == 1
-    assert run(*urls(servers), "status", "r")[1].startswith("r: free\n")
+        assert re.fullmatch(rf"r: held by worker-7 \({ME}\) {SINCE}, \d+\.\ds left, on 3 of 3 servers\n", out)
+        assert lease.key[-22:].decode() not in out + str(facts) + run(*urls(servers), "list")[1]
+    assert decoded(*urls(servers), "status", "r") == (1, {"name": "r", "held": False, "holders": []})
+    assert run(*urls(servers), "status", "r") == (1, "r: free\n", "")
 
 
-def test_status_needs_a_majority_for_one_holder(masters, decoded):
-    servers = masters(3)
-    for server, key in zip(servers, ("one", "two", "three"), strict=True):
-        server.admin.set("r", key, px=20_000)
-    code, facts = decoded(*urls(servers), "status", "r")
-    assert (code, facts["held"], facts["holder"], facts["ttl_ms"]) == (1, False, None, None)
-
-
-def test_status_shows_how_long_a_majority_will_have_the_key(masters, decoded):
-    servers = masters(3)
-    for server, ttl in zip(servers, (10_000, 20_000, 30_000), strict=True):
-        server.admin.set("r", "key", px=ttl)
-    assert 15_000 < decoded(*urls(servers), "status", "r")[1]["ttl_ms"] <= 20_000
-    servers[1].admin.persist("r")
-    assert 20_000 < decoded(*urls(servers), "status", "r")[1]["ttl_ms"] <= 30_000
-
-
-def test_status_shows_how_many_clients_wait(masters, run, decoded):
-    servers = masters(3)
-    _, key, _ = run(*urls(servers), "lock", "r", TTL)
-    with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1") as waiting:
-        wait_until(lambda: decoded(*urls(servers), "status", "r")[1]["waiting"] == 1)
-        assert " left, 1 in the queue\n" in run(*urls(servers), "status", "r")[1]
+def test_the_number_of_waiters_says_what_it_counts(servers, run):
+    _, key, _ = run(*urls(servers), "lock", "r", "20s")
+    with command(*urls(servers), "lock", "r", "20s", "--retry-count=-1") as waiting:
+        wait_until(lambda: run(*urls(servers), "status", "r")[1].endswith("; 1 process waiting\n"))
+        assert " 1 process " in run(*urls(servers), "list")[1]
         run(*urls(servers), "unlock", "r", key.strip())
         assert waiting.wait(timeout=60) == 0
 
 
-def test_status_exits_with_3_in_an_outage(masters, run, decoded):
-    servers = masters(3)
-    for server in servers[:2]:
-        server.kill()
-    code, facts = decoded(*urls(servers), "status", "r")
-    assert (code, facts["held"]) == (3, None)
-    assert [each["error"] is None for each in facts["servers"]] == [False, False, True]
-    assert run(*urls(servers), "status", "r")[1].startswith("r: unknown: 1 of 3 servers answered\n")
+@pytest.mark.parametrize("words", [["status", "r"], ["list"]])
+def test_an_outage_exits_with_3_but_a_dead_minority_does_not(servers, dlm, run, words):
+    assert dlm.lock("r", TTL)
+    servers[0].kill()
+    assert run(*urls(servers), *words)[0] == 0
+    servers[1].kill()
+    code, out, err = run(*urls(servers), *words)
+    assert (code, out) == (3, "")
+    assert err.startswith("error: no majority of the servers answered\n  127.0.0.1:")
+
+
+def test_list_shows_the_locks_and_only_those(servers, dlm, run, decoded):
+    assert run(*urls(servers), "list") == (0, "no locks\n", "")
+    for server in servers:
+        server.admin.set("cache", "data", px=TTL)
+    with dlm.mutex("done", min_hold=60):
+        pass
+    semaphore = dlm.semaphore("exports", 2)
+    with semaphore, semaphore, dlm.mutex("\x1b[2J\nname"):
+        lines = [re.split(r"  +", line.strip()) for line in run(*urls(servers), "list")[1].splitlines()]
+        assert lines[0] == ["NAME", "HOLDER", "AGE", "LEFT", "WAITING", "SERVERS"]
+        assert [line[1] for line in lines[1:]] == [f"min_hold of {ME}", "2 holders", ME, ME, ME]
+        assert [line[0] for line in (*lines[1:3], lines[5])] == ["done", "exports", "\\x1b[2J\\nname"]
+        (facts,) = decoded(*urls(servers), "list", "ex*")[1]["locks"]
+        assert sorted(holder["permit"] for holder in facts["holders"]) == [1, 2]
+    assert re.match(rf"done: released by {ME}, kept by min_hold {SINCE}", run(*urls(servers), "status", "done")[1])
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_list_shows_its_progress_only_on_a_terminal(servers, run, monkeypatch, is_terminal):
+    monkeypatch.setattr(status, "PROGRESS_DELAY", 0)
+    monkeypatch.setattr(type(sys.stderr), "isatty", lambda _: is_terminal, raising=False)
+    err = run(*urls(servers), "list")[2]
+    assert re.fullmatch(r"\rscanning: 3,000 keys so far\r +\r" if is_terminal else "", err)
+
+
+def test_unlock_with_force_lists_and_releases_the_permits(servers, dlm, run):
+    semaphore = dlm.semaphore("exports", 3, renew=False)
+    leases = {lease.name: lease for lease in (semaphore.acquire() for _ in range(3))}
+    leases["exports"].release()
+    code, _, err = run(*urls(servers), "unlock", "--force", "exports")
+    assert (code, err.splitlines()[0]) == (0, "exports: 2 permits held")
+    assert sorted(re.findall(rf"permit (\d): held by {ME}", err)) == ["2", "3"]
+    nothing_left(servers)
+
+
+def test_unlock_with_force_spares_a_holder_that_came_after_the_question(servers, dlm, run, monkeypatch):
+    old, new = dlm.lock("r", TTL), []
+
+    def answer():
+        dlm.unlock(old)
+        new.append(dlm.lock("r", TTL))
+        return "y\n"
+
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True, readline=answer))
+    code, _, err = run(*urls(servers), "unlock", "--force", "r")
+    assert (code, err.endswith("failed: it has a new holder meanwhile\n")) == (1, True)
+    assert dlm.extend(new[0], TTL)
+
+
+def test_unlock_with_force_deletes_no_data(servers, run):
+    for server in servers:
+        server.admin.set("orders", "data")
+    code, out, err = run(*urls(servers), "unlock", "--force", "orders")
+    assert (code, out) == (1, "")
+    assert re.fullmatch(r"error: 'orders' does not look like a lock .* string that never expires.* DEL .orders.\n", err)
+    assert [server.get("orders") for server in servers] == [b"data"] * 3
+    assert "held by another program (a string), never expires" in run(*urls(servers), "status", "orders")[1]

@@ -34,7 +34,7 @@ def test_unlock_with_force_asks_first_on_a_terminal(masters, run, monkeypatch, a
     monkeypatch.setattr("sys.stdin", terminal)
     found, out, err = run(*urls(servers), "unlock", "--force", "r")
     assert (found, out) == (code, "")
-    assert err.startswith("r: held by worker-7, ")
+    assert err.startswith("r: held by worker-7 (")
     assert err.endswith(f"\nRelease r? [y/N] {end}")
     assert any(held(servers)) == bool(code)
 

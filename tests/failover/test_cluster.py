@@ -13,7 +13,6 @@ import redis
 import valkey.asyncio
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
-from support import programs
 from support.locks import TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
@@ -133,7 +132,7 @@ def test_restart_guard_refuses_a_cluster_at_once_and_says_why(cluster, caplog):
     dlm = Redlock([cluster.url], 1, restart_guard=0.1)
     for node in cluster.nodes:
         name = cluster.key_at(node)
-        with pytest.raises(QuorumUnavailable, match="restart_guard cannot protect a cluster.*use min_replicas"):
+        with pytest.raises(QuorumUnavailable, match=r"restart_guard cannot protect a cluster.*use min_replicas"):
             dlm.mutex(name).acquire()
         assert dlm.lock(name, 100) is False
         assert not node.admin.exists(name)
@@ -531,4 +530,5 @@ def test_waiters_are_served_in_order_on_a_sentinel_service_and_a_cluster(request
     manager(places).unlock(lock)
     [thread.join() for thread in threads]
     assert order == list(range(4))
-    assert manager(places).inspect("r")[0].waiting == 0
+    assert manager(places).lock("r", TTL)
+    assert manager(places).status("r").waiting == 0

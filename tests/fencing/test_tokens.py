@@ -22,7 +22,7 @@ FENCE = b"r::rlfence"
 
 def connected(servers):
     dlm = manager(servers)
-    dlm.inspect("r")
+    dlm.locked("r")
     return dlm
 
 

@@ -9,8 +9,7 @@ import time
 
 import pytest
 
-from redlock import CannotObtainLock, Lease, LockContended, LockLost, QuorumUnavailable, ServerView
-from redlock._core.types import digest
+from redlock import CannotObtainLock, Lease, LockContended, LockLost, QuorumUnavailable
 from redlock._redlock import now
 from support.faces import Blocking
 from support.locks import PROMPT, TTL, TTL_SECONDS, flush, held, nothing_left, occupy, refusal, take, warm
@@ -97,7 +96,7 @@ def test_key_is_not_shown_in_reprs_errors_or_logs(servers, dlm, caplog):
         lease.extend()
     with pytest.raises(LockLost):
         lease.release()
-    shown = f"{lease!r} {lease.lost!r} {caught.value!r} {dlm.inspect('r')!r} {dlm.stats()!r} {caplog.text}"
+    shown = f"{lease!r} {lease.lost!r} {caught.value!r} {dlm.status('r')!r} {dlm.stats()!r} {caplog.text}"
     assert lease.key.decode() not in shown
 
 
@@ -344,21 +343,6 @@ def test_acquiring_names_in_opposite_orders_does_not_deadlock(servers, dlm):
 # -- inspecting --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
-def test_inspect_shows_the_holder_and_the_remaining_time(servers, dlm):
-    assert dlm.locked("r") is False
-    assert {(seen.holder, seen.ttl_ms, seen.error) for seen in dlm.inspect("r")} == {(None, None, None)}
-    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
-        wait_until(lambda: held(servers) == [lease.key] * 3)
-        assert dlm.locked("r") is True
-        seen = dlm.inspect("r")
-        assert all(isinstance(each, ServerView) for each in seen)
-        assert [each.server for each in seen] == [f"127.0.0.1:{server.port}/0" for server in servers]
-        assert {each.holder for each in seen} == {digest(lease.key)}
-        assert all(0 < each.ttl_ms <= TTL for each in seen)
-    assert dlm.locked("r") is False
-
-
 def test_locked_is_true_only_if_a_majority_has_the_same_key(servers, dlm):
     occupy(servers[:1])
     assert dlm.locked("r") is False
@@ -366,7 +350,6 @@ def test_locked_is_true_only_if_a_majority_has_the_same_key(servers, dlm):
     assert dlm.locked("r") is False
     servers[2].admin.set("r", "yet another")
     assert dlm.locked("r") is True
-    assert [seen.ttl_ms is None for seen in dlm.inspect("r")] == [False, True, True]
 
 
 def test_locked_raises_quorum_unavailable_when_most_servers_are_down(servers, dlm):
@@ -375,8 +358,7 @@ def test_locked_raises_quorum_unavailable_when_most_servers_are_down(servers, dl
     servers[1].kill()
     with pytest.raises(QuorumUnavailable) as caught:
         dlm.locked("r")
-    assert len(caught.value.servers) == 2
-    assert [seen.error is None for seen in dlm.inspect("r")] == [False, False, True]
+    assert [server for server, _ in caught.value.failed] == [f"127.0.0.1:{server.port}/0" for server in servers[:2]]
 
 
 # -- counting ----------------------------------------------------------------------------------------------------------

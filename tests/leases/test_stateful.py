@@ -338,7 +338,7 @@ class Callers(RuleBasedStateMachine):
     @rule(age=AGES, caller=CLIENTS, how=st.sampled_from([None, "block", "call", "child"]))
     def lose(self, age, caller, how):
         if self.holds and (lease := self.holds[-age:][0].lease) not in self.lost:
-            assert self.operator.force_release(lease.name)
+            assert self.operator.force_release(lease.name if "::" in lease.name else f"{lease.name}::rlpermit:1")
             self.lost.append(lease)
             if how:
                 self.take(caller, how)

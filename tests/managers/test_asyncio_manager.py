@@ -659,7 +659,7 @@ def test_task_leaves_the_queue_when_its_loop_is_closed(masters, loop):
 
     async def main():
         task = asyncio.ensure_future(atake(amanager(servers), "r", ttl=TTL_SECONDS, renew=False))
-        await asyncio.to_thread(wait_until, lambda: any(view.waiting for view in dlm.inspect("r")))
+        await asyncio.to_thread(wait_until, lambda: dlm.status("r").waiting)
         await loop.shutdown_default_executor()  # its thread may still refer to the loop
         return task
 

@@ -65,7 +65,7 @@ def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
 def test_lease_has_all_of_its_names_or_none(dlm, stores):
     with dlm.mutex(["a", "b"], ttl=TTL_SECONDS, renew=False) as lease:
         all_have(stores, lease.key, "b")
-        assert {view.holder for view in dlm.inspect("b")} == {digest(lease.key)}
+        assert dlm.status("b").holders[0].digest == digest(lease.key)
         lease.extend(2 * TTL_SECONDS)
         wait_until(lambda: all(store.pttl(name) > TTL for store in stores for name in "ab"))
         with pytest.raises(LockContended):

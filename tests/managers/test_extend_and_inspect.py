@@ -5,7 +5,6 @@ import time
 import pytest
 
 from redlock import Lock, LockContended, LockLost
-from redlock._core.types import digest
 from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, refusal, take
 from support.servers import wait_until
 
@@ -13,7 +12,7 @@ from support.servers import wait_until
 @pytest.fixture
 def dlm(servers):
     made = manager(servers)
-    made.inspect("r")  # connects to all masters
+    made.locked("r")  # connects to all masters
     return made
 
 
@@ -99,26 +98,6 @@ def test_several_names_are_extended_all_or_not_at_all(servers, dlm):
     with pytest.raises(LockLost):
         lock.extend()
     assert lock.lost.reason == "expired"
-
-
-@pytest.mark.every_kind
-def test_inspecting_returns_the_key_and_the_remaining_ttl(servers, dlm):
-    servers[0].admin.set("r", "holder", px=TTL)
-    servers[1].admin.set("r", "no TTL")
-    first, second, third = (view[1:5] for view in dlm.inspect("r"))
-    assert first[0] == digest(b"holder")
-    assert 0 < first[1] <= TTL
-    assert second == (digest(b"no TTL"), None, None, 0)
-    assert third == (None, None, None, 0)
-
-
-def test_inspecting_returns_the_error_of_each_failed_master(servers, dlm):
-    servers[0].kill()
-    servers[1].admin.rpush("r", "a list")
-    first, second, third = (view[1:5] for view in dlm.inspect("r"))
-    assert "cannot connect" in first[2]
-    assert "WRONGTYPE" in second[2]
-    assert third == (None, None, None, 0)
 
 
 def test_a_timeout_bounds_the_rounds_and_the_pauses(servers, dlm):

@@ -5,39 +5,11 @@ from __future__ import annotations
 import pytest
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
-from redlock._core.types import digest
 from support.drivers import Driver
 from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left
 from support.servers import wait_until
 
 # -- owner -------------------------------------------------------------------------------------------------------------
-
-
-def test_the_masters_show_the_owner_of_a_lock(driver, servers):
-    def calls(dlm):
-        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="worker-7")
-        assert all(key.startswith(b"worker-7:") for key in held(servers) if key)
-        seen = yield dlm.inspect("r")
-        assert {each.owner for each in seen if each.holder} == {"worker-7"}
-        assert {each.holder for each in seen if each.holder} == {digest(lease.key)}
-        yield lease.extend()
-        yield lease.release()
-        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="wörker")
-        assert lease.key.startswith("wörker:".encode())
-        assert "wörker" in {each.owner for each in (yield dlm.inspect("r"))}
-        yield lease.release()
-
-    driver(servers, calls)
-    nothing_left(servers)
-
-
-def test_a_lock_without_an_owner_shows_none(driver, servers):
-    def calls(dlm):
-        lock = yield dlm.lock("r", TTL)
-        assert len(lock.key) == 22
-        assert {each.owner for each in (yield dlm.inspect("r"))} == {None}
-
-    driver(servers, calls)
 
 
 def test_each_acquire_with_an_owner_has_its_own_key(driver, servers):
@@ -76,6 +48,8 @@ def test_mutex_uses_the_key_of_an_overridden_get_unique_id(servers):
 
     with Keyed([server.url for server in servers]).mutex("r", timeout=0):
         assert held(servers).count(b"own") >= 2
+    with Keyed([server.url for server in servers]).mutex("r", owner="me") as lease:
+        assert (lease.key[-4:], manager(servers).status("r").owner) == (b"/own", "me")
     nothing_left(servers)
 
 

@@ -94,7 +94,7 @@ def test_span_and_hook_show_the_place_in_the_queue(servers, dlm):
     lock = other.lock("r", TTL)
     with ThreadPoolExecutor(1) as waiting:
         lease = waiting.submit(lambda: take(dlm, "r", ttl=TTL_SECONDS, renew=False))
-        wait_until(lambda: any(view.waiting for view in other.inspect("r")))
+        wait_until(lambda: other.status("r").waiting)
         other.unlock(lock)
         lease.result().release()
     (span,) = collected.spans()

@@ -128,7 +128,7 @@ def test_mutex_reports_a_majority_that_grants_too_late(driver, scripted):
 
 def test_unlock_reports_whether_the_lock_was_held(driver, servers):
     def calls(dlm):
-        yield dlm.inspect("r")  # connects to all servers
+        yield dlm.locked("r")  # connects to all servers
         lock = yield dlm.lock("r", TTL)
         wait_until(lambda: held(servers) == [lock.key] * 3)
         seen = watch(dlm)

@@ -48,7 +48,7 @@ def test_annotations_of_all_classes_can_be_evaluated_in_any_order(names):
     assert run(HINTS, " ".join(names)) == "evaluated"
 
 
-@pytest.mark.parametrize("name", ["lock", "mutex", "semaphore", "skip_if_locked", "inspect"])
+@pytest.mark.parametrize("name", ["lock", "mutex", "semaphore", "skip_if_locked", "status", "locks"])
 def test_annotations_of_one_method_can_be_evaluated_first(name):
     assert run(HINTS, "Redlock", name) == "evaluated"
 

@@ -149,5 +149,5 @@ def test_the_command_takes_a_permit_and_shows_the_holders(servers):
         assert [redlock_(*urls(servers), "run", "--permits", n, "r", "--", "true")[0] for n in "23"] == [75, 0]
         code, out, _ = redlock_(*urls(servers), "status", "r")
         assert (code, out.split().count("me")) == (0, 2)
-        shown = json.loads(redlock_(*urls(servers), "--json", "status", "r")[1])["permits"]
-        assert [(each["permit"], each["owner"]) for each in shown] == [(1, "me"), (2, "me")]
+        shown = json.loads(redlock_(*urls(servers), "--json", "status", "r")[1])["holders"]
+        assert sorted((each["permit"], each["owner"]) for each in shown) == [(1, "me"), (2, "me")]

@@ -4,9 +4,10 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 use redlock::engine::extend::{self, extend};
-use redlock::engine::inspect::{Holder, Known, inspect};
+use redlock::engine::inspect::{Known, inspect};
 use redlock::engine::release::{release_and_verify, stall_end, was_held};
 use redlock::engine::request::Vote;
+use redlock::engine::request::{Entry, Stored};
 use redlock::wire::lock_state::{LockEvent, MasterEvent};
 
 /// The beginning of a command, and the reply to it: `OK`, `nil`, a number, `-ERROR`, `[a list]` or a string. In
@@ -392,13 +393,15 @@ fn an_extension_gives_the_lock_to_a_master_that_has_lost_it_whenever_that_answer
 #[test]
 fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
     let (mut dialog, _) = Dialog::held("OK");
-    let mut views = dialog.harness.session.start(|masters| async move { inspect(&masters, b"r").await });
+    let mut views =
+        dialog.harness.session.start(|masters| async move { inspect(&masters, &[b"r".to_vec()], &[]).await });
     dialog.harness.turn();
     for (master, (ttl, waiting)) in [("700", "4"), ("-1", "-NOPERM no lists"), ("-2", "0")].into_iter().enumerate() {
-        dialog.expect(master, &[("GET r", "k"), ("PTTL r ", ttl), ("LLEN r::rlqueue", waiting)]);
+        dialog.expect(master, &[("GETRANGE r", "k"), ("PTTL r ", ttl), ("LLEN r::rlqueue", waiting)]);
     }
-    let held = |ttl_ms, waiting| Ok(Known { holder: Some(Holder { key: b"k".to_vec(), ttl_ms }), waiting });
-    assert_eq!(views.try_recv().unwrap(), [held(Some(700), 4), held(None, 0), Ok(Known::default())]);
+    let entry = |ttl_ms| vec![Entry { name: b"r".to_vec(), stored: Stored::String(b"k".to_vec()), ttl_ms }];
+    let known = |entries, waiting| Ok(Known { entries, waiting: vec![waiting], failure: None });
+    assert_eq!(views.try_recv().unwrap(), [known(entry(Some(700)), 4), known(entry(None), 0), known(Vec::new(), 0)]);
 }
 
 #[test]

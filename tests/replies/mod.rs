@@ -141,7 +141,7 @@ impl<'a> Harness<'a> {
             retry: Retry::Count(TRIES),
             retry_delay: Duration::from_millis(50),
             script: Arc::new(UnlockScript::default()),
-            owner: Vec::new(),
+            holder: Vec::new(),
             fencing: false,
             progress: Arc::default(),
         }

@@ -181,9 +181,8 @@ def test_command_locks_and_unlocks(urls):
     "words, shown",
     [
         ("status seen-ł", "seen-"),
-        ("watch --count=1 seen*", "seen-"),
+        ("list seen*", "seen-"),
         ("doctor", "ok trial"),
-        ("bench --time=1s", "p50"),
     ],
 )
 def test_commands_that_report(urls, words, shown):

@@ -242,7 +242,7 @@ def test_release_is_sent_even_if_the_process_exits_right_after_it(masters, throu
     """
     with Program(source, *urls(proxies)) as program:
         assert program.hear() == "ready"
-        wait_until(lambda: any(view.waiting for view in holder.inspect("r")))
+        wait_until(lambda: holder.status("r").waiting)
         proxies[2].delay = 0.5
         holder.unlock(lock)
         assert program.finish() == (0, "", "")

@@ -458,6 +458,7 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
             other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
             wait_until(lambda: server.info("tracking_total_keys") > 0)
             lease.extend()
+            assert dlm.locks()
             assert dlm.force_release("lock:a")
             other.result().release()
 

@@ -128,7 +128,7 @@ impl World {
             retry: self.draw_retry(),
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
             script: Arc::default(),
-            owner: Vec::new(),
+            holder: Vec::new(),
             fencing: self.random.random_bool(self.plan.fenced),
             progress: Arc::default(),
         };

@@ -94,7 +94,7 @@ def outlive(servers, name):
 
 def wait_for_a_waiter(servers, name):
     dlm = manager(servers)
-    wait_until(lambda: any(view.waiting for view in dlm.inspect(name)), LONG, f"a call that waits for {name}")
+    wait_until(lambda: dlm.status(name).waiting, LONG, f"a call that waits for {name}")
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Literal
 
 import redis
@@ -26,13 +26,13 @@ from redlock import (
     Lock,
     LockContended,
     LockLost,
+    LockStatus,
     MultipleRedlockException,
     Mutex,
     QuorumUnavailable,
     Redlock,
     Semaphore,
     ServerStats,
-    ServerView,
     Stats,
     __version__,
 )
@@ -242,12 +242,12 @@ manager.skip_if_locked("name", reentrant=True)  # type: ignore[call-arg]  # pyri
 
 assert_type(manager.locked("name"), bool)
 assert_type(manager.force_release("name"), bool)
-for view in manager.inspect("name"):
-    assert_type(view, ServerView)
-    assert_type(view.server, str)
-    assert_type(view.holder, str | None)
-    assert_type(view.ttl_ms, int | None)
-    assert_type(view.error, str | None)
+assert_type(manager.status("name"), LockStatus | None)
+for status in manager.locks("orders:*", on_progress=print):
+    assert_type(status.owner, str | None)
+    assert_type(status.since, datetime | None)
+    assert_type(status.remaining, float | None)
+    assert_type(status.holders[0].pid, int | None)
 
 stats = manager.stats()
 assert_type(stats, Stats)
@@ -302,7 +302,8 @@ async def questions() -> None:
         assert_type(adlm, AsyncRedlock)
         assert_type(await adlm.locked("name"), bool)
         assert_type(await adlm.force_release("name"), bool)
-        assert_type(await adlm.inspect("name"), list[ServerView])
+        assert_type(await adlm.status("name"), LockStatus | None)
+        assert_type(await adlm.locks(), list[LockStatus])
         assert_type(adlm.stats(), Stats)
 
 

@@ -293,15 +293,15 @@ def test_commands_per_hand_over_do_not_grow_with_the_number_of_waiters(servers):
     nothing_left(servers)
 
 
-def test_stats_and_inspect_show_the_number_of_waiters(servers):
+def test_stats_and_status_show_the_number_of_waiters(servers):
     lock, dlm = manager(servers).lock("r", TTL), manager(servers)
     waiters = [Waiter(servers, name, [], dlm) for name in range(8)] + [Waiter(servers, "other", [])]
     wait_until(lambda: dlm.stats().waiting == 8)
-    wait_until(lambda: [view.waiting for view in dlm.inspect("r")] == [0, 0, 2])  # only one of the manager's callers
+    wait_until(lambda: dlm.status("r").waiting == 2)  # only one of the manager's callers
     dlm.unlock(lock)
     [waiter.join(PROMPT) for waiter in waiters]
     assert dlm.stats().waiting == 0
-    wait_until(lambda: not any(view.waiting for view in dlm.inspect("r")))
+    nothing_left(servers)
 
 
 def test_a_holder_that_locks_again_goes_to_the_end_of_the_queue(servers):

@@ -114,8 +114,8 @@ def test_a_release_on_one_of_three_masters_does_not_wake_the_waiter(servers):
     servers[0].admin.delete("r")
     waiter.join(PROMPT)
     assert waiter.outcome is False
-    # This is the test's own command. The waiter has not started a round.
-    assert servers[1].info("total_commands_processed") - before <= 1
+    # These are the test's own command, and the question for the holder. The waiter has not started a round.
+    assert servers[1].info("total_commands_processed") - before <= 1 + calls(servers, "getrange")[1]
 
 
 def calls(servers, command):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict
-from datetime import date
 from importlib import metadata
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -25,22 +24,6 @@ if TYPE_CHECKING:
 # How long a round waits for a server that does not answer; see docs/design.md.
 ROUND_TIMEOUT_MS = 500
 CLOCK_WARNING_MS, CLOCK_WRONG_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
-# The last day with fixes. Redis: https://endoflife.date/redis; Valkey: three years from the first release of a minor
-# version (https://valkey.io/topics/releases). Versions older than these get no more fixes, and newer ones still do.
-END_OF_LIFE = {
-    "Redis": {
-        "6.2": date(2025, 2, 28),
-        "7.0": date(2024, 7, 29),
-        "7.2": date(2026, 2, 28),
-        "7.4": date(2026, 11, 30),
-    },
-    "Valkey": {
-        "7.2": date(2027, 4, 16),
-        "8.0": date(2027, 9, 15),
-        "8.1": date(2028, 3, 31),
-        "9.0": date(2028, 10, 21),
-    },
-}
 
 
 class Finding(NamedTuple):
@@ -68,7 +51,6 @@ class Case(NamedTuple):
 
     servers: Sequence[Facts]
     ttl_ms: int
-    today: date
 
     @property
     def asked(self) -> list[Facts]:
@@ -94,7 +76,7 @@ class Check(NamedTuple):
 
 def judge(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
     """Return all findings, the worst first. A check without problems has one finding that says so."""
-    case = Case(servers, options.ttl, date.today())  # noqa: DTZ011 - the local date is meant
+    case = Case(servers, options.ttl)
     findings = []
     for name, check in CHECKS.items():
         if name not in options.ignore and (case.asked or check.needs == "url"):
@@ -392,7 +374,7 @@ def _commands(case: Case) -> Iterator[Finding]:
 _WHY_TRIED = {
     "lock": "it grants no locks",
     "extend": "leases cannot be extended: they end with the TTL",
-    "inspect": "`status` and `locked` do not work",
+    "status": "`status` and `locked` do not work",
     "release": "locks stay until they expire",
 }
 
@@ -408,39 +390,6 @@ def _trial(case: Case) -> Iterator[Finding]:
                 _WHY_TRIED[step],
                 "give the user these rights; if it has them for certain names only, use --name",
             )
-
-
-def _versions(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        if each.software is None:
-            continue
-        product, version = each.software
-        end = end_of_life(product, version)
-        if end is not None and end < case.today:
-            yield Finding(
-                "version",
-                "warning",
-                each.name,
-                f"{product} {version} gets no more fixes" + (f" since {end}" if end > date.min else ""),
-                "its bugs and security holes are not fixed",
-                "upgrade one server at a time, and wait for the longest TTL in between",
-            )
-
-
-def end_of_life(product: str, version: str) -> date | None:
-    """Return the last day with fixes; ``None`` if it is not known, ``date.min`` if it was long ago."""
-    known = END_OF_LIFE[product]
-    release = ".".join(version.split(".")[:2])
-    if release in known:
-        return known[release]
-    try:
-        return date.min if _number(release) < min(map(_number, known)) else None
-    except ValueError:
-        return None
-
-
-def _number(release: str) -> tuple[int, ...]:
-    return tuple(map(int, release.split(".")))
 
 
 def _encryption(case: Case) -> Iterator[Finding]:
@@ -507,7 +456,6 @@ CHECKS = {
     "rights": Check("the user has all rights that locks need", _rights),
     "commands": Check("each can release locks", _commands),
     "trial": Check("a lock was taken, extended and released on each", _trial),
-    "version": Check("all versions are maintained", _versions, fields=("redis_version",)),
     "tls": Check("no password is sent without encryption", _encryption, "url"),
     "installed": Check("no other package `redlock` is installed", _installed, "url"),
 }

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 from redlock._cli.checks import CHECKS, judge
 from redlock._cli.durations import format_duration, percentile
 from redlock._cli.facts import gather
-from redlock._cli.output import DONE, Output, colorize, printable, table, use_color
+from redlock._cli.output import DONE, Output, colorize, table, use_color
+from redlock._core.types import printable
 
 if TYPE_CHECKING:
     import argparse

@@ -225,7 +225,7 @@ def _try_lock(url: str, name: str, ttl: int) -> dict[str, str]:
         return {"lock": error}
     replies = {
         "extend": _error_of(manager, Operation.extend(manager, name, lock.key, ttl)),
-        "inspect": manager.inspect(name)[0].error,
+        "status": _error_of(manager, Operation.inspect(manager, [name], ())),
         "release": _error_of(manager, Operation.release(manager, name, lock.key)),
     }
     return {step: error for step, error in replies.items() if error is not None}

@@ -1,41 +1,25 @@
-"""``redlock lock``, ``unlock``, ``extend`` and ``status``: commands for one lock."""
+"""``redlock lock``, ``unlock`` and ``extend``: commands that change one lock."""
 
 from __future__ import annotations
 
-import math
 import sys
 from contextlib import suppress
 from datetime import timedelta
 
 from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable
 from redlock._cli import servers
-from redlock._cli.durations import format_duration
-from redlock._cli.output import (
-    CONTENDED,
-    DONE,
-    NO_MAJORITY,
-    NOT_DONE,
-    OUTAGE,
-    Output,
-    colorize,
-    printable,
-    table,
-    use_color,
-    votes,
-)
+from redlock._cli.output import CONTENDED, DONE, NOT_DONE, Output, votes
 from redlock._cli.process import ended_late
+from redlock._cli.status import as_json, describe, is_semaphore
 from redlock._core.primitive import MAX_TIMEOUT
-from redlock._core.redlock import views
-from redlock._core.semaphore import permit_names
-from redlock._core.types import held_on
 from redlock._redlock import Operation, milliseconds, now, seconds
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
-    from redlock import Lease, Semaphore, ServerView
+    from redlock import Lease, LockStatus, Semaphore
 
 
 def lock(options: argparse.Namespace) -> int:
@@ -43,6 +27,7 @@ def lock(options: argparse.Namespace) -> int:
     out = Output(options)
     manager = servers.manager(options, retry_delay=options.retry_delay / 1000)
     name, ttl = servers.lock_name(options), timedelta(milliseconds=milliseconds(options.validity))
+    manager._records_holder = False  # scripts expect a key like that of redlock-py's command
 
     def take(timeout: float | None) -> Lease:
         return acquired(manager.semaphore(name, 1, ttl=ttl, timeout=timeout, renew=False, owner=options.owner))
@@ -57,7 +42,7 @@ def lock(options: argparse.Namespace) -> int:
             key = lease.key.decode()
             out.result({"name": options.name, "key": key, "validity_ms": int(lease.remaining * 1000)}, key)
         except QuorumUnavailable as error:
-            return outage(out, options.name, error.servers)
+            return out.outage(options.name, error.servers)
         except (LockContended, LockLost) as error:  # a very short lock may end before it is handed out
             answers = votes(error.servers if isinstance(error, LockContended) else ())
             return _conflict(out, {"name": options.name, "error": "not acquired", "servers": answers})
@@ -106,7 +91,7 @@ def unlock(options: argparse.Namespace) -> int:
     manager = servers.manager(options)
     outcome, answers = servers.ask(manager, Operation.release(manager, servers.lock_name(options), options.key))
     if outcome.reason == "unavailable":
-        return outage(out, options.name, answers)
+        return out.outage(options.name, answers)
     replies = votes(answers)
     if outcome.reason:
         facts = {"name": options.name, "error": "not held", "servers": replies}
@@ -119,20 +104,36 @@ def unlock(options: argparse.Namespace) -> int:
 def _force(out: Output, options: argparse.Namespace) -> int:
     """Release a lock without its key."""
     manager, name, encoded = servers.manager(options), options.name, servers.lock_name(options)
-    if sys.stdin.isatty():
-        print(_format(name, manager.inspect(encoded), manager.quorum), file=sys.stderr)  # noqa: T201
-        print(f"Release {name}? [y/N] ", end="", file=sys.stderr, flush=True)  # noqa: T201
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            return _conflict(out, {"name": name, "error": "not confirmed"})
     try:
+        status = manager.status(encoded)
+        asks = sys.stdin.isatty() and not (status and status.holders[0].state == "foreign")
+        if status and (asks or is_semaphore(status)):
+            (out.warn if asks else out.say)(describe(status, len(servers.names(manager))))
+        if asks:
+            if not _confirm(f"Release {name}?"):
+                return _conflict(out, {"name": name, "error": "not confirmed"})
+            if _digests(manager.status(encoded)) - _digests(status):
+                return _lost(out, "it has a new holder meanwhile", {"name": name, "error": "new holder"})
         released = manager.force_release(encoded)
     except QuorumUnavailable as error:
-        return outage(out, name, error.servers)
+        return out.outage(name, error.servers)
+    except ValueError as error:
+        out.error(str(error), name=name)
+        return NOT_DONE
     if not released:
         return _lost(out, "no server had this lock", {"name": name, "error": "not held"})
     out.say("ok")
-    out.result({"name": name, "released": True})
+    out.result({"name": name, "released": True, "holders": as_json(status)["holders"] if status else []})
     return DONE
+
+
+def _digests(status: LockStatus | None) -> set[str | None]:
+    return {each.digest for each in status.holders} if status else set()
+
+
+def _confirm(question: str) -> bool:
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)  # noqa: T201
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}
 
 
 def extend(options: argparse.Namespace) -> int:
@@ -145,7 +146,7 @@ def extend(options: argparse.Namespace) -> int:
         out.result({"name": options.name, "validity_ms": outcome.validity})
         return DONE
     if outcome.reason == "unavailable":
-        return outage(out, options.name, answers)
+        return out.outage(options.name, answers)
     facts = {"name": options.name, "error": outcome.reason, "servers": votes(answers)}
     is_taken = outcome.reason == "taken over"
     return _lost(out, CONTENDED if is_taken else "it is not held any more", facts)
@@ -161,86 +162,3 @@ def _lost(out: Output, text: str, facts: dict[str, object]) -> int:
     out.warn(f"failed: {text}")
     out.result(facts)
     return NOT_DONE
-
-
-def outage(out: Output, name: str, answers: Sequence[tuple[str, str]]) -> int:
-    """Print that no majority answered, and the answer of each server. Return the exit code."""
-    out.error(NO_MAJORITY, answers, name=name)
-    return OUTAGE
-
-
-# -- status ------------------------------------------------------------------------------------------------------------
-
-
-def status(options: argparse.Namespace) -> int:
-    """Run ``redlock status``."""
-    out = Output(options)
-    manager = servers.manager(options)
-    found, _ = servers.ask(
-        manager, Operation.inspect(manager, *permit_names(servers.lock_name(options), options.permits))
-    )
-    seen = views(found)
-    permits = {
-        number: find_holder(views(each), manager.quorum)
-        for number, each in enumerate((found, *found.permits), 1)
-        if each.is_locked
-    }
-    holder, left, owner = find_holder(seen, manager.quorum)
-    answered = sum(each.error is None for each in seen)
-    facts: dict[str, object] = {
-        "name": options.name,
-        "held": bool(permits) if answered >= manager.quorum else None,
-        "holder": holder,
-        "owner": owner,
-        "ttl_ms": left,
-        "waiting": sum(each.waiting for each in seen),
-        "majority": manager.quorum,
-        "servers": [each._asdict() for each in seen],
-    }
-    text = _format(options.name, seen, manager.quorum)
-    if permits.keys() - {1}:
-        fields = "permit", "holder", "ttl_ms", "owner"
-        facts["permits"] = [dict(zip(fields, (number, *each), strict=True)) for number, each in permits.items()]
-        rows = [(str(n), printable(label or key or ""), format_duration(ms)) for n, (key, ms, label) in permits.items()]
-        text = f"{options.name}: {len(permits)} of its permits held, {facts['waiting']} in the queue\n\n"
-        text += table(("PERMIT", "HOLDER", ">LEFT"), rows, color=use_color())
-    out.result(facts, text)
-    if answered < manager.quorum:
-        return OUTAGE
-    return DONE if permits else NOT_DONE
-
-
-def find_holder(seen: Sequence[ServerView], majority: int) -> tuple[str | None, int | None, str | None]:
-    """Find the holder that has a lock on a majority of servers.
-
-    Returns:
-        The holder; ``None`` if there is none. The milliseconds until fewer servers than a majority have the lock;
-        ``None`` if there is no holder, or if the lock never expires. The owner, if the holder has given one.
-    """
-    agreed = held_on(seen, majority)
-    if not agreed:
-        return None, None, None
-    lefts = [math.inf if each.ttl_ms is None else each.ttl_ms for each in agreed]
-    left = sorted(lefts, reverse=True)[majority - 1]
-    return agreed[0].holder, None if left == math.inf else int(left), agreed[0].owner
-
-
-def _format(name: str, seen: Sequence[ServerView], majority: int) -> str:
-    color = use_color()
-    holder, left, owner = find_holder(seen, majority)
-    answered = sum(each.error is None for each in seen)
-    if answered < majority:
-        verdict = colorize(f"unknown: {answered} of {len(seen)} servers answered", "red", on=color)
-    elif holder is None:
-        verdict = colorize("free", "green", on=color)
-    else:
-        verdict = colorize(f"held by {printable(owner) if owner else holder}", "yellow", on=color)
-        verdict += "" if left is None else f", {format_duration(left)} left"
-    if waiting := sum(each.waiting for each in seen):
-        verdict += f", {waiting} in the queue"
-    rows = [(each.server, each.error or each.holder or "free", _left(each)) for each in seen]
-    return f"{name}: {verdict}\n\n{table(('SERVER', 'HOLDER', '>LEFT'), rows, color=color)}"
-
-
-def _left(each: ServerView) -> str:
-    return format_duration(each.ttl_ms) or ("no end" if each.holder else "")

@@ -46,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     if options.verbose:
         log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         # `redlock lock` leaves its lock to expire on purpose.
-        log.addFilter(lambda record: "dropped without a release" not in record.getMessage())
+        log.addFilter(lambda record: _event(record) != "dropped")
         logger.setLevel(logging.DEBUG)
     logger.addHandler(logging.NullHandler())  # otherwise Python prints what is logged after the command
     logger.addHandler(log)
@@ -88,11 +88,15 @@ class _Log(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if "; still waiting for lock " in text:
+        if _event(record) == "waiting":
             write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
-        elif not self._has_told_of_twins and ("are one server" in text or "several databases" in text):
+        elif _event(record) == "duplicate_server" and not self._has_told_of_twins:
             self._out.warn(f"warning: {text}")
             self._has_told_of_twins = True
+
+
+def _event(record: logging.LogRecord) -> str | None:
+    return getattr(record, "redlock_event", None)
 
 
 def _open_closed_streams() -> None:

@@ -56,6 +56,11 @@ class Output:
         if self.json:
             self.result({"error": text, **facts, **({"servers": votes(servers)} if servers else {})})
 
+    def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
+        """Print that no majority answered, and the answer of each server. Return the exit code."""
+        self.error(NO_MAJORITY, servers, name=name)
+        return OUTAGE
+
 
 class CannotWriteError(Exception):
     """The results cannot be written."""
@@ -100,11 +105,6 @@ def use_color(stream: TextIO | None = None) -> bool:
 def colorize(text: str, color: str, *, on: bool) -> str:
     """Return ``text`` in a color if ``on`` is set, otherwise unchanged."""
     return f"\x1b[{_COLORS[color]}m{text}\x1b[0m" if on and text else text
-
-
-def printable(text: str) -> str:
-    """Return a name that another program has chosen, with its control characters escaped."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, color: bool = False) -> str:

@@ -30,7 +30,7 @@ exit codes:
     1 if it did not: others hold the lock, or no server held it with this key
     2 if there was an error with the options
     3 if no majority of the servers answered
-    `run`, `status`, `watch` and `doctor` have others: see their --help
+    `run`, `status` and `doctor` have others: see their --help
 """
 
 
@@ -88,7 +88,7 @@ def build() -> Parser:
     parser.set_defaults(verbose=False)
     _add_common(parser, "redis")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    for add in (_run, _lock, _unlock, _extend, _status, _watch, _doctor, _bench, _demo, _completion):
+    for add in (_run, _lock, _unlock, _extend, _status, _list, _doctor, _demo, _completion):
         add(commands)
     return parser
 
@@ -164,10 +164,8 @@ def _add_guards(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_owner(parser: argparse.ArgumentParser, default: str) -> None:
-    parser.add_argument(
-        "--owner", metavar="TEXT", help=f"a label for the holder, which `redlock status` shows (default: {default})"
-    )
+def _add_owner(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--owner", metavar="TEXT", help="a label for the holder, which `redlock status` shows")
 
 
 # -- one lock ----------------------------------------------------------------------------------------------------------
@@ -201,7 +199,7 @@ examples:
 
 in a crontab, on each machine:
     REDLOCK_URLS="redis://a:6379 redis://b:6379 redis://c:6379"
-    * * * * *  /usr/local/bin/redlock run poll --quiet-conflict -- /usr/local/bin/poll
+    * * * * *  /usr/local/bin/redlock run poll --min-hold 30s --quiet-conflict -- /usr/local/bin/poll
 """
 
 
@@ -225,17 +223,12 @@ def _run(commands: Any) -> None:
         "-w",
         "--wait",
         type=durations.wait,
-        default=argparse.SUPPRESS,
+        default=0.0,
         metavar="TIME",
-        help="how long to wait for the lock: 0 to try once, `forever` for no limit (default: try three times quickly)",
+        help="how long to wait for the lock; `forever` for no limit (default: 0, which tries once)",
     )
     parser.add_argument(
-        "-n",
-        dest="wait",
-        action="store_const",
-        const=0.0,
-        default=argparse.SUPPRESS,
-        help="do not wait: --wait 0",
+        "-n", dest="wait", action="store_const", const=0.0, help="do not wait, as in flock: the default"
     )
     parser.add_argument(
         "--permits", type=_positive, default=1, metavar="N", help="let N commands run at a time (default: 1)"
@@ -269,7 +262,7 @@ def _run(commands: Any) -> None:
     )
     parser.add_argument("--fencing", action="store_true", help="get a fencing token, in REDLOCK_TOKEN")
     _add_guards(parser)
-    _add_owner(parser, "host name and process id")
+    _add_owner(parser)
     parser.add_argument("--hide-urls", action="store_true", help="remove REDLOCK_URLS from the command's environment")
     _add_name(parser)
 
@@ -299,7 +292,7 @@ def _lock(commands: Any) -> None:
         help="longest pause between retries; 0 means 200 (default: 200)",
     )
     _add_guards(parser)
-    _add_owner(parser, "none")
+    _add_owner(parser)
     _add_name(parser)
     parser.add_argument(
         "validity",
@@ -314,6 +307,7 @@ Release a lock.
 
 With --force, no key is needed. Use it only if you know that the holder is dead: if it is alive, it continues without
 the lock until it next renews or extends it. On a terminal, `redlock` asks before it releases the lock.
+It releases all permits of a semaphore; NAME::rlpermit:2 names a single one. It deletes nothing that is no lock.
 
 examples:
     redlock unlock nightly-report "$key"
@@ -342,43 +336,33 @@ def _extend(commands: Any) -> None:
 
 
 STATUS = """
-Show who holds a lock, for how much longer, and what each server knows about it.
+Show who holds a lock, or the permits of a semaphore, since when, and how many processes wait for it.
 
-The holder is shown by its --owner, or by a digest of the key. The key itself is not shown, because any client that
-knows it can release the lock.
+The key of the lock is not shown, because any client that knows it can release the lock.
 
 exit codes:
-    0 if a majority of the servers has the lock, or a permit of the semaphore, for one holder
-    1 if not: the lock is free, or it will be soon
+    0 if the lock, or a permit of the semaphore, is held
+    1 if it is free
     2 if there was an error with the options
     3 if no majority of the servers answered
 """
 
 
 def _status(commands: Any) -> None:
-    parser = _add(commands, "status", "locks.status", "show who holds a lock, and for how much longer", STATUS)
-    parser.add_argument(
-        "--permits", type=_positive, default=100, metavar="N", help="look at N permits of a semaphore (default: 100)"
-    )
-    _add_name(parser)
+    _add_name(_add(commands, "status", "status.status", "show who holds a lock, and since when", STATUS))
 
 
 # -- all of them -------------------------------------------------------------------------------------------------------
 
-WATCH = """
-Show the servers and their locks, and update the tables until you press Ctrl-C.
+LIST = """
+List the locks that are held, the oldest first.
 
-Every string key with a TTL is shown as a lock. If the servers have other such keys, give a pattern. SCAN finds the
-names, and reads all keys of a server. With --json, each update is one line.
-
-exit codes, with --count:
-    0 if a majority of the servers answered the last time
-    2 if there was an error with the options
-    3 if no majority of the servers answered
+SCAN goes through all keys of the servers, and the beginning of each string whose name matches is read. So give a
+pattern if the servers also have other data.
 
 examples:
-    redlock watch 'lock:*'
-    redlock watch --count 1 --json | jq .locks
+    redlock list 'orders:*'
+    redlock list --json | jq '.locks[] | select(.age > 600)'
 """
 
 
@@ -388,18 +372,11 @@ def _positive(text: str) -> int:
     return int(text)
 
 
-def _watch(commands: Any) -> None:
-    parser = _add(commands, "watch", "watch.watch", "show all servers and locks, and update the tables", WATCH)
+def _list(commands: Any) -> None:
+    parser = _add(commands, "list", "status.list_locks", "list the locks that are held", LIST)
     parser.add_argument(
-        "pattern", nargs="?", default="*", metavar="PATTERN", help="a pattern for names, as in KEYS (default: *)"
+        "pattern", nargs="?", default="*", metavar="PATTERN", help="which names, with * ? [abc] (default: all)"
     )
-    parser.add_argument(
-        "--interval", type=durations.seconds, default=1.0, metavar="TIME", help="time between updates (default: 1s)"
-    )
-    parser.add_argument(
-        "--count", type=_positive, default=0, metavar="N", help="stop after N updates (default: no limit)"
-    )
-    parser.add_argument("--limit", type=_positive, default=200, metavar="N", help="show at most N locks (default: 200)")
 
 
 DOCTOR = """
@@ -440,17 +417,6 @@ def _doctor(commands: Any) -> None:
     parser.add_argument(
         "--samples", type=_positive, default=50, metavar="N", help="number of round trips to measure (default: 50)"
     )
-
-
-def _bench(commands: Any) -> None:
-    text = """
-    Measure how long locking takes from this machine. It takes one lock after another, which no other client wants.
-    """
-    parser = _add(commands, "bench", "bench.bench", "measure how long locking takes", text)
-    parser.add_argument(
-        "--time", type=durations.seconds, default=3.0, metavar="TIME", help="how long to measure (default: 3s)"
-    )
-    parser.add_argument("--name", default="redlock-bench", help="name of the lock; a random ending is added")
 
 
 def _demo(commands: Any) -> None:

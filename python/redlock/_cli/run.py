@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from contextlib import suppress
 from datetime import timedelta
 from math import inf
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
 
 LOST = 76
 NOT_FOUND, NOT_RUNNABLE = 127, 126  # as in shells
-# Seconds between the three tries without --wait: too short for all machines to run a short job in turn.
-PAUSES = (0.15, 0.15)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -77,23 +74,19 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
             max_hold=options.max_hold,
             on_lost=lambda _: wake(),
             fencing=options.fencing,
-            owner=options.owner or f"{os.uname().nodename}:{os.getpid()}",
+            owner=options.owner,
         )
         return acquired(semaphore)
 
-    if hasattr(options, "wait"):
-        return wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
-    for pause in PAUSES:
-        with suppress(LockContended, QuorumUnavailable):
-            return take(0)
-        time.sleep(pause)
-    return take(0)
+    return wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
 
 
 def _holder(manager: Redlock, options: argparse.Namespace) -> str:
-    around = os.environ.get("REDLOCK_HOLDERS", "").split()
-    if around and any(each.holder in around for each in manager.inspect(servers.lock_name(options))):
-        return "held by the `redlock run` around this one"
+    if around := os.environ.get("REDLOCK_HOLDERS", "").split():
+        with suppress(QuorumUnavailable):
+            status = manager.status(servers.lock_name(options))
+            if status and any(each.digest in around for each in status.holders):
+                return "held by the `redlock run` around this one"
     return CONTENDED
 
 

@@ -55,10 +55,12 @@ class Delegate:
         )
         self._names = {} if manager.prefix else dict(names)
         self._keys = {} if operation.key is None else {self._encode("key", operation.key): operation.key}
-        if operation.kind in {"extend", "inspect"}:
-            check_not_overridden(manager, self._overridden, operation.kind)
-        if operation.kind == "inspect":
-            _check_methods(clients, "inspect", "get", "pttl")
+        if operation.kind in {"extend", "inspect", "scan"}:
+            check_not_overridden(manager, self._overridden, "extend" if operation.kind == "extend" else "read a lock")
+        if operation.kind in {"inspect", "scan"}:
+            _check_methods(clients, "read a lock", "get", "pttl")
+        if operation.kind == "scan":
+            _check_methods(clients, "list the locks", "scan")
         if operation.permits:
             _check_methods(clients, "choose a permit", "pttl")
 
@@ -102,7 +104,7 @@ class Delegate:
         except Exception as error:  # noqa: BLE001 - `_failure` raises the others
             return self._failure(call, error)
 
-    def _send(self, call: ClientCall) -> Any:
+    def _send(self, call: ClientCall) -> Any:  # noqa: C901 - one case for each kind
         client: Any = self._clients.get(call.server)
         name, key = self._names.get(call.name, call.name), self._keys.get(call.key, call.key)
         numbers, reply = call.numbers, None
@@ -119,16 +121,30 @@ class Delegate:
                 reply = client._fence(name, key, *numbers[:-1])
             case "get" | "pttl":
                 reply = getattr(client, call.kind)(name)
+            # A client's call cannot be cut short, so a call that gives up does not ask it for the holder.
+            case "peek" if self._world or self._operation.kind != "acquire":
+                reply = client.get(name)
+            case "mget" if self._operation.kind == "inspect" and _has_matching_mget(client):
+                reply = client.mget([self._names.get(each, each) for each in call.names])
+            case "scan":
+                reply = client.scan(numbers[0], match=name, count=numbers[1])
             case "key" if own := self._overridden.get("get_unique_id"):
-                made = own()
-                reply = self._operation.owner + self._encode("key", made)
-                self._keys[reply] = reply if self._operation.owner else made
-                self._operation.use_key(self._keys[reply])
+                reply = self._use_key(own())
             case "skip" if self._world:
                 reply = math.ceil(self._world.skip(numbers[0] / 1e6, numbers[1] / 1e6) * 1e6)
         return reply
 
-    def _failure(self, call: ClientCall, error: Exception) -> Exception:
+    def _use_key(self, made: object) -> bytes:
+        """Return the result of ``get_unique_id`` as bytes. If that is the whole key, clients get the object itself."""
+        key: bytes = self._encode("key", made)
+        if not self._operation.records_holder:
+            self._keys[key] = made
+            self._operation.use_key(made)
+        return key
+
+    def _failure(self, call: ClientCall, error: Exception) -> Exception | bytes:
+        if call.kind == "peek" and isinstance(error, UnicodeDecodeError):  # binary data, with `decode_responses`
+            return error.object
         if call.kind == "release":  # as in redlock-py, only an overridden method makes `unlock` raise
             if (
                 "unlock_instance" in self._overridden
@@ -146,7 +162,7 @@ class Delegate:
 
 
 def check_not_overridden(manager: object, overridden: Mapping[str, object], what: str) -> None:
-    """Refuse to extend or inspect a lock if only the caller's code knows where its key is.
+    """Refuse to extend or read a lock if only the caller's code knows where its key is.
 
     Raises:
         NotImplementedError: ``lock_instance`` is overridden.
@@ -154,6 +170,12 @@ def check_not_overridden(manager: object, overridden: Mapping[str, object], what
     if "lock_instance" in overridden:
         name = type(manager).__name__
         raise NotImplementedError(f"cannot {what}: lock_instance of {name} is overridden, and only that knows how")
+
+
+def _has_matching_mget(client: object) -> bool:
+    """Whether it has an ``mget`` that reads the same keys as its ``pttl``. A subclass may change the names."""
+    found = (vars(each) for each in (client, *type(client).__mro__) if hasattr(each, "__dict__"))
+    return next(("mget" in methods for methods in found if "mget" in methods or "pttl" in methods), False)
 
 
 def _check_methods(clients: Mapping[int, Any], what: str, *methods: str) -> None:
@@ -168,6 +190,8 @@ def _reply(call: ClientCall, reply: object) -> object:
     Raises:
         TypeError: a reply to ``set`` only promises an answer, as a coroutine or a pipeline does.
     """
+    if call.kind == "scan" and isinstance(reply, tuple):
+        return [str(reply[0]), reply[1]]
     if call.kind != "take":
         return int(reply != 0) if call.kind == "release" else reply
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply

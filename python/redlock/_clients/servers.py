@@ -145,7 +145,8 @@ class Servers:
             raise Warning(f"listed twice: {', '.join(twice)}; each server has one vote")
         hosts = [address.rpartition("/")[0] for address in known]
         for host in sorted({host for host in hosts if hosts.count(host) > 1}):
-            logger.warning("%s is listed with several databases: those fail together", host)
+            text = "%s is listed with several databases: those fail together"
+            logger.warning(text, host, extra={"redlock_event": "duplicate_server"})
         return servers
 
     @property

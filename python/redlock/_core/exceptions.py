@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from redlock._core.status import describe_holders
 from redlock._core.types import NotObtained, Reason
 from redlock._redlock import Outcome
 
@@ -37,7 +38,10 @@ class CannotObtainLock(Exception):
 
 
 class LockContended(CannotObtainLock):
-    """Others hold it. ``reason`` is ``"timeout"`` if the call waited until its timeout, else ``"contended"``."""
+    """Others hold it. ``reason`` is ``"timeout"`` if the call waited until its timeout, else ``"contended"``.
+
+    After a wait, the message names the holder and its age, if the servers tell that within 0.1 seconds.
+    """
 
     __module__ = "redlock"
 
@@ -123,7 +127,7 @@ def refusal_reason(outcome: Outcome) -> NotObtained:
 def refusal(name: Any, outcome: Outcome, message: str | None = None) -> CannotObtainLock:
     """Return the exception for a call that has failed."""
     failed = failures(outcome)
-    votes = failed if outcome.views else list(zip(outcome.names, outcome.votes, strict=False))
+    votes = list(zip(outcome.names, outcome.votes, strict=False))
     causes = (
         "; ".join(f"{server}: {why.rstrip('.')}" for server, why in failed) or "the grants came after the ttl was over"
     )
@@ -131,7 +135,8 @@ def refusal(name: Any, outcome: Outcome, message: str | None = None) -> CannotOb
     if outcome.reason == "unfenced":
         kind, what = FencingUnavailable, f"no fencing token for lock {name!r:.80}: {causes}"
     elif outcome.reason == "contended":
-        kind, what = LockContended, f"lock {name!r:.80} is held by others" + (f"; {causes}" if failed else "")
+        kind, what = LockContended, f"lock {name!r:.80} is held by {describe_holders(outcome)}"
+        what += f"; {causes}" if failed else ""
     else:
         kind, what = QuorumUnavailable, f"cannot reach a majority of the Redis servers for lock {name!r:.80}: {causes}"
     return kind(message or what, name=name, reason=refusal_reason(outcome), servers=votes, failed=failed)

@@ -47,7 +47,9 @@ class BasePrimitive(Unpicklable, Generic[L]):
         self.name, self._manager, self._options, self._slot = name, manager, options, Slot(reentrant)
         route = manager._route()
         route.check_supports(name, options)
-        Operation.acquire(manager, self._names, self._permits, options, 0)  # checks the names and the times
+        Operation.acquire(
+            manager, self._names, self._permits, options, 0, records_holder=False
+        )  # checks the names and the times
 
     def __bool__(self) -> NoReturn:
         raise TypeError(f"{self!r} is a lock object, and not the result of taking it: use with, or call acquire")
@@ -69,7 +71,8 @@ class BasePrimitive(Unpicklable, Generic[L]):
         """Return the operation that takes the lock. Log a warning if its caller would wait for itself."""
         route.check_supports(self.name, self._options)
         timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one try, however long it takes
-        operation = Operation.acquire(self._manager, self._names, self._permits, self._options, timeout)
+        records_holder = self._manager._records_holder and "get_unique_id" not in route.overridden
+        operation = Operation.acquire(self._manager, self._names, self._permits, self._options, timeout, records_holder)
         if timeout and self._is_self_held(route, operation):
             logger.warning("waiting for lock %.80r, but %s", self.name, _SELF_HELD)
         return operation

@@ -1,6 +1,7 @@
 """What the managers of threads and of asyncio have in common: their settings, and everything that does not wait."""
 
 import logging
+import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
@@ -12,24 +13,14 @@ from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
 from redlock._core.stats import Histogram, ServerStats, Stats
-from redlock._core.types import (
-    Encodable,
-    Item,
-    Lock,
-    Seconds,
-    Self,
-    ServerView,
-    Settings,
-    Unpack,
-    Unpicklable,
-    as_text,
-    digest,
-    owner_of,
-)
-from redlock._redlock import UNLOCK_SCRIPT, VOTE_GRACE, Counters, Operation, Outcome, encode, majority, random_key
+from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Settings, Unpack, Unpicklable, as_text
+from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode, majority, random_key
 from redlock.instrumentation import Hook
 
 logger = logging.getLogger("redlock")
+
+# `socket` would take longer to import. `ascii` escapes bytes that are no text.
+_HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
 
 
 class BaseRedlock(Unpicklable):
@@ -51,6 +42,8 @@ class BaseRedlock(Unpicklable):
     _items: Sequence[Any] = ()
     _guards = NO_GUARDS
     _is_closed = False
+    _host = _HOST
+    _records_holder = True  # otherwise, only the key of a lease with an `owner` does
     _failing: frozenset[object] = frozenset()  # the servers on which the last release failed
 
     def __init__(
@@ -151,6 +144,8 @@ class BaseRedlock(Unpicklable):
     def get_unique_id(self) -> Encodable:
         """Make the key of a new lock. Subclasses may override this.
 
+        Then the result is the whole key, so a lease records its holder only if it has an ``owner``.
+
         Returns:
             22 random letters and digits, as bytes.
         """
@@ -245,28 +240,3 @@ def _listed(items: Collection[Item]) -> list[Item]:
 def lock_of(resource: Encodable, operation: Operation, outcome: Outcome) -> Lock | Literal[False]:
     """Return the result of ``lock`` or ``extend``."""
     return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
-
-
-def views(outcome: Outcome) -> list[ServerView]:
-    """Return what the servers know about a lock, without keys."""
-    return [
-        ServerView(
-            name, None if key is None else digest(key), ttl_ms, outcome.errors.get(index), waiting, owner_of(key)
-        )
-        for index, (name, (key, ttl_ms, waiting)) in enumerate(zip(outcome.names, outcome.views, strict=True))
-    ]
-
-
-def holders(outcome: Outcome) -> set[bytes]:
-    """Return the keys that the servers have for a lock."""
-    return {key for key, _, _ in outcome.views if key is not None}
-
-
-def grace_before_force(outcome: Outcome) -> float:
-    """Return the seconds to wait before a lock is released by force.
-
-    If some server does not have the lock, its ``SET`` may still be on the way. The holder trusts a server that gets it
-    within this time, and would not notice that the lock was free in between.
-    """
-    keys = {key for key, _, _ in outcome.views}
-    return VOTE_GRACE if len(keys) > 1 else 0

@@ -102,7 +102,7 @@ class Registry:
         # The lease lets go of its state after this call. An exception may have kept it from removing its entry.
         if (state := entry.state()) and state.end_reason not in {"released", "forked"}:
             text = "lock %.80r was dropped without a release, and is left to expire: use it in a with block"
-            logger.warning(text, entry.name)
+            logger.warning(text, entry.name, extra={"redlock_event": "dropped"})
 
     def listen(self, number: int) -> None:
         """Deliver the events of a lease until it is removed.

@@ -54,7 +54,7 @@ class BaseRoute:
     @contextlib.contextmanager
     def reported(self, operation: Operation) -> Iterator[None]:
         """Report the operation that runs in this block to the hooks."""
-        if operation.kind == "inspect":
+        if operation.kind == "inspect" or operation.kind == "scan":  # noqa: PLR1714 - mypy narrows only this
             yield
             return
         with reported(self.hooks, Call(operation.kind, tuple(operation.resources), operation.ttl)) as call:

@@ -1,5 +1,6 @@
 """What the semaphores of threads and of asyncio have in common."""
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -48,3 +49,9 @@ def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:
     stem = encode("name", name)
     others = (b"%s::rlpermit:%d" % (stem, number) for number in range(2, permits + 1))
     return (name, *(each.decode() if isinstance(name, str) else each for each in others))
+
+
+def split_permit(name: bytes) -> tuple[bytes, int | None]:
+    """Return the semaphore and the number of the permit that has this name, or else the name itself and ``None``."""
+    permit = re.fullmatch(rb"(.*)::rlpermit:([1-9]\d{0,3})", name, re.DOTALL)
+    return (permit[1], int(permit[2])) if permit else (name, None)

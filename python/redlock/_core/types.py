@@ -1,9 +1,8 @@
 """The types of arguments and results."""
 
-import re
 import typing
 from collections import namedtuple
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Protocol, TypeAlias, TypedDict
@@ -132,41 +131,9 @@ Reason: TypeAlias = Literal["expired", "taken over", "unavailable", "forked", "r
 """Why a lease cannot be relied on."""
 
 
-class ServerView(NamedTuple):
-    """What one server knows about a lock.
-
-    Attributes:
-        server: the name of the server.
-        holder: a digest of the holder's key; ``None`` if the lock is free there. It is not the key itself,
-            with which any client can release the lock.
-        ttl_ms: milliseconds until the lock expires there; ``None`` if it is free, or never expires.
-        error: why the server could not answer; then ``holder`` and ``ttl_ms`` are ``None``.
-        waiting: how many calls wait in the queue for the lock. One of the servers keeps it; the others have 0. Only one
-            call of a process is in the queue at a time, and the others wait behind it.
-        owner: the ``owner`` that the holder gave to :meth:`Redlock.mutex`; ``None`` if it gave none.
-    """
-
-    server: str
-    holder: str | None
-    ttl_ms: int | None
-    error: str | None
-    waiting: int = 0
-    owner: str | None = None
-
-
-def held_on(servers: Sequence[ServerView], quorum: int) -> list[ServerView]:
-    """Return the servers that have the lock for the same holder, if they are a majority; otherwise an empty list."""
-    for holder in {each.holder for each in servers if each.holder is not None}:
-        agreed = [each for each in servers if each.holder == holder]
-        if len(agreed) >= quorum:
-            return agreed
-    return []
-
-
-def owner_of(key: bytes | None) -> str | None:
-    """Return the owner that a key begins with, or ``None``."""
-    found = re.fullmatch(rb"(.+):[A-Za-z0-9]{22}", key or b"", re.DOTALL)  # keys of other clients have any form
-    return found[1].decode(errors="replace") if found else None
+def printable(text: str) -> str:
+    """Return a text that another program has chosen, with its control characters escaped."""
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 def digest(key: bytes) -> str:

@@ -1,7 +1,7 @@
 """The mutex, for threads."""
 
+from redlock._core import queries
 from redlock._core.block import release_method
-from redlock._core.exceptions import check_available
 from redlock._core.mutex import BaseMutex
 from redlock._core.types import Seconds
 from redlock._redlock import Operation
@@ -54,11 +54,7 @@ class Mutex(BaseMutex[Lease], Primitive):
         Raises:
             QuorumUnavailable: no majority of the servers answered.
         """
-        if self.lease:
-            return True
-        found = self._manager._route().run(Operation.inspect(self._manager, *self._names))
-        check_available(self.name, found, *found.permits)
-        return any(each.is_locked for each in (found, *found.permits))
+        return bool(self.lease or self._manager._route().query(queries.locked(self._manager, self.name, self._names)))
 
     @staticmethod
     def _finish_release(ended: tuple[Lease, Operation | None]) -> None:

@@ -1,15 +1,16 @@
 """The manager, for threads. It also has redlock-py's interface."""
 
 import functools
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, ParamSpec, TypeVar
 
 from redlock._clients.delegate import is_failure
 from redlock._clients.servers import Servers, redis_py
+from redlock._core import queries
 from redlock._core.checks import check_finished, check_plain_function, suspending_kind
-from redlock._core.exceptions import LockContended, check_available
-from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, grace_before_force, holders, lock_of, views
+from redlock._core.exceptions import LockContended
+from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, lock_of
+from redlock._core.status import LockStatus
 from redlock._core.types import (
     Encodable,
     Lock,
@@ -17,7 +18,6 @@ from redlock._core.types import (
     Milliseconds,
     Names,
     Self,
-    ServerView,
     SupportsSetEval,
     SupportsUnlock,
     Unpack,
@@ -80,8 +80,8 @@ class Redlock(BaseRedlock):
             max_hold (float | None): how long after the grant the lock ends, in case its holder hangs.
             fencing (bool): whether to get a fencing token, :attr:`Lease.token`. With it, the protected resource can
                 refuse the writes of a holder that has lost the lock.
-            owner (str | None): a label for the holder, such as ``"worker-7"``, of 256 bytes at most. :meth:`inspect`
-                and ``redlock status`` show it.
+            owner (str | None): a label for the holder, such as ``"worker-7"``, of 256 bytes at most. :meth:`status`
+                shows it beside the host, the process ID and the time of the grant, which each lease records.
             on_lost (Callable[[Lease], object] | None): called once with the lease when it is lost, in a thread of its
                 own. That is before the validity ends, unless the interpreter is blocked.
 
@@ -152,7 +152,7 @@ class Redlock(BaseRedlock):
         return decorate
 
     def locked(self, name: Encodable) -> bool:
-        """Ask whether a client holds ``name``.
+        """Ask whether a client holds ``name``. For a semaphore, that is only the first permit: see :meth:`status`.
 
         Returns:
             Whether one holds it on a majority of the servers. This may change at any moment.
@@ -160,45 +160,72 @@ class Redlock(BaseRedlock):
         Raises:
             QuorumUnavailable: no majority of the servers answered.
             TypeError: a name of a type that cannot be sent.
-            NotImplementedError: as :meth:`inspect`.
+            NotImplementedError: ``lock_instance`` is overridden, or a server is a client without ``get`` and ``pttl``.
         """
-        found = self._route().run(Operation.inspect(self, name))
-        check_available(name, found)
-        return found.is_locked
+        return self._route().query(queries.locked(self, name, [name]))
 
-    def inspect(self, name: Encodable) -> list[ServerView]:
-        """Ask each server who holds ``name``.
+    def status(self, name: Encodable) -> LockStatus | None:
+        """Ask who holds a lock or the permits of a semaphore, since when, and how many processes wait for it.
+
+        A name counts as held unless a majority of the servers says that it is free.
 
         Returns:
-            For each server a digest of the holder's key, the remaining time, and how many calls wait.
+            The status, or ``None`` if the lock is free. A name that is in use for something else, such as another
+            library's lock, has a holder whose ``state`` is ``"foreign"``.
 
         Raises:
+            QuorumUnavailable: no majority of the servers answered.
             TypeError: a name of a type that cannot be sent.
-            NotImplementedError: ``lock_instance`` is overridden, or a server is a client without ``get`` and
-                ``pttl``.
+            NotImplementedError: as :meth:`locked`.
         """
-        return views(self._route().run(Operation.inspect(self, name)))
+        return self._route().query(queries.status(self, name))
+
+    def locks(
+        self, pattern: str | bytes = "*", *, on_progress: Callable[[int], object] | None = None
+    ) -> list[LockStatus]:
+        """List the locks of this library and of redlock-py that are held.
+
+        This goes through all keys of the servers with ``SCAN``, and reads the beginning of each string whose name
+        matches. So give a pattern if the servers also have other data. A lock that is taken meanwhile, or whose slot
+        moves within a cluster, may be missing. The key of :meth:`lock` is recognised only by its form: 22 letters and
+        digits that expire. So it is missing if :meth:`get_unique_id` makes another form, and a random token of your
+        application can be mistaken for one, also by :meth:`force_release`.
+
+        Args:
+            pattern: which names to list, with ``*``, ``?`` and ``[abc]`` as in :mod:`fnmatch`, without the ``prefix``.
+            on_progress: called after each batch with the approximate number of keys so far, on all servers together.
+
+        Returns:
+            The :meth:`status` of each lock, the oldest first. A semaphore is one item.
+
+        Raises:
+            QuorumUnavailable: no majority of the servers answered, or allows ``SCAN``.
+            TypeError: ``pattern`` is not a string.
+            NotImplementedError: as :meth:`locked`, or a server is a client without ``scan``.
+        """
+        return self._route().query(queries.locks(self, pattern, on_progress))
 
     def force_release(self, name: Encodable) -> bool:
         """Release ``name``, although another client holds it. Use this only if the holder is known to be dead.
 
-        This looks up the holders' keys, and releases the locks that have them. Clients that wait for the lock are
-        woken. A holder that is still alive notices the loss at its next renewal or at its release.
+        Clients that wait for the lock are woken. A holder that is still alive notices the loss at its next renewal or
+        at its release.
+
+        Args:
+            name: the name of a lock, or of a semaphore to release all its permits. ``"exports::rlpermit:2"`` releases
+                only the permit with that number, which starts at 1.
 
         Returns:
             Whether a server had the lock.
 
         Raises:
+            ValueError: a server has something under this name that is no lock of this library or of redlock-py.
+                Nothing is deleted then. The message says what was found.
             QuorumUnavailable: no majority of the servers answered. The others have released the lock.
             TypeError: a name of a type that cannot be sent.
-            NotImplementedError: as :meth:`inspect`.
+            NotImplementedError: as :meth:`locked`.
         """
-        route = self._route()
-        found = route.run(Operation.inspect(self, name))
-        time.sleep(grace_before_force(found))
-        releases = [route.release(Operation.release(self, name, key)) for key in holders(found)]
-        check_available(name, found, *releases)
-        return any(each.reason is None for each in releases)
+        return self._route().query(queries.force_release(self, name))
 
     def __enter__(self) -> Self:
         """Return the manager, which is closed at the end of the block. This takes no lock."""

@@ -1,7 +1,11 @@
 """Runs operations in the calling thread."""
 
+import time
+from typing import Any
+
 from redlock._clients.delegate import Delegate
 from redlock._core.exceptions import MultipleRedlockException
+from redlock._core.queries import Query, R
 from redlock._core.route import BaseRoute
 from redlock._redlock import Operation, Outcome
 
@@ -32,6 +36,20 @@ class Route(BaseRoute):
         """Run a release, and log the servers on which it has failed."""
         outcome: Outcome = self.manager._log_release(operation, self.run(operation))
         return outcome
+
+    def query(self, steps: Query[R]) -> R:
+        """Run the operations and the pauses of a query, and return its result."""
+        outcome: Any = None
+        while True:
+            try:
+                step = steps.send(outcome)
+            except StopIteration as end:
+                result: R = end.value
+                return result
+            if isinstance(step, Operation):
+                outcome = self.release(step) if step.kind == "release" else self.run(step)
+            else:
+                time.sleep(step)
 
     def perform(self, operation: Operation | None) -> None:
         """Ask the servers, if there is an operation.

@@ -6,9 +6,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Literal, ParamSpec, TypeVar
 
 from redlock._clients.servers import Servers, redis_py
+from redlock._core import queries
 from redlock._core.checks import check_async_function, check_finished
-from redlock._core.exceptions import LockContended, check_available
-from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, grace_before_force, holders, lock_of, views
+from redlock._core.exceptions import LockContended
+from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, lock_of
+from redlock._core.status import LockStatus
 from redlock._core.types import (
     Encodable,
     Lock,
@@ -16,7 +18,6 @@ from redlock._core.types import (
     Milliseconds,
     Names,
     Self,
-    ServerView,
     SupportsUnlock,
     Unpack,
 )
@@ -87,22 +88,21 @@ class AsyncRedlock(BaseRedlock):
 
     async def locked(self, name: Encodable) -> bool:
         """:meth:`Redlock.locked` for asyncio."""
-        found = await self._route().run(Operation.inspect(self, name))
-        check_available(name, found)
-        return found.is_locked
+        return await self._route().query(queries.locked(self, name, [name]))
 
-    async def inspect(self, name: Encodable) -> list[ServerView]:
-        """:meth:`Redlock.inspect` for asyncio."""
-        return views(await self._route().run(Operation.inspect(self, name)))
+    async def status(self, name: Encodable) -> LockStatus | None:
+        """:meth:`Redlock.status` for asyncio."""
+        return await self._route().query(queries.status(self, name))
+
+    async def locks(
+        self, pattern: str | bytes = "*", *, on_progress: Callable[[int], object] | None = None
+    ) -> list[LockStatus]:
+        """:meth:`Redlock.locks` for asyncio. ``on_progress`` is a plain function."""
+        return await self._route().query(queries.locks(self, pattern, on_progress))
 
     async def force_release(self, name: Encodable) -> bool:
         """:meth:`Redlock.force_release` for asyncio."""
-        route = self._route()
-        found = await route.run(Operation.inspect(self, name))
-        await asyncio.sleep(grace_before_force(found))
-        releases = [await route.release(Operation.release(self, name, key)) for key in holders(found)]
-        check_available(name, found, *releases)
-        return any(each.reason is None for each in releases)
+        return await self._route().query(queries.force_release(self, name))
 
     async def __aenter__(self) -> Self:
         """Return the manager, which is closed at the end of the block. This takes no lock."""

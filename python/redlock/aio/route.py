@@ -1,8 +1,11 @@
 """Runs operations in the running event loop."""
 
+import asyncio
 from collections.abc import Awaitable
+from typing import Any
 
 from redlock._clients.delegate import Delegate
+from redlock._core.queries import Query, R
 from redlock._core.route import BaseRoute
 from redlock._redlock import Operation, Outcome
 from redlock.aio.loop_host import LoopHost
@@ -44,6 +47,20 @@ class AsyncRoute(BaseRoute):
         """Run a release, and log the servers on which it has failed."""
         outcome: Outcome = self.manager._log_release(operation, await self.run(operation, started))
         return outcome
+
+    async def query(self, steps: Query[R]) -> R:
+        """Run the operations and the pauses of a query, and return its result."""
+        outcome: Any = None
+        while True:
+            try:
+                step = steps.send(outcome)
+            except StopIteration as end:
+                result: R = end.value
+                return result
+            if isinstance(step, Operation):
+                outcome = await (self.release(step) if step.kind == "release" else self.run(step))
+            else:
+                await asyncio.sleep(step)
 
     async def perform(self, operation: Operation | None) -> None:
         """Ask the servers, if there is an operation."""

@@ -7,7 +7,11 @@
 --   ARGV[3]   the proposed token
 --   ARGV[4]   the time to live of the fence, in milliseconds
 --   returns   {1 if granted or ours already, 1 if the token was accepted, the greatest token seen}
-local owner = redis.call('GET', KEYS[1])
+local owner = redis.pcall('GET', KEYS[1])
+-- A key of another type is another library's lock, as it is for SET NX.
+if type(owner) == 'table' and not string.find(owner.err, 'WRONGTYPE') then
+    return owner
+end
 if owner and owner ~= ARGV[1] then
     return {0, 0, greatest}
 end

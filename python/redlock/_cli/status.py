@@ -1,0 +1,145 @@
+"""``redlock status`` and ``redlock list``: who holds which lock."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+
+from redlock import QuorumUnavailable
+from redlock._cli import servers
+from redlock._cli.durations import format_duration
+from redlock._cli.output import DONE, NOT_DONE, Output, table, use_color
+from redlock._core.types import printable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Iterator
+    from typing import Any
+
+    from redlock import Holder, LockStatus
+
+# Seconds until the progress is first shown, and between its updates.
+PROGRESS_DELAY, PROGRESS_INTERVAL = 0.5, 0.1
+_HEADINGS = ("NAME", "HOLDER", ">AGE", ">LEFT", ">WAITING", ">SERVERS")
+
+
+def status(options: argparse.Namespace) -> int:
+    """Run ``redlock status``."""
+    out, manager = Output(options), servers.manager(options)
+    try:
+        found = manager.status(servers.lock_name(options))
+    except QuorumUnavailable as error:
+        return out.outage(options.name, error.servers)
+    if found is None:
+        out.result({"name": options.name, "held": False, "holders": []}, f"{printable(options.name)}: free")
+        return NOT_DONE
+    out.result(as_json(found), describe(found, len(servers.names(manager))))
+    return DONE
+
+
+def list_locks(options: argparse.Namespace) -> int:
+    """Run ``redlock list``."""
+    out, manager = Output(options), servers.manager(options)
+    try:
+        with _Progress() as progress:
+            found = manager.locks(os.fsencode(options.pattern), on_progress=progress.show)
+    except QuorumUnavailable as error:
+        return out.outage(options.pattern, error.servers)
+    count = len(servers.names(manager))
+    rows = [row for each in found for row in _rows(each, count)]
+    text = table(_HEADINGS, rows, color=use_color()) if rows else "no locks"
+    out.result({"locks": [as_json(each) for each in found]}, text)
+    return DONE
+
+
+class _Progress:
+    """One line on a terminal that counts the keys, if the listing takes long. It is erased at the end."""
+
+    def __init__(self) -> None:
+        self._due, self._width = time.monotonic() + PROGRESS_DELAY, 0
+
+    def __enter__(self) -> _Progress:  # noqa: PYI034 - `Self` needs Python 3.11
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self._width:
+            self._write(f"{' ' * self._width}\r")
+
+    def show(self, keys: int) -> None:
+        if time.monotonic() >= self._due and sys.stderr.isatty():
+            text = f"scanning: {keys:,} keys so far"
+            self._due, self._width = time.monotonic() + PROGRESS_INTERVAL, len(text)
+            self._write(text)
+
+    @staticmethod
+    def _write(text: str) -> None:
+        print(f"\r{text}", end="", file=sys.stderr, flush=True)  # noqa: T201
+
+
+def describe(found: LockStatus, count: int) -> str:
+    """Return a status as text. ``count`` is the number of servers."""
+
+    def hold(holder: Holder) -> str:
+        left = "never expires" if holder.remaining is None else f"{_duration(holder.remaining)} left"
+        return f"{_describe_holder(holder)}, {left}, on {holder.servers} of {_count(count, 'server', 'servers')}"
+
+    name = printable(_name(found))
+    waiting = f"; {_count(found.waiting, 'process', 'processes')} waiting" if found.waiting else ""
+    if not is_semaphore(found):
+        return f"{name}: {hold(found.holders[0])}{waiting}"
+    permits = (f"\n  permit {each.permit}: {hold(each)}" for each in found.holders)
+    return f"{name}: {_count(len(found.holders), 'permit', 'permits')} held{waiting}{''.join(permits)}"
+
+
+def _describe_holder(holder: Holder) -> str:
+    """Return who holds a lock, and for how long already."""
+    if holder.since is None:
+        return f"held by {holder}"
+    since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_duration(holder.age)})"
+    return (
+        f"released by {holder}, kept by min_hold {since}" if holder.state == "min_hold" else f"held by {holder} {since}"
+    )
+
+
+def as_json(found: LockStatus) -> dict[str, Any]:
+    """Return a status for JSON. Times are seconds, and ``since`` is in ISO 8601."""
+
+    def times(holder: Holder) -> dict[str, Any]:
+        return {"since": holder.since and holder.since.isoformat(), "age": holder.age}
+
+    holders = [each._asdict() | times(each) for each in found.holders]
+    return found._asdict() | {"name": _name(found), "held": True, **times(found.holders[0]), "holders": holders}
+
+
+def _rows(found: LockStatus, count: int) -> Iterator[tuple[str, ...]]:
+    """Return one row for a lock. A semaphore has one more for each holder."""
+
+    def row(name: str, holder: Holder, waiting: str) -> tuple[str, ...]:
+        who = f"min_hold of {holder}" if holder.state == "min_hold" else str(holder)
+        return name, who, _duration(holder.age), _duration(holder.remaining), waiting, f"{holder.servers}/{count}"
+
+    name, waiting = printable(_name(found)), _count(found.waiting, "process", "processes") if found.waiting else ""
+    if is_semaphore(found):
+        yield name, _count(len(found.holders), "holder", "holders"), "", "", waiting, ""
+        yield from (row(f"  permit {each.permit}", each, "") for each in found.holders)
+    else:
+        yield row(name, found.holders[0], waiting)
+
+
+def is_semaphore(found: LockStatus) -> bool:
+    """Whether a further permit is held. With only its first permit, a semaphore is like a mutex."""
+    return any(each.permit > 1 for each in found.holders)
+
+
+def _name(found: LockStatus) -> str:
+    return os.fsdecode(found.name)
+
+
+def _duration(seconds: float | None) -> str:
+    return format_duration(None if seconds is None else seconds * 1000)
+
+
+def _count(number: int, one: str, several: str) -> str:
+    return f"{number} {one if number == 1 else several}"

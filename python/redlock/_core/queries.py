@@ -1,0 +1,128 @@
+"""The calls that look at locks which others hold, for threads and for asyncio alike.
+
+Each is a generator. It yields an operation and gets its outcome, or it yields the seconds of a pause. A route runs it.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Generator, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, TypeAlias, TypeVar
+
+from redlock._core.exceptions import check_available
+from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
+from redlock._core.status import Holder, LockStatus, holders_by_name, is_lock, oldest_first
+from redlock._core.types import Encodable
+from redlock._redlock import VOTE_GRACE, Operation, Outcome, encode
+
+R = TypeVar("R")
+Query: TypeAlias = Generator[Operation | float, Outcome, R]
+
+
+def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
+    """Find out whether one holder has any of ``names`` on a majority. ``name`` is for errors."""
+    found = yield Operation.inspect(manager, names, ())
+    check_available(name, found)
+    return any(each.servers >= manager.quorum for each in holders_by_name(found.entries, manager.quorum).values())
+
+
+def status(manager: Any, name: Encodable) -> Query[LockStatus | None]:
+    """:meth:`Redlock.status`."""
+    operation = _inspect_permits(manager, name)
+    found = yield operation
+    check_available(name, found)
+    holders = [holder for _, holder in _holders(manager, found)]
+    return LockStatus._of(name, holders, found.waiting[0]) if holders else None
+
+
+def locks(manager: Any, pattern: str | bytes, on_progress: Callable[[int], object] | None) -> Query[list[LockStatus]]:
+    """:meth:`Redlock.locks`."""
+    if not isinstance(pattern, (str, bytes)):
+        raise TypeError(f"pattern must be a str such as 'orders:*', not {type(pattern).__name__}: {pattern!r:.80}")
+    prefix, wanted = encode("prefix", manager.prefix or ""), _decode(encode("pattern", pattern))
+    # The servers get a wider pattern: they read brackets in another way, and the names of permits go on.
+    start = re.split(rb"[\[\\?]", encode("pattern", pattern))[0].rstrip(b"*")
+    glob = re.sub(rb"[\[\]\\?*]", rb"\\\g<0>", prefix) + start + b"*"
+    names: set[bytes] = set()
+    batch, is_complete = None, False
+    while not is_complete:
+        batch = yield Operation.scan(manager, glob, batch)
+        check_available(pattern, batch)
+        candidates, scanned, is_complete = batch.batch
+        for name in (each.removeprefix(prefix) for each in candidates):
+            if fnmatchcase(_decode(stem := split_permit(name)[0]), wanted):
+                names |= {name, stem}
+        if on_progress:
+            on_progress(scanned)
+    if not names:
+        return []
+    operation = Operation.inspect(manager, list(names), ())
+    found = yield operation
+    check_available(pattern, found)
+    waiting, by_name = dict(zip(operation.names, found.waiting, strict=True)), defaultdict(list)
+    for stem, holder in _holders(manager, found):
+        if holder.state != "foreign":
+            by_name[stem].append(holder)
+    listed = (LockStatus._of(_name(stem), held, waiting[prefix + stem]) for stem, held in sorted(by_name.items()))
+    return sorted(listed, key=oldest_first)
+
+
+def force_release(manager: Any, name: Encodable) -> Query[bool]:
+    """:meth:`Redlock.force_release`."""
+    operation = _inspect_permits(manager, name)
+    found = yield operation
+    keys: dict[tuple[bytes, bytes | None], int] = defaultdict(int)
+    for stored_as, key, kind, ttl_ms in found.entries:
+        if not is_lock(key, ttl_ms):
+            raise _no_lock(found.names, stored_as, kind, ttl_ms)
+        keys[stored_as, key] += 1
+    # If a server does not have the lock, its SET may still be on the way. The holder trusts a server that gets it
+    # within this time, and would not notice that the lock was free in between.
+    if any(count < len(found.names) for count in keys.values()):
+        yield VOTE_GRACE
+    own = dict(
+        zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
+    )
+    releases = []
+    for stored_as, key in keys:
+        releases += [(yield Operation.release(manager, own[stored_as], key))]
+    check_available(name, found, *releases)
+    return any(each.reason is None for each in releases)
+
+
+def _inspect_permits(manager: Any, name: Encodable) -> Operation:
+    """Return the operation that reads a lock and all permits that it may have, or the one permit that is named."""
+    stem, permit = split_permit(encode("name", name))
+    if permit is None:
+        return Operation.inspect(manager, [name], permit_names(name, MAX_PERMITS)[1:])
+    return Operation.inspect(manager, [name if permit > 1 else _name(stem)], ())
+
+
+def _holders(manager: Any, found: Outcome) -> list[tuple[bytes, Holder]]:
+    """Return the holder of each name that is not free at a majority of the servers, and the name of its lock."""
+    prefix, used = encode("prefix", manager.prefix or ""), Counter(name for name, *_ in found.entries)
+    holders = holders_by_name(found.entries, manager.quorum)
+    taken = (name for name in holders if len(found.answered) - used[name] < manager.quorum)
+    split = ((split_permit(name.removeprefix(prefix)), holders[name]) for name in taken)
+    return [(stem, holder._replace(permit=permit or 1)) for (stem, permit), holder in split]
+
+
+def _no_lock(servers: Sequence[str], stored_as: bytes, kind: str | None, ttl_ms: int | None) -> ValueError:
+    expiry = "never expires" if ttl_ms is None else f"expires in {ttl_ms / 1000:.1f} s"
+    quoted = re.sub(rb'[^ -~]|["\\]', lambda byte: b"\\x%02x" % byte[0][0], stored_as).decode()
+    return ValueError(
+        f"{_name(stored_as)!r:.80} does not look like a lock of this library or of redlock-py, so nothing was deleted: "
+        f"it is a {kind or 'key of another type'} that {expiry}. If you know that it is the lock of a dead holder, "
+        f'connect redis-cli to {", ".join(servers)}, and enter: DEL "{quoted}"'
+    )
+
+
+def _decode(name: bytes) -> str:
+    return name.decode(errors="surrogateescape")
+
+
+def _name(name: bytes) -> str | bytes:
+    try:
+        return name.decode()
+    except UnicodeDecodeError:
+        return name

@@ -1,0 +1,100 @@
+//! Finds the locks among all keys of the masters, one batch after another. Source: `SCAN` in the Redis documentation.
+
+use futures_util::future::join_all;
+use redis::{Value, cmd};
+
+use crate::address::Address;
+use crate::engine::Masters;
+use crate::engine::exchange::tolerate_error;
+use crate::engine::inspect::{each, peek, refuses_key};
+use crate::engine::request::Stored;
+use crate::error::{Error, is_redirection};
+use crate::key;
+use crate::master::Master;
+use crate::master::connection::Connection;
+use crate::wire::script::{self, BadReply, Reply};
+
+/// How many keys a server looks at for one batch.
+const BATCH_SIZE: usize = 1000;
+
+/// The room for the names of one batch, in kibibytes.
+const BATCH_KIB: usize = 4096;
+
+/// How far the scan of one master has got, and what its last batch has found.
+#[derive(Debug, Clone, Default)]
+pub struct Scan {
+    /// The nodes that are still to be scanned, the present one last. `None` before the first batch.
+    nodes: Option<Vec<Option<Address>>>,
+    cursor: u64,
+    /// How many keys the master has looked at so far, roughly.
+    pub scanned: usize,
+    /// The names in the last batch that may be locks.
+    pub names: Vec<Vec<u8>>,
+}
+
+impl Scan {
+    /// Whether all keys were seen.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.nodes.as_ref().is_some_and(Vec::is_empty)
+    }
+}
+
+/// Scans the next batch of the names that match the glob `pattern` on each master. A master that has failed is not asked
+/// again.
+pub async fn next_batch(masters: &Masters, pattern: &[u8], scans: &[Result<Scan, Error>]) -> Vec<Result<Scan, Error>> {
+    let go_on = |index: usize| async move {
+        advance(&masters[index], pattern, scans.get(index).cloned().unwrap_or_else(|| Ok(Scan::default()))?).await
+    };
+    join_all((0..masters.len()).map(go_on)).await
+}
+
+async fn advance(master: &Master, pattern: &[u8], scan: Scan) -> Result<Scan, Error> {
+    let mut nodes = match scan.nodes {
+        Some(nodes) => nodes,
+        None => master.shards().await?,
+    };
+    let Some(node) = nodes.last() else { return Ok(Scan { nodes: Some(nodes), names: Vec::new(), ..scan }) };
+    let exchange =
+        |connection| async move { Ok(tolerate_error(batch(master, connection, pattern, scan.cursor).await?)) };
+    let (cursor, names) = master.call_shard(node.as_ref(), exchange).await???;
+    if cursor == 0 {
+        nodes.pop();
+    }
+    Ok(Scan { nodes: Some(nodes), cursor, scanned: scan.scanned + BATCH_SIZE, names })
+}
+
+/// Returns the next cursor, and the names whose values look like the key of a lock.
+async fn batch(
+    master: &Master,
+    connection: Connection,
+    pattern: &[u8],
+    cursor: u64,
+) -> Result<Reply<(u64, Vec<Vec<u8>>)>, Error> {
+    let mut scan = cmd("SCAN");
+    scan.arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(BATCH_SIZE).arg("TYPE").arg("string");
+    let reply = {
+        let _room = connection.expect_values(BATCH_KIB);
+        connection.call(&scan, None).await?
+    };
+    let (cursor, names) = match script::read(reply, parse_batch) {
+        Ok(batch) => batch,
+        error => return Ok(error),
+    };
+    let values = each(master, &names, |name| peek(&connection, name)).await;
+    let mut found = Vec::new();
+    for (name, value) in names.into_iter().zip(values) {
+        match value? {
+            Ok(Some(Stored::String(value))) if key::may_be_key(&value) => found.push(name),
+            Ok(_) => {}
+            Err(BadReply::Refused(error)) if is_redirection(&error) => found.push(name), // its slot is moving
+            Err(BadReply::Refused(error)) if refuses_key(&error) => {}
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    Ok(Ok((cursor, found)))
+}
+
+fn parse_batch(reply: Value) -> Result<(u64, Vec<Vec<u8>>), Error> {
+    redis::from_redis_value(reply).map_err(|_| Error::reply(&"unexpected reply to SCAN"))
+}

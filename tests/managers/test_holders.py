@@ -1,0 +1,362 @@
+"""On call: who holds which lock and since when, and what a forced release may delete."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timezone
+from types import SimpleNamespace
+
+import pytest
+import redis
+
+from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock.testing import MemoryServers
+from support import programs
+from support.locks import TTL, held, manager, nothing_left, refusal, take, warm
+from support.proxy import Mode
+from support.servers import wait_until
+from support.topology import Cluster
+
+pytestmark = pytest.mark.once
+
+ME = f"{socket.gethostname()}:{os.getpid()}"
+
+
+def hold(dlm, name="r", **options):
+    return take(dlm, name, renew=False, **options)
+
+
+def hold_permits(dlm, name, permits, keep):
+    semaphore = dlm.semaphore(name, permits, timeout=0)
+    leases = {lease.name: lease for lease in (semaphore.acquire() for _ in range(permits))}
+    kept = [leases.pop(name if number == 1 else f"{name}::rlpermit:{number}") for number in keep]
+    for lease in leases.values():
+        lease.release()
+    return kept
+
+
+# -- status ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("fencing", [False, True])
+def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(face, servers, fencing):
+    dlm = face(servers)
+    warm(dlm, servers)
+    assert dlm.status("r") is None
+    before = time.time()
+    with dlm.mutex("r", ttl=0.9, fencing=fencing) as lease:
+        after = time.time()
+        time.sleep(0.5)  # a renewal does not change the time
+        status = dlm.status("r")
+        (holder,) = status.holders
+        assert (status.name, status.owner, status.waiting, status.servers) == ("r", ME, 0, 3)
+        assert (holder.state, holder.owner, holder.host, holder.pid) == (
+            "held",
+            None,
+            socket.gethostname(),
+            os.getpid(),
+        )
+        assert before - 0.001 <= status.since.timestamp() <= after
+        assert holder.age >= 0.5
+        assert 0 < status.remaining <= 0.9
+        assert lease.key[-22:].decode() not in repr(status)
+    assert dlm.status("r") is None
+
+
+@pytest.mark.parametrize("owner", ["worker-7", "wörker: a/b", "x" * 256])
+def test_an_owner_is_recorded_besides_the_process(face, servers, owner):
+    with face(servers).mutex("r", owner=owner):
+        status = manager(servers).status("r")
+        assert (status.owner, str(status.holders[0])) == (owner, f"{owner} ({ME})")
+
+
+def test_the_time_is_that_of_the_grant_and_not_of_the_call(face, servers):
+    manager(servers).lock("r", 500)
+    start = datetime.now(timezone.utc)
+    with face(servers).mutex("r"):
+        assert (manager(servers).status("r").since - start).total_seconds() > 0.3
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
+def test_a_forked_child_records_its_own_process(servers):
+    source = """
+        import warnings
+        warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
+        dlm = Redlock(sys.argv[1:])
+        mutex = dlm.mutex("r")
+        with mutex:
+            pass
+        if not os.fork():
+            with mutex:
+                print(dlm.status("r").holders[0].pid == os.getpid(), flush=True)
+            os._exit(0)
+        os.wait()
+    """
+    assert programs.run(source, *(server.url for server in servers)) == "True\n"
+
+
+def test_lock_keeps_its_keys_and_has_no_known_holder(face, servers):
+    dlm = face(servers)
+    assert len(dlm.lock("r", TTL).key) == 22
+    status = dlm.status("r")
+    assert (status.owner, status.since, status.holders[0].state) == (None, None, "held")
+
+
+def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(face, servers):
+    dlm = face(servers)
+    servers[0].admin.set("r", "k" * 22, px=TTL)
+    assert dlm.status("r") is None
+    assert dlm.locks() == []
+    servers[1].kill()
+    assert [dlm.status("r").servers, dlm.locks()[0].servers] == [1, 1]
+    servers[2].kill()
+    for call in (dlm.status, dlm.locks):
+        with pytest.raises(QuorumUnavailable):
+            call("r")
+
+
+def test_leftovers_that_block_a_name_are_shown_although_none_has_a_majority(servers):
+    for server, letter in zip(servers, "ab", strict=False):
+        server.admin.set("r", letter * 22, px=TTL)
+    dlm = manager(servers)
+    assert [dlm.status("r").servers, dlm.locks()[0].servers, dlm.locked("r")] == [1, 1, False]
+    assert str(refusal(dlm, timeout=0.05)) == "lock 'r' is held by others"
+
+
+def test_the_remaining_time_is_that_of_a_majority(servers):
+    for server, ttl in zip(servers, (10_000, 20_000, 30_000), strict=True):
+        server.admin.set("r", "k" * 22, px=ttl)
+    assert 15 < manager(servers).status("r").remaining <= 20
+    servers[1].admin.persist("r")
+    assert 20 < manager(servers).status("r").remaining <= 30
+
+
+def test_the_waiting_threads_of_a_process_count_as_one(servers):
+    dlm = manager(servers)
+    with ThreadPoolExecutor(5) as pool, dlm.mutex("r"):
+        for _ in range(5):
+            pool.submit(lambda: take(dlm, timeout=20).release())
+        wait_until(lambda: dlm.stats().waiting == 5 and dlm.status("r").waiting)
+        assert [dlm.status("r").waiting, dlm.locks()[0].waiting] == [1, 1]
+
+
+def test_a_name_that_only_min_hold_keeps_is_recognisable(face, servers):
+    dlm = face(servers)
+    with dlm.mutex("r", min_hold=60):
+        assert dlm.status("r").holders[0].state == "held"
+    assert [(each.owner, each.holders[0].state) for each in (dlm.status("r"), *dlm.locks())] == [(ME, "min_hold")] * 2
+    assert f"the min_hold of {ME}" in str(refusal(dlm, timeout=0.05))
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize(
+    "write, found",
+    [
+        (("HSET", "r", "redisson", 1), "hash"),
+        (("SET", "r", "0f" * 16, "PX", TTL), "string"),
+        (("SET", "r", ""), "string"),
+        (("SET", "r", "DE89370400440532013000", "PX", TTL), "string"),
+        (("SET", "r", '{"data": 1, "lock": "w:redlock/h/1/1798270000000/k"}', "PX", TTL), "string"),
+        (("SET", "r", "data" * 500_000), "string"),
+    ],
+    ids=["Redisson", "redis-py", "empty", "IBAN", "mentions a key", "large"],
+)
+def test_a_foreign_key_is_held_and_contended_but_is_not_listed_or_deleted(face, servers, write, found):
+    for server in servers:
+        server.admin.execute_command(*write)
+    dlm = face(servers)
+    (holder,) = dlm.status("r").holders
+    assert (holder.state, holder.type, holder.digest) == ("foreign", found, None)
+    assert dlm.locked("r")
+    assert dlm.locks() == []
+    for fencing in (False, True):
+        assert isinstance(refusal(dlm, timeout=0.05, fencing=fencing), LockContended)
+    with pytest.raises(
+        ValueError, match=f'not look like a lock .* it is a {found} that .*:{servers[0].port}/0.* DEL "r"$'
+    ) as caught:
+        dlm.force_release("r")
+    assert "data" not in str(caught.value)
+    assert all(server.admin.exists("r") for server in servers)
+
+
+def test_a_value_without_a_ttl_is_no_lock_whatever_its_form(servers):
+    for server in servers:
+        server.admin.set("r", "k" * 22)
+    with pytest.raises(ValueError, match="never expires"):
+        manager(servers).force_release("r")
+    assert manager(servers).locks() == []
+    assert held(servers) == [b"k" * 22] * 3
+
+
+# -- semaphores --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("permits, keep", [(3, [2, 3]), (3, [1, 3]), (200, [150, 200])])
+def test_a_semaphore_is_one_entry_and_is_released_as_a_whole(face, servers, permits, keep):
+    leases, dlm = hold_permits(manager(servers), "exports", permits, keep), face(servers)
+    (listed,) = dlm.locks("exports")
+    for status in (listed, dlm.status("exports")):
+        assert (status.name, sorted(holder.permit for holder in status.holders)) == ("exports", keep)
+    assert dlm.force_release("exports")
+    nothing_left(servers)
+    for lease in leases:
+        with pytest.raises(LockLost):
+            lease.release()
+
+
+@pytest.mark.parametrize("permit", [1, 2])
+def test_one_permit_can_be_released_alone(servers, permit):
+    dlm = manager(servers)
+    leases = hold_permits(dlm, "exports", 2, [1, 2])
+    assert dlm.force_release(f"exports::rlpermit:{permit}")
+    assert [holder.permit for holder in dlm.status("exports").holders] == [3 - permit]
+    leases[2 - permit].release()
+
+
+def test_permits_that_cannot_be_read_are_not_passed_over_in_silence(kind):
+    cluster = Cluster(kind, node_timeout=60_000)
+    try:
+        dlm = manager([cluster.owner("s")])
+        leases = hold_permits(dlm, "s", 9, range(1, 10))
+        frozen = next(node for node in cluster.nodes if node is not cluster.owner("s"))
+        reachable = [lease.name for lease in leases if cluster.owner(lease.name) is not frozen]
+        owners = {name: cluster.owner(name) for name in reachable}
+        frozen.freeze()
+        for call in (dlm.status, dlm.force_release):
+            with pytest.raises(QuorumUnavailable):
+                call("s")
+        assert not any(node.get(name) for name, node in owners.items())
+    finally:
+        cluster.stop()
+
+
+def test_a_user_with_the_rights_to_some_permits_releases_these(spawn):
+    server = spawn()
+    leases = hold_permits(manager([server]), "s", 3, [1, 2, 3])
+    server.admin.execute_command("ACL SETUSER u on >p ~s ~s::rlpermit:[23] +@all")
+    dlm = Redlock([f"redis://u:p@{server.host}:{server.port}"])
+    assert len(dlm.status("s").holders) == len(leases)
+    assert dlm.force_release("s")
+    nothing_left([server])
+
+
+# -- locks -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.every_kind
+def test_the_locks_are_listed_among_other_keys_with_the_oldest_first(face, servers):
+    for server in servers:
+        pipeline = server.admin.pipeline(transaction=False)
+        for number in range(2500):
+            pipeline.set(f"cache:{number}", f"value {number}", px=600_000)
+        pipeline.rpush("list", 1).execute()
+    dlm, counts = face(servers), []
+    assert dlm.lock("a plain one", TTL)
+    leases = [(time.sleep(0.002), hold(dlm, name, fencing=True)) for name in ("z", b"\xff", "a")]
+    assert [each.name for each in dlm.locks(on_progress=counts.append)] == ["z", b"\xff", "a", "a plain one"]
+    assert counts == sorted(counts)
+    assert 7500 <= counts[-1] <= 12_000
+    assert len(leases) == 3
+
+
+@pytest.mark.parametrize(
+    "pattern, names",
+    [("a", ["a"]), ("a*", ["a", "a[1]", "ab"]), ("*b", ["ab", "b"]), ("?", ["a", "b"]), ("a[[]1]", ["a[1]"])],
+)
+@pytest.mark.parametrize("where", ["real", "memory"])
+def test_a_pattern_applies_to_the_names_without_the_prefix(servers, where, pattern, names):
+    items = MemoryServers() if where == "memory" else [server.url for server in servers]
+    dlm = Redlock(items, prefix="[app*]:")
+    assert all(dlm.lock(name, TTL) for name in ("a", "ab", "a[1]", "b"))
+    assert Redlock(items, prefix="[apple]:").lock("a", TTL)
+    assert [each.name for each in dlm.locks(pattern)] == names
+
+
+def test_a_pattern_of_another_type_is_refused():
+    with pytest.raises(TypeError, match=r"pattern must be a str.* not list"):
+        Redlock(MemoryServers()).locks(["a"])
+
+
+def test_listing_goes_on_without_a_server_that_hangs(face, servers):
+    dlm = face(servers)
+    warm(dlm, servers)
+    with dlm.mutex("r"):
+        servers[0].freeze()
+        assert [(each.name, each.servers) for each in dlm.locks()] == [("r", 2)]
+        servers[0].thaw()
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_all_shards_of_a_cluster_are_listed(face, kind, shards):
+    cluster = Cluster(kind, shards)
+    try:
+        dlm, names = face([SimpleNamespace(url=cluster.add_nodes(1)[0].url)]), [f"r{number}" for number in range(20)]
+        assert all(manager([cluster]).lock(name, TTL) for name in names)
+        leases = hold_permits(manager([cluster]), "s", 5, [2, 5])
+        assert {each.name: len(each.holders) for each in dlm.locks()} == {**dict.fromkeys(names, 1), "s": 2}
+        assert len(dlm.status("s").holders) == len(leases)
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize("rights", ["+getrange", "+get"])
+def test_a_user_sees_the_locks_that_it_may_read(spawn, rights):
+    server = spawn()
+    assert all(manager([server]).lock(name, TTL) for name in ("lock:a", "other"))
+    server.admin.execute_command("ACL SETUSER u on >p ~lock:* +set +eval +pttl", rights)
+    dlm = Redlock([f"redis://u:p@{server.host}:{server.port}"])
+    assert dlm.status("lock:a")
+    with pytest.raises(QuorumUnavailable, match=r"NOPERM.*scan"):
+        dlm.locks()
+    server.admin.execute_command("ACL SETUSER u +scan")
+    assert [each.name for each in dlm.locks()] == ["lock:a"]
+
+
+def test_servers_in_memory_and_clients_with_their_own_methods_are_listed(interface, spawn):
+    memory = interface.manager(in_memory := MemoryServers())
+    with memory.mutex("r", owner="me"):
+        assert [each.owner for each in (memory.status("r"), *memory.locks())] == ["me", "me"]
+        with ThreadPoolExecutor() as pool:
+            assert "held by me" in str(pool.submit(refusal, Redlock(in_memory), timeout=0.01).result())
+
+    class Own(redis.Redis):
+        def set(self, *args, **kwargs):
+            return super().set(*args, **kwargs)
+
+    server = spawn()
+    dlm = Redlock([Own(server.host, server.port, decode_responses=True)])
+    server.admin.set("binary", b"\xff")
+    server.admin.hset("hash", "a", 1)
+    with dlm.mutex("r"):
+        assert [each.owner for each in (dlm.status("r"), *dlm.locks())] == [ME, ME]
+        assert dlm.locked("hash")
+
+
+# -- LockContended -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("permits", [1, 3])
+def test_a_call_that_gives_up_names_the_holder_and_its_age(face, servers, permits):
+    semaphore = manager(servers).semaphore("r", permits, owner="worker-7")
+    with ThreadPoolExecutor(1) as pool:  # this thread would be told that it waits for itself
+        leases = [pool.submit(semaphore.acquire).result() for _ in range(permits)]
+    text = rf"lock 'r' is held by worker-7 \({ME}\) for \d+\.\d s{' and by others' * (permits > 1)}$"
+    with pytest.raises(LockContended, match=text), face(servers).semaphore("r", permits, timeout=0.2):
+        pass
+    for lease in leases:
+        lease.release()
+
+
+def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(face, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    dlm = face([SimpleNamespace(url=f"{proxy.url}?socket_timeout=30")])
+    with manager([server]).mutex("r"), ThreadPoolExecutor() as pool:
+        error = pool.submit(refusal, dlm, timeout=0.9)
+        wait_until(lambda: manager([server]).status("r").waiting)
+        proxy.mode = Mode.SWALLOW
+        assert str(error.result(timeout=10)) == "lock 'r' is held by others"
