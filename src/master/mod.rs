@@ -395,11 +395,25 @@ impl Master {
                 self.handle.sleep(TRY_AGAIN_PAUSE).await;
             }
             let is_in_time = self.handle.now().since(start) < self.answer_timeout().max(DEFAULT_TIMEOUT);
-            if !(self.follow(&mut route, redirection, resource) && is_in_time) {
+            // A cluster is down because some node has failed. A command that went there would wait for its timeout.
+            let needs_ping = redirection == Redirection::ClusterDown;
+            if !(self.follow(&mut route, redirection, resource) && is_in_time)
+                || needs_ping && self.is_silent(&route.node).boxed().await
+            {
                 return first_failure.unwrap_or(result);
             }
             first_failure = first_failure.or(is_failure.then_some(result));
         }
+    }
+
+    /// Whether a node does not answer a `PING` soon. Then the next command tries the other nodes first.
+    async fn is_silent(&self, node: &Arc<Node>) -> bool {
+        let ping = pin!(async { node.connection(None).await?.call(&redis::cmd("PING"), None).await });
+        let is_silent = matches!(self.handle.within(DEFAULT_TIMEOUT, ping).await, None | Some(Err(Error::Timeout)));
+        if is_silent {
+            self.health.topology().record_failure(&node.endpoint().address);
+        }
+        is_silent
     }
 
     /// Records what a redirection says about the cluster, and changes `route` to the node that is to be asked next.

@@ -345,6 +345,19 @@ def test_cluster_errors_that_last_or_name_no_node_are_no_vote(scripted, code):
     assert manager([seed], retry_count=1).lock("r", TTL) is False
 
 
+def test_no_command_is_sent_to_a_node_that_hangs_after_the_cluster_was_down(scripted):
+    hanging = scripted()
+    owner = redirecting(scripted, moved_to("127.0.0.1", hanging.port))
+    dlm = Redlock([f"{owner.url}?socket_timeout=20"], 1, 0.01)
+    assert dlm.lock("elsewhere", TTL)
+    healthy = redirecting(scripted, b"-CLUSTERDOWN The cluster is down\r\n")
+    hanging.script = lambda command: moved_to("127.0.0.1", healthy.port) if b"r" in command.words else Act.SILENCE
+    owner.script = lambda _: Act.SILENCE
+    start = time.monotonic()
+    assert dlm.lock("r", TTL) is False
+    assert time.monotonic() - start < 5
+
+
 def test_ask_holds_for_one_command(scripted):
     target = scripted(lambda command: OK if command.name == "ASKING" else None)
     seed = scripted(lambda command: f"-ASK 1 127.0.0.1:{target.port}\r\n".encode() if b"r" in command.words else None)
