@@ -539,7 +539,7 @@ impl Master {
     /// Records the result of an exchange that began at `start` in the health of the master.
     fn record<T>(&self, result: &Result<Reply<T>, Error>, start: Instant) {
         match result {
-            Ok(Err(BadReply::Refused(error))) if !is_expected(error.code()) => {
+            Ok(Err(BadReply::Refused(error))) if !is_expected(error) => {
                 self.health.answered_with(&error.clone().into());
             }
             Ok(_) => self.health.answered(),
@@ -550,6 +550,7 @@ impl Master {
 }
 
 /// Whether a healthy master answers with this error in normal use.
-fn is_expected(code: &str) -> bool {
-    matches!(code, "NOSCRIPT" | "WRONGTYPE")
+fn is_expected(error: &redis::ServerError) -> bool {
+    // Before Redis 7, the error of a command within a script has the code `ERR`.
+    error.code() == "NOSCRIPT" || Error::from(error.clone()).is_wrong_type()
 }
