@@ -10,33 +10,36 @@ use crate::error::{Error, is_redirection};
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::wire::fence;
-use crate::wire::lock_state::{LockState, MasterEvent};
+use crate::wire::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
 
 /// How many resources of one lock are asked for at once, at most. The rest follows only after these have answered, so
 /// the deadline of a round limits how much is sent.
 pub(super) const MAX_AT_ONCE: usize = 1000;
 
-/// Calls `ask` for each resource, for up to [`MAX_AT_ONCE`] of them at the same time. Returns all answers, or the
-/// first error.
-pub(super) async fn for_all_resources<'a, T, F>(
+/// Calls `ask` for each resource, for up to `at_once` of them at the same time, and returns all results.
+pub(super) async fn for_each_resource<'a, F: Future>(
+    resources: &'a [impl AsRef<[u8]>],
+    at_once: usize,
+    ask: impl Fn(&'a [u8]) -> F,
+) -> Vec<F::Output> {
+    if let [only] = resources {
+        return vec![ask(only.as_ref()).await];
+    }
+    let mut results = Vec::with_capacity(resources.len());
+    for some in resources.chunks(at_once) {
+        results.extend(join_all(some.iter().map(|resource| ask(resource.as_ref()))).await);
+    }
+    results
+}
+
+/// Does [`for_each_resource`], and returns all answers or the first error. It waits for every answer, even after an
+/// error: if a grant arrived after this had returned, it would not be undone.
+pub(super) fn for_all_resources<'a, T, F: Future<Output = Result<T, Error>>>(
     resources: &'a [impl AsRef<[u8]>],
     ask: impl Fn(&'a [u8]) -> F,
-) -> Result<Vec<T>, Error>
-where
-    F: Future<Output = Result<T, Error>>,
-{
-    if let [only] = resources {
-        return Ok(vec![ask(only.as_ref()).await?]);
-    }
-    // Wait for every answer, even after an error. If a grant arrived after this had returned, it would not be undone.
-    let mut replies = Vec::new();
-    for some in resources.chunks(MAX_AT_ONCE) {
-        replies.extend(join_all(some.iter().map(|resource| ask(resource.as_ref()))).await);
-    }
-    // Any other error leaves more in doubt.
-    replies.sort_by_key(|reply| reply.as_ref().is_err_and(Error::is_wrong_type));
-    replies.into_iter().collect()
+) -> impl Future<Output = Result<Vec<T>, Error>> {
+    for_each_resource(resources, MAX_AT_ONCE, ask).map(|results| results.into_iter().collect())
 }
 
 /// Makes an error of the server the answer of an exchange, so that it does not count against the health of the master.
@@ -67,8 +70,13 @@ pub(super) async fn has(master: &Master, lock_state: &LockState, purpose: Purpos
             Err(_) => Ok(None),
         }
     };
-    let answers = for_all_resources(&lock_state.resources, has_one).await?;
-    Ok(if answers.contains(&Some(false)) { Some(false) } else { (!answers.contains(&None)).then_some(true) })
+    let answers = for_each_resource(&lock_state.resources, MAX_AT_ONCE, has_one).await;
+    // One resource that is gone decides, even if the others could not be read.
+    if answers.contains(&Ok(Some(false))) {
+        return Ok(Some(false));
+    }
+    let answers: Vec<_> = answers.into_iter().collect::<Result<_, _>>()?;
+    Ok((!answers.contains(&None)).then_some(true))
 }
 
 /// The vote of a master, and its reply to the token if one was proposed.
@@ -168,33 +176,33 @@ pub(super) fn track_delete(
     resource: &[u8],
     send: impl Future<Output = Result<Reply<Release>, Error>>,
 ) -> impl Future<Output = Result<Reply<Release>, Error>> {
-    lock_state.apply_at(index, MasterEvent::DeleteSent);
+    lock_state.begin_delete(index, resource);
     send.inspect(move |reply| {
-        if matches!(reply, Ok(Ok(Release::Released))) {
-            lock_state.record_deleted(index, resource);
-        }
-        let is_answered = match reply {
-            Ok(Ok(_)) => true,
-            Ok(Err(refusal)) => !Error::from(refusal.clone()).is_from_proxy(),
-            Err(error) => *error == Error::NotSent || error.is_wrong_type(),
+        let result = match reply {
+            Ok(Ok(Release::Released)) => DeleteResult::Found,
+            Ok(Ok(Release::Absent)) => DeleteResult::Absent,
+            Ok(Err(refusal)) => match Error::from(refusal.clone()) {
+                error if error.is_wrong_type() => DeleteResult::Absent,
+                error if error.is_from_proxy() => DeleteResult::Unknown,
+                _ => DeleteResult::NotExecuted,
+            },
+            Err(error) if error.is_wrong_type() => DeleteResult::Absent,
+            Err(Error::NotSent) => DeleteResult::NotExecuted,
+            Err(_) => DeleteResult::Unknown,
         };
-        let event = if is_answered { MasterEvent::DeleteAnswered } else { MasterEvent::DeleteUnanswered };
-        lock_state.apply_at(index, event);
+        lock_state.end_delete(index, resource, result);
     })
 }
 
-/// Records what a master has answered to the release of each resource, and returns its answer for all of them.
-///
-/// A value of another type is an error, as in redlock-py. But it also shows that the lock is not there.
+/// Records that a master has answered the release of each resource, and returns its answer for all of them.
 pub(super) fn record_releases(
     lock_state: &LockState,
     index: usize,
     answers: Result<Vec<Release>, Error>,
 ) -> Result<Release, Error> {
-    if answers.as_ref().err().is_none_or(Error::is_wrong_type) {
-        lock_state.apply_at(index, MasterEvent::Released);
-    }
-    Ok(if answers?.contains(&Release::Absent) { Release::Absent } else { Release::Released })
+    let answers = answers?;
+    lock_state.apply_at(index, MasterEvent::Released);
+    Ok(if answers.contains(&Release::Absent) { Release::Absent } else { Release::Released })
 }
 
 async fn release_resource(

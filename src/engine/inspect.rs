@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all, join3};
 use futures_util::{FutureExt, StreamExt};
 use redis::{Value, cmd};
 
-use crate::engine::exchange::{MAX_AT_ONCE, ask_holder, tolerate_error};
+use crate::engine::exchange::{MAX_AT_ONCE, ask_holder, for_each_resource, tolerate_error};
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Entry, Request, Stored};
@@ -70,11 +70,7 @@ pub(super) async fn each<'a, F: Future>(
     names: &'a [Vec<u8>],
     read: impl Fn(&'a [u8]) -> F,
 ) -> Vec<F::Output> {
-    let mut results = Vec::with_capacity(names.len());
-    for some in names.chunks(if master.is_delegated() { 1 } else { MAX_AT_ONCE }) {
-        results.extend(join_all(some.iter().map(|name| read(name))).await);
-    }
-    results
+    for_each_resource(names, if master.is_delegated() { 1 } else { MAX_AT_ONCE }, read).await
 }
 
 async fn values(master: Arc<Master>, names: Arc<[Vec<u8>]>) -> Result<Vec<Entry>, Error> {

@@ -84,7 +84,7 @@ pub async fn release_and_verify(
     let is_decided = || {
         let (resources, is_in_grace) = (lock_state.resources.len(), lock_state.is_in_grace(masters.handle().now()));
         let kept = states().filter(|at| at.has_kept(resources));
-        let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
+        let possible = states().filter(|at| at.may_have_kept() || is_in_grace && at.unanswered > 0);
         kept.count() >= quorum || possible.count() < quorum
     };
     let answers = release_until(masters, lock_state, end, is_decided).await;
@@ -98,7 +98,7 @@ pub async fn release_and_verify(
     wait_for_others(lock_state, masters.handle(), timeout.min(quorum::DEFAULT_TIMEOUT), is_known).await;
     let merge = |(at, own): (MasterState, &Answer)| match at {
         _ if at.deleted >= lock_state.resources.len() => Ok(Release::Released),
-        _ if at.is_released() => Ok(Release::Absent),
+        _ if at.is_released() || at.is_gone => Ok(Release::Absent),
         _ => own.clone(),
     };
     states().zip(&answers).map(merge).collect()
@@ -163,7 +163,7 @@ async fn read_at(
     let at = lock_state.at(index);
     if has_it == Some(true) {
         lock_state.apply_at(index, MasterEvent::Kept);
-    } else if has_it == Some(false) && at.deleted + at.open_releases == 0 && !at.is_release_in_doubt {
+    } else if has_it == Some(false) && at.open_releases == 0 && !at.may_be_deleted {
         lock_state.apply_at(index, MasterEvent::Missing);
     }
     Ok(has_it != Some(false))
@@ -255,7 +255,7 @@ pub fn failure_reason(answers: &[Answer], quorum: usize) -> Option<Reason> {
 /// Whether a quorum of the `masters` may have had the lock from its grant until its release.
 #[must_use]
 pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
-    (0..masters).filter(|&index| lock_state.at(index).may_have_kept(lock_state.resources.len())).count() >= quorum
+    (0..masters).filter(|&index| lock_state.at(index).may_have_kept()).count() >= quorum
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`
@@ -442,6 +442,7 @@ async fn ask_for(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::lock_state::DeleteResult;
     use Release::{Absent, Released};
 
     #[test]
@@ -460,21 +461,23 @@ mod tests {
 
     #[test]
     fn only_witnesses_whose_release_may_have_found_the_lock_show_that_it_was_held() {
-        use MasterEvent::{DeleteAnswered, DeleteSent, DeleteUnanswered, Deleted, Missing, Witnessed};
-        let found = &[Witnessed, DeleteSent, Deleted, DeleteAnswered, MasterEvent::Released][..];
-        let absent = &[Witnessed, DeleteSent, DeleteAnswered, MasterEvent::Released][..];
-        let silent = &[Witnessed, DeleteSent][..];
-        let repeated =
-            &[Witnessed, DeleteSent, DeleteUnanswered, DeleteSent, DeleteAnswered, MasterEvent::Released][..];
-        let late = &found[1..];
-        let backfilled = &[Witnessed, Missing, DeleteSent, Deleted, DeleteAnswered, MasterEvent::Released][..];
+        use DeleteResult::{Found, Unknown};
+        use MasterEvent::{Missing, Witnessed};
+        let (found, absent) = ((&[Witnessed][..], &[Found][..]), (&[Witnessed][..], &[DeleteResult::Absent][..]));
+        let silent = (found.0, &[][..]);
+        let repeated = (found.0, &[Unknown, DeleteResult::Absent][..]);
+        let late = (&[][..], found.1);
+        let backfilled = (&[Witnessed, Missing][..], found.1);
         for (third, is_held) in
             [(found, true), (silent, true), (repeated, true), (absent, false), (late, false), (backfilled, false)]
         {
             let lock_state = LockState::new(vec![b"r".to_vec()], b"key".to_vec(), Arc::default());
-            lock_state.apply(LockEvent::ReleaseBegun);
-            for (master, events) in [found, absent, third].into_iter().enumerate() {
+            for (master, (events, results)) in [found, absent, third].into_iter().enumerate() {
                 assert!(events.iter().all(|&event| lock_state.apply_at(master, event)));
+                for &result in results {
+                    lock_state.begin_delete(master, b"r");
+                    lock_state.end_delete(master, b"r", result);
+                }
             }
             assert_eq!(was_held(&lock_state, 3, 2), is_held, "{third:?}");
         }

@@ -1,6 +1,6 @@
 //! The lock that one attempt asks for, and what is known about it at each master.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
@@ -92,8 +92,10 @@ pub struct MasterState {
     pub deleted: usize,
     /// How many commands that release it are on their way there, in all sessions.
     pub open_releases: usize,
-    /// Such a command got no answer, but may have been executed.
-    pub is_release_in_doubt: bool,
+    /// Such a command has deleted a resource, or may have done so.
+    pub may_be_deleted: bool,
+    /// The releases have shown that one of the resources was gone before them.
+    pub is_gone: bool,
     /// The master is known to have had the lock without a gap, since a moment at which no other client can have held
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
     /// give a master the lock after another client has come and gone.
@@ -152,16 +154,30 @@ pub enum MasterEvent {
     RepairEnded,
     /// The release is sent, perhaps for a caller in another session.
     ReleaseSent,
-    /// A command that releases one resource is about to be sent.
-    DeleteSent,
-    /// The master has answered such a command.
-    DeleteAnswered,
-    /// Such a command will get no answer.
-    DeleteUnanswered,
-    /// A release has found one resource there, and deleted it.
-    Deleted,
     /// The master has confirmed the release.
     Released,
+}
+
+/// How a command that releases one resource has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeleteResult {
+    /// It has found the lock.
+    Found,
+    /// The lock was not there.
+    Absent,
+    /// The master has not carried it out.
+    NotExecuted,
+    /// It has got no answer, but may have been carried out.
+    Unknown,
+}
+
+/// What the releases of all sessions have shown about one resource at one master.
+#[derive(Debug, Default)]
+struct Deletion {
+    open: usize,
+    was_found: bool,
+    was_absent: bool,
+    is_in_doubt: bool,
 }
 
 #[derive(Debug, Default)]
@@ -170,8 +186,15 @@ struct State {
     masters: Vec<MasterState>,
     /// The state of a master before its first event.
     initial: MasterState,
-    /// Which of several resources a release has found at which master.
-    found: HashSet<(usize, Vec<u8>)>,
+    /// By master and resource.
+    deletions: HashMap<(usize, Vec<u8>), Deletion>,
+}
+
+impl State {
+    fn master(&mut self, index: usize) -> (&mut MasterState, &mut Status) {
+        self.masters.resize(self.masters.len().max(index + 1), self.initial);
+        (&mut self.masters[index], &mut self.status)
+    }
 }
 
 impl Status {
@@ -229,12 +252,10 @@ impl MasterState {
         self.is_kept || self.is_witness && self.deleted >= resources
     }
 
-    /// Whether it is a witness, and no release has shown that it had lost one of the lock's `resources`. A release
-    /// that finds nothing shows this only if all other releases have answered: one of them may have deleted the key.
+    /// Whether it is a witness, and no release has shown that it had lost one of the lock's resources.
     #[must_use]
-    pub fn may_have_kept(&self, resources: usize) -> bool {
-        let is_unknown = !self.is_released() || self.open_releases > 0 || self.is_release_in_doubt;
-        self.has_kept(resources) || self.is_witness && is_unknown
+    pub fn may_have_kept(&self) -> bool {
+        self.is_kept || self.is_witness && !self.is_gone
     }
 
     /// Whether the event can happen now. If not, the engine has a bug.
@@ -243,7 +264,7 @@ impl MasterState {
             MasterEvent::Answered => self.unanswered > 0,
             MasterEvent::Granted => !self.is_untouched,
             MasterEvent::RepairEnded => self.is_repair_queued,
-            MasterEvent::ReleaseSent | MasterEvent::Deleted | MasterEvent::Released => status.is_over(),
+            MasterEvent::ReleaseSent | MasterEvent::Released => status.is_over(),
             _ => true,
         }
     }
@@ -277,12 +298,6 @@ impl MasterState {
             MasterEvent::RepairQueued => self.is_repair_queued = true,
             MasterEvent::RepairEnded => self.is_repair_queued = false,
             MasterEvent::ReleaseSent => self.is_release_sent = true,
-            MasterEvent::DeleteSent => self.open_releases += 1,
-            MasterEvent::DeleteAnswered => self.open_releases -= 1,
-            MasterEvent::DeleteUnanswered => {
-                (self.open_releases, self.is_release_in_doubt) = (self.open_releases - 1, true);
-            }
-            MasterEvent::Deleted => self.deleted += 1,
             MasterEvent::Released => self.presence = Presence::Released,
         }
         true
@@ -379,28 +394,44 @@ impl LockState {
     /// Applies an event at one master. Returns `false` if it is refused.
     pub fn apply_at(&self, master: usize, event: MasterEvent) -> bool {
         let is_accepted = {
-            let State { status, masters, initial, .. } = &mut *lock(&self.state);
-            masters.resize(masters.len().max(master + 1), *initial);
-            masters[master].transition(event, status)
+            let mut state = lock(&self.state);
+            let (at, status) = state.master(master);
+            at.transition(event, status)
         };
-        if matches!(
-            event,
-            MasterEvent::ReleaseSent
-                | MasterEvent::Released
-                | MasterEvent::DeleteAnswered
-                | MasterEvent::DeleteUnanswered
-        ) {
+        if matches!(event, MasterEvent::ReleaseSent | MasterEvent::Released) {
             self.release_progress.notify_waiters();
         }
         is_accepted
     }
 
-    /// Records that a release has found one resource at a master. During `min_hold`, each release finds it again, and
-    /// that must not make up for another resource that is lost.
-    pub fn record_deleted(&self, master: usize, resource: &[u8]) {
-        if self.resources.len() == 1 || lock(&self.state).found.insert((master, resource.to_vec())) {
-            self.apply_at(master, MasterEvent::Deleted);
-        }
+    /// Records that a command that releases `resource` is about to be sent to a master.
+    pub fn begin_delete(&self, master: usize, resource: &[u8]) {
+        let mut state = lock(&self.state);
+        state.deletions.entry((master, resource.to_vec())).or_default().open += 1;
+        state.master(master).0.open_releases += 1;
+    }
+
+    /// Records how that command has ended.
+    ///
+    /// Each resource counts by itself: neither a failure nor a second find of one may hide the loss of another. A
+    /// release that finds nothing shows a loss only if no other release of that resource can have deleted it.
+    pub fn end_delete(&self, master: usize, resource: &[u8], result: DeleteResult) {
+        let mut state = lock(&self.state);
+        let deletion = state.deletions.entry((master, resource.to_vec())).or_default();
+        let is_first_find = result == DeleteResult::Found && !deletion.was_found;
+        deletion.open -= 1;
+        deletion.was_found |= result == DeleteResult::Found;
+        deletion.was_absent |= result == DeleteResult::Absent;
+        deletion.is_in_doubt |= result == DeleteResult::Unknown;
+        let may_be_deleted = deletion.was_found || deletion.is_in_doubt;
+        let is_gone = deletion.was_absent && deletion.open == 0 && !may_be_deleted;
+        let (at, _) = state.master(master);
+        at.open_releases -= 1;
+        at.deleted += usize::from(is_first_find);
+        at.may_be_deleted |= may_be_deleted;
+        at.is_gone |= is_gone;
+        drop(state);
+        self.release_progress.notify_waiters();
     }
 
     /// Records that a master has got the lock. It is a witness if that is within [`VOTE_GRACE`] of the last proof.
@@ -500,10 +531,31 @@ mod tests {
     #[test]
     fn a_resource_that_two_releases_find_does_not_stand_for_another() {
         let lock_state = LockState::of_key(vec![b"a".to_vec(), b"b".to_vec()], Vec::new(), Arc::default());
-        lock_state.apply(LockEvent::ReleaseBegun);
         for (resource, has_kept) in [(b"a", false), (b"a", false), (b"b", true)] {
-            lock_state.record_deleted(0, resource);
+            lock_state.begin_delete(0, resource);
+            lock_state.end_delete(0, resource, DeleteResult::Found);
             assert_eq!(lock_state.at(0).has_kept(2), has_kept);
+        }
+    }
+
+    #[test]
+    fn a_release_that_finds_nothing_shows_a_loss_unless_another_may_have_deleted_that_resource() {
+        use DeleteResult::{Absent, Found, NotExecuted, Unknown};
+        for (resource, result, is_gone) in [
+            (b"a", Some(Found), false),
+            (b"a", Some(Unknown), false),
+            (b"a", None, false),
+            (b"a", Some(NotExecuted), true),
+            (b"b", Some(Found), true),
+            (b"b", Some(Unknown), true),
+            (b"b", None, true),
+        ] {
+            let lock_state = LockState::of_key(vec![b"a".to_vec(), b"b".to_vec()], Vec::new(), Arc::default());
+            lock_state.begin_delete(0, resource);
+            lock_state.begin_delete(0, b"a");
+            lock_state.end_delete(0, b"a", Absent);
+            result.inspect(|&result| lock_state.end_delete(0, resource, result));
+            assert_eq!(lock_state.at(0).may_have_kept(), !is_gone, "{resource:?} {result:?}");
         }
     }
 

@@ -12,7 +12,7 @@ import pytest
 import redis
 import valkey.asyncio
 
-from redlock import AsyncRedlock, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
 from support.locks import TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
@@ -232,6 +232,19 @@ def test_a_lease_survives_the_death_of_the_seed_although_no_node_has_ever_redire
             )
             lease.extend()
         nothing_left([heir])
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
+def test_the_loss_of_one_name_is_found_although_the_shard_of_another_is_dead(kind, block):
+    cluster = Cluster(kind)
+    try:
+        names = [cluster.key_at(node) for node in cluster.nodes[:2]]
+        with pytest.raises(LockLost), manager([cluster]).mutex(names):
+            cluster.nodes[0].admin.delete(names[0])
+            cluster.nodes[1].kill()
+            time.sleep(block)
     finally:
         cluster.stop()
 

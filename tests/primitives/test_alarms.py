@@ -360,6 +360,16 @@ def test_a_loss_is_found_although_the_name_is_now_of_another_type(face, masters,
     assert server.admin.type("r") == b"hash"
 
 
+@pytest.mark.parametrize("names", [["lost", "other"], ["other", "lost"]])
+def test_the_loss_of_one_name_is_found_although_the_release_of_another_fails(face, masters, names):
+    (server,) = masters(1)
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")
+    dlm = face([SimpleNamespace(url=server.url.replace("//", "//app:secret@"))])
+    with pytest.raises(LockLost), dlm.mutex(names):
+        server.admin.delete("lost")
+        server.admin.execute_command("ACL", "SETUSER", "app", "resetkeys", "~lost*")
+
+
 @pytest.mark.parametrize("late_set", ["arrives", "arrives and is extended", "is still on its way"])
 def test_a_forced_release_is_noticed_although_a_set_and_a_delete_are_late(face, servers, through, late_set):
     late, forcing = through(servers[2]), through(servers[1])
