@@ -22,8 +22,9 @@ use crate::engine::contention::WaiterGuard;
 use crate::engine::monitor::Monitor;
 use crate::engine::queue::{self, Place, Rank};
 use crate::engine::read::Tracking;
-use crate::engine::request::{AcquireFailure, Request, Target, failure_reason};
+use crate::engine::request::{AcquireFailure, Request, Target, Vote, failure_reason};
 use crate::engine::watch::{self, Availability, View};
+use crate::error::Error;
 use crate::runtime::{Sleep, lock};
 
 /// How many grants one turn of a ticket gets at most. A hand-over to another process takes two round trips, and one
@@ -207,9 +208,12 @@ impl<'a> Waiter<'a> {
     }
 
     /// Records that the masters have refused this call. If they cannot be read, the next call asks after a pause.
-    pub(super) fn record_refusal(&self) {
+    pub(super) fn record_refusal(&self, votes: &[Vote]) {
         let queue = &mut *lock(&self.queue);
         queue.is_contended = true;
+        // The watch expects a notification about the reserved permit from each master. One that was not asked sends
+        // none, so the next call reads all of them again.
+        queue.watch.take_if(|_| self.is_asking && votes.contains(&Err(Error::NotSent)));
         if let Some(watch) = queue.watch.as_ref().filter(|_| self.is_asking) {
             watch.with(|view| view.changed_at = self.masters.handle().now());
         }

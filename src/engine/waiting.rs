@@ -122,7 +122,7 @@ impl<'a> Waiting<'a> {
     fn record_refusal(&mut self, votes: &[Vote]) {
         let is_split = votes.contains(&Ok(Grant::Granted));
         self.splits += usize::from(is_split && self.first_master.is_some());
-        self.waiter.record_refusal();
+        self.waiter.record_refusal(votes);
     }
 }
 
