@@ -164,6 +164,8 @@ pub struct Op {
     pub is_cancelled: bool,
     is_contended: bool,
     is_linked: bool,
+    /// The masters that were no witnesses of its lease when its release began.
+    late_masters: Vec<usize>,
     pub keys: Vec<Vec<u8>>,
     /// How often the holders of its resources did something while it waited.
     pub changes: u64,
@@ -392,6 +394,7 @@ impl World {
             is_cancelled: false,
             is_contended,
             is_linked,
+            late_masters: Vec::new(),
             keys: Vec::new(),
             changes: 0,
             last_tried: self.now(),
@@ -434,7 +437,9 @@ impl World {
     pub fn restart_operation(&mut self, op: usize, bound: Nanos) {
         let (now, client) = (self.now(), self.oracle.ops[op].client);
         let (began_local, paused_before) = (self.clients[client].clock.steady(), self.clients[client].paused_in_all);
+        let late_masters = (0..self.nodes.len()).filter(|&master| self.got_lease_late(op, master)).collect();
         let entry = &mut self.oracle.ops[op];
+        entry.late_masters = late_masters;
         (entry.began, entry.began_local, entry.paused_before, entry.bound) = (now, began_local, paused_before, bound);
         let worker = entry.worker;
         self.record_change(op);
@@ -761,7 +766,9 @@ impl World {
     pub fn check_validity(&mut self, op: usize, validity_ms: u64, expires_at: Instant) {
         let clock = &self.clients[self.oracle.ops[op].client].clock;
         let left = expires_at.since_zero().saturating_sub(Duration::from_nanos(clock.shown()));
-        if Duration::from_millis(validity_ms) > left {
+        // On a busy machine, each reading moves the clock, also those after the engine has computed the validity.
+        let since_computed = Duration::from_nanos(100 * self.plan.tick.unsigned_abs());
+        if Duration::from_millis(validity_ms) > left + since_computed {
             self.violation(Rule::Overstated, &format!("op {op}: {validity_ms} ms, with {left:?} left"));
         }
     }
@@ -846,7 +853,8 @@ impl World {
         // If the first answers disagree, or one of them is from a master that got the lock late, a lease waits for the
         // master that decides whether it was lost.
         let is_split = answers.contains(&Ok(Release::Absent)) && answers.contains(&Ok(Release::Released));
-        let is_late = |(master, answer): (usize, &Answer)| answer.is_ok() && self.got_lease_late(op, master);
+        let was_late = |master| self.oracle.ops[op].late_masters.contains(&master) || self.got_lease_late(op, master);
+        let is_late = |(master, answer): (usize, &Answer)| answer.is_ok() && was_late(master);
         if !((is_split || answers.iter().enumerate().any(is_late)) && self.is_given_up(op)) {
             self.check_held_up(op);
         }

@@ -364,11 +364,13 @@ impl World {
     /// Runs all events until none is left.
     pub fn run(mut self) -> Outcome {
         let last = self.plan.end + 400 * SECOND;
+        // If data arrives in pieces of a few bytes, one script takes hundreds of events.
+        let most_events = if self.plan.piece < 10 { 20_000_000 } else { 5_000_000 };
         while let Some(((at, _), event)) = self.queue.pop_first() {
             if at >= FOREVER {
                 break; // only clients that have died still have something to do
             }
-            if at > last || self.events > 5_000_000 {
+            if at > last || self.events > most_events {
                 self.violation(Rule::Overdue, "the world does not come to rest");
                 break;
             }
