@@ -242,7 +242,9 @@ def test_run_exits_with_75_if_its_wait_times_out(masters):
     servers = masters(3)
     redlock_(*urls(servers), "lock", "r", "60s")
     words = [*urls(servers), "run", "--wait=100ms", "r", "--", "echo", "no"]
-    assert redlock_(*words) == (75, "", f"{WAITING}r: others hold it\n")
+    code, stdout, stderr = redlock_(*words)
+    assert (code, stdout) == (75, "")
+    assert stderr.startswith(f"{WAITING}r: held by a caller of lock() (")
     assert redlock_("--quiet-conflict", *words) == (75, "", "")
 
 

@@ -14,6 +14,7 @@ from redlock._cli import servers
 from redlock._cli.locks import acquired, wait_for
 from redlock._cli.output import CONTENDED, NO_MAJORITY, OUTAGE, USAGE, Output, as_in_shells, votes
 from redlock._cli.process import POLL, Command, Signals, Terminal, guarded, is_foreign, send, terminate
+from redlock._cli.status import describe_holder
 from redlock._core.types import digest
 from redlock._redlock import now
 
@@ -81,18 +82,21 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
     return wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
 
 
-def _holder(manager: Redlock, options: argparse.Namespace) -> str:
-    if around := os.environ.get("REDLOCK_HOLDERS", "").split():
-        with suppress(QuorumUnavailable):
-            status = manager.status(servers.lock_name(options))
-            if status and any(each.digest in around for each in status.holders):
+def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = False) -> str:
+    """Say who holds the lock. A conflict without a wait is normal for cron jobs, so it is not worth a read."""
+    around = os.environ.get("REDLOCK_HOLDERS", "").split()
+    with suppress(QuorumUnavailable):
+        if (around or by_name) and (status := manager.status(servers.lock_name(options))):
+            if any(each.digest in around for each in status.holders):
                 return "held by the `redlock run` around this one"
+            if by_name:
+                return describe_holder(status.holders[0])
     return CONTENDED
 
 
 def _refused(out: Output, manager: Redlock, options: argparse.Namespace, error: CannotObtainLock) -> int:
     if isinstance(error, LockContended):
-        out.say(f"{options.name}: {_holder(manager, options)}")
+        out.say(f"{options.name}: {_holder(manager, options, by_name=error.reason == 'timeout')}")
         out.result({"error": "contended", "name": options.name, "servers": votes(error.servers)})
         return int(options.conflict_exit_code)
     why = "no fencing tokens at a majority of the servers" if isinstance(error, FencingUnavailable) else NO_MAJORITY

@@ -83,7 +83,7 @@ def describe(found: LockStatus, count: int) -> str:
 
     def hold(holder: Holder) -> str:
         left = "never expires" if holder.remaining is None else f"{_duration(holder.remaining)} left"
-        return f"{_describe_holder(holder)}, {left}, on {holder.servers} of {_count(count, 'server', 'servers')}"
+        return f"{describe_holder(holder)}, {left}, on {holder.servers} of {_count(count, 'server', 'servers')}"
 
     name = printable(_name(found))
     waiting = f"; {_count(found.waiting, 'process', 'processes')} waiting" if found.waiting else ""
@@ -93,7 +93,7 @@ def describe(found: LockStatus, count: int) -> str:
     return f"{name}: {_count(len(found.holders), 'permit', 'permits')} held{waiting}{''.join(permits)}"
 
 
-def _describe_holder(holder: Holder) -> str:
+def describe_holder(holder: Holder) -> str:
     """Return who holds a lock, and for how long already."""
     if holder.since is None:
         return f"held by {holder}"
