@@ -77,7 +77,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 83] = [
+const FAILED: [(u64, &str); 84] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -239,6 +239,7 @@ const FAILED: [(u64, &str); 83] = [
     (1_798_274_508_906_798_551, "a permit that only the first master had refused seemed held at the others"),
     (1_798_274_508_906_725_974, "the simulator took a master for a witness that became one only during the release"),
     (1_798_274_508_906_783_321, "the simulator compared a validity with a later reading of a running clock"),
+    (1_798_278_429_585_648_467, "a master got a lock again while the lease was read before its release"),
 ];
 
 #[test]

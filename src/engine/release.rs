@@ -84,7 +84,7 @@ pub async fn release_and_verify(
     let is_decided = || {
         let (resources, is_in_grace) = (lock_state.resources.len(), lock_state.is_in_grace(masters.handle().now()));
         let kept = states().filter(|at| at.has_kept(resources));
-        let possible = states().filter(|at| at.may_have_kept() || is_in_grace && at.unanswered > 0);
+        let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
         kept.count() >= quorum || possible.count() < quorum
     };
     let answers = release_until(masters, lock_state, end, is_decided).await;
@@ -120,8 +120,8 @@ pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
 pub(super) async fn read_before_release(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Instant {
     let (handle, end) = (masters.handle(), stall_end(masters, lock_state));
     let is_fresh = handle.now().since(lock_state.status().confirmed_at) <= READ_AFTER;
-    // A client with its own methods need not be able to read.
-    if is_fresh || masters.iter().any(|master| master.is_delegated()) {
+    // A client with its own methods may repeat a release without saying so.
+    if is_fresh && !masters.iter().any(|master| master.is_delegated()) {
         return end;
     }
     let needs_suspects = masters.needs_suspects(quorum);
@@ -164,7 +164,8 @@ async fn read_at(
     if has_it == Some(true) {
         lock_state.apply_at(index, MasterEvent::Kept);
     } else if has_it == Some(false) && at.open_releases == 0 && !at.may_be_deleted {
-        lock_state.apply_at(index, MasterEvent::Missing);
+        // A client's `get` may look under another name than its `set`. Then its release still finds the lock.
+        lock_state.apply_at(index, if master.is_delegated() { MasterEvent::Gone } else { MasterEvent::Missing });
     }
     Ok(has_it != Some(false))
 }
@@ -255,7 +256,7 @@ pub fn failure_reason(answers: &[Answer], quorum: usize) -> Option<Reason> {
 /// Whether a quorum of the `masters` may have had the lock from its grant until its release.
 #[must_use]
 pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
-    (0..masters).filter(|&index| lock_state.at(index).may_have_kept()).count() >= quorum
+    (0..masters).filter(|&index| lock_state.at(index).may_have_kept(lock_state.resources.len())).count() >= quorum
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`

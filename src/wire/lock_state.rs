@@ -94,7 +94,7 @@ pub struct MasterState {
     pub open_releases: usize,
     /// Such a command has deleted a resource, or may have done so.
     pub may_be_deleted: bool,
-    /// The releases have shown that one of the resources was gone before them.
+    /// A read or the releases have shown that one of the resources was gone before them.
     pub is_gone: bool,
     /// The master is known to have had the lock without a gap, since a moment at which no other client can have held
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
@@ -128,7 +128,7 @@ enum Decision {
 /// What changes a [`MasterState`]. If an event is refused, the caller must not act on it.
 #[derive(Debug, Clone, Copy)]
 pub enum MasterEvent {
-    /// A command that takes the lock is about to be sent. Refused if the lock is released or lost.
+    /// A command that takes the lock is about to be sent. Refused if the lock is lost, or its holder has let go.
     Sent,
     /// Such a command was answered, or will not be.
     Answered,
@@ -148,6 +148,8 @@ pub enum MasterEvent {
     Kept,
     /// The master has lost the lock, so the holder no longer relies on it there.
     Missing,
+    /// A read has not found the lock there. It was lost, unless a release finds it all the same.
+    Gone,
     /// A repair is to make the master get or keep the lock. Refused if there is one already.
     RepairQueued,
     /// That repair has ended.
@@ -252,10 +254,10 @@ impl MasterState {
         self.is_kept || self.is_witness && self.deleted >= resources
     }
 
-    /// Whether it is a witness, and no release has shown that it had lost one of the lock's resources.
+    /// Whether it has kept the lock, or is a witness of which nothing shows that it had lost one of the `resources`.
     #[must_use]
-    pub fn may_have_kept(&self) -> bool {
-        self.is_kept || self.is_witness && !self.is_gone
+    pub fn may_have_kept(&self, resources: usize) -> bool {
+        self.has_kept(resources) || self.is_witness && !self.is_gone
     }
 
     /// Whether the event can happen now. If not, the engine has a bug.
@@ -272,7 +274,7 @@ impl MasterState {
     fn transition(&mut self, event: MasterEvent, status: &mut Status) -> bool {
         debug_assert!(self.is_legal(event, status), "{event:?} in {self:?}, {status:?}");
         match event {
-            MasterEvent::Sent if status.is_over() => return false,
+            MasterEvent::Sent if status.is_over() || status.releases > 0 => return false,
             MasterEvent::Sent => (self.is_untouched, self.unanswered) = (false, self.unanswered + 1),
             MasterEvent::Answered => self.unanswered -= 1,
             MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
@@ -294,6 +296,7 @@ impl MasterState {
                 self.presence = Presence::Unknown;
                 self.decision.take_if(|decision| *decision == Decision::Counted);
             }
+            MasterEvent::Gone => self.is_gone = true,
             MasterEvent::RepairQueued if self.is_repair_queued => return false,
             MasterEvent::RepairQueued => self.is_repair_queued = true,
             MasterEvent::RepairEnded => self.is_repair_queued = false,
@@ -555,7 +558,7 @@ mod tests {
             lock_state.begin_delete(0, b"a");
             lock_state.end_delete(0, b"a", Absent);
             result.inspect(|&result| lock_state.end_delete(0, resource, result));
-            assert_eq!(lock_state.at(0).may_have_kept(), !is_gone, "{resource:?} {result:?}");
+            assert_eq!(lock_state.at(0).may_have_kept(2), !is_gone, "{resource:?} {result:?}");
         }
     }
 

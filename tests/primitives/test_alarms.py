@@ -9,8 +9,10 @@ import time
 from types import SimpleNamespace
 
 import pytest
+import redis
 
-from redlock import LockLost, QuorumUnavailable
+from redlock import LockLost, QuorumUnavailable, Redlock
+from support.drivers import Own
 from support.locks import amanager, held, manager, nothing_left, occupy, take, warm
 from support.loop import free_port
 from support.loops import run
@@ -358,6 +360,41 @@ def test_a_loss_is_found_although_the_name_is_now_of_another_type(face, masters,
             with pytest.raises(LockLost, match="another client holds it"):
                 lease.extend()
     assert server.admin.type("r") == b"hash"
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
+def test_a_client_that_repeats_a_release_by_itself_raises_no_alarm(masters, block):
+    (server,) = masters(1)
+
+    class Repeating(Own):
+        def eval(self, *words):
+            super().eval(*words)  # as if its answer was lost
+            return super().eval(*words)
+
+    with Redlock([Repeating(port=server.port)]).mutex("r"):
+        time.sleep(block)
+    nothing_left([server])
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
+def test_a_loss_is_found_although_the_release_through_a_client_fails(masters, block):
+    (server,) = masters(1)
+
+    class Failing(Own):
+        def eval(self, *words):
+            raise redis.ConnectionError("reset by peer")
+
+    with pytest.raises(LockLost), Redlock([Failing(port=server.port)]).mutex("r"):
+        occupy([server])
+        time.sleep(block)
+
+
+@pytest.mark.parametrize("get", [None, lambda *_: None, lambda *_: object(), lambda: "other arguments"])
+def test_a_client_that_cannot_read_the_lock_raises_no_alarm(masters, caplog, get):
+    (server,) = masters(1)
+    with Redlock([type("Blind", (Own,), {"get": get})(port=server.port)]).mutex("r"):
+        pass
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("names", [["lost", "other"], ["other", "lost"]])

@@ -17,6 +17,8 @@ logger = logging.getLogger("redlock")
 
 # The base classes of the errors with which a server fails. Their packages need not be imported.
 _FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "ValkeyClusterException"})
+# A reply to `get` that says nothing about the lock, and does not count as a failure of the server.
+_NO_ANSWER = 0
 
 
 def is_failure(error: BaseException) -> bool:
@@ -119,6 +121,8 @@ class Delegate:
                 reply = client.eval(call.script, 1, name, key, *numbers)
             case "fence":
                 reply = client._fence(name, key, *numbers[:-1])
+            case "get" if self._operation.kind == "release" and not self._can_read(client):
+                reply = _NO_ANSWER
             case "get" | "pttl":
                 reply = getattr(client, call.kind)(name)
             # A client's call cannot be cut short, so a call that gives up does not ask it for the holder.
@@ -134,6 +138,10 @@ class Delegate:
                 reply = math.ceil(self._world.skip(numbers[0] / 1e6, numbers[1] / 1e6) * 1e6)
         return reply
 
+    def _can_read(self, client: object) -> bool:
+        """Whether ``get`` may show that a lease was held until its release. Overridden methods may keep it elsewhere."""
+        return "lock_instance" not in self._overridden and callable(getattr(client, "get", None))
+
     def _use_key(self, made: object) -> bytes:
         """Return the result of ``get_unique_id`` as bytes. If that is the whole key, clients get the object itself."""
         key: bytes = self._encode("key", made)
@@ -142,7 +150,9 @@ class Delegate:
             self._operation.use_key(made)
         return key
 
-    def _failure(self, call: ClientCall, error: Exception) -> Exception | bytes:
+    def _failure(self, call: ClientCall, error: Exception) -> object:
+        if call.kind == "get" and self._operation.kind == "release":  # the release follows in any case
+            return _NO_ANSWER
         if call.kind == "peek" and isinstance(error, UnicodeDecodeError):  # binary data, with `decode_responses`
             return error.object
         if call.kind == "release":  # as in redlock-py, only an overridden method makes `unlock` raise
@@ -192,6 +202,8 @@ def _reply(call: ClientCall, reply: object) -> object:
     """
     if call.kind == "scan" and isinstance(reply, tuple):
         return [str(reply[0]), reply[1]]
+    if call.kind == "get" and not isinstance(reply, (bytes, str, type(None))):
+        return _NO_ANSWER
     if call.kind != "take":
         return int(reply != 0) if call.kind == "release" else reply
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
