@@ -248,6 +248,14 @@ def test_run_exits_with_75_if_its_wait_times_out(masters):
     assert redlock_("--quiet-conflict", *words) == (75, "", "")
 
 
+def test_run_names_only_holders_that_are_in_its_way(masters):
+    servers = masters(1)
+    for name, owner in [("r::rlpermit:2", "other"), ("r", "blocker")]:
+        servers[0].admin.set(name, f"{owner}:redlock/host/1/{len(owner)}/key", px=60_000)
+    assert "held by blocker" in redlock_(*urls(servers), "run", "--wait=1ms", "r", "--", "true")[2]
+    assert "and by others" in redlock_(*urls(servers), "run", "--wait=1ms", "--permits=2", "r", "--", "true")[2]
+
+
 @pytest.mark.parametrize("wait", ["30s", "forever"])
 def test_run_waits_for_its_turn_and_reports_it_once(masters, wait):
     servers = masters(3)

@@ -89,14 +89,14 @@ def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = Fa
         if (around or by_name) and (status := manager.status(servers.lock_name(options))):
             if any(each.digest in around for each in status.holders):
                 return "held by the `redlock run` around this one"
-            if by_name:
-                return describe_holder(status.holders[0])
+            if by_name and (holders := [each for each in status.holders if each.permit <= options.permits]):
+                return describe_holder(holders[0]) + (" and by others" if holders[1:] else "")
     return CONTENDED
 
 
 def _refused(out: Output, manager: Redlock, options: argparse.Namespace, error: CannotObtainLock) -> int:
     if isinstance(error, LockContended):
-        out.say(f"{options.name}: {_holder(manager, options, by_name=error.reason == 'timeout')}")
+        out.say(f"{options.name}: {_holder(manager, options, by_name=options.wait != 0)}")
         out.result({"error": "contended", "name": options.name, "servers": votes(error.servers)})
         return int(options.conflict_exit_code)
     why = "no fencing tokens at a majority of the servers" if isinstance(error, FencingUnavailable) else NO_MAJORITY
