@@ -52,19 +52,23 @@ pub(super) fn tolerate_error<T>(reply: Reply<T>) -> Reply<Reply<T>> {
     }
 }
 
-/// Asks for the key of the holder of a resource.
-pub(super) async fn ask_holder(connection: Connection, resource: &[u8]) -> Result<Reply<Option<Vec<u8>>>, Error> {
-    Ok(script::read(connection.call(&script::get(resource), None).await?, script::holder))
+/// Asks whether a master has one resource of a lock.
+pub(super) async fn ask_has(
+    connection: Connection,
+    lock_state: &LockState,
+    resource: &[u8],
+) -> Result<Reply<bool>, Error> {
+    let reply = connection.call(&lock_state.mode.read(resource, &lock_state.key), None).await?;
+    Ok(script::read(reply, script::holder).map(|holder| holder.as_ref() == Some(&lock_state.key)))
 }
 
 /// Whether a master has all resources of a lock. `None` if it does not say: a user may be allowed only to take and
 /// release locks.
 pub(super) async fn has(master: &Master, lock_state: &LockState, purpose: Purpose) -> Result<Option<bool>, Error> {
     let has_one = |resource| async move {
-        let exchange = |connection| async move { Ok(tolerate_error(ask_holder(connection, resource).await?)) };
-        let holder = master.call(purpose, resource, exchange, || true).await?.reply?;
-        match holder.map_err(Error::from) {
-            Ok(holder) => Ok(Some(holder.as_ref() == Some(&lock_state.key))),
+        let exchange = |connection| async move { Ok(tolerate_error(ask_has(connection, lock_state, resource).await?)) };
+        match master.call(purpose, resource, exchange, || true).await?.reply?.map_err(Error::from) {
+            Ok(has_it) => Ok(Some(has_it)),
             Err(error) if error.is_wrong_type() => Ok(Some(false)),
             Err(error) if error.is_transient() => Err(error),
             Err(_) => Ok(None),
@@ -94,7 +98,7 @@ pub(super) async fn take(
 ) -> Result<Reply<FencedGrant>, Error> {
     let key = &sent_lock.lock_state.key;
     let Some(token) = token else {
-        let set = script::set(resource, key, ttl_ms());
+        let set = sent_lock.lock_state.mode.take(resource, key, ttl_ms());
         return connection.ask(&set, Some(sent_lock), |reply| Ok((script::grant(reply)?, None))).await;
     };
     let command = |form| fence::Call::acquire(resource, key, ttl_ms(), token).command(form);

@@ -273,7 +273,7 @@ impl ExtendAttempt {
             lacks_script.store(forbids_scripts && self.fixed_ttl_ms.is_none(), Ordering::Relaxed);
             let command = match self.fixed_ttl_ms {
                 Some(fixed) if forbids_scripts => script::overwrite_ttl(resource, key, fixed),
-                _ => script::extend(resource, key, ttl_ms),
+                _ => self.lock_state.mode.extend(resource, key, ttl_ms),
             };
             connection.ask(&command, None, |reply| script::extension(reply, key)).await
         };

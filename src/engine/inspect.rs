@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all, join3};
 use futures_util::{FutureExt, StreamExt};
 use redis::{Value, cmd};
 
-use crate::engine::exchange::{MAX_AT_ONCE, ask_holder, for_each_resource, tolerate_error};
+use crate::engine::exchange::{MAX_AT_ONCE, for_each_resource, tolerate_error};
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Entry, Request, Stored};
@@ -112,7 +112,10 @@ async fn entry(connection: Connection, name: &[u8]) -> Result<Reply<Option<Entry
     };
     let stored = match stored {
         // The value is empty, or the key was set between the two commands.
-        None => ask_holder(connection, name).await?.map(|value| value.map(Stored::String)),
+        None => {
+            let value = script::read(connection.call(&script::get(name), None).await?, script::holder);
+            value.map(|value| value.map(Stored::String))
+        }
         Some(Stored::Other(_)) => Ok(Some(Stored::Other(ask_type(&connection, name).await?))),
         stored => Ok(stored),
     };

@@ -419,8 +419,8 @@ async fn ask_for(
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         record_sent();
-        if lock_state.status().linger_ms > 0 {
-            return connection.ask(&lock_state.release_command(compare_command, resource), None, Ok).await;
+        if let Some(release) = lock_state.mode.release(resource, &lock_state.key, lock_state.status().linger_ms) {
+            return connection.ask(&release, None, Ok).await;
         }
         let reply = compare_and(
             connection.clone(),

@@ -328,13 +328,13 @@ async fn backfill(
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
 /// an earlier command may have been carried out although its answer never arrived.
 async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
-    let key = &repair.lock_state.key;
+    let (mode, key) = (repair.lock_state.mode, &repair.lock_state.key);
     let exchange = |connection: Connection| async move {
-        let mut reply = connection.call(&script::extend(resource, key, repair.left(handle.now())), None).await?;
+        let mut reply = connection.call(&mode.extend(resource, key, repair.left(handle.now())), None).await?;
         // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the
         // lock.
         if matches!(reply, Value::ServerError(_)) {
-            reply = connection.call(&script::get(resource), None).await?;
+            reply = connection.call(&mode.read(resource, key), None).await?;
         }
         Ok(script::read(reply, |reply| script::extension(reply, key)))
     };

@@ -10,7 +10,7 @@ use log::debug;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::{FencedGrant, ask_holder, for_all_resources, run_fencing, take, take_error};
+use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fencing, take, take_error};
 use crate::engine::fanout::Fanout;
 use crate::engine::release::{ReleaseMode, enqueue_releases, release_where, unconfirmed};
 use crate::engine::repair_queue::{Repair, RepairKind};
@@ -335,9 +335,8 @@ impl AcquireAttempt {
     /// Whether the lock that refused a repeated `SET` is our own. The first `SET` may have been executed before its
     /// connection died.
     async fn is_ours(&self, resource: &[u8], master: &Master) -> Vote {
-        let exchange = |connection| ask_holder(connection, resource);
-        let holder = master.call(Purpose::Ask, resource, exchange, || true).await?.reply;
-        let is_ours = holder.is_ok_and(|holder| holder.as_ref() == Some(&self.lock_state.key));
+        let exchange = |connection| ask_has(connection, &self.lock_state, resource);
+        let is_ours = master.call(Purpose::Ask, resource, exchange, || true).await?.reply.unwrap_or(false);
         // Only the connection that has died could have asked whether the replicas have it.
         if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
     }

@@ -8,7 +8,8 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::quorum::VOTE_GRACE;
 use crate::runtime::lock;
-use crate::wire::script::{self, CompareAndDelete, UnlockScript};
+use crate::wire::mode::Mode;
+use crate::wire::script::{CompareAndDelete, UnlockScript};
 
 /// The lock that one attempt asks for, and what is needed to release it. All sessions that work on this lock share it.
 #[derive(Debug)]
@@ -17,6 +18,8 @@ pub struct LockState {
     pub resources: Vec<Vec<u8>>,
     /// The value of each of them, which proves who holds the lock.
     pub key: Vec<u8>,
+    /// How it is held.
+    pub mode: Mode,
     /// The script that releases it.
     pub script: Arc<UnlockScript>,
     /// The pool of the masters that `state` is about, if that is known.
@@ -351,7 +354,7 @@ impl LockState {
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let initial = MasterState { is_witness: true, ..MasterState::default() };
         let state = Mutex::new(State { initial, ..State::default() });
-        Self { resources, key, script, pool: None, state, release_progress: Notify::new() }
+        Self { resources, mode: Mode::Exclusive, key, script, pool: None, state, release_progress: Notify::new() }
     }
 
     /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.
@@ -370,10 +373,8 @@ impl LockState {
     /// The command that releases one of its resources, for callers that cannot react to a `NOSCRIPT`.
     #[must_use]
     pub fn release_command(&self, way: CompareAndDelete, resource: &[u8]) -> redis::Cmd {
-        match self.status().linger_ms {
-            0 => way.release_in_full(&self.script, resource, &self.key),
-            ms => script::shorten(resource, &self.key, ms),
-        }
+        let own = self.mode.release(resource, &self.key, self.status().linger_ms);
+        own.unwrap_or_else(|| way.release_in_full(&self.script, resource, &self.key))
     }
 
     /// What is known about the lock now.

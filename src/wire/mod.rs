@@ -2,4 +2,5 @@
 
 pub mod fence;
 pub mod lock_state;
+pub mod mode;
 pub mod script;
