@@ -1,8 +1,10 @@
-"""What a mutex and a semaphore cost. Only ours, so they run in this process."""
+"""What a mutex, a semaphore and a read-write lock cost. Only ours, so they run in this process."""
 
 from __future__ import annotations
 
+import random
 import statistics
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, cast
@@ -22,15 +24,18 @@ if TYPE_CHECKING:
 
     Lock = Callable[[], AbstractContextManager[object]]
 
-PERMITS, WAITERS = 10, 200
+PERMITS, WAITERS, READERS = 10, 200, 20
 WORK = 0.05  # seconds
 
 
 def primitives(bench: Bench) -> Iterator[list[Record]]:
-    """Measure a mutex and a free permit beside a renewed lease, and how busy the permits of a crowded semaphore are."""
+    """Measure free locks beside a renewed lease, a crowded semaphore, and a writer among busy readers."""
     yield [_beside_lease(bench, "mutex", Condition.HEALTHY, 1)]
     yield [_beside_lease(bench, "free permit", Condition.FROZEN, permits) for permits in (2, 100)]  # far, never frozen
     yield [_busy_permits(bench)]
+    for condition in (Condition.HEALTHY, Condition.WAN):
+        yield [_beside_lease(bench, "free read", condition, 1)]
+    yield [_writer_among_readers(bench)]
 
 
 def _beside_lease(bench: Bench, scenario: str, condition: Condition, permits: int) -> Record:
@@ -45,8 +50,12 @@ def _beside_lease(bench: Bench, scenario: str, condition: Condition, permits: in
     with setting(bench.kind, bench.effort.usual, condition) as masters, Redlock(masters.urls) as dlm:
         masters.strike()
         ours = dlm.mutex("bench:ours") if permits == 1 else dlm.semaphore("bench:ours", permits)
+        ours = dlm.rwlock("bench:ours").read if scenario == "free read" else ours
         single = dlm.semaphore("bench:lease", 1)
         locks: list[Lock] = [lambda: ours, lambda: cast("Lease", single.acquire())]
+        if scenario == "free read":
+            mutex = dlm.mutex("bench:mutex")
+            locks[1] = lambda: mutex
         _, *turns = [[turn(lock) for lock in locks] for _ in range(bench.effort.turns + 1)]
     times, control = zip(*turns, strict=True)
     record = Record(scenario, condition.value, masters.size, 1, OURS if permits == 1 else f"{permits} permits", "µs")
@@ -73,4 +82,34 @@ def _busy_permits(bench: Bench) -> Record:
             busy = sum(pool.map(work, range(WAITERS)))
     record = Record("busy permits", masters.condition.value, masters.size, WAITERS, OURS, "%")
     record.fill([100 * busy / (PERMITS * seconds)])
+    return record
+
+
+def _writer_among_readers(bench: Bench) -> Record:
+    """Measure how many round trips a writer waits beyond the longest read."""
+    done, waits = threading.Event(), []
+    with setting(bench.kind, bench.effort.usual, Condition.WAN) as masters:
+        masters.strike()
+        round_trip = statistics.median(masters.round_trips()) / 1000
+        # With other settings, the writer shares no connection with the readers.
+        readers, writer = Redlock(masters.urls), Redlock([f"{url}?client_name=writer" for url in masters.urls])
+
+        def read(_: int) -> None:
+            while not done.is_set():
+                with readers.rwlock("bench:catalog").read:
+                    time.sleep(random.uniform(WORK / 2, WORK))  # noqa: S311
+
+        with readers, writer, ThreadPoolExecutor(READERS) as pool:
+            reads = pool.map(read, range(READERS))
+            try:
+                for _ in range(bench.effort.turns + 6):
+                    time.sleep(5 * WORK)
+                    start = time.perf_counter()
+                    with writer.rwlock("bench:catalog", timeout=10).write:
+                        waits.append((time.perf_counter() - start - WORK) / round_trip)
+            finally:
+                done.set()
+            list(reads)
+    record = Record("busy readers", masters.condition.value, masters.size, READERS, OURS, "round trips")
+    record.fill(waits[1:])  # the first has connected
     return record

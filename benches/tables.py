@@ -28,6 +28,8 @@ TITLES = {
     "block": "an empty block beside lock and unlock, N = {masters}; microseconds",
     "mutex": "an empty block of a mutex, N = {masters}; microseconds",
     "free permit": "until a free permit is held, 5 ms away each way, N = {masters}; microseconds",
+    "free read": "`with` a free read lock, N = {masters}, {condition}; microseconds",
+    "busy readers": "a writer among {callers} readers that hold the lock for 50 ms at most, N = {masters}, {condition}",
     "busy permits": "{callers} threads hold one of 10 permits for 50 ms each, N = {masters}",
     "managers": "lock and unlock, a new manager for each pair, N = {masters}; microseconds",
     "run": "from the start of a program that locks until its command runs, N = {masters}; milliseconds",
@@ -149,6 +151,12 @@ COLUMNS: dict[str, tuple[Column, ...]] = {
     "block": (*MEDIAN, ("beside lock and unlock", beside_control), *REST),
     "mutex": (*MEDIAN, ("beside a renewed lease", beside_control)),
     "free permit": (*MEDIAN, ("beside the one round trip of a lease", beside_control)),
+    "free read": (*MEDIAN, ("beside a mutex", beside_control)),
+    "busy readers": (
+        MEDIAN[0],
+        ("round trips beyond the longest read", lambda record: number(record.median)),
+        ("at worst", lambda record: number(record.worst)),
+    ),
     "busy permits": (MEDIAN[0], ("in use, % of the time", lambda record: number(record.median))),
     "managers": (
         *MEDIAN,

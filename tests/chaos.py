@@ -9,7 +9,8 @@ A worker that is stopped between its last check of the clock and its write write
 prevent that (only a fencing token can), so such losses are counted separately. Any other loss is a bug: the exit code
 is 1.
 
-Other processes share a semaphore. It is a bug, too, if it ever has more holders than permits.
+Other processes share a semaphore, and others a read-write lock. It is a bug, too, if the semaphore ever has more
+holders than permits, or if a writer overlaps anybody.
 
     python tests/chaos.py --seconds 300 --seed 7
 """
@@ -42,6 +43,7 @@ MASTERS = 5
 WORKERS = 4
 TTL_MS = 600
 PERMITS = 2
+SUFFIXES = ".permit", ".read", ".write"
 
 WORKER = """
 import os, random, sys, time
@@ -76,8 +78,8 @@ while now() < float(until):
     dlm.unlock(lock)
 """
 
-# Each line of its file is a time in which it could rely on a permit.
-SEMAPHORE_WORKER = f"""
+# Each line of the file for a kind of lock is a time in which it could rely on such a lock.
+LEASE_WORKER = f"""
 import contextlib, random, sys, time
 from redlock import CannotObtainLock, LockLost, Redlock
 
@@ -85,22 +87,34 @@ def now():
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 path, until, seed, ttl, *urls = sys.argv[1:]
-chance, holds = random.Random(int(seed)), open(path + ".holds", "a", buffering=1)
-semaphore = Redlock(urls, retry_delay=0.05).semaphore("pool", {PERMITS}, ttl=int(ttl) / 1000, timeout=1)
+chance, dlm, terms = random.Random(int(seed)), Redlock(urls, retry_delay=0.05), dict(ttl=int(ttl) / 1000, timeout=1)
+rwlock = dlm.rwlock("catalog", **terms)
+locks = dict(permit=dlm.semaphore("pool", {PERMITS}, **terms), read=rwlock.read, write=rwlock.write)
+files = {{kind: open(path + "." + kind, "a", buffering=1) for kind in locks}}
 while now() < float(until):
-    with contextlib.suppress(CannotObtainLock, LockLost), semaphore as lease:
+    kind = chance.choice(KINDS)
+    with contextlib.suppress(CannotObtainLock, LockLost), locks[kind] as lease:
         start = now()
         valid_until = start + lease.remaining
         time.sleep(chance.expovariate(10))
         end = now()
-        holds.write("%f %f\\n" % (start, end if lease.remaining else min(end, valid_until)))
+        files[kind].write("%f %f\\n" % (start, end if lease.remaining else min(end, valid_until)))
 """
+SEMAPHORE_WORKER = f"KINDS = ['permit']{LEASE_WORKER}"
+RWLOCK_WORKER = f"KINDS = ['read', 'read', 'read', 'write']{LEASE_WORKER}"
 
 
 def most_at_once(holds: list[str]) -> int:
     """The greatest number of these times that overlap."""
     steps = sorted((float(at), step) for hold in holds for at, step in zip(hold.split(), (1, -1), strict=True))
     return max(itertools.accumulate(step for _, step in steps), default=0)
+
+
+def overlapping_writes(reads: list[str], writes: list[str]) -> int:
+    """How many of the writes overlap a read or another write."""
+    holds = [tuple(map(float, hold.split())) for hold in (*writes, *reads)]
+    overlaps = [sum(start < other[1] and other[0] < end for other in holds) for start, end in holds[: len(writes)]]
+    return sum(count > 1 for count in overlaps)
 
 
 @dataclass
@@ -111,6 +125,10 @@ class Report:
     updates: int = 0
     permit_holds: int = 0
     most_holders: int = 0
+    reads: int = 0
+    most_readers: int = 0
+    writes: int = 0
+    overlapping_writes: int = 0
     lost: int = 0
     lost_to_late_writes: int = 0
     faults: Counter[str] = field(default_factory=Counter)
@@ -120,7 +138,9 @@ class Report:
         return (
             f"seed {self.seed}: {self.updates} updates under {sum(self.faults.values())} faults ({faults}); "
             f"{self.lost} lost, and {self.lost_to_late_writes} to holders stopped past their time; "
-            f"{self.permit_holds} holds of {PERMITS} permits, at most {self.most_holders} at once"
+            f"{self.permit_holds} holds of {PERMITS} permits, at most {self.most_holders} at once; "
+            f"{self.reads} reads, at most {self.most_readers} at once; "
+            f"{self.writes} writes, of which {self.overlapping_writes} overlapped anybody"
         )
 
 
@@ -157,8 +177,7 @@ class Chaos:
                 failed = [worker.returncode for worker in self.workers if worker.returncode]
                 assert not failed, f"workers died: {failed}"
                 self._count(counter.read_text().splitlines(), "".join(said).splitlines())
-                holds = counter.with_suffix(".holds").read_text().splitlines()
-                self.report.permit_holds, self.report.most_holders = len(holds), most_at_once(holds)
+                self._count_holds(*(counter.with_suffix(kind).read_text().splitlines() for kind in SUFFIXES))
             finally:
                 self._clean_up()
         return self.report
@@ -166,7 +185,7 @@ class Chaos:
     def _start_workers(self, counter: Path, seconds: float) -> None:
         urls = [proxy.url for proxy in self.proxies]
         until = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + seconds
-        for number, source in enumerate([WORKER, SEMAPHORE_WORKER] * WORKERS):
+        for number, source in enumerate([WORKER, SEMAPHORE_WORKER, RWLOCK_WORKER] * WORKERS):
             arguments = [str(counter), str(until), str(self.report.seed + number), str(TTL_MS), *urls]
             self.workers.append(
                 subprocess.Popen(
@@ -259,6 +278,12 @@ class Chaos:
                     self.report.lost += missing
             before = int(value)
 
+    def _count_holds(self, permits: list[str], reads: list[str], writes: list[str]) -> None:
+        report = self.report
+        report.permit_holds, report.most_holders = len(permits), most_at_once(permits)
+        report.reads, report.most_readers = len(reads), most_at_once(reads)
+        report.writes, report.overlapping_writes = len(writes), overlapping_writes(reads, writes)
+
     def _clean_up(self) -> None:
         for worker in self.workers:
             if worker.poll() is None:
@@ -272,7 +297,7 @@ class Chaos:
 
 
 def main() -> int:
-    """Run once. Return 1 if an update was lost for another reason than a late write, or a permit held twice."""
+    """Run once. Return 1 if an update was lost for another reason than a late write, or a lock held twice."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
@@ -283,7 +308,7 @@ def main() -> int:
     finally:
         RIG.stop()
     print(json.dumps(vars(report)) if options.json else report)
-    return 1 if report.lost or report.most_holders > PERMITS else 0
+    return 1 if report.lost or report.overlapping_writes or report.most_holders > PERMITS else 0
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ mod simulation {
     pub mod plain;
     pub mod plan;
     pub mod queue;
+    pub mod readers;
     pub mod report;
     pub mod resp;
     pub mod runner;
@@ -77,7 +78,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 84] = [
+const FAILED: [(u64, &str); 87] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -240,6 +241,9 @@ const FAILED: [(u64, &str); 84] = [
     (1_798_274_508_906_725_974, "the simulator took a master for a witness that became one only during the release"),
     (1_798_274_508_906_783_321, "the simulator compared a validity with a later reading of a running clock"),
     (1_798_278_429_585_648_467, "a master got a lock again while the lease was read before its release"),
+    (1_798_280_191_637_748_509, "the simulator did not see that a connection ended during the read before a release"),
+    (1_798_280_361_658_636_070, "a repair extended a lock while its lease was read before its release"),
+    (1_798_280_400_000_082_959, "the simulator went on with a lost lease, after it had extended its lock by key"),
 ];
 
 #[test]

@@ -27,11 +27,13 @@ from redlock._redlock import __version__
 from redlock._threads.lease import Lease
 from redlock._threads.mutex import Mutex
 from redlock._threads.redlock import Redlock
+from redlock._threads.rwlock import RWLock
 from redlock._threads.semaphore import Semaphore
 
 __all__ = [
     "AsyncLease",
     "AsyncMutex",
+    "AsyncRWLock",
     "AsyncRedlock",
     "AsyncSemaphore",
     "CannotObtainLock",
@@ -46,6 +48,7 @@ __all__ = [
     "MultipleRedlockException",
     "Mutex",
     "QuorumUnavailable",
+    "RWLock",
     "Redlock",
     "Semaphore",
     "ServerStats",
@@ -54,7 +57,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from redlock.aio import AsyncLease, AsyncMutex, AsyncRedlock, AsyncSemaphore
+    from redlock.aio import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore
 else:
 
     def __getattr__(name: str) -> object:

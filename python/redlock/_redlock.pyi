@@ -11,6 +11,9 @@ from redlock._core.types import Milliseconds, Reason, Seconds, Snapshot
 
 __all__ = [
     "EXTEND_SCRIPT",
+    "SHARED_MARKER",
+    "SHARED_SCRIPT",
+    "SHARED_SUFFIX",
     "SHORTEN_SCRIPT",
     "UNLOCK_SCRIPT",
     "VOTE_GRACE",
@@ -48,6 +51,11 @@ __all__ = [
 __version__: str
 
 EXTEND_SCRIPT: str
+SHARED_MARKER: bytes
+"""The value of a lock that readers hold."""
+SHARED_SCRIPT: str
+SHARED_SUFFIX: bytes
+"""The end of each reader's key."""
 SHORTEN_SCRIPT: str
 VOTE_GRACE: float
 UNLOCK_SCRIPT: str
@@ -251,6 +259,7 @@ class Operation:
         options: Options,
         timeout: float,
         records_holder: bool,
+        role: Literal["writer", "reader", "nested reader"] | None,
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...
@@ -328,6 +337,8 @@ class Options:
     def renew(self) -> bool: ...
     @property
     def fencing(self) -> bool: ...
+    @property
+    def has_min_hold(self) -> bool: ...
     @property
     def on_lost(self) -> Any: ...
     @property
@@ -422,6 +433,10 @@ class ClientCall:
     def key(self) -> bytes: ...
     @property
     def script(self) -> str: ...
+    @property
+    def action(self) -> bytes:
+        """What ``SHARED_SCRIPT`` is to do with ``names``; empty for any other call."""
+
     @property
     def numbers(self) -> list[int]:
         """The TTL in milliseconds or the script's further arguments; for ``skip``, least and most microseconds."""

@@ -31,6 +31,8 @@ from redlock._core.registry import Registry
 from redlock._core.types import Encodable, InMemory, Seconds
 from redlock._redlock import (
     EXTEND_SCRIPT,
+    SHARED_MARKER,
+    SHARED_SCRIPT,
     SHORTEN_SCRIPT,
     UNLOCK_SCRIPT,
     Counters,
@@ -61,6 +63,7 @@ class MemoryServer(InMemory):
         super().__init__(name, world)
         self._values: dict[bytes, tuple[bytes, float]] = {}  # and when they expire
         self._fences: dict[bytes, int] = {}
+        self._readers: dict[bytes, dict[bytes, float]] = {}  # by name and key: when they expire
         self._failure: RedisError | None = None
 
     def __repr__(self) -> str:
@@ -151,7 +154,7 @@ class MemoryServer(InMemory):
             return sum(self._values.pop(name, None) is not None for name in found)
 
     def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any:
-        """Do what a script of this package does: release or extend a lock.
+        """Do what a script of this package does: release or extend a lock, or share it among readers.
 
         Returns:
             What the script returns.
@@ -160,6 +163,10 @@ class MemoryServer(InMemory):
             RedisError: the server fails.
             NotImplementedError: it is another script.
         """
+        if script == SHARED_SCRIPT:
+            gate = keys_and_args[2] if numkeys > 2 else None  # noqa: PLR2004
+            with self._world.mutex:
+                return self._share(keys_and_args[0], gate, *keys_and_args[numkeys:])
         words = script.split()  # a copy of a script may be indented in another way
         if words not in (_RELEASE, _EXTEND, _SHORTEN):
             raise NotImplementedError(f"servers in memory run only the scripts of redlock, not {script!r:.200}")
@@ -177,6 +184,42 @@ class MemoryServer(InMemory):
             if not self._world.now() + int(ttl[0]) / 1000 <= found[1] < math.inf:
                 self._put(name, found[0], int(ttl[0]))
             return found[0]
+
+    def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:
+        """Do what ``src/wire/shared.lua`` does. Calls poll servers in memory, so there is no action ``poll``."""
+        (ttl, waited), time = ttl_and_waited, self._world.now()
+        age, _, writer = ((gate and self.get(gate)) or b"").partition(b":")
+        is_gated = bool(gate and age and int(age) - self.pttl(gate) >= waited)
+        if gate and action == b"close":
+            return (writer == key or not is_gated) and self.set(gate, b"%d:%s" % (waited + ttl, key), px=ttl)
+        if gate and action == b"open":
+            return self.delete(gate) if writer == key else 0
+        if (found := self.get(name)) not in {None, SHARED_MARKER}:
+            return {b"leave": 0, b"join": None}.get(action, found)
+        readers = {each: end for each, end in self._readers.get(name, {}).items() if found and end > time}
+        is_reader = key in readers
+        if action == b"list":
+            return [item for each, end in readers.items() for item in (each, math.ceil((end - time) * 1000))]
+        if action == b"read" or (not is_reader and (action == b"renew" or is_gated)):
+            return key if is_reader else None
+        readers[key] = max(readers.get(key, 0), time + ttl / 1000)
+        if action == b"leave":
+            del readers[key]
+        self._put_readers(name, readers)
+        return {b"leave": int(is_reader), b"join": True}.get(action, key)
+
+    def _put_readers(self, name: bytes, readers: dict[bytes, float]) -> None:
+        self._readers[name], self._values[name] = readers, (SHARED_MARKER, max(readers.values(), default=0))
+        if not readers:
+            del self._readers[name], self._values[name]
+
+    def _postpone(self, name: bytes, key: bytes, duration: float) -> None:
+        """Keep the lock of one holder for this many seconds longer."""
+        found, readers = None if self._failure else self.get(name), self._readers.get(name, {})
+        if found == key:
+            self._values[name] = key, self._values[name][1] + duration
+        elif found == SHARED_MARKER and key in readers:
+            self._put_readers(name, readers | {key: readers[key] + duration})
 
     def _fence(self, name: Encodable, key: Encodable, *ttl_and_token: int) -> list[object]:
         """Take the lock if there is a ttl, and accept the token if it is the greatest: see ``docs/fencing.md``."""
@@ -231,6 +274,7 @@ class MemoryServers(list[MemoryServer]):
         with self._world.mutex:
             for server in self:
                 server._values.clear()
+                server._readers.clear()
                 server.recover()
         self.skip_waits = False
         self.advance(0)
@@ -313,8 +357,7 @@ class _World:
             Delegate(lease._route, renewal, servers.delegated_clients()).run()
             if not servers.engine.outcome(renewal).reason:
                 for server, name in itertools.product(servers.clients, renewal.names):
-                    if not server._failure and server.get(name) == lease.key:
-                        server._values[name] = lease.key, server._values[name][1] + duration
+                    server._postpone(name, lease.key, duration)
                 return True
         return False
 

@@ -81,11 +81,13 @@ impl Call {
         let name = request.target.queue_name();
         let first_try = masters.contention.begin_first_try(&name);
         let is_behind = || first_try.others >= request.target.capacity() || queue::has_waiters(masters, request);
-        if masters.may_queue(request) && is_behind() && !masters.needs_suspects(request.quorum) {
+        // Readers always ask, since the gate stops them if a writer waits.
+        let gives_way = masters.may_queue(request) && !request.target.is_shared();
+        if gives_way && is_behind() && !masters.needs_suspects(request.quorum) {
             return None;
         }
         let result = self.ask_outside_queue(masters, request, None, cancel).await;
-        if masters.may_queue(request) && matches!(result, Some(Ok(_))) {
+        if gives_way && matches!(result, Some(Ok(_))) {
             queue::probe(masters, request);
         }
         match request.retry {
@@ -164,7 +166,7 @@ impl Call {
         let mut tried = Vec::new();
         for _ in 0..=repeats {
             let resources = match (&request.target, next.permit) {
-                (Target::All(names), _) => &names[..],
+                (Target::All(_) | Target::Side(..), _) => request.target.names(),
                 (Target::Any(names), Some(permit)) => &names[permit..=permit],
                 (Target::Any(names), None) => {
                     let end = select(masters.handle().sleep_until(next.limit), &mut *cancel);
@@ -203,10 +205,11 @@ impl Call {
         masters: &Masters,
         request: &Request,
         resources: &[Vec<u8>],
-        Try { first_master, limit, .. }: Try,
+        Try { first_master, waiting_since, limit, .. }: Try,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        let key = match &masters.delegate {
+        // A caller may use one key for all its locks. Then one reader's release would end the read of another.
+        let key = match masters.delegate.as_ref().filter(|_| !request.target.is_shared()) {
             Some(delegate) => match delegate.key().await {
                 Ok(key) => key,
                 Err(error) => return Some(Err(vec![Err(error); masters.len()])),
@@ -218,7 +221,7 @@ impl Call {
             let asked_at = *self.asked_at.insert(masters.handle().now());
             let stall_budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
-            let plan = RoundPlan { resources, key: key.as_deref(), first_master, limit, stall_budget };
+            let plan = RoundPlan { resources, key: key.as_deref(), first_master, waiting_since, limit, stall_budget };
             let votes = match round(masters, request, plan, &mut self.highest_seen, cancel).await {
                 Ok(held) => {
                     masters.record_votes(request, &[]);

@@ -1,6 +1,7 @@
 //! The exchanges with one master that several operations have in common.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -9,9 +10,10 @@ use redis::{Cmd, Value};
 use crate::error::{Error, is_redirection};
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
-use crate::wire::fence;
 use crate::wire::lock_state::{DeleteResult, LockState, MasterEvent};
+use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
+use crate::wire::{fence, shared};
 
 /// How many resources of one lock are asked for at once, at most. The rest follows only after these have answered, so
 /// the deadline of a round limits how much is sent.
@@ -86,7 +88,7 @@ pub(super) async fn has(master: &Master, lock_state: &LockState, purpose: Purpos
 /// The vote of a master, and its reply to the token if one was proposed.
 pub(super) type FencedGrant = (Grant, Option<fence::Reply>);
 
-/// Takes a resource for `ttl_ms` milliseconds: by `SET`, or by a script that also proposes the fencing `token`.
+/// Takes a resource for `ttl_ms` milliseconds: by [`Mode::take`], or by a script that also proposes the fencing `token`.
 /// A script may have to be sent again later, so the TTL is computed for each command.
 pub(super) async fn take(
     connection: Connection,
@@ -94,12 +96,16 @@ pub(super) async fn take(
     sent_lock: SentLock,
     ttl_ms: impl Fn() -> u64,
     token: Option<u64>,
+    waited: Option<Duration>,
     still_needed: impl Fn() -> bool,
 ) -> Result<Reply<FencedGrant>, Error> {
     let key = &sent_lock.lock_state.key;
     let Some(token) = token else {
-        let set = sent_lock.lock_state.mode.take(resource, key, ttl_ms());
-        return connection.ask(&set, Some(sent_lock), |reply| Ok((script::grant(reply)?, None))).await;
+        let set = sent_lock.lock_state.mode.take(resource, key, ttl_ms(), waited);
+        return Ok(match connection.ask(&set, Some(sent_lock), script::grant).await? {
+            Err(error) if Error::from(error.clone()).is_wrong_type() => Ok((Grant::Refused, None)),
+            reply => reply.map(|grant| (grant, None)),
+        });
     };
     let command = |form| fence::Call::acquire(resource, key, ttl_ms(), token).command(form);
     let reply = run_fencing(connection, command, Some(&sent_lock), still_needed).await?;
@@ -107,8 +113,12 @@ pub(super) async fn take(
 }
 
 /// The error of a master that gave no vote in reply to [`take`] with this `token`.
-pub(super) fn take_error(reply: BadReply, token: Option<u64>) -> Error {
-    if token.is_some() { fence::failure_reason(reply) } else { reply.into() }
+pub(super) fn take_error(reply: BadReply, mode: Mode, token: Option<u64>) -> Error {
+    match (mode, token) {
+        (Mode::Shared, _) => shared::failure_reason(reply),
+        (Mode::Exclusive, Some(_)) => fence::failure_reason(reply),
+        (Mode::Exclusive, None) => reply.into(),
+    }
 }
 
 /// Sends the `command` of a fencing script in the form that the master accepts. `sent_lock` is the lock that it

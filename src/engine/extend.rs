@@ -21,6 +21,7 @@ use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, Extension};
 
 /// A request to extend a lock.
@@ -272,7 +273,9 @@ impl ExtendAttempt {
             let forbids_scripts = connection.capabilities().forbids_scripts;
             lacks_script.store(forbids_scripts && self.fixed_ttl_ms.is_none(), Ordering::Relaxed);
             let command = match self.fixed_ttl_ms {
-                Some(fixed) if forbids_scripts => script::overwrite_ttl(resource, key, fixed),
+                Some(fixed) if forbids_scripts && self.lock_state.mode == Mode::Exclusive => {
+                    script::overwrite_ttl(resource, key, fixed)
+                }
                 _ => self.lock_state.mode.extend(resource, key, ttl_ms),
             };
             connection.ask(&command, None, |reply| script::extension(reply, key)).await

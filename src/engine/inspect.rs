@@ -17,10 +17,14 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::wire::script::{self, BadReply, Reply};
+use crate::wire::shared::{self, Action};
 
 /// How long a call that gives up waits to learn who holds the lock, and for how many of its names it asks.
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_HOLDERS: usize = 8;
+
+/// The room for the readers of one lock, in kibibytes.
+const READERS_KIB: usize = 4096;
 
 /// What one master knows about some locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,7 +45,9 @@ pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) 
         let waiting = each(master, names, |name| queue::length(master, name, handle));
         let (entries, waiting, held) = join3(entries(master, names), waiting, held(master, permits, handle)).await;
         let (held, failure) = held?;
-        Ok(Known { entries: [entries?, held].concat(), waiting, failure })
+        let entries = entries?;
+        let readers = readers(master, &entries).await;
+        Ok(Known { entries: [entries, readers, held].concat(), waiting, failure })
     };
     join_all((0..masters.len()).map(look)).await
 }
@@ -93,6 +99,23 @@ async fn held(master: &Master, permits: &[Vec<u8>], handle: &Handle) -> Result<(
     let failure = statuses.iter().filter_map(|status| status.as_ref().err()).find(|error| !error.is_denial()).cloned();
     let held = permits.iter().zip(statuses).filter(|(_, status)| status.as_ref().is_ok_and(|status| status.exists));
     Ok((entries(master, &held.map(|(name, _)| name.clone()).collect::<Vec<_>>()).await?, failure))
+}
+
+/// Lists the readers of those `entries` that readers hold. If the master does not say, their marker stands for them.
+async fn readers(master: &Master, entries: &[Entry]) -> Vec<Entry> {
+    let is_shared = |entry: &&Entry| matches!(&entry.stored, Stored::String(value) if value == shared::MARKER);
+    let mut readers = Vec::new();
+    for Entry { name, .. } in entries.iter().filter(is_shared) {
+        let exchange = |connection: Connection| async move {
+            let _room = connection.expect_values(READERS_KIB);
+            let reply = connection.call(&Action::List.command(name, b"", 0, None), None).await?;
+            Ok(tolerate_error(script::read(reply, shared::readers)))
+        };
+        let Ok(response) = master.call(Purpose::Ask, name, exchange, || true).await else { break };
+        let entry = |(key, left)| Entry { name: name.clone(), stored: Stored::Reader(key), ttl_ms: Some(left) };
+        readers.extend(response.reply.into_iter().flatten().flatten().map(entry));
+    }
+    readers
 }
 
 async fn entries(master: &Master, names: &[Vec<u8>]) -> Result<Vec<Entry>, Error> {

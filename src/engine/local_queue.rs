@@ -6,6 +6,9 @@
 //!
 //! One turn of the ticket serves the calls that were waiting when it began. This is lock cohorting (Dice, Marathe and
 //! Shavit, 2012): within a process, the next `SET` follows the release without waiting for any answer.
+//!
+//! Readers do not wait for their turn: they all ask as soon as no writer holds the lock or its [gate]. Their ticket only
+//! makes later writers wait.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -17,12 +20,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rand::seq::IndexedRandom;
 
+use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::WaiterGuard;
+use crate::engine::gate::{self, Gate};
 use crate::engine::monitor::Monitor;
 use crate::engine::queue::{self, Place, Rank};
 use crate::engine::read::Tracking;
-use crate::engine::request::{AcquireFailure, Request, Target, Vote, failure_reason};
+use crate::engine::request::{AcquireFailure, Request, Role, Target, Vote, failure_reason};
 use crate::engine::watch::{self, Availability, View};
 use crate::error::Error;
 use crate::runtime::{Sleep, lock};
@@ -40,7 +45,10 @@ struct LocalQueue {
     asking: usize,
     next_number: u64,
     ticket: Option<Monitor<Place>>,
+    /// When it got the ticket, or when the first call came if it has none. This decides between readers and writers.
+    since: Instant,
     watch: Option<Monitor<View>>,
+    gate: Option<Gate>,
     /// The turn of the ticket, from its first grant on.
     cohort: Option<Cohort>,
     /// Whether the lock was found held, or other processes were found ahead.
@@ -65,14 +73,16 @@ pub(super) struct Waiter<'a> {
 }
 
 impl LocalQueue {
-    fn new(target: &Target) -> Self {
+    fn new(target: &Target, now: Instant) -> Self {
         Self {
             target: Arc::new(target.clone()),
             waiting: BTreeMap::new(),
             asking: 0,
             next_number: 0,
             ticket: None,
+            since: now,
             watch: None,
+            gate: None,
             cohort: None,
             is_contended: false,
         }
@@ -82,8 +92,20 @@ impl LocalQueue {
     fn wake_next(&mut self) {
         match self.waiting.first_key_value() {
             Some((_, waker)) => waker.wake_by_ref(),
-            None if self.asking == 0 => (self.ticket, self.watch, self.cohort) = (None, None, None),
+            None if self.asking == 0 => (self.ticket, self.watch, self.gate, self.cohort) = (None, None, None, None),
             None => {}
+        }
+    }
+
+    /// Has the gate stop later readers, if these are writers. A writer that is far behind leaves it open: otherwise it
+    /// could stop the readers ahead of it, and wait for them.
+    fn update_gate(&mut self, masters: &Masters, rank: Rank) {
+        if let Target::Side(name, Role::Writer) = &*self.target {
+            self.gate.get_or_insert_with(|| Gate::new(masters, name)).set(match rank {
+                Rank::Joining | Rank::First | Rank::NoQueue => gate::State::Closed(self.since),
+                Rank::Second(_) => gate::State::Pending(self.since),
+                Rank::Behind => gate::State::Open,
+            });
         }
     }
 
@@ -95,13 +117,14 @@ impl LocalQueue {
 impl<'a> Waiter<'a> {
     /// A call that comes now. It is outside the queue until it waits for its turn.
     pub(super) fn new(masters: &'a Masters, request: &'a Request) -> Self {
-        let queue = masters.local_queue(&request.target, || Mutex::new(LocalQueue::new(&request.target)));
+        let now = masters.handle().now();
+        let queue = masters.local_queue(&request.target, || Mutex::new(LocalQueue::new(&request.target, now)));
         let number = {
             let mut queue = lock(&queue);
             queue.next_number += 1;
             queue.next_number - 1
         };
-        let contention = masters.contention.join(&request.target.queue_name(), masters.handle().now());
+        let contention = masters.contention.join(&request.target.queue_name(), now);
         Self { masters, request, queue, number, is_asking: false, contention }
     }
 
@@ -127,9 +150,9 @@ impl<'a> Waiter<'a> {
             queue.asking -= 1;
             queue.wake_next();
         }
-        let is_lock = matches!(self.request.target, Target::All(_));
+        let (is_lock, is_shared) = (self.request.target.is_exclusive(), self.request.target.is_shared());
         let is_oldest = queue.waiting.first_key_value().is_some_and(|(&first, _)| first == self.number);
-        if !is_oldest || queue.asking >= self.request.target.capacity() {
+        if !is_oldest || queue.asking >= self.request.target.capacity() && !is_shared {
             return Poll::Pending;
         }
         let rank = self.observe(queue, cx, pause);
@@ -154,7 +177,7 @@ impl<'a> Waiter<'a> {
             Availability::Free(free) => handle.with_random(|random| free.choose(random).copied()),
             Availability::Held | Availability::Unknown => None,
         };
-        if let Some(permit) = permit {
+        if let Some(permit) = permit.filter(|_| !is_shared) {
             watch.with(|view| view.reserve(permit, handle.now()));
         }
         // The watch of a lock would take this call's own `SET` for a release. The next call starts another one.
@@ -165,23 +188,39 @@ impl<'a> Waiter<'a> {
         Poll::Ready(permit)
     }
 
-    /// Starts the ticket and the watch if they are needed, and has them wake this call. Returns the rank.
+    /// Starts the ticket, the gate and the watch if they are needed, and has them wake this call. Returns the rank.
     fn observe(&self, queue: &mut LocalQueue, cx: &Context<'_>, pause: Duration) -> Rank {
         let Some(masters) = self.masters.me.upgrade() else { return Rank::NoQueue };
         let join = || queue::join_queue(Arc::clone(&masters), Arc::clone(&queue.target), self.request.quorum);
+        if queue.ticket.is_none() {
+            queue.since = masters.handle().now();
+        }
         let ticket = queue.ticket.get_or_insert_with(join);
         ticket.register(cx);
         let Place { rank, joined_as } = ticket.with(|place| *place);
         _ = self.request.progress.queue_position.compare_exchange(0, joined_as, Ordering::Relaxed, Ordering::Relaxed);
+        queue.update_gate(&masters, rank);
+        let rank = if queue.target.is_shared() && rank != Rank::NoQueue { Rank::First } else { rank };
 
         // Without a queue, a notification would make all processes ask at the same moment.
         let tracking = if rank == Rank::NoQueue { Tracking::Off } else { Tracking::On };
         queue.watch.take_if(|watch| watch.with(|view| view.tracking != tracking));
         if rank != Rank::Behind && queue.watch.is_none() {
-            queue.watch = Some(watch::start(masters, &queue.target, self.contention.released(), tracking, pause));
+            let released = self.contention.released();
+            queue.watch = Some(watch::start(masters, &queue.target, queue.since, released, tracking, pause));
         }
         queue.watch.as_ref().inspect(|watch| watch.register(cx));
         rank
+    }
+
+    /// Since when this call counts as waiting.
+    pub(super) fn waiting_since(&self) -> Instant {
+        lock(&self.queue).since
+    }
+
+    /// Stops later readers, if this is a writer that polls instead of waiting for its turn.
+    pub(super) fn close_gate(&self) {
+        lock(&self.queue).update_gate(self.masters, Rank::NoQueue);
     }
 
     /// Records that this call has got the lock. If that ends the turn, the process goes to the end of the queue. If
@@ -189,6 +228,11 @@ impl<'a> Waiter<'a> {
     pub(super) fn record_grant(&self) {
         let queue = &mut *lock(&self.queue);
         self.contention.remember(queue.is_contended, self.masters.handle().now());
+        if queue.target.is_shared() {
+            // All readers that waited have asked together. Later ones must not pass writers as if they had waited, too.
+            (queue.ticket, queue.watch) = (None, None);
+            queue.wake_next();
+        }
         if matches!(queue.rank(), None | Some(Rank::Joining | Rank::Behind)) {
             return;
         }
@@ -212,8 +256,9 @@ impl<'a> Waiter<'a> {
         let queue = &mut *lock(&self.queue);
         queue.is_contended = true;
         // The watch expects a notification about the reserved permit from each master. One that was not asked sends
-        // none, so the next call reads all of them again.
-        queue.watch.take_if(|_| self.is_asking && votes.contains(&Err(Error::NotSent)));
+        // none, so the next call reads all of them again. Readers reserve nothing, and would ask again at once.
+        let is_stale = votes.contains(&Err(Error::NotSent)) || queue.target.is_shared();
+        queue.watch.take_if(|_| self.is_asking && is_stale);
         if let Some(watch) = queue.watch.as_ref().filter(|_| self.is_asking) {
             watch.with(|view| view.changed_at = self.masters.handle().now());
         }

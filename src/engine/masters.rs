@@ -15,7 +15,7 @@ use crate::clock::Instant;
 use crate::engine::contention::ContentionTracker;
 use crate::engine::fanout::Fanout;
 use crate::engine::repair_queue::RepairQueue;
-use crate::engine::request::{Cancel, Request, Target, Vote, fnv1a, least_of};
+use crate::engine::request::{Cancel, Request, Role, Target, Vote, fnv1a, least_of};
 use crate::error::Error;
 use crate::key::{self, Key};
 use crate::master::delegate::Delegate;
@@ -48,9 +48,9 @@ const MAX_RENEWALS: usize = 256;
 /// How many calls that give up may ask for the holder at the same time. Under overload, the grants come first.
 const MAX_HOLDER_READS: usize = 64;
 
-/// The local queues of one session, by the name of their shared queue and their number of permits. Their type is not
-/// named here, since it depends on this file.
-type LocalQueues = HashMap<(Vec<u8>, usize), Weak<dyn Any + Send + Sync>>;
+/// The local queues of one session, by the name of their shared queue, their number of permits and their role. Their
+/// type is not named here, since it depends on this file.
+type LocalQueues = HashMap<(Vec<u8>, usize, Option<Role>), Weak<dyn Any + Send + Sync>>;
 
 /// The masters of one session.
 #[derive(Debug)]
@@ -273,7 +273,7 @@ impl Masters {
         if all.len() == all.capacity() {
             all.retain(|_, local_queue| local_queue.strong_count() > 0);
         }
-        let key = (target.queue_name().into_owned(), target.permits().len());
+        let key = (target.queue_name().into_owned(), target.permits().len(), target.role());
         all.get(&key).and_then(|known| known.upgrade()?.downcast().ok()).unwrap_or_else(|| {
             let fresh = Arc::new(make());
             all.insert(key, Arc::<T>::downgrade(&fresh));

@@ -3,7 +3,7 @@
 //! - To take a lock, [`acquire`] repeats a `round`. Start with that file: it is the algorithm.
 //! - For a semaphore, it first chooses one of the `permits`.
 //! - Between two rounds, a call is `waiting`: it stands in the `local_queue` of its session. That has one ticket in
-//!   the `queue` of all processes, and one `watch` of the lock.
+//!   the `queue` of all processes, and one `watch` of the lock. A writer also closes the `gate` for readers.
 //! - [`extend`], [`release`], [`inspect`] and [`scan`] are the other operations. [`renew`] extends a lease until it ends.
 //! - A `fanout` asks all [`Masters`] until a quorum decides. An `exchange` asks one of them.
 //! - Masters that were slower than the quorum get its decision later: see [`repair_queue`] and [`repair`].
@@ -13,6 +13,7 @@ pub mod contention;
 mod exchange;
 pub mod extend;
 mod fanout;
+mod gate;
 pub mod inspect;
 mod local_queue;
 mod masters;

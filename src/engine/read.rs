@@ -1,8 +1,10 @@
 //! Reads whether keys exist on one master, and has the master notify of their next change.
 
-use std::pin::pin;
+use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::{Either, join, pending, select};
+use futures_util::stream::{self, FuturesUnordered};
 
 use crate::clock::Instant;
 use crate::engine::exchange::{for_all_resources, tolerate_error};
@@ -12,6 +14,7 @@ use crate::master::invalidations::KeyInvalidated;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::wire::script;
+use crate::wire::shared::{self, Action};
 
 /// Whether a read asks the master for a notification of the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,21 +29,21 @@ pub(super) struct KeyStatus {
     pub(super) exists: bool,
     /// When the key expires, if it exists and that is known.
     pub(super) expires_at: Option<Instant>,
-    change: Option<KeyInvalidated>,
+    changes: Vec<KeyInvalidated>,
 }
 
 impl KeyStatus {
     /// Whether the master notifies of the next change.
     pub(super) const fn is_tracked(&self) -> bool {
-        self.change.is_some()
+        !self.changes.is_empty()
     }
 
     /// Waits until the key has changed or expired. `Err` if the connection is lost, so that no notification can come.
     pub(super) async fn changed(&mut self, handle: &Handle) -> Result<(), Error> {
         let expired = self.expires_at.map_or(Either::Right(pending()), |at| Either::Left(handle.sleep_until(at)));
-        let notified = self.change.as_mut().map_or(Either::Right(pending()), |change| Either::Left(change.notified()));
-        match select(expired, pin!(notified)).await {
-            Either::Right((Err(_), _)) => Err(Error::Closed),
+        let notified: FuturesUnordered<_> = self.changes.iter_mut().map(KeyInvalidated::notified).collect();
+        match select(expired, notified.chain(stream::pending()).next()).await {
+            Either::Right((Some(Err(_)), _)) => Err(Error::Closed),
             _ => Ok(()),
         }
     }
@@ -48,14 +51,38 @@ impl KeyStatus {
 
 /// Reads one key with `PTTL`.
 pub(super) async fn one(master: &Master, key: &[u8], tracking: Tracking, handle: &Handle) -> Result<KeyStatus, Error> {
+    status(master, &[key], || script::pttl(key), tracking, handle).await
+}
+
+/// Reads whether anything refuses a reader that has `waited` for so long: a writer that holds the lock, or its gate.
+pub(super) async fn for_reader(
+    master: &Master,
+    name: &[u8],
+    waited: impl Fn() -> Option<Duration> + Sync,
+    tracking: Tracking,
+    handle: &Handle,
+) -> Result<KeyStatus, Error> {
+    let poll = || Action::Poll.command(name, b"", 0, waited());
+    status(master, &[name, &shared::gate_of(name)], poll, tracking, handle).await
+}
+
+/// Sends a `command` that reads `keys`, and replies as `PTTL` does.
+async fn status(
+    master: &Master,
+    keys: &[&[u8]],
+    command: impl Fn() -> redis::Cmd + Sync,
+    tracking: Tracking,
+    handle: &Handle,
+) -> Result<KeyStatus, Error> {
+    let command = &command;
     let exchange = |connection: Connection| async move {
-        let (reply, mut changes) = call(&connection, &script::pttl(key), &[key], tracking).await?;
-        Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes.pop())))
+        let (reply, changes) = call(&connection, &command(), keys, tracking).await?;
+        Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes)))
     };
-    let (expiry, change) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;
+    let (expiry, changes) = master.call(Purpose::Ask, keys[0], exchange, || true).await?.reply?;
     let expiry = expiry?;
     let exists = expiry.is_none_or(|left| !left.is_zero());
-    Ok(KeyStatus { exists, expires_at: expiry.filter(|_| exists).map(|left| handle.now().after(left)), change })
+    Ok(KeyStatus { exists, expires_at: expiry.filter(|_| exists).map(|left| handle.now().after(left)), changes })
 }
 
 /// Reads each key with a command of its own.
@@ -92,7 +119,7 @@ pub(super) async fn together(
             connection.learn(|server| server.refuses_mget = true);
         }
         let mut changes = changes.into_iter();
-        let status = |exists| KeyStatus { exists, expires_at: None, change: changes.next() };
+        let status = |exists| KeyStatus { exists, expires_at: None, changes: changes.next().into_iter().collect() };
         Ok(existence.map(|existence| Some(existence.ok()?.into_iter().map(status).collect())))
     };
     Ok(master.call(Purpose::Ask, keys[0], exchange, || true).await?.reply?)

@@ -23,6 +23,7 @@ use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, MasterState};
+use crate::wire::mode::Mode;
 use crate::wire::script::{self, CompareAndDelete, Release, Reply};
 
 /// What one master answered to a release.
@@ -209,6 +210,7 @@ async fn release_until(
 /// Tells the calls of this process that wait for the lock of its release, as soon as that is written.
 fn wake_local_waiters(masters: &Masters, lock_state: &LockState) {
     if lock_state.status().linger_ms == 0
+        && lock_state.mode == Mode::Exclusive
         && let Some(released) = masters.contention.released(&queue_name(&lock_state.resources))
     {
         // A timer fires only after all tasks have done what they can.

@@ -315,9 +315,9 @@ async fn backfill(
     let still_needed = || repair.is_still_needed(handle.now(), master);
     let sent_lock = || SentLock { lock_state: Arc::clone(lock_state), master: repair.master };
     let ttl_ms = || repair.left(handle.now());
-    let exchange = |connection| take(connection, resource, sent_lock(), ttl_ms, token, still_needed);
+    let exchange = |connection| take(connection, resource, sent_lock(), ttl_ms, token, None, still_needed);
     let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
-    let (grant, _) = reply.map_err(|reply| take_error(reply, token))?;
+    let (grant, _) = reply.map_err(|reply| take_error(reply, lock_state.mode, token))?;
     let has_it = grant == Grant::Granted || prolong(handle, master, repair, resource).await?;
     if has_it {
         lock_state.record_arrival(repair.master, handle.now());

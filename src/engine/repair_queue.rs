@@ -64,7 +64,7 @@ impl Repair {
 
     /// Whether the master should still get the lock, and its vote counts.
     pub(super) fn is_still_needed(&self, now: Instant, master: &Master) -> bool {
-        !self.is_done(now) && master.quarantine().is_none()
+        !self.is_done(now) && self.lock_state.status().is_wanted() && master.quarantine().is_none()
     }
 
     /// Whether this must be done before the process ends: it is a lock that is held, or a release that was not sent.

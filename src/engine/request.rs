@@ -21,21 +21,36 @@ pub enum Target {
     All(Vec<Vec<u8>>),
     /// A semaphore: any one of these permits. There is at least one, and the first is the name of the semaphore.
     Any(Vec<Vec<u8>>),
+    /// One side of a read-write lock.
+    Side(Vec<u8>, Role),
+}
+
+/// Who wants a read-write lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Role {
+    /// It takes an ordinary lock. While it waits, it stops the readers that come later.
+    Writer,
+    /// It shares the lock with other readers, but gives way to writers that have waited longer.
+    Reader,
+    /// A reader that does not give way, since the writers wait for a read around this one.
+    NestedReader,
 }
 
 impl Target {
     /// All names.
     #[must_use]
     pub fn names(&self) -> &[Vec<u8>] {
-        let (Self::All(names) | Self::Any(names)) = self;
-        names
+        match self {
+            Self::All(names) | Self::Any(names) => names,
+            Self::Side(name, _) => std::slice::from_ref(name),
+        }
     }
 
     /// The names of a lock, or the one name of a semaphore.
     #[must_use]
     pub fn resources(&self) -> &[Vec<u8>] {
         match self {
-            Self::All(names) => names,
+            Self::All(_) | Self::Side(..) => self.names(),
             Self::Any(permits) => &permits[..1],
         }
     }
@@ -44,12 +59,34 @@ impl Target {
     #[must_use]
     pub fn permits(&self) -> &[Vec<u8>] {
         match self {
-            Self::All(_) => &[],
+            Self::All(_) | Self::Side(..) => &[],
             Self::Any(permits) => permits,
         }
     }
 
-    /// How many callers can hold it at the same time.
+    /// The side of a read-write lock.
+    #[must_use]
+    pub const fn role(&self) -> Option<Role> {
+        if let Self::Side(_, role) = self { Some(*role) } else { None }
+    }
+
+    /// Whether any number of callers can hold it at the same time.
+    #[must_use]
+    pub const fn is_shared(&self) -> bool {
+        matches!(self, Self::Side(_, Role::Reader | Role::NestedReader))
+    }
+
+    /// Whether only one caller can hold it.
+    pub(super) const fn is_exclusive(&self) -> bool {
+        matches!(self, Self::All(_) | Self::Side(_, Role::Writer))
+    }
+
+    /// What a reader that waits `since` then tells the gate `now`. `None` if no gate stops this target.
+    pub(super) fn waited(&self, since: Instant, now: Instant) -> Option<Duration> {
+        (self.role() == Some(Role::Reader)).then(|| now.since(since))
+    }
+
+    /// How many callers can hold it at the same time. All readers together count as one.
     pub(super) fn capacity(&self) -> usize {
         self.permits().len().max(1)
     }
@@ -152,6 +189,8 @@ pub struct Entry {
 pub enum Stored {
     /// The key of a lock, or the beginning of any other string.
     String(Vec<u8>),
+    /// The key of one reader. The name has such an entry for each reader, besides that of their marker.
+    Reader(Vec<u8>),
     /// Something else, with the name of its type if that is known.
     Other(Option<String>),
 }

@@ -14,7 +14,7 @@ use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fenci
 use crate::engine::fanout::Fanout;
 use crate::engine::release::{ReleaseMode, enqueue_releases, release_where, unconfirmed};
 use crate::engine::repair_queue::{Repair, RepairKind};
-use crate::engine::request::{Cancel, Held, Request, Token, Vote};
+use crate::engine::request::{Cancel, Held, Request, Role, Token, Vote};
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::{Connection, SentLock};
@@ -23,7 +23,9 @@ use crate::quorum::{self, Deadlines, Verdict};
 use crate::runtime::{Handle, Sleep, lock};
 use crate::wire::fence::{self, Ballot, Reply};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::wire::mode::Mode;
 use crate::wire::script::{BadReply, Grant};
+use crate::wire::shared;
 
 /// What differs between the rounds of one request.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +36,8 @@ pub(super) struct RoundPlan<'a> {
     pub(super) key: Option<&'a [u8]>,
     /// The master to ask first. If it refuses, the others are not asked.
     pub(super) first_master: Option<usize>,
+    /// Since when the call has waited for the lock.
+    pub(super) waiting_since: Instant,
     /// When the round must end.
     pub(super) limit: Instant,
     /// How long the call may still wait for silent masters that it needs.
@@ -52,7 +56,7 @@ pub(super) async fn round(
     cancel: &mut Cancel,
 ) -> Result<Held, Vec<Vote>> {
     let start = masters.handle().now();
-    let attempt = Arc::new(AcquireAttempt::new(masters, request, plan.resources, plan.key, *highest_seen));
+    let attempt = Arc::new(AcquireAttempt::new(masters, request, plan, *highest_seen));
     *lock(&request.progress.attempt) = Some(Arc::clone(&attempt.lock_state));
     debug!("lock {}: round begins, ttl {} ms, majority {}", attempt.lock_state, request.ttl_ms, request.quorum);
     let mut round = Round::new(masters, &attempt, request.quorum);
@@ -210,6 +214,8 @@ struct AcquireAttempt {
     drift: Duration,
     /// The token to propose, if one was asked for.
     proposal: Option<u64>,
+    /// Since when it has waited, if it is a reader that gives way to writers.
+    waiting_since: Option<Instant>,
     handle: Handle,
     state: Mutex<AttemptState>,
 }
@@ -225,13 +231,15 @@ impl AcquireAttempt {
     fn new(
         masters: &Masters,
         request: &Request,
-        resources: &[Vec<u8>],
-        own_key: Option<&[u8]>,
+        RoundPlan { resources, key: own_key, waiting_since, .. }: RoundPlan<'_>,
         highest_seen: u64,
     ) -> Self {
         let with_holder =
             |unique: &[u8]| key::with_holder(&request.holder, || masters.handle().effects().since_epoch(), unique);
-        let key = own_key.map_or_else(|| with_holder(&masters.fresh_key()), with_holder);
+        let mut key = own_key.map_or_else(|| with_holder(&masters.fresh_key()), with_holder);
+        if request.target.is_shared() {
+            key.extend(shared::SUFFIX);
+        }
         let lock_state = LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
         lock_state.apply(LockEvent::Proven(masters.handle().now()));
         if own_key.is_some() {
@@ -242,6 +250,7 @@ impl AcquireAttempt {
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
             proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
+            waiting_since: (request.target.role() == Some(Role::Reader)).then_some(waiting_since),
             handle: masters.handle().clone(),
             state: Mutex::new(AttemptState { is_decided: false, answered: vec![false; masters.len()] }),
         }
@@ -277,15 +286,17 @@ impl AcquireAttempt {
         let exchange = |connection: Connection| {
             master.watch_clock(&connection);
             let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
-            take(connection, resource, sent_lock, || self.ttl_ms, self.proposal, still_needed)
+            let waited = self.waiting_since.map(|since| self.handle.now().since(since));
+            take(connection, resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed)
         };
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
+        let has_several_keys = self.proposal.is_some() || self.lock_state.mode == Mode::Shared;
         let response = loop {
             match master.call(Purpose::Take, resource, exchange, still_needed).await {
-                // The fencing script cannot run while its slot moves. The round waits for that as for a silent master.
+                // A script with several keys cannot run while its slot moves. The round waits as for a silent master.
                 Ok(Response { reply: Err(BadReply::Refused(error)), .. })
-                    if self.proposal.is_some() && matches!(error.code(), "ASK" | "TRYAGAIN") => {}
+                    if has_several_keys && matches!(error.code(), "ASK" | "TRYAGAIN") => {}
                 response => break response,
             }
         };
@@ -294,7 +305,7 @@ impl AcquireAttempt {
         if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
             return Err(error); // it was found out together with this reply
         }
-        match response.reply.map_err(|reply| take_error(reply, self.proposal))? {
+        match response.reply.map_err(|reply| take_error(reply, self.lock_state.mode, self.proposal))? {
             (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
             answer @ (Grant::Refused, _) => Ok(answer),
             answer => replication.confirmed().await.map(|()| answer),
@@ -389,7 +400,16 @@ mod tests {
     #[test]
     fn a_master_without_the_lock_needs_a_repair() {
         let (session, _) = session();
-        let attempt = AcquireAttempt::new(&session.masters, &request(), &[b"r".to_vec()], None, 0);
+        let (resources, now) = (&[b"r".to_vec()], session.masters.handle().now());
+        let plan = RoundPlan {
+            resources,
+            key: None,
+            first_master: None,
+            waiting_since: now,
+            limit: now,
+            stall_budget: Duration::ZERO,
+        };
+        let attempt = AcquireAttempt::new(&session.masters, &request(), plan, 0);
         let votes = [
             Ok(Granted),
             Ok(Refused),
@@ -401,8 +421,7 @@ mod tests {
             [0, 1, 2, 4].iter().all(|&master| attempt.lock_state.apply_at(master, MasterEvent::Sent))
                 && attempt.lock_state.apply_at(0, MasterEvent::Granted)
         );
-        let until = session.masters.handle().now();
-        let missing: Vec<_> = attempt.missing(&votes, until, None).iter().map(|repair| repair.master).collect();
+        let missing: Vec<_> = attempt.missing(&votes, now, None).iter().map(|repair| repair.master).collect();
         assert_eq!(missing, [1, 3], "master 2 still has to answer");
     }
 }

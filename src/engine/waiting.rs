@@ -30,6 +30,8 @@ pub(super) struct Try {
     pub(super) permit: Option<usize>,
     /// The master to ask before the others. If all contenders ask the same one first, they cannot split the votes.
     pub(super) first_master: Option<usize>,
+    /// Since when the call, or its place in the queue, has waited.
+    pub(super) waiting_since: Instant,
     /// When it is cut short.
     pub(super) limit: Instant,
 }
@@ -38,7 +40,7 @@ impl Try {
     /// A try that begins `now` and gets the time for its answers, even if the call's timeout is nearly over. Under
     /// overload, each call gets its turn just before its timeout. If those tries were cut short, none would succeed.
     pub(super) fn unhurried(now: Instant, timeout_at: Instant) -> Self {
-        Self { permit: None, first_master: None, limit: timeout_at.max(now.after(DEFAULT_TIMEOUT)) }
+        Self { permit: None, first_master: None, waiting_since: now, limit: timeout_at.max(now.after(DEFAULT_TIMEOUT)) }
     }
 }
 
@@ -84,11 +86,15 @@ impl<'a> Waiting<'a> {
         if !is_refused || !masters.may_queue(request) {
             self.waiter.record_outage();
             self.waiter.leave();
+            if is_refused {
+                self.waiter.close_gate();
+            }
             self.first_master = None;
             self.schedule.pause(cancel).await;
             let limit = self.schedule.timeout_at;
             let is_in_time = !cancel.is_terminated() && masters.handle().now() < limit;
-            return is_in_time.then_some(Try { permit: None, first_master: None, limit });
+            let waiting_since = self.waiter.waiting_since();
+            return is_in_time.then_some(Try { permit: None, first_master: None, waiting_since, limit });
         }
         let round_trip = masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
         let pause = request.retry_delay.max(MIN_RETRY_DELAY).max(round_trip * READ_ROUND_TRIPS);
@@ -116,7 +122,7 @@ impl<'a> Waiting<'a> {
         let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
         self.first_master = first_master.filter(|_| may_split);
         let unhurried = Try::unhurried(masters.handle().now(), self.schedule.timeout_at);
-        Some(Try { permit, first_master: self.first_master, ..unhurried })
+        Some(Try { permit, first_master: self.first_master, waiting_since: self.waiter.waiting_since(), ..unhurried })
     }
 
     fn record_refusal(&mut self, votes: &[Vote]) {

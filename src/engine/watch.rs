@@ -56,7 +56,7 @@ pub(super) struct View {
 impl View {
     pub(super) fn availability(&self, quorum: usize) -> Availability {
         let state = |states: &[KeyState], permit: usize| match *self.target {
-            Target::All(_) => states.iter().min().copied().unwrap_or(KeyState::Free),
+            Target::All(_) | Target::Side(..) => states.iter().min().copied().unwrap_or(KeyState::Free),
             Target::Any(_) => states[permit],
         };
         let has_quorum = |permit, least| self.states.iter().filter(|at| state(at, permit) >= least).count() >= quorum;
@@ -78,11 +78,12 @@ impl View {
     }
 }
 
-/// Begins to watch `target`. `released` says that this process has just sent the release of the lock. `pause` is the
-/// longest time between two reads of a master that is polled.
+/// Begins to watch `target` for callers that wait `since` then. `released` says that this process has just sent the
+/// release of the lock. `pause` is the longest time between two reads of a master that is polled.
 pub(super) fn start(
     masters: Arc<Masters>,
     target: &Arc<Target>,
+    since: Instant,
     released: Arc<Notify>,
     tracking: Tracking,
     pause: Duration,
@@ -92,10 +93,10 @@ pub(super) fn start(
     let view = View { target: Arc::clone(target), states, changed_at: handle.now(), tracking };
     let (target, released) = (Arc::clone(target), released.notified_owned());
     Monitor::spawn(&handle, view, |view| async move {
-        let watch = Watch { masters, target, view, tracking, pause };
+        let watch = Watch { masters, target, since, view, tracking, pause };
         // The next `SET` can follow the release at once. The notification would come a round trip later.
         let hand_over = released.map(|()| {
-            if let Target::All(_) = *watch.target {
+            if let Target::All(_) | Target::Side(..) = *watch.target {
                 (0..watch.masters.len()).for_each(|index| watch.publish_all(index, KeyState::Free));
             }
         });
@@ -107,6 +108,7 @@ pub(super) fn start(
 struct Watch {
     masters: Arc<Masters>,
     target: Arc<Target>,
+    since: Instant,
     view: Arc<Shared<View>>,
     tracking: Tracking,
     pause: Duration,
@@ -147,9 +149,11 @@ impl Watch {
             for change in first.into_iter().chain(iter::from_fn(|| changes.next().now_or_never().flatten())) {
                 let (name, existed) = change?;
                 // A change of a held lock is a release or a renewal. To ask at once saves a round trip after a release.
-                // The permits of a semaphore are renewed too often for that.
-                let is_released = existed && matches!(*self.target, Target::All(_));
-                self.publish(index, name, if is_released { KeyState::Free } else { KeyState::Held });
+                // The permits of a semaphore are renewed too often for that, and too many readers would ask in vain.
+                let is_released = existed && self.target.is_exclusive();
+                if !self.target.is_shared() {
+                    self.publish(index, name, if is_released { KeyState::Free } else { KeyState::Held });
+                }
                 stale.push(name);
             }
         }
@@ -176,17 +180,21 @@ impl Watch {
 
     /// Reads some names, and publishes their states.
     async fn read(&self, index: usize, names: &[usize]) -> Result<Reading, Error> {
-        let master = &self.masters[index];
+        let (master, handle) = (&self.masters[index], self.masters.handle());
         let keys: Vec<&[u8]> = names.iter().map(|&name| &self.target.names()[name][..]).collect();
         // To `MGET`, a key of another type looks free. A lock with such a name would be asked for without a pause.
         let batch = match *self.target {
-            Target::All(_) => None,
+            Target::All(_) | Target::Side(..) => None,
             Target::Any(_) => read::together(master, &keys, self.tracking).await?,
         };
         let is_batch = batch.is_some();
         let statuses = match batch {
             Some(statuses) => statuses,
-            None => read::each(master, &keys, self.tracking, self.masters.handle()).await?,
+            None if self.target.is_shared() => {
+                let waited = || self.target.waited(self.since, handle.now());
+                vec![read::for_reader(master, keys[0], waited, self.tracking, handle).await?]
+            }
+            None => read::each(master, &keys, self.tracking, handle).await?,
         };
         for (&name, status) in names.iter().zip(&statuses) {
             self.publish(index, name, if status.exists { KeyState::Held } else { KeyState::Free });

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::master::delegate::Delegate;
 use crate::runtime::lock;
 use crate::wire::script::EXTEND;
+use crate::wire::shared;
 
 /// The master of the requests that are for the delegate itself.
 const NO_MASTER: usize = usize::MAX;
@@ -97,6 +98,8 @@ pub(super) struct ClientCall {
     #[pyo3(get)]
     script: String,
     #[pyo3(get)]
+    action: Vec<u8>,
+    #[pyo3(get)]
     numbers: Vec<u64>,
     reply: Option<oneshot::Sender<Result<Value, Error>>>,
     /// Where other calls may wait for this one.
@@ -146,6 +149,17 @@ impl ClientCall {
             }
             [b"MGET", ..] => Self::new("mget", b"", b"", Vec::new()),
             [b"PTTL", name] => Self::new("pttl", name, b"", Vec::new()),
+            [b"EVAL", script, _, ref names @ .., action, key, ttl, waited] if script == shared::SCRIPT.as_bytes() => {
+                let kind = match action {
+                    b"join" => "take",
+                    b"leave" | b"open" => "release",
+                    b"read" => "get",
+                    _ => "extend",
+                };
+                let mut call = Self::new(kind, names.first()?, key, numbers(&[ttl, waited])?);
+                (call.names, call.action) = (names.iter().map(|name| name.to_vec()).collect(), action.to_vec());
+                call
+            }
             [b"EVAL", _, b"2", name, _, key, ref rest @ ..] => Self::new("fence", name, key, numbers(rest)?),
             [b"EVAL", script, b"1", name, key, ref rest @ ..] => {
                 Self::new(if script == EXTEND.as_bytes() { "extend" } else { "release" }, name, key, numbers(rest)?)

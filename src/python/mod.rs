@@ -74,6 +74,9 @@ mod _redlock {
         module.add("UNLOCK_SCRIPT", script::UNLOCK)?;
         module.add("SHORTEN_SCRIPT", script::SHORTEN)?;
         module.add("EXTEND_SCRIPT", script::EXTEND)?;
+        module.add("SHARED_SCRIPT", crate::wire::shared::SCRIPT)?;
+        module.add("SHARED_SUFFIX", crate::wire::shared::SUFFIX)?;
+        module.add("SHARED_MARKER", crate::wire::shared::MARKER)?;
         module.add("VOTE_GRACE", crate::quorum::VOTE_GRACE.as_secs_f64())?;
         module.add("__version__", env!("CARGO_PKG_VERSION"))
     }

@@ -20,7 +20,7 @@ use crate::engine::extend::{self, extend};
 use crate::engine::inspect::inspect;
 use crate::engine::release::release;
 use crate::engine::renew::{ExtendError, SharedLease};
-use crate::engine::request::{Cancel, Request, Retry, Target};
+use crate::engine::request::{Cancel, Request, Retry, Role, Target};
 use crate::engine::scan::{self, Scan};
 use crate::error::Error;
 use crate::host::driver;
@@ -126,6 +126,7 @@ impl Operation {
         options: &Options,
         timeout: f64,
         records_holder: bool,
+        role: Option<&str>,
     ) -> PyResult<Self> {
         let settings = Settings(manager);
         let mut ttl = settings.usable_ttl("ttl", whole_ms(options.ttl))?;
@@ -137,15 +138,19 @@ impl Operation {
             let least = settings.ttl(whole_ms(min_hold))?;
             ttl = settings.ttl(ttl.ms.max(least.ms + least.drift_ms))?;
         }
-        let target = match &permits[..] {
-            [] => Target::All(settings.names(&resources)?),
-            permits => Target::Any(settings.names(permits)?),
+        let side = |role| settings.names(&resources).map(|names| Target::Side(names.concat(), role));
+        let target = match (role, &permits[..]) {
+            (Some("writer"), _) => side(Role::Writer)?,
+            (Some("reader"), _) => side(Role::Reader)?,
+            (Some(_), _) => side(Role::NestedReader)?,
+            (None, []) => Target::All(settings.names(&resources)?),
+            (None, permits) => Target::Any(settings.names(permits)?),
         };
         let retry = match Duration::try_from_secs_f64(timeout).unwrap_or(Duration::MAX) {
             Duration::ZERO => Retry::Never,
             timeout => Retry::Until(timeout),
         };
-        let holder = if records_holder || !options.owner.is_empty() {
+        let holder = if records_holder || target.is_shared() || !options.owner.is_empty() {
             let host = manager.getattr(intern!(manager.py(), "_host"))?;
             key::holder(&options.owner, host.extract()?, std::process::id())
         } else {

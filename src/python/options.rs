@@ -92,6 +92,11 @@ impl Options {
         self.renew || self.min_hold.is_some()
     }
 
+    #[getter]
+    const fn has_min_hold(&self) -> bool {
+        self.min_hold.is_some()
+    }
+
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.on_lost)
     }

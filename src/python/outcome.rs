@@ -73,6 +73,7 @@ impl Outcome {
     fn entries(&self) -> Vec<PyEntry<'_>> {
         let entries = self.entries.iter().map(|Entry { name, stored, ttl_ms }| match stored {
             Stored::String(value) => (&name[..], Some(&value[..]), Some("string"), *ttl_ms),
+            Stored::Reader(key) => (&name[..], Some(&key[..]), Some("reader"), *ttl_ms),
             Stored::Other(kind) => (&name[..], None, kind.as_deref(), *ttl_ms),
         });
         entries.collect()

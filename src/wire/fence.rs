@@ -134,7 +134,7 @@ fn parse(items: &[Value]) -> Option<Reply> {
 
 /// Whether the server, as it is configured, will never run the scripts: it does not know the command, or the user has
 /// no right to it. Servers have three texts for the latter.
-fn runs_no_scripts(error: &ServerError) -> bool {
+pub(super) fn runs_no_scripts(error: &ServerError) -> bool {
     let says = |words| error.details().is_some_and(|details| details.contains(words));
     error.code() == "NOPERM"
         || is_unknown_command(error)

@@ -209,6 +209,12 @@ impl Status {
         self.phase != Phase::Active
     }
 
+    /// Whether masters may still get it or keep it longer: it is not over, and its holder has not let go.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        !self.is_over() && self.releases == 0
+    }
+
     /// Whether its release has begun.
     #[must_use]
     pub fn is_releasing(&self) -> bool {
@@ -277,7 +283,7 @@ impl MasterState {
     fn transition(&mut self, event: MasterEvent, status: &mut Status) -> bool {
         debug_assert!(self.is_legal(event, status), "{event:?} in {self:?}, {status:?}");
         match event {
-            MasterEvent::Sent if status.is_over() || status.releases > 0 => return false,
+            MasterEvent::Sent if !status.is_wanted() => return false,
             MasterEvent::Sent => (self.is_untouched, self.unanswered) = (false, self.unanswered + 1),
             MasterEvent::Answered => self.unanswered -= 1,
             MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
@@ -354,7 +360,7 @@ impl LockState {
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let initial = MasterState { is_witness: true, ..MasterState::default() };
         let state = Mutex::new(State { initial, ..State::default() });
-        Self { resources, mode: Mode::Exclusive, key, script, pool: None, state, release_progress: Notify::new() }
+        Self { resources, mode: Mode::of(&key), key, script, pool: None, state, release_progress: Notify::new() }
     }
 
     /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.

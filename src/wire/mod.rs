@@ -4,3 +4,4 @@ pub mod fence;
 pub mod lock_state;
 pub mod mode;
 pub mod script;
+pub mod shared;

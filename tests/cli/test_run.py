@@ -248,6 +248,22 @@ def test_run_exits_with_75_if_its_wait_times_out(masters):
     assert redlock_("--quiet-conflict", *words) == (75, "", "")
 
 
+def test_commands_with_shared_run_side_by_side_and_a_waiting_one_without_it_comes_next(masters):
+    servers = masters(3)
+    words = [*urls(servers), "run"]
+    with manager(servers).rwlock("r", owner="first").read:
+        code, shown, _ = redlock_(*words, "--shared", "r", "--", *WORDS, *urls(servers), "status", "r")
+        assert (code, shown.splitlines()[0]) == (0, "r: 2 readers")
+        assert "  reader: held by first (" in shown
+        assert "  reader  " in redlock_(*urls(servers), "list")[1]
+        assert redlock_(*words, "r", "--", "true")[0] == 75
+        writer = subprocess.Popen([*WORDS, *words, "--wait=30s", "r", "--", "true"], stderr=subprocess.DEVNULL)
+        wait_until(lambda: redlock_(*words, "-s", "r", "--", "true")[0] == 75)
+    assert writer.wait(PROMPT) == 0
+    nothing_left(servers)
+    assert redlock_(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
+
+
 def test_run_names_only_holders_that_are_in_its_way(masters):
     servers = masters(1)
     for name, owner in [("r::rlpermit:2", "other"), ("r", "blocker")]:

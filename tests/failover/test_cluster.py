@@ -205,6 +205,37 @@ def test_a_semaphore_with_a_hash_tag_works_while_its_slot_is_open(cluster):
         cluster.migrate(tag, source)
 
 
+@pytest.mark.every_kind
+def test_a_read_write_lock_works_on_each_shard(cluster):
+    """Redisson's was broken in a cluster in 2.2.4 and 3.5.5."""
+    dlm, other = manager([cluster]), manager(cluster.nodes[2:])
+    for name in (form.format(cluster.key_at(node)) for node in cluster.nodes for form in ("{}", "x.{{{}}}")):
+        with ThreadPoolExecutor() as pool:
+            with dlm.rwlock(name).read as lease:
+                writer = pool.submit(other.rwlock(name, timeout=5).write(lambda: None))
+                wait_until(lambda: not (read := other.rwlock(name).read.acquire(blocking=False)) or read.release())  # noqa: B023
+                lease.extend()
+                assert [each.name for each in dlm.locks()] == [name]
+            writer.result()
+    nothing_left(cluster.nodes)
+    with pytest.raises(QuorumUnavailable, match="a name with a hash tag, or one without braces"):
+        dlm.rwlock("a{b").read.acquire()
+
+
+def test_a_read_outlasts_the_move_of_its_slot(cluster):
+    target, source, _ = cluster.nodes
+    key, dlm = cluster.key_at(source), manager([cluster])
+    with dlm.rwlock(key).read as lease:
+        cluster.begin_migration(key, target)
+        lease.extend()
+        (closing := threading.Timer(0.7, cluster.migrate, (key, target))).start()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(dlm.rwlock(key, timeout=0).read(lambda: None)).result()
+        closing.join()
+    nothing_left(cluster.nodes)
+    cluster.migrate(key, source)
+
+
 def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
     """A script with two keys gets TRYAGAIN, unless both exist on one side."""
     target, source, _ = cluster.nodes

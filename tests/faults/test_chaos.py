@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos import PERMITS, Chaos
+from chaos import PERMITS, Chaos, overlapping_writes
 from chaos_failover import measure
 
 
@@ -17,9 +17,15 @@ def test_no_update_under_the_lock_is_lost(record_property):
         record_property("report", str(report))
         assert report.lost == 0
         assert report.most_holders <= PERMITS
-        if report.updates > 20 and report.faults.total() > 10 and report.most_holders == PERMITS:
+        assert report.overlapping_writes == 0
+        is_shared = report.most_holders == PERMITS and report.most_readers > 1
+        if report.updates > 20 and report.faults.total() > 10 and is_shared and report.writes > 2:
             return
     pytest.fail(f"too little has happened: {report}")
+
+
+def test_only_overlaps_with_a_write_are_counted():
+    assert overlapping_writes(["1 3", "2 4", "6.5 8"], ["4 5", "6 7", "9 11", "10 12"]) == 3
 
 
 def test_overlaps_and_the_time_without_a_holder_are_counted_within_a_period():

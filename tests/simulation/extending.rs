@@ -195,7 +195,9 @@ impl World {
         let session = self.take_session(worker, Some(&lock_state.key));
         let client = self.workers[worker].client;
         let ttl = self.draw_ttl(&lease);
-        hold.is_plain = !hold.keeps && self.random.random_bool(0.5);
+        // A lease that was lost stays lost. If its lock was extended by key after that, only the key is left.
+        let has_only_key = lock_state.status().is_over() && !lease.with(|state| state.has_ended());
+        hold.is_plain = !hold.keeps && (self.random.random_bool(0.5) || has_only_key);
         let by_key =
             || LockState::of_key(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script));
         let lock_state = if hold.is_plain { Arc::new(by_key()) } else { Arc::clone(&lock_state) };
@@ -394,8 +396,7 @@ impl World {
     /// The masters that have another key for this lock, or none, and can say so. They are well, and the client knows
     /// this.
     fn masters_that_lost(&self, client: usize, lock_state: &LockState) -> Vec<usize> {
-        let has =
-            |master: usize, resource: &Vec<u8>| self.nodes[master].master.holder(resource) == Some(&*lock_state.key);
+        let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.has(resource, &lock_state.key);
         let lost = |&master: &usize| !lock_state.resources.iter().all(|resource| has(master, resource));
         let is_known = |master: usize| self.clients[client].healths[master].1.is_healthy();
         let reached = |&master: &usize| is_known(master) && self.was_within_reach(client, master, self.now());

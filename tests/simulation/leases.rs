@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use super::extending::Hold;
 use super::oracle::{Op, Rule};
 use super::plan::{Plan, Sharing, log_uniform};
+use super::readers;
 use super::resp::Request;
 use super::time::{Clock, MS, Nanos, SECOND};
 use super::wire::open;
@@ -182,7 +183,10 @@ impl World {
         let (lock_state, quorum) = (Arc::clone(&held.lock_state), quorum::majority(self.nodes.len()));
         let state = Lease::new(ttl, held.expires_at);
         let lease = Arc::new(SharedLease::new(lock_state, quorum, state, Arc::new(listener)));
-        if self.plan.min_holds > 0.0 && self.leases.random.random_bool(self.plan.min_holds) {
+        if self.plan.min_holds > 0.0
+            && !self.oracle.ops[op].is_reader()
+            && self.leases.random.random_bool(self.plan.min_holds)
+        {
             let min_hold_ms = self.leases.random.random_range(0..=held.validity_ms);
             lease.set_min_hold(self.shown(self.workers[worker].client), Duration::from_millis(min_hold_ms));
             self.record_min_hold(op, min_hold_ms);
@@ -687,6 +691,9 @@ pub const fn drift_ms(ttl_ms: u64) -> u64 {
 
 /// The key of a request that extends a lock.
 pub fn extending(request: &Request) -> Option<&[u8]> {
+    if let Some(call) = readers::Call::of(request) {
+        return (call.action == b"renew").then_some(call.key);
+    }
     let words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     match *words {
         [b"EVAL", text, b"1", _, key, _] if text != SHORTEN.as_bytes() => Some(key),

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redlock::wire::script::{EXTEND, SHORTEN, UNLOCK, UnlockScript};
+use redlock::wire::shared::MARKER;
 
 use super::fencing::Script;
 use super::plain::WRONG_TYPE;
+use super::readers;
 use super::resp::{Protocol, Request, bulk, integer};
 use super::time::{Clock, MS, Nanos, SECOND};
 
@@ -91,6 +93,8 @@ pub struct Master {
     pub out_of_memory: bool,
     /// Whether it sends notifications to clients that ask for them.
     pub tracks: bool,
+    /// The deadline of each reader, by resource and key. They count only while the resource has the readers' marker.
+    pub readers: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, u64>>,
     index: usize,
     starts: usize,
     started_at: Nanos,
@@ -107,13 +111,46 @@ impl Master {
         assert_eq!(UnlockScript::default(), UnlockScript::new(UNLOCK));
         let (store, scripts, changed) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         let (loading, out_of_memory, tracks) = (false, false, true);
-        let (starts, started_at) = (0, 0);
-        Self { kind, clock, loading, out_of_memory, tracks, index, starts, started_at, hash, store, scripts, changed }
+        let (starts, started_at, readers) = (0, 0, BTreeMap::new());
+        Self {
+            kind,
+            clock,
+            loading,
+            out_of_memory,
+            tracks,
+            readers,
+            index,
+            starts,
+            started_at,
+            hash,
+            store,
+            scripts,
+            changed,
+        }
     }
 
     /// The key that holds a resource, if it is held. That may be only for the rest of its `min_hold`.
     pub fn holder(&self, resource: &[u8]) -> Option<&[u8]> {
         self.value(resource).map(|value| value.strip_suffix(RELEASED).unwrap_or(value))
+    }
+
+    /// Whether `key` holds a resource, alone or as one of its readers.
+    pub fn has(&self, resource: &[u8], key: &[u8]) -> bool {
+        self.left_for(resource, key).is_some()
+    }
+
+    /// For how many milliseconds `key` still holds a resource, if it does.
+    pub fn left_for(&self, resource: &[u8], key: &[u8]) -> Option<u64> {
+        let (holder, left) = self.holder(resource).zip(self.left(resource))?;
+        if holder != MARKER {
+            return (holder == key).then_some(left);
+        }
+        Some(left.min(self.readers[resource].get(key)?.saturating_sub(self.now_ms()))).filter(|&left| left > 0)
+    }
+
+    /// Until when `key` holds a resource, in true time.
+    pub fn held_until_for(&self, resource: &[u8], key: &[u8]) -> Option<Nanos> {
+        Some(self.clock.when_shown((self.now_ms() + self.left_for(resource, key)?) * MS))
     }
 
     /// What `GET` returns.
@@ -219,7 +256,7 @@ impl Master {
         Some(self.clock.when_shown(expires_at))
     }
 
-    fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         self.clock.shown() / MS
     }
 
@@ -231,6 +268,9 @@ impl Master {
         }
         for word in &words {
             self.reap(word);
+        }
+        if let Some(call) = readers::Call::of(request) {
+            return self.share(&call, *protocol);
         }
         match *words.as_slice() {
             [b"CLIENT", b"TRACKING", ..] if !self.tracks => (NOPERM.to_vec(), Did::Refused),
@@ -335,7 +375,7 @@ impl Master {
         [b"*2\r\n".to_vec(), bulk(seconds.to_string().as_bytes()), bulk(micros.to_string().as_bytes())].concat()
     }
 
-    fn pttl(&self, resource: &[u8]) -> Vec<u8> {
+    pub fn pttl(&self, resource: &[u8]) -> Vec<u8> {
         let is_kept = self.store.get(resource).is_some_and(|stored| stored.expires_at_ms == NEVER);
         integer(if is_kept { -1 } else { self.left(resource).map_or(-2, u64::cast_signed) })
     }

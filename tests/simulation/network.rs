@@ -6,6 +6,7 @@ use std::task::Waker;
 use rand::RngExt;
 
 use super::plan::log_uniform;
+use super::readers;
 use super::resp::{PUSH, Protocol, Request, Requests};
 use super::time::{MS, Nanos};
 use super::wire::{Action, Wire, open};
@@ -351,6 +352,9 @@ impl World {
 
 /// The resource, key and TTL of a request that takes a lock, with or without a token.
 pub fn taking(request: &Request) -> Option<(&[u8], &[u8], u64)> {
+    if let Some(call) = readers::Call::of(request) {
+        return (call.action == b"join").then_some((call.lock, call.key, call.ttl_ms));
+    }
     let words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     let (resource, key, ttl_ms) = match *words {
         [b"SET", resource, key, _, _, ttl_ms] => (resource, key, ttl_ms),

@@ -10,15 +10,17 @@ use std::time::Duration;
 use redlock::clock::Instant;
 use redlock::engine::release::Answer;
 use redlock::engine::renew::SharedLease;
-use redlock::engine::request::{self, Held, Retry, Token, Vote};
+use redlock::engine::request::{self, Held, Retry, Role, Token, Vote};
 use redlock::error::Error;
 use redlock::quorum;
 use redlock::wire::script::{Grant, Release};
+use redlock::wire::shared::MARKER;
 
 use super::leases::extending;
 use super::master::{Did, Kind};
 use super::network::{Conn, Taken, taking};
 use super::plan::{Broken, Sharing};
+use super::readers;
 use super::resp::Request;
 use super::time::{MS, Nanos, SECOND, as_nanos};
 use super::wire::open;
@@ -30,7 +32,8 @@ const LOOKS: usize = 4;
 /// The rules that are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// Two clients never hold the same lock at the same time, each within the validity on its own clock.
+    /// Two clients never hold the same lock at the same time, each within the validity on its own clock, unless both are
+    /// readers.
     TwoHolders,
     /// While a lock is valid for its holder, a quorum of masters has it.
     NoQuorum,
@@ -94,11 +97,13 @@ pub enum Rule {
     LeftIdle,
     /// Without faults, a quorum keeps a released lock until its `min_hold` is over.
     FreedEarly,
+    /// Without faults, no new reader gets the lock while a writer waits for it.
+    WriterStarves,
 }
 
 #[cfg(feature = "planted-bugs")]
 impl Rule {
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::TwoHolders,
         Self::NoQuorum,
         Self::LeftBehind,
@@ -130,6 +135,7 @@ impl Rule {
         Self::NotExtended,
         Self::LeftIdle,
         Self::FreedEarly,
+        Self::WriterStarves,
     ];
 }
 
@@ -146,6 +152,7 @@ pub struct Op {
     pub wanted: Vec<Vec<u8>>,
     /// The same, until it asks for one of the permits.
     pub resources: Vec<Vec<u8>>,
+    pub role: Option<Role>,
     pub retry: Retry,
     /// From when until when it has waited for its lock.
     pub wait: Range<Nanos>,
@@ -174,6 +181,10 @@ pub struct Op {
 }
 
 impl Op {
+    pub const fn is_reader(&self) -> bool {
+        matches!(self.role, Some(Role::Reader | Role::NestedReader))
+    }
+
     pub fn overlaps(&self, resources: &[Vec<u8>]) -> bool {
         self.wanted.iter().any(|resource| resources.contains(resource))
     }
@@ -378,6 +389,7 @@ impl World {
             parked: None,
             wanted: resources.clone(),
             resources,
+            role: request.target.role(),
             retry: request.retry,
             wait: self.now()..Nanos::MAX,
             min_hold_ms: 0,
@@ -482,12 +494,16 @@ impl World {
         if let [b"PEXPIRE", name, _] = *words {
             return self.check_refresh(name);
         }
-        let ([b"DELIFEQ", resource, key]
-        | [b"DELEX", resource, _, key]
-        | [b"EVAL" | b"EVALSHA", _, b"1", resource, key]
-        | [b"EVAL", _, b"1", resource, key, _]) = *words
-        else {
-            return;
+        let (resource, key) = match (readers::Call::of(request), &*words) {
+            (Some(readers::Call { action: b"leave", lock, key, .. }), _) => (lock, key),
+            (
+                None,
+                &([b"DELIFEQ", resource, key]
+                | [b"DELEX", resource, _, key]
+                | [b"EVAL" | b"EVALSHA", _, b"1", resource, key]
+                | [b"EVAL", _, b"1", resource, key, _]),
+            ) => (resource, key),
+            _ => return,
         };
         if !self.undoes_retake(conn, resource, key) {
             self.check_overtaken(conn, resource, key);
@@ -613,6 +629,12 @@ impl World {
     /// The engine closes a connection. Each `SET` without an answer must be followed by its release.
     pub fn check_hang_up(&mut self, conn: usize) {
         let current = &self.conns[conn];
+        if open(&current.wire).is_over() {
+            // If the read before a release finds its connection dead, that release needs a new one.
+            let is_unsent = |op: &Op| !current.released.iter().any(|(_, key)| op.keys.last() == Some(key));
+            let ops = self.oracle.ops.iter_mut().filter(|op| op.client == current.client && !op.is_waiting);
+            ops.filter(|op| is_unsent(op)).for_each(|op| op.is_linked = false);
+        }
         if self.is_held_back(conn) || open(&current.wire).is_over() {
             return;
         }
@@ -674,7 +696,7 @@ impl World {
     /// Whether a master has this resource with this key, and got it before `since`.
     pub fn has_had(&self, master: usize, resource: &[u8], key: &[u8], since: Nanos) -> bool {
         let facts = self.oracle.attempts.get(key).and_then(|attempt| attempt.facts.get(&(master, resource.to_vec())));
-        self.nodes[master].master.holder(resource) == Some(key) && facts.is_none_or(|facts| facts.granted_at <= since)
+        self.nodes[master].master.has(resource, key) && facts.is_none_or(|facts| facts.granted_at <= since)
     }
 
     /// A master keeps a key from now on, for the TTL that it was told.
@@ -687,7 +709,9 @@ impl World {
     }
 
     fn record_busy(&mut self, master: usize, resource: &[u8], key: &[u8], until: Nanos) {
-        self.oracle.busy.insert((master, resource.to_vec()), until);
+        let node = &self.nodes[master].master;
+        let of_readers = node.held_until(resource).filter(|_| node.value(resource) == Some(MARKER));
+        self.oracle.busy.insert((master, resource.to_vec()), until.max(of_readers.unwrap_or(0)));
         self.oracle.attempts.get_mut(key).map(|attempt| attempt.kept_until.insert(master, until));
     }
 
@@ -708,13 +732,12 @@ impl World {
 
     /// Whether a master has this key of `op`, and keeps it for longer than its `min_hold`.
     fn is_left(&self, op: &Op, master: usize, resource: &[u8], key: &[u8]) -> bool {
-        let master = &self.nodes[master].master;
-        master.holder(resource) == Some(key) && master.left(resource).is_some_and(|left| left > op.min_hold_ms)
+        self.nodes[master].master.left_for(resource, key).is_some_and(|left| left > op.min_hold_ms)
     }
 
     pub fn check_outlived(&mut self, master: usize, resource: &[u8], key: &[u8]) {
         let is_due = self.oracle.due[&(master, resource.to_vec(), key.to_vec())] <= self.now();
-        if is_due && self.nodes[master].master.holder(resource) == Some(key) {
+        if is_due && self.nodes[master].master.has(resource, key) {
             self.violation(Rule::Outlived, &format!("{} on master {master}", key.escape_ascii()));
         }
     }
@@ -731,6 +754,7 @@ impl World {
         self.oracle.contended += u64::from(entry.is_contended);
         self.look_for_places_later(op);
         self.check_turn(op);
+        self.check_gate(op);
         self.record_change(op);
         self.check_deadline(op);
         self.check_votes(op, key, &held.votes);
@@ -754,7 +778,9 @@ impl World {
         if self.was_deleted(&resources, &key) {
             return;
         }
-        let rivals = |other: &&Belief| other.resources.iter().any(|resource| resources.contains(resource));
+        let may_share = |other: &Belief| [op, other.op].iter().all(|&op| self.oracle.ops[op].is_reader());
+        let rivals =
+            |other: &&Belief| !may_share(other) && other.resources.iter().any(|resource| resources.contains(resource));
         let rival = self.oracle.beliefs.iter().filter(rivals).find(|other| self.believes(other));
         if let Some(rival) = rival {
             let what = format!("clients {} and {client} hold what op {op} wanted", rival.client);
@@ -926,7 +952,10 @@ impl World {
         lacking.resize(self.nodes.len(), 0);
         for (master, times) in lacking.iter_mut().enumerate() {
             let node = &self.nodes[master].master;
-            let is_missing = resources.iter().any(|resource| node.holder(resource).is_none())
+            let may_join = |resource| self.oracle.ops[op].is_reader() && node.value(resource) == Some(MARKER);
+            let is_missing = resources
+                .iter()
+                .any(|resource| node.holder(resource).is_none() || may_join(resource) && !node.has(resource, &key))
                 && !was_away
                 && self.was_within_reach(client, master, since)
                 && !self.is_excused(op, &key, master);
@@ -969,15 +998,13 @@ impl World {
 
     /// How many masters have all resources with this key.
     pub fn masters_with(&self, resources: &[Vec<u8>], key: &[u8]) -> usize {
-        let has = |node: &super::world::Node, resource: &Vec<u8>| node.master.holder(resource) == Some(key);
+        let has = |node: &super::world::Node, resource: &Vec<u8>| node.master.has(resource, key);
         self.nodes.iter().filter(|node| resources.iter().all(|resource| has(node, resource))).count()
     }
 
     /// Until when the masters that have all resources with this key keep them.
     fn ends_at_masters(&self, resources: &[Vec<u8>], key: &[u8]) -> Vec<Nanos> {
-        let end = |node: &super::world::Node, resource: &Vec<u8>| {
-            (node.master.holder(resource) == Some(key)).then(|| node.master.held_until(resource)).flatten()
-        };
+        let end = |node: &super::world::Node, resource: &Vec<u8>| node.master.held_until_for(resource, key);
         let first_end = |node| resources.iter().map(|resource| end(node, resource).unwrap_or(0)).min().unwrap_or(0);
         self.nodes.iter().map(first_end).filter(|&end| end > 0).collect()
     }
@@ -1126,9 +1153,8 @@ impl World {
         }
         // Only the masters can tell a holder that another client has released its lock. Until enough of them can do so,
         // it must assume that a master which got the lock late is a part of its quorum.
-        let can_tell = |&at: &usize| {
-            self.was_within_reach(client, at, since) && self.nodes[at].master.holder(&resources[0]) != Some(key)
-        };
+        let can_tell =
+            |&at: &usize| self.was_within_reach(client, at, since) && !self.nodes[at].master.has(&resources[0], key);
         let can_know = !self.plan.hands_over || 2 * (0..self.nodes.len()).filter(can_tell).count() >= self.nodes.len();
         for master in 0..self.nodes.len() {
             let is_there = |resource: &Vec<u8>| {

@@ -11,6 +11,9 @@ use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND};
 /// the same worlds, because some of them are kept as tests.
 const FRESH: u64 = 1 << 40;
 
+/// Seeds below the first number and from the second on may have readers. Those between are kept as tests.
+const WITHOUT_READERS: std::ops::Range<u64> = 600..1_798_280_400_000_000_000;
+
 /// How late a notification can be.
 pub const LATEST_PUSH: Nanos = 300 * MS;
 
@@ -111,6 +114,8 @@ pub struct Plan {
     pub resources: usize,
     /// Whether the resources are the permits of one semaphore.
     pub is_semaphore: bool,
+    /// The share of callers that are readers. If there are any, most others are writers.
+    pub readers: f64,
     /// The share of callers that try only once or have a timeout of a few round trips, if the others have a timeout.
     pub impatient: f64,
     /// The share of holders that keep the name taken for a while after their release.
@@ -185,6 +190,7 @@ impl Plan {
             late_pushes: 0.1,
             resources: random.random_range(1..=3),
             is_semaphore: false,
+            readers: 0.0,
             impatient: 0.0,
             min_holds: 0.0,
             is_overloaded: false,
@@ -246,6 +252,12 @@ impl Plan {
         }
         if broken.is_none() && !plan.is_distant && !plan.hands_over {
             plan.draw_calls(&mut random);
+        }
+        if broken.is_none() && !plan.is_semaphore && !WITHOUT_READERS.contains(&seed) {
+            plan.readers = *[0.0, 0.0, 0.0, 0.5, 0.8].choose(&mut random).unwrap();
+            if seed % 20 == 19 && plan.readers > 0.0 {
+                plan.draw_busy_readers(&mut random);
+            }
         }
         plan
     }
@@ -387,6 +399,16 @@ impl Plan {
         (self.extends, self.keeps) = (0.0, 0.0);
         (self.tries, self.timeout) = (u64::MAX, Some(log_uniform(random, 10, 150) * MS));
         self.is_overloaded = true;
+    }
+
+    /// In some worlds, the reads of one lock overlap all the time, with different TTLs, and few callers write.
+    fn draw_busy_readers(&mut self, random: &mut StdRng) {
+        self.bring_near(random);
+        self.clients.truncate(2);
+        self.clients.iter_mut().for_each(|client| client.workers = random.random_range(4..=6));
+        (self.resources, self.operations, self.readers) = (1, 60, 0.95);
+        (self.extends, self.mixes_ttls, self.impatient) = (0.6, 0.8, 0.0);
+        (self.tries, self.timeout, self.retry_delay) = (u64::MAX, Some(20 * SECOND), 200 * MS);
     }
 
     /// Draws what callers ask for, besides plain locks.

@@ -147,15 +147,21 @@ impl World {
         let are_told = self.plan.lost_pushes == 0.0 && !self.plan.untracked.contains(&true) && self.lateness() == 0;
         let has_waited = entry.keys.len() > 1 || entry.progress.queue_position.load(Ordering::Relaxed) > 0;
         let is_untroubled = self.is_untroubled(entry) || self.plan.is_loaded();
-        // The calls for a semaphore ask side by side.
-        if self.plan.is_semaphore || !are_told || !has_waited || self.is_at_its_end(entry) || !is_untroubled {
+        // Readers and the calls for a semaphore ask side by side.
+        if self.plan.is_semaphore
+            || entry.is_reader()
+            || !are_told
+            || !has_waited
+            || self.is_at_its_end(entry)
+            || !is_untroubled
+        {
             return;
         }
         let sorted = |op: &Op| op.resources.iter().cloned().collect::<BTreeSet<_>>();
         let time_to_join = 24 * self.plan.longest_delay();
         let is_before = |other: &&Op| {
             // A caller that wants several locks may be passed by one that wants only the free ones.
-            let same = other.session == entry.session && sorted(other) == sorted(entry);
+            let same = other.session == entry.session && other.role == entry.role && sorted(other) == sorted(entry);
             let waits = other.is_waiting && !other.is_cancelled && !self.is_at_its_end(other);
             same && waits && other.began + time_to_join < entry.began
         };
@@ -166,7 +172,7 @@ impl World {
     }
 
     /// Whether its tries or its time may be used up, so that it leaves the queue.
-    fn is_at_its_end(&self, op: &Op) -> bool {
+    pub fn is_at_its_end(&self, op: &Op) -> bool {
         let waited = self.clients[op.client].clock.steady() - op.began_local;
         let allowed = match op.retry {
             Retry::Never => 0,

@@ -63,7 +63,7 @@ mod planted_bugs {
     use super::{Bug, Rule, Run, Seeds, Write, into_docs, runner};
 
     /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
-    const SHOWN_BY: [(Bug, u64); 9] = [
+    const SHOWN_BY: [(Bug, u64); 12] = [
         (Bug::AcceptEqual, 1_797_840_700_652_220_732),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
         (Bug::TrustPushes, 1_797_840_700_652_220_149),
@@ -73,6 +73,9 @@ mod planted_bugs {
         (Bug::TrustsLateGrants, 1_797_840_700_652_261_566),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_797_840_700_652_222_651),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_000_719),
+        (Bug::AnyReaderFrees, 1_798_280_400_000_000_008),
+        (Bug::NoGate, 1_798_280_400_000_000_239),
     ];
 
     pub fn bug_from_environment() -> Option<Bug> {

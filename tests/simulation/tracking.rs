@@ -4,6 +4,7 @@
 use rand::RngExt;
 
 use super::plan::{LATEST_PUSH, log_uniform};
+use super::readers::Call;
 use super::resp::{Request, invalidate};
 use super::time::MS;
 use super::world::{Event, World};
@@ -12,6 +13,9 @@ impl World {
     /// A tracked connection has read a key, so it will be told of the next change.
     pub fn arm_watch(&mut self, conn: usize, request: &Request) {
         let names = match request[0].as_slice() {
+            _ if let Some(Call { action: b"poll", lock, gate, .. }) = Call::of(request) => {
+                &[lock].into_iter().chain(gate).map(<[u8]>::to_vec).collect::<Vec<_>>()
+            }
             b"GET" | b"PTTL" | b"LRANGE" => &request[1..2],
             b"MGET" => &request[1..],
             _ => &[],

@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use redlock::engine::acquire::{Call, acquire};
 use redlock::engine::release::{Answer, release};
-use redlock::engine::request::{Held, Request, Retry, Target, Vote};
+use redlock::engine::request::{Held, Request, Retry, Role, Target, Vote};
 use redlock::host::pool::{self, Idle};
 use redlock::quorum;
 use redlock::wire::lock_state::LockState;
@@ -120,8 +120,10 @@ impl World {
         let session = self.take_session(worker, None);
         // The TTL tells the callers of one session apart, because nothing else in a `SET` shows which of them sent it.
         let ttl_ms = self.plan.ttl_ms / 8 * 8 + self.workers[worker].number as u64;
+        let target = self.draw_target();
+        let may_fence = !target.is_shared();
         let request = Request {
-            target: self.draw_target(),
+            target,
             ttl_ms,
             drift_ms: drift_ms(ttl_ms),
             quorum: quorum::majority(self.nodes.len()),
@@ -129,7 +131,7 @@ impl World {
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
             script: Arc::default(),
             holder: Vec::new(),
-            fencing: self.random.random_bool(self.plan.fenced),
+            fencing: self.random.random_bool(self.plan.fenced) && may_fence,
             progress: Arc::default(),
         };
         let op = self.begin_operation(worker, session, &request, self.lock_bound(&request));
@@ -167,13 +169,21 @@ impl World {
         self.dirty.insert(session);
     }
 
-    /// The semaphore, or one resource, or several in random order.
+    /// The semaphore, or one side of a read-write lock, or one resource, or several in random order.
     fn draw_target(&mut self) -> Target {
         let mut names = resources(self.plan.resources);
         if self.plan.is_semaphore {
             return Target::Any(names);
         }
         names.shuffle(&mut self.random);
+        if self.plan.readers > 0.0 {
+            match (self.random.random_bool(self.plan.readers), self.random.random_bool(0.9)) {
+                (true, true) => return Target::Side(names.swap_remove(0), Role::Reader),
+                (true, false) => return Target::Side(names.swap_remove(0), Role::NestedReader),
+                (false, true) => return Target::Side(names.swap_remove(0), Role::Writer),
+                (false, false) => {}
+            }
+        }
         let several = self.random.random_bool(self.plan.several);
         names.truncate(if several { 3 } else { 1 });
         Target::All(names)

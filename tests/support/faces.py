@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeAlias
 from unittest import mock
 
-from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncSemaphore, Redlock
+from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore, Redlock
 from redlock.aio.loss import AsyncLoss
 
 from .drivers import own_client
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 Face: TypeAlias = Callable[[Iterable[Place]], Any]  # makes a manager of these masters
 
-BLOCKED = AsyncLease, AsyncLoss, AsyncMutex, AsyncSemaphore
+BLOCKED = AsyncLease, AsyncLoss, AsyncMutex, AsyncRWLock, AsyncSemaphore
 
 
 class Blocking:
@@ -43,7 +43,8 @@ class Blocking:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._own, name)
-        return functools.partial(self._call, value) if callable(value) else self._blocking(value)
+        is_method = callable(value) and not isinstance(value, BLOCKED)
+        return functools.partial(self._call, value) if is_method else self._blocking(value)
 
     def __enter__(self) -> Any:
         entered = self._run(self._own.__aenter__())

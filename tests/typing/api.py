@@ -31,6 +31,7 @@ from redlock import (
     Mutex,
     QuorumUnavailable,
     Redlock,
+    RWLock,
     Semaphore,
     ServerStats,
     Stats,
@@ -198,6 +199,21 @@ release: object = semaphore.release  # type: ignore[attr-defined]  # pyright: ig
 manager.semaphore("name")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
 manager.semaphore("name", 3, reentrant=True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
 manager.semaphore(["a", "b"], 3)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+# -- read-write locks --------------------------------------------------------------------------------------------------
+
+catalog = manager.rwlock("catalog", timeout=SECOND, on_lost=on_lost)
+assert_type(catalog, RWLock)
+assert_type(catalog.read, Semaphore)
+assert_type(catalog.write, Mutex)
+manager.rwlock(["a", "b"])  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
+async def read(adlm: AsyncRedlock) -> None:
+    assert_type(adlm.rwlock("catalog").write, AsyncMutex)
+    async with adlm.rwlock("catalog").read as lease:
+        assert_type(lease, AsyncLease)
+
 
 # -- decorators --------------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable
 from redlock._cli import servers
 from redlock._cli.output import CONTENDED, DONE, NOT_DONE, Output, votes
 from redlock._cli.process import ended_late
-from redlock._cli.status import as_json, describe, is_semaphore
+from redlock._cli.status import as_json, describe, has_several
 from redlock._core.primitive import MAX_TIMEOUT
 from redlock._redlock import Operation, milliseconds, now, seconds
 
@@ -107,7 +107,7 @@ def _force(out: Output, options: argparse.Namespace) -> int:
     try:
         status = manager.status(encoded)
         asks = sys.stdin.isatty() and not (status and status.holders[0].state == "foreign")
-        if status and (asks or is_semaphore(status)):
+        if status and (asks or has_several(status)):
             (out.warn if asks else out.say)(describe(status, len(servers.names(manager))))
         if asks:
             if not _confirm(f"Release {name}?"):

@@ -231,6 +231,12 @@ def _run(commands: Any) -> None:
         "-n", dest="wait", action="store_const", const=0.0, help="do not wait, as in flock: the default"
     )
     parser.add_argument(
+        "-s",
+        "--shared",
+        action="store_true",
+        help="take a read lock, as in flock: commands with this option run side by side, and all others run alone",
+    )
+    parser.add_argument(
         "--permits", type=_positive, default=1, metavar="N", help="let N commands run at a time (default: 1)"
     )
     parser.add_argument(

@@ -7,7 +7,7 @@ import signal
 from contextlib import suppress
 from datetime import timedelta
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._cli import servers
@@ -46,6 +46,9 @@ def run(options: argparse.Namespace) -> int:
     if options.urls_file == servers.STDIN:
         out.error("--urls-file=- and run both want standard input")
         return USAGE
+    if options.shared and (options.permits > 1 or options.fencing or options.min_hold is not None):
+        out.error("--shared cannot be combined with --permits, --fencing or --min-hold")
+        return USAGE
     manager = servers.manager(options)
     # Start the guard first: it is forked, which is safe only while there is one thread.
     with guarded(options.kill_after) as guard, Signals() as signals:
@@ -66,18 +69,23 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
     """Acquire the lease. If others hold it, say why this has to wait."""
 
     def take(timeout: float | None) -> Lease:
-        semaphore = manager.semaphore(
-            servers.lock_name(options),
-            options.permits,
-            ttl=timedelta(milliseconds=options.ttl),
-            timeout=timeout,
-            min_hold=options.min_hold,
-            max_hold=options.max_hold,
-            on_lost=lambda _: wake(),
-            fencing=options.fencing,
-            owner=options.owner,
-        )
-        return acquired(semaphore)
+        name = servers.lock_name(options)
+        terms: dict[str, Any] = {
+            "ttl": timedelta(milliseconds=options.ttl),
+            "timeout": timeout,
+            "min_hold": options.min_hold,
+            "max_hold": options.max_hold,
+            "on_lost": lambda _: wake(),
+            "fencing": options.fencing,
+            "owner": options.owner,
+        }
+        if options.permits > 1:
+            return acquired(manager.semaphore(name, options.permits, **terms))
+        rwlock = manager.rwlock(name, **terms)
+        if options.shared:
+            return acquired(rwlock.read)
+        rwlock.write.acquire()
+        return cast("Lease", rwlock.write.lease)
 
     return wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
 

@@ -87,10 +87,12 @@ def describe(found: LockStatus, count: int) -> str:
 
     name = printable(_name(found))
     waiting = f"; {_count(found.waiting, 'process', 'processes')} waiting" if found.waiting else ""
-    if not is_semaphore(found):
+    if not has_several(found):
         return f"{name}: {hold(found.holders[0])}{waiting}"
-    permits = (f"\n  permit {each.permit}: {hold(each)}" for each in found.holders)
-    return f"{name}: {_count(len(found.holders), 'permit', 'permits')} held{waiting}{''.join(permits)}"
+    places = "".join(f"\n  {_place(each)}: {hold(each)}" for each in found.holders)
+    if found.holders[0].state == "shared":
+        return f"{name}: {_count(len(found.holders), 'reader', 'readers')}{waiting}{places}"
+    return f"{name}: {_count(len(found.holders), 'permit', 'permits')} held{waiting}{places}"
 
 
 def describe_holder(holder: Holder) -> str:
@@ -114,23 +116,27 @@ def as_json(found: LockStatus) -> dict[str, Any]:
 
 
 def _rows(found: LockStatus, count: int) -> Iterator[tuple[str, ...]]:
-    """Return one row for a lock. A semaphore has one more for each holder."""
+    """Return one row for a lock. A semaphore or a lock with readers has one more for each holder."""
 
     def row(name: str, holder: Holder, waiting: str) -> tuple[str, ...]:
         who = f"min_hold of {holder}" if holder.state == "min_hold" else str(holder)
         return name, who, _duration(holder.age), _duration(holder.remaining), waiting, f"{holder.servers}/{count}"
 
     name, waiting = printable(_name(found)), _count(found.waiting, "process", "processes") if found.waiting else ""
-    if is_semaphore(found):
+    if has_several(found):
         yield name, _count(len(found.holders), "holder", "holders"), "", "", waiting, ""
-        yield from (row(f"  permit {each.permit}", each, "") for each in found.holders)
+        yield from (row(f"  {_place(each)}", each, "") for each in found.holders)
     else:
         yield row(name, found.holders[0], waiting)
 
 
-def is_semaphore(found: LockStatus) -> bool:
-    """Whether a further permit is held. With only its first permit, a semaphore is like a mutex."""
-    return any(each.permit > 1 for each in found.holders)
+def has_several(found: LockStatus) -> bool:
+    """Whether it can have several holders. With only its first permit, a semaphore is like a mutex."""
+    return any(each.permit > 1 or each.state == "shared" for each in found.holders)
+
+
+def _place(holder: Holder) -> str:
+    return "reader" if holder.state == "shared" else f"permit {holder.permit}"
 
 
 def _name(found: LockStatus) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any
 
 from redlock._core.checks import is_deferred, is_pipeline
-from redlock._redlock import ClientCall, Operation, Steps, now, sync_debug_log
+from redlock._redlock import SHARED_SUFFIX, ClientCall, Operation, Steps, now, sync_debug_log
 
 logger = logging.getLogger("redlock")
 
@@ -106,11 +106,13 @@ class Delegate:
         except Exception as error:  # noqa: BLE001 - `_failure` raises the others
             return self._failure(call, error)
 
-    def _send(self, call: ClientCall) -> Any:  # noqa: C901 - one case for each kind
+    def _send(self, call: ClientCall) -> Any:  # noqa: C901, PLR0912 - one case for each kind
         client: Any = self._clients.get(call.server)
         name, key = self._names.get(call.name, call.name), self._keys.get(call.key, call.key)
         numbers, reply = call.numbers, None
         match call.kind:
+            case _ if call.action:
+                reply = client.eval(call.script, len(call.names), *call.names, call.action, call.key, *numbers)
             case "take" if own := self._overridden.get("lock_instance"):
                 reply = own(client, name, key, numbers[0])
             case "take":
@@ -139,12 +141,16 @@ class Delegate:
         return reply
 
     def _can_read(self, client: object) -> bool:
-        """Whether ``get`` may show that a lease was held until its release. Overridden methods may keep it elsewhere."""
+        """Whether ``get`` may show that a lease was held until its release. An override may keep it elsewhere."""
         return "lock_instance" not in self._overridden and callable(getattr(client, "get", None))
 
     def _use_key(self, made: object) -> bytes:
         """Return the result of ``get_unique_id`` as bytes. If that is the whole key, clients get the object itself."""
         key: bytes = self._encode("key", made)
+        if key.endswith(SHARED_SUFFIX):
+            raise ValueError(
+                f"get_unique_id must not return a key that ends with {SHARED_SUFFIX!r}, as readers' keys do"
+            )
         if not self._operation.records_holder:
             self._keys[key] = made
             self._operation.use_key(made)

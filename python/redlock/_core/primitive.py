@@ -39,17 +39,16 @@ class BasePrimitive(Unpicklable, Generic[L]):
     name: Any
 
     _blocks: bool  # whether a wait blocks the thread
+    _reads = False  # whether it shares the lock with other readers
     _lease_class: type[L]
     _names: Sequence[Any]
     _permits: Sequence[Any] = ()
 
     def __init__(self, manager: Any, name: Any, options: Options, *, reentrant: bool = False) -> None:
         self.name, self._manager, self._options, self._slot = name, manager, options, Slot(reentrant)
-        route = manager._route()
-        route.check_supports(name, options)
-        Operation.acquire(
-            manager, self._names, self._permits, options, 0, records_holder=False
-        )  # checks the names and the times
+        self._check_supports(manager._route())
+        # This checks the names and the times.
+        Operation.acquire(manager, self._names, self._permits, options, 0, records_holder=False, role=None)
 
     def __bool__(self) -> NoReturn:
         raise TypeError(f"{self!r} is a lock object, and not the result of taking it: use with, or call acquire")
@@ -67,21 +66,37 @@ class BasePrimitive(Unpicklable, Generic[L]):
             return math.inf
         return seconds("timeout", timeout)
 
-    def _acquisition(self, route: Any, timeout: float, deadline: float) -> Operation:
-        """Return the operation that takes the lock. Log a warning if its caller would wait for itself."""
+    def _check_supports(self, route: Any) -> None:
         route.check_supports(self.name, self._options)
+
+    @staticmethod
+    def _current_caller() -> Any:
+        """Return what a read-write lock has to know about the caller. A coroutine may later run in another task."""
+
+    def _role(self, route: Any, caller: Any, timeout: float) -> Any:
+        """Return the side of a read-write lock that this caller takes."""
+
+    def _record(self, lease: L, caller: Any) -> None:
+        """Record who has acquired a lease of a read-write lock."""
+
+    def _acquisition(self, route: Any, timeout: float, deadline: float, caller: Any) -> Operation:
+        """Return the operation that takes the lock. Log a warning if its caller would wait for itself."""
+        self._check_supports(route)
+        role, manager = self._role(route, caller, timeout), self._manager
         timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one try, however long it takes
-        records_holder = self._manager._records_holder and "get_unique_id" not in route.overridden
-        operation = Operation.acquire(self._manager, self._names, self._permits, self._options, timeout, records_holder)
+        records_holder = manager._records_holder and "get_unique_id" not in route.overridden
+        operation = Operation.acquire(manager, self._names, self._permits, self._options, timeout, records_holder, role)
         if timeout and self._is_self_held(route, operation):
             logger.warning("waiting for lock %.80r, but %s", self.name, _SELF_HELD)
         return operation
 
     def _is_self_held(self, route: Any, operation: Operation) -> bool:
-        is_held = partial(Registry.current().is_held_by_caller, route.servers.scope, blocks=self._blocks)
+        is_held = partial(
+            Registry.current().is_held_by_caller, route.servers.scope, blocks=self._blocks, reads=self._reads
+        )
         return all(map(is_held, operation.permit_names)) if self._permits else any(map(is_held, operation.names))
 
-    def _lease_of(self, route: Any, operation: Operation, outcome: Outcome, hold: Hold) -> L:
+    def _lease_of(self, route: Any, operation: Operation, outcome: Outcome, hold: Hold, caller: Any) -> L:
         """Make the lease of a grant.
 
         Raises:
@@ -90,9 +105,10 @@ class BasePrimitive(Unpicklable, Generic[L]):
         if outcome.reason:
             raise self._refusal(route, operation, outcome)
         state = route.servers.engine.lease(operation, hold)
-        return self._lease_class(
-            route, state, state.resources[0] if self._permits else self.name, outcome.token, self._options
-        )
+        name = state.resources[0] if self._permits else self.name
+        lease = self._lease_class(route, state, name, outcome.token, self._options)
+        self._record(lease, caller)
+        return lease
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
         if outcome.reason == "contended" and self._is_self_held(route, operation):

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from redlock._core.exceptions import check_available
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
-from redlock._core.status import Holder, LockStatus, holders_by_name, is_lock, oldest_first
+from redlock._core.status import Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
 from redlock._core.types import Encodable
 from redlock._redlock import VOTE_GRACE, Operation, Outcome, encode
 
@@ -99,12 +99,15 @@ def _inspect_permits(manager: Any, name: Encodable) -> Operation:
 
 
 def _holders(manager: Any, found: Outcome) -> list[tuple[bytes, Holder]]:
-    """Return the holder of each name that is not free at a majority of the servers, and the name of its lock."""
-    prefix, used = encode("prefix", manager.prefix or ""), Counter(name for name, *_ in found.entries)
-    holders = holders_by_name(found.entries, manager.quorum)
-    taken = (name for name in holders if len(found.answered) - used[name] < manager.quorum)
-    split = ((split_permit(name.removeprefix(prefix)), holders[name]) for name in taken)
-    return [(stem, holder._replace(permit=permit or 1)) for (stem, permit), holder in split]
+    """Return the holders of each name that is not free at a majority of the servers, and the name of their lock."""
+    prefix, used = encode("prefix", manager.prefix or ""), Counter(e[0] for e in found.entries if e[2] != "reader")
+    readers, listed = readers_by_name(found.entries, manager.quorum), []
+    for name, holder in holders_by_name(found.entries, manager.quorum).items():
+        if len(found.answered) - used[name] < manager.quorum:
+            stem, permit = split_permit(name.removeprefix(prefix))
+            holders = readers.get(name, [holder]) if holder.state == "shared" else [holder]
+            listed += [(stem, each._replace(permit=permit or 1)) for each in holders]
+    return listed
 
 
 def _no_lock(servers: Sequence[str], stored_as: bytes, kind: str | None, ttl_ms: int | None) -> ValueError:

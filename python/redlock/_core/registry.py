@@ -14,6 +14,7 @@ from typing import Any, cast
 from weakref import ref
 
 from redlock._redlock import (
+    SHARED_SUFFIX,
     Counters,
     Events,
     ExitGuard,
@@ -85,10 +86,15 @@ class Registry:
                 if self._by_place.get(place) is entry:
                     self._by_place.pop(place, None)
 
-    def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool) -> bool:
-        """Whether the caller has a lease on this name in Redis, or a task has one whose thread it ``blocks``."""
+    def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool, reads: bool) -> bool:
+        """Whether the caller has a lease on this name in Redis, or a task has one whose thread it ``blocks``.
+
+        If the caller only ``reads``, the lease of another read is not in its way.
+        """
         lease = (entry := self._by_place.get((scope, name))) and entry()
-        return bool(lease and lease._state.is_held_by_caller(blocks))
+        if not lease or (reads and lease.key.endswith(SHARED_SUFFIX)):
+            return False
+        return bool(lease._state.is_held_by_caller(blocks))
 
     def held(self, counters: Counters) -> list[Any]:
         """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""

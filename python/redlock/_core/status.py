@@ -8,10 +8,13 @@ from datetime import datetime, timezone
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from redlock._core.types import digest, printable
-from redlock._redlock import Outcome, majority
+from redlock._redlock import SHARED_MARKER, Outcome, majority
 
 Entry: TypeAlias = tuple[bytes, bytes | None, str | None, int | None]
-"""What one server has: a name, its value if it is a string, its type, and its milliseconds if it expires."""
+"""What one server has: a name, its value if it is a string, its type, and its milliseconds if it expires.
+
+A name that readers hold also has an entry of the type ``"reader"`` for each of them.
+"""
 
 # The key of a lease (src/key.rs), and that of redlock-py. Random letters and digits are never mostly digits.
 _LEASE_KEY = re.compile(rb"(?:([^\x00-\x1f]{1,256}?):)??redlock/([\w.-]*)/(\d{1,10})/(\d{1,13})/[\w.:@+=/-]{1,256}")
@@ -24,8 +27,9 @@ class Holder(NamedTuple):
     """One holder of a lock, or of a permit of a semaphore. ``str`` describes it in a few words.
 
     Attributes:
-        state: ``"held"``; ``"min_hold"`` if the holder has released it, and only ``min_hold`` keeps the name; or
-            ``"foreign"`` if the name is in use for something else, such as another library's lock or other data.
+        state: ``"held"``; ``"shared"`` for a reader; ``"min_hold"`` if the holder has released it, and only
+            ``min_hold`` keeps the name; or ``"foreign"`` if the name is in use for something else, such as another
+            library's lock or other data.
         permit: the number of its permit, from 1. A mutex has the one permit 1.
         owner: the ``owner`` that it has given; otherwise ``None``.
         host: the name of its machine or container. This and the next two are ``None`` for a lock of
@@ -39,7 +43,7 @@ class Holder(NamedTuple):
         type: the type of the key in Redis, such as ``"string"`` or ``"hash"``; ``None`` if the server does not say.
     """
 
-    state: Literal["held", "min_hold", "foreign"]
+    state: Literal["held", "shared", "min_hold", "foreign"]
     permit: int
     owner: str | None
     host: str | None
@@ -60,7 +64,7 @@ class Holder(NamedTuple):
         if self.state == "foreign":
             return f"another program (a {self.type or 'key of another type'})"
         if self.host is None:
-            return f"a caller of lock() ({self.digest})"
+            return "readers" if self.state == "shared" else f"a caller of lock() ({self.digest})"
         process = f"{self.host}:{self.pid}"
         return f"{printable(self.owner)} ({process})" if self.owner else process
 
@@ -75,7 +79,7 @@ class LockStatus(NamedTuple):
         remaining: seconds until the hold of the oldest holder expires, unless it is renewed; ``None`` if it never does.
         waiting: how many processes wait for it. All threads of a process count as one, and so does each event loop.
         servers: on how many servers the oldest holder was found.
-        holders: all holders, the oldest first. Only a semaphore has several.
+        holders: all holders, the oldest first. Only a semaphore and a lock with readers have several.
     """
 
     name: Any
@@ -100,16 +104,31 @@ def oldest_first(held: Holder | LockStatus) -> float:
 
 def is_lock(key: bytes | None, ttl_ms: int | None) -> bool:
     """Whether a value looks like a lock of this library or of redlock-py. These always expire."""
-    return key is not None and ttl_ms is not None and bool(_PLAIN_KEY.fullmatch(key) or _LEASE_KEY.fullmatch(key))
+    if key is None or ttl_ms is None:
+        return False
+    return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key) or _LEASE_KEY.fullmatch(key))
 
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:
-    """Return for each name in Redis the holder that has it on most servers."""
-    copies: dict[tuple[bytes, bytes | None], list[_Copy]] = defaultdict(list)
-    for name, key, kind, ttl_ms in entries:
-        copies[name, key and key.removesuffix(_RELEASED)].append(_Copy(key, kind, ttl_ms))
+    """Return for each name in Redis the holder that has it on most servers. All readers together are one holder."""
+    copies = _copies(entry for entry in entries if entry[2] != "reader")
     most_last = sorted(copies.items(), key=lambda item: len(item[1]))
     return {name: _holder(key, found, quorum) for (name, key), found in most_last}
+
+
+def readers_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, list[Holder]]:
+    """Return for each name in Redis the readers that any server has."""
+    readers = defaultdict(list)
+    for (name, key), found in _copies(entry for entry in entries if entry[2] == "reader").items():
+        readers[name].append(_holder(key, found, quorum)._replace(state="shared", type="string"))
+    return readers
+
+
+def _copies(entries: Iterable[Entry]) -> "dict[tuple[bytes, bytes | None], list[_Copy]]":
+    copies = defaultdict(list)
+    for name, key, kind, ttl_ms in entries:
+        copies[name, key and key.removesuffix(_RELEASED)].append(_Copy(key, kind, ttl_ms))
+    return copies
 
 
 class _Copy(NamedTuple):
@@ -137,7 +156,7 @@ def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
             since=datetime.fromtimestamp(int(since_ms) / 1000, timezone.utc),
             digest=digest(key),
         )
-    return holder._replace(state="held", digest=digest(key))
+    return holder._replace(state="shared" if key == SHARED_MARKER else "held", digest=digest(key))
 
 
 def describe_holders(outcome: Outcome) -> str:

@@ -70,7 +70,7 @@ class Primitive(BasePrimitive[Lease]):
 
     def _take(self, hold: Hold, timeout: float, block: Block | None = None) -> Lease:
         """Get a lease for ``hold``. Whatever is raised, and whenever, no lock is left behind."""
-        deadline, route = now() + timeout, self._manager._route()
+        deadline, route, caller = now() + timeout, self._manager._route(), self._current_caller()
         lease: Lease | None = None
         operation = None
         try:
@@ -79,8 +79,8 @@ class Primitive(BasePrimitive[Lease]):
             while True:
                 while self._must_wait(deadline, block):
                     time.sleep(POLL_INTERVAL)
-                operation = self._acquisition(route, timeout, deadline)
-                lease = self._lease_of(route, operation, route.run(operation), hold)
+                operation = self._acquisition(route, timeout, deadline, caller)
+                lease = self._lease_of(route, operation, route.run(operation), hold, caller)
                 if self._claim(lease, block):
                     return self._hand_out(lease, block, is_new=True)
                 lease._send(hold.undo())

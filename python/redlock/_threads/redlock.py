@@ -26,6 +26,7 @@ from redlock._redlock import Operation, Options, is_unchanged, milliseconds
 from redlock._threads.lease import Lease
 from redlock._threads.mutex import Mutex
 from redlock._threads.route import Route
+from redlock._threads.rwlock import RWLock
 from redlock._threads.semaphore import Semaphore
 
 P = ParamSpec("P")
@@ -116,6 +117,30 @@ class Redlock(BaseRedlock):
         """
         return Semaphore(self, name, permits, _options(options))
 
+    def rwlock(self, name: Encodable, **options: Unpack[ThreadLockOptions]) -> RWLock:
+        """Make a lock for any number of readers, or for one writer.
+
+        A writer that waits stops the readers that come later, and the readers that have waited enter together. Readers
+        also exclude :meth:`mutex` and :meth:`lock` with the same name, but those do not stop new readers.
+
+        A caller that holds a read may read again, and so may the tasks that it starts. It cannot write: that raises
+        ``RuntimeError``, since two such callers would wait for each other. Readers need scripts and sorted sets, and
+        raise :class:`QuorumUnavailable` at once without them.
+
+        Args:
+            name: the name of the lock, which is its key in Redis.
+            **options: those of :meth:`mutex`. With ``fencing`` or ``min_hold``, only :attr:`RWLock.write` can be used.
+
+        Returns:
+            The lock, which is not held.
+
+        Raises:
+            TypeError: a list of names, or as :meth:`mutex`.
+            ValueError: as :meth:`mutex`.
+            NotImplementedError: a client's own methods are called, or overridden methods of this manager.
+        """
+        return RWLock(self, name, _options(options))
+
     def skip_if_locked(
         self, name: Names, **options: Unpack[ThreadLockOptions]
     ) -> Callable[[Callable[P, R]], Callable[P, R | None]]:
@@ -155,7 +180,7 @@ class Redlock(BaseRedlock):
         """Ask whether a client holds ``name``. For a semaphore, that is only the first permit: see :meth:`status`.
 
         Returns:
-            Whether one holds it on a majority of the servers. This may change at any moment.
+            Whether one holds it on a majority of the servers, or readers do. This may change at any moment.
 
         Raises:
             QuorumUnavailable: no majority of the servers answered.
@@ -212,8 +237,8 @@ class Redlock(BaseRedlock):
         at its release.
 
         Args:
-            name: the name of a lock, or of a semaphore to release all its permits. ``"exports::rlpermit:2"`` releases
-                only the permit with that number, which starts at 1.
+            name: the name of a lock. All its readers are released, and all permits of a semaphore.
+                ``"exports::rlpermit:2"`` releases only the permit with that number, which starts at 1.
 
         Returns:
             Whether a server had the lock.

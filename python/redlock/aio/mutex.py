@@ -27,10 +27,10 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
     def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> Coroutine[Any, Any, bool]:  # noqa: FBT001, FBT002
         """:meth:`Mutex.acquire` for asyncio: await it. If it is cancelled, it leaves no lock behind."""
 
-        async def acquire() -> bool:
-            return await self._acquire(blocking, timeout) is not None
+        async def acquire(caller: Any) -> bool:
+            return await self._acquire(blocking, timeout, caller) is not None
 
-        return Acquisition(acquire())
+        return Acquisition(acquire(self._current_caller()))
 
     @release_method
     def release(self) -> Awaitable[None]:

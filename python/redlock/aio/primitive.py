@@ -31,7 +31,7 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
     def __aenter__(self) -> CoroutineType[Any, Any, AsyncLease]:
         """:meth:`Mutex.__enter__` for asyncio. If the lease is lost, the block is cancelled and raises ``LockLost``."""
         block = Block.entering(self)
-        return self._take(block.hold, self._timeout(), block)  # type: ignore[return-value]
+        return self._take(block.hold, self._timeout(), self._current_caller(), block)  # type: ignore[return-value]
 
     if TYPE_CHECKING:
 
@@ -57,9 +57,9 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
 
         return wrapper
 
-    async def _acquire(self, blocking: bool, timeout: Seconds | None) -> AsyncLease | None:  # noqa: FBT001
+    async def _acquire(self, blocking: bool, timeout: Seconds | None, caller: Any) -> AsyncLease | None:  # noqa: FBT001
         try:
-            return await self._take(Hold(is_block=False), self._timeout(blocking, timeout))
+            return await self._take(Hold(is_block=False), self._timeout(blocking, timeout), caller)
         except LockContended:
             if may_return_false(blocking, timeout):
                 return None
@@ -68,7 +68,7 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
     async def _await_own_release(self, timeout: float) -> None:
         """Wait for a release through this object that no caller awaits."""
 
-    async def _take(self, hold: Hold, timeout: float, block: Block | None = None) -> AsyncLease:
+    async def _take(self, hold: Hold, timeout: float, caller: Any, block: Block | None = None) -> AsyncLease:
         """Get a lease for ``hold``. Whatever is raised, and whenever, no lock is left behind."""
         deadline, route = now() + timeout, self._manager._route()
         lease: AsyncLease | None = None
@@ -79,8 +79,8 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             while not lease:
                 while self._must_wait(deadline, block):  # noqa: ASYNC110 - the holder may be in another loop
                     await asyncio.sleep(POLL_INTERVAL)
-                operation = self._acquisition(route, timeout, deadline)
-                lease = self._lease_of(route, operation, await route.run(operation), hold)
+                operation = self._acquisition(route, timeout, deadline, caller)
+                lease = self._lease_of(route, operation, await route.run(operation), hold, caller)
                 if not self._claim(lease, block):
                     await lease._send(hold.undo())
                     lease = None

@@ -26,6 +26,7 @@ from redlock.aio.lease import AsyncLease
 from redlock.aio.loop_host import LoopHost
 from redlock.aio.mutex import AsyncMutex
 from redlock.aio.route import AsyncRoute
+from redlock.aio.rwlock import AsyncRWLock
 from redlock.aio.semaphore import AsyncSemaphore
 
 P = ParamSpec("P")
@@ -61,6 +62,10 @@ class AsyncRedlock(BaseRedlock):
     def semaphore(self, name: Encodable, permits: int, **options: Unpack[AsyncLockOptions]) -> AsyncSemaphore:
         """:meth:`Redlock.semaphore` for asyncio."""
         return AsyncSemaphore(self, name, permits, Options(**options))
+
+    def rwlock(self, name: Encodable, **options: Unpack[AsyncLockOptions]) -> AsyncRWLock:
+        """:meth:`Redlock.rwlock` for asyncio."""
+        return AsyncRWLock(self, name, Options(**options))
 
     def skip_if_locked(
         self, name: Names, **options: Unpack[AsyncLockOptions]

@@ -1,0 +1,154 @@
+"""What the read-write locks of threads and of asyncio have in common."""
+
+import math
+import sys
+import threading
+from collections.abc import Iterable
+from contextvars import ContextVar
+from typing import Any, Generic, Literal, NoReturn, TypeVar
+from weakref import WeakValueDictionary, ref
+
+from redlock._core.exceptions import CannotObtainLock, LockContended
+from redlock._core.primitive import BasePrimitive, L
+from redlock._core.types import Unpicklable
+from redlock._redlock import Operation, Options, Outcome, encode
+
+R = TypeVar("R")
+W = TypeVar("W")
+
+
+class _Reads(list["ref[Any]"]):
+    """The read leases of one caller on one name. Each of them refers to this list, and keeps it alive."""
+
+
+class Caller:
+    """A thread or a task in one context, and the read leases that it has acquired. It keeps none of them alive.
+
+    Attributes:
+        ancestors: the callers whose context it has inherited, if they had read leases then. They may be waiting for it.
+    """
+
+    def __init__(self, runner: object, parent: "Caller | None") -> None:
+        self._runner = ref(runner)
+        self._reads: WeakValueDictionary[Any, _Reads] = WeakValueDictionary()
+        inherited = (parent, *parent.ancestors) if parent else ()
+        self.ancestors: list[Caller] = [each for each in inherited if each._reads]
+
+    @staticmethod
+    def current() -> "Caller":
+        """Return the caller of this moment."""
+        asyncio = sys.modules.get("asyncio")
+        runner = (asyncio and asyncio._get_running_loop() and asyncio.current_task()) or threading.current_thread()
+        if (caller := _CALLER.get()) is None or caller._runner() is not runner:
+            _CALLER.set(caller := Caller(runner, caller))
+        return caller
+
+    def add(self, place: object, lease: Any) -> None:
+        """Record a read lease."""
+        lease._reads = reads = self._reads.setdefault(place, _Reads())
+        reads[:] = [ref(each) for each in (*self.leases(place), lease)]
+
+    def leases(self, place: object) -> list[Any]:
+        """Return its read leases on this name that have not ended."""
+        leases = [each() for each in self._reads.get(place, ())]
+        return [each for each in leases if each and not each._state.end_reason]
+
+
+_CALLER: ContextVar[Caller | None] = ContextVar("redlock.caller", default=None)
+
+
+class Side(BasePrimitive[L]):
+    """The readers' or the writers' side of a read-write lock."""
+
+    _current_caller = staticmethod(Caller.current)
+
+    def _place(self, route: Any) -> object:
+        """Identify this lock among those of all managers."""
+        return route.servers.scope, encode("prefix", self._manager.prefix or "") + encode("name", self.name)
+
+    def _has_read(self, route: Any, callers: Iterable[Caller], timeout: float) -> bool:
+        """Whether one of them reads. Another manager counts as another client, unless the wait would never end."""
+        leases = (lease for caller in callers for lease in caller.leases(self._place(route)))
+        return any(lease._route.manager is self._manager or timeout == math.inf for lease in leases)
+
+    def _check_supports(self, route: Any) -> None:
+        super()._check_supports(route)
+        servers = route.servers
+        if servers.delegated and (not servers.world or route.overridden.keys() & {"lock_instance", "unlock_instance"}):
+            why = f"the own methods of the client for {servers.names[next(iter(servers.delegated))]} are called"
+            raise NotImplementedError(f"no read-write lock for {self.name!r:.80}: {why}; pass a URL or a plain client")
+
+
+class BaseReader(Side[L]):
+    """The readers' side. Each read has a lease of its own, also a nested one."""
+
+    _reads = True
+
+    def __repr__(self) -> str:
+        return f"<redlock read lock {self.name!r:.80}>"
+
+    def _role(self, route: Any, caller: Any, timeout: float) -> Literal["reader", "nested reader"]:
+        """A nested read passes the writers that wait, since these wait for the read around it."""
+        return "nested reader" if self._has_read(route, (caller, *caller.ancestors), timeout) else "reader"
+
+    def _record(self, lease: L, caller: Any) -> None:
+        caller.add(self._place(lease._route), lease)
+
+    def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
+        error = super()._refusal(route, operation, outcome)
+        if isinstance(error, LockContended):
+            text = str(error).replace("is held by readers", "has a writer that waits")
+            error.args = (text.replace("is held by others", "has a writer that holds it or waits"),)
+        return error
+
+
+class BaseWriter(Side[L]):
+    """The writers' side."""
+
+    def _role(self, route: Any, caller: Any, timeout: float) -> Literal["writer"]:
+        if self._has_read(route, (caller,), timeout):
+            remedy = "release it first, or take the write lock from the start"
+            raise RuntimeError(f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}")
+        return "writer"
+
+
+class BaseRWLock(Unpicklable, Generic[R, W]):
+    """A pair of locks on one name.
+
+    Attributes:
+        name: the name of the lock, the very object that was passed.
+    """
+
+    _reader_class: Any
+    _writer_class: Any
+
+    def __init__(self, manager: Any, name: Any, options: Options) -> None:
+        if isinstance(name, list):
+            raise TypeError(f"a read-write lock has one name, not a list: {name!r:.80}")
+        self.name, self._options = name, options
+        self._write: W = self._writer_class(manager, name, options)
+        self._read: R = self._reader_class(manager, name, 1, options)
+
+    def __repr__(self) -> str:
+        return f"<redlock.{type(self).__name__} object {self.name!r:.80}>"
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(f"{self!r} is a lock object, and not the result of taking it: use its read or write")
+
+    @property
+    def read(self) -> R:
+        """The lock for readers. It has the interface of a semaphore with any number of permits.
+
+        Raises:
+            ValueError: the options have ``fencing`` or ``min_hold``, which only writers can use.
+        """
+        if self._options.fencing or self._options.has_min_hold:
+            option = "fencing" if self._options.fencing else "min_hold"
+            remedy = f"read through rwlock({self.name!r:.80}) without that option"
+            raise ValueError(f"{option} is only for writers, since readers hold a lock side by side: {remedy}")
+        return self._read
+
+    @property
+    def write(self) -> W:
+        """The mutex for writers. While it waits, it stops the readers that come later."""
+        return self._write

@@ -1,0 +1,98 @@
+//! The gate of a writer that waits: it stops the readers that come later, so that the writer does not starve.
+//!
+//! The gate only advises, so its errors are ignored. If a master misses its removal, it expires there.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::select;
+use tokio::sync::Notify;
+
+use crate::clock::Instant;
+use crate::engine::Masters;
+use crate::engine::exchange::tolerate_error;
+use crate::key::Key;
+use crate::master::connection::Connection;
+use crate::master::{Master, Purpose};
+use crate::runtime::{Handle, lock};
+use crate::wire::script;
+use crate::wire::shared::Action;
+
+/// How long a writer that has died stops readers. A writer that is alive can miss one refresh.
+const GATE_TTL_MS: u64 = 1500;
+
+/// How often a writer refreshes the gate, or tries to set it while it belongs to another writer.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The gate of one lock on all masters. It opens when this is dropped.
+#[derive(Debug)]
+pub(super) struct Gate(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    name: Vec<u8>,
+    key: Key,
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+/// What the writer wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// It lets all readers pass.
+    Open,
+    /// It stops readers that came after this instant.
+    Closed(Instant),
+    /// The same, but a writer ahead of it may have set the gate. When that one has left, the state changes to `Closed`,
+    /// which sets the gate at once.
+    Pending(Instant),
+    /// It waits no longer.
+    Ended,
+}
+
+impl Gate {
+    /// Starts a task for each master that keeps the gate of `name` as [`Self::set`] says.
+    pub(super) fn new(masters: &Masters, name: &[u8]) -> Self {
+        let state = Mutex::new(State::Open);
+        let shared = Arc::new(Shared { name: name.to_vec(), key: masters.fresh_key(), state, changed: Notify::new() });
+        for master in masters.iter() {
+            masters.handle().spawn(keep(Arc::clone(&shared), Arc::clone(master), masters.handle().clone()));
+        }
+        Self(shared)
+    }
+
+    pub(super) fn set(&self, state: State) {
+        if std::mem::replace(&mut *lock(&self.0.state), state) != state {
+            self.0.changed.notify_waiters();
+        }
+    }
+}
+
+impl Drop for Gate {
+    fn drop(&mut self) {
+        self.set(State::Ended);
+    }
+}
+
+/// Sends one command at a time, so the master always ends up in the last state.
+async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
+    let mut may_be_closed = false;
+    loop {
+        let (changed, state) = (pin!(gate.changed.notified()), *lock(&gate.state));
+        let since = if let State::Closed(since) | State::Pending(since) = state { Some(since) } else { None };
+        let exchange = |connection: Connection| {
+            let waited = since.map(|since| handle.now().since(since));
+            let action = if since.is_some() { Action::Close } else { Action::Open };
+            let command = action.command(&gate.name, &gate.key, GATE_TTL_MS, Some(waited.unwrap_or_default()));
+            async move { Ok(tolerate_error(script::read(connection.call(&command, None).await?, Ok))) }
+        };
+        if std::mem::replace(&mut may_be_closed, since.is_some()) || since.is_some() {
+            _ = master.call(Purpose::Ask, &gate.name, exchange, || true).await;
+        }
+        if state == State::Ended {
+            return;
+        }
+        select(changed, handle.sleep(REFRESH_INTERVAL)).await;
+    }
+}

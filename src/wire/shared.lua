@@ -1,0 +1,57 @@
+local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
+local action, key, ttl, waited = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
+local call, marker = redis.call, 'redlock/readers::rlshared'
+
+local age, writer = string.match(gate and call('get', gate) or '', '^(%d+):(.*)')
+local is_gated = age and age - call('pttl', gate) >= waited
+if action == 'close' then
+    local value = string.format('%.0f:%s', waited + ttl, key)
+    return (writer == key or not is_gated) and call('set', gate, value, 'px', ARGV[3])
+elseif action == 'open' then
+    return writer == key and call('del', gate) or 0
+end
+
+local found = call('get', lock)
+local is_taken = found and found ~= marker
+if action == 'poll' then
+    return is_taken and call('pttl', lock) or is_gated and call('pttl', gate) or -2
+elseif is_taken and action == 'leave' then
+    call('del', readers)
+    return 0
+elseif is_taken then
+    return action ~= 'join' and found
+end
+
+local function last_deadline()
+    return tonumber(call('zrange', readers, -1, -1, 'withscores')[2])
+end
+local before = found and last_deadline()
+local now = before and before - call('pttl', lock) or 0
+local deadline = before and tonumber(call('zscore', readers, key)) or 0
+local is_reader = before and deadline > now
+if action == 'read' then
+    return is_reader and key
+elseif action == 'list' then
+    local list = before and call('zrange', readers, 0, -1, 'withscores') or {}
+    for index = 2, #list, 2 do list[index] = list[index] - now end
+    return list
+elseif not is_reader and (action == 'renew' or is_gated) then
+    return false
+end
+
+if not found then call('del', readers) end
+call('zremrangebyscore', readers, '-inf', now)
+local is_leaving = action == 'leave'
+if is_leaving then call('zrem', readers, key) end
+deadline = math.max(deadline, now + ttl)
+local last = last_deadline()
+if not is_leaving then last = math.max(last or deadline, deadline) end
+if last then
+    local left = string.format('%.0f', last - now)
+    if last ~= before then call('set', lock, marker, 'px', left) end
+    if not is_leaving then call('zadd', readers, deadline, key) end
+    call('pexpire', readers, left)
+else
+    call('del', lock)
+end
+return is_leaving and (is_reader and 1 or 0) or action == 'join' and {ok = 'OK'} or key

@@ -1,0 +1,141 @@
+//! The script by which readers share a lock, and by which a waiting writer stops new readers. See `docs/design.md`.
+//!
+//! All readers together hold the ordinary lock, with the value [`MARKER`]. Two more keys are in its slot:
+//!
+//! - The *readers* are a sorted set of their keys, each with its deadline. The marker expires with the last deadline. So
+//!   that deadline minus the marker's TTL is the present time: the script reads no clock, and a deadline stays right
+//!   when the keys move to another server. If the script fails between two writes, this time goes back and never
+//!   forward, so no reader ends early.
+//! - The *gate* names the writer that has waited longest. It says for how many milliseconds that writer will have waited
+//!   when the gate expires. Only a reader that has waited longer may pass it. The gate only advises.
+
+use std::time::Duration;
+
+use redis::{Cmd, Value, cmd};
+
+use crate::error::Error;
+use crate::wire::fence::runs_no_scripts;
+use crate::wire::script::{BadReply, unexpected};
+
+/// The script. It is always sent in full, since a release cannot react to a `NOSCRIPT`.
+///
+/// - `KEYS`: the lock, its readers, and its gate if the action depends on that
+/// - `ARGV`: an [`Action`], the caller's key, a TTL in milliseconds, and for how many milliseconds the caller has waited
+pub const SCRIPT: &str = include_str!("shared.lua");
+
+/// The end of each reader's key, and of no writer's.
+pub const SUFFIX: &[u8] = b"::rlshared";
+
+/// The value of a lock that readers hold. It ends as their keys do, so no writer can have it as its key.
+pub const MARKER: &[u8] = b"redlock/readers::rlshared";
+
+/// What the script does, and what it replies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Adds a reader, unless a writer holds the lock or the gate stops it. Replies as `SET NX`.
+    Join,
+    /// Moves the deadline of a reader forward, if it is still there. Replies as [`EXTEND`](super::script::EXTEND).
+    Renew,
+    /// Removes a reader, and the lock if no reader is left. Replies as [`UNLOCK`](super::script::UNLOCK).
+    Leave,
+    /// Replies as `GET` would if this reader alone held the lock.
+    Read,
+    /// Replies as `PTTL` for the key that would refuse a join, or -2 if none would.
+    Poll,
+    /// Replies with the key of each reader and the milliseconds until its deadline. [`readers`] reads that.
+    List,
+    /// Sets or refreshes the gate, unless a writer that has waited longer has set it.
+    Close,
+    /// Removes the gate if it is the caller's.
+    Open,
+}
+
+impl Action {
+    /// The command. `waited` is how long the caller has waited. Without it, the script ignores the gate.
+    #[must_use]
+    pub fn command(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
+        let mut command = cmd("EVAL");
+        command
+            .arg(SCRIPT)
+            .arg(2 + u8::from(waited.is_some()))
+            .arg(resource)
+            .arg(name_beside(resource, b"::rlreaders"));
+        let waited_ms = u64::try_from(waited.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        command.arg(waited.map(|_| gate_of(resource))).arg(self.word()).arg(key).arg(ttl_ms).arg(waited_ms);
+        command
+    }
+
+    const fn word(self) -> &'static str {
+        match self {
+            Self::Join => "join",
+            Self::Renew => "renew",
+            Self::Leave => "leave",
+            Self::Read => "read",
+            Self::Poll => "poll",
+            Self::List => "list",
+            Self::Close => "close",
+            Self::Open => "open",
+        }
+    }
+}
+
+/// The name of the gate of `resource`.
+#[must_use]
+pub fn gate_of(resource: &[u8]) -> Vec<u8> {
+    name_beside(resource, b"::rlgate")
+}
+
+/// A name that begins with that of the lock, so that a user's right to a prefix includes both. A name without a hash
+/// tag becomes the hash tag, so that both are in one slot of a cluster.
+fn name_beside(resource: &[u8], suffix: &[u8]) -> Vec<u8> {
+    if resource.contains(&b'{') {
+        [resource, suffix].concat()
+    } else {
+        [resource, suffix, b"{", resource, b"}"].concat()
+    }
+}
+
+/// Reads a reply to [`Action::List`]. Returns the key of each reader that has not expired, and its milliseconds.
+pub fn readers(reply: Value) -> Result<Vec<(Vec<u8>, u64)>, Error> {
+    let items = match reply {
+        Value::Array(items) => items,
+        Value::BulkString(_) => return Ok(Vec::new()), // a writer has taken the lock meanwhile
+        other => return Err(unexpected("list readers", &other)),
+    };
+    let reader = |pair: &[Value]| match pair {
+        [Value::BulkString(key), Value::Int(left @ 1..)] => Some((key.clone(), left.unsigned_abs())),
+        _ => None,
+    };
+    Ok(items.chunks(2).filter_map(reader).collect())
+}
+
+/// Why a master has not answered a join. If another try cannot help, this is a denial that says what is needed.
+#[must_use]
+pub fn failure_reason(reply: BadReply) -> Error {
+    let needed = match &reply {
+        BadReply::Refused(error) if runs_no_scripts(error) => "scripts and sorted sets",
+        BadReply::Refused(error) if error.code() == "CROSSSLOT" => "a name with a hash tag, or one without braces",
+        _ => return reply.into(),
+    };
+    Error::Denied(format!("a read lock needs {needed}: {}", Error::from(reply)).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use redis::cluster_routing::Slot;
+
+    use super::*;
+
+    #[test]
+    fn the_script_has_the_same_marker() {
+        assert!(SCRIPT.contains(&format!("'{}'", MARKER.escape_ascii())) && MARKER.ends_with(SUFFIX));
+    }
+
+    #[test]
+    fn the_gate_has_the_prefix_and_the_slot_of_its_lock() {
+        for name in [&b"app:catalog"[..], b"app:{tenant}:catalog"] {
+            assert!(gate_of(name).starts_with(name));
+            assert_eq!(Slot::for_key(gate_of(name)), Slot::for_key(name));
+        }
+    }
+}

@@ -1,0 +1,547 @@
+"""The read-write lock, on real servers and in memory. The numbers in docstrings are issues of other libraries."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import gc
+import itertools
+import random
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock._redlock import SHARED_MARKER, SHARED_SCRIPT
+from redlock.testing import MemoryServers
+from support.drivers import Own
+from support.locks import TTL, amanager, held, manager, nothing_left, occupy, take, warm
+from support.loops import run
+from support.programs import Program
+from support.servers import wait_until
+
+GATE, READERS = "r::rlgate{r}", "r::rlreaders{r}"
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(params=["real", "memory"])
+def client(request, masters):
+    """Makes managers of the same three servers. Each acts as another process."""
+    if request.param == "memory":
+        memory = MemoryServers()
+        return lambda kind=Redlock: kind(memory, 3, 0.02)
+    servers = masters(3)
+    return lambda kind=Redlock: process(servers, kind)
+
+
+def process(places, kind=Redlock):
+    """A manager that shares neither its connections nor its place in a queue with another."""
+    number = next(NUMBERS)
+    return kind([f"{place.url}?client_name=process-{number}" for place in places], 3, 0.02)
+
+
+@pytest.fixture
+def pool():
+    with ThreadPoolExecutor(32) as threads:
+        yield threads
+
+
+def can_read(dlm):
+    lease = dlm.rwlock("r").read.acquire(blocking=False)
+    return bool(lease) and not lease.release()
+
+
+def can_write(dlm):
+    write = dlm.rwlock("r").write
+    return write.acquire(blocking=False) and not write.release()
+
+
+def write(dlm, seconds=0.0, timeout=10):
+    with dlm.rwlock("r", timeout=timeout).write:
+        time.sleep(seconds)
+
+
+def waiting_writer(pool, client, **terms):
+    """Start a writer, and return its future when it stops new readers."""
+    writer, other = pool.submit(write, client(), **terms), client()
+    wait_until(lambda: not can_read(other))
+    return writer
+
+
+# -- exclusion ---------------------------------------------------------------------------------------------------------
+
+
+def test_readers_share_the_lock_and_exclude_all_writers(face, servers):
+    other = manager(servers)
+    with face(servers).rwlock("r").read as first, face(servers).rwlock("r").read as second:
+        assert (first.name, first.token) == ("r", None)
+        assert first.key != second.key
+        assert not can_write(other)
+        assert not other.mutex("r").acquire(blocking=False)
+        assert other.lock("r", TTL) is False
+        assert not any(server.admin.set("r", "x", nx=True) for server in servers if server.get("r"))
+    nothing_left(servers)
+
+
+def test_a_writer_excludes_everybody(client):
+    """Symfony 65116: the store in memory let a reader in."""
+    with client().rwlock("r").write:
+        assert not can_read(client())
+        assert not can_write(client())
+    assert can_read(client())
+    assert can_write(client())
+
+
+@pytest.mark.parametrize("command", [("SET", "r", "another"), ("HSET", "r", "redisson", 1)])
+def test_the_lock_of_another_library_excludes_readers(masters, command):
+    (server,) = masters(1)
+    server.admin.execute_command(*command)
+    with pytest.raises(LockContended, match="held by another program"), manager([server]).rwlock("r", timeout=0.1).read:
+        pass
+    assert held([server], READERS) == [None]
+
+
+def test_the_lock_is_free_only_after_the_last_reader(client):
+    leases = [client().rwlock("r").read.acquire() for _ in range(3)]
+    for index in (2, 0, 1):
+        assert not can_write(client())
+        leases[index].release()
+    assert can_write(client())
+
+
+def test_nobody_overlaps_a_writer_and_nobody_starves(client, pool):
+    inside, most, end = [], [], time.monotonic() + 2
+
+    def work(side):
+        lock, turns = getattr(client().rwlock("r", timeout=10), side), 0
+        while time.monotonic() < end:
+            with lock:
+                inside.append(side)
+                time.sleep(0.005)
+                most.append([*inside])
+                inside.remove(side)
+            turns += time.monotonic() < end
+            time.sleep(0.02 * (side == "write"))
+        return turns
+
+    assert all(pool.map(work, ["read"] * 6 + ["write"] * 2))
+    assert all(seen == ["write"] for seen in most if "write" in seen)
+    assert max(map(len, most)) > 1
+
+
+# -- deadlines ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_read_is_renewed(face, servers):
+    """Redisson 1604."""
+    with face(servers).rwlock("r", ttl=0.6).read:
+        time.sleep(1.5)
+        assert not can_write(manager(servers))
+
+
+def test_a_short_read_does_not_cut_a_long_one(client):
+    """Redisson 3.11.1."""
+    with client().rwlock("r", renew=False).read:
+        short = client().rwlock("r", ttl=0.2, renew=False).read.acquire()
+        short.extend()
+        time.sleep(0.3)
+        assert not can_write(client())
+
+
+def test_a_dead_reader_expires_while_another_renews(client):
+    """Redisson 7098, and DistributedLock."""
+    with client().rwlock("r", ttl=0.6).read:
+        dead = client().rwlock("r", ttl=0.3, renew=False).read.acquire()
+        assert len(client().status("r").holders) == 2
+        time.sleep(0.7)
+        assert len(client().status("r").holders) == 1
+    assert can_write(client())
+    assert dead.lost
+
+
+def test_a_long_read_that_ends_does_not_leave_its_deadline_to_a_dead_one(client):
+    with client().rwlock("r").read:
+        dead = client().rwlock("r", ttl=0.3, renew=False).read.acquire()
+    write(client(), timeout=3)
+    assert dead.lost
+
+
+def test_a_deadline_depends_on_no_clock(masters):
+    """So it stays right on a server with another clock, to which a cluster moves the keys with their TTLs."""
+    (server,) = masters(1)
+    with manager([server]).rwlock("r", ttl=20).read as lease:
+        assert server.admin.zscore(READERS, lease.key) == 20_000
+
+
+def test_time_passes_for_readers_in_memory():
+    servers = MemoryServers()
+    with Redlock(servers).rwlock("r").read as renewed:
+        other = Redlock(servers).rwlock("r", renew=False).read.acquire()
+        servers.advance(3600)
+        assert (bool(renewed.lost), bool(other.lost)) == (False, True)
+        assert len(Redlock(servers).status("r").holders) == 1
+    with pytest.raises(LockLost), Redlock(servers).rwlock("r").read:
+        servers.lose("r")
+
+
+def test_servers_in_memory_do_what_the_script_does(masters):
+    """The times are far apart, so that the duration of this test makes no difference."""
+    (real,), (memory,), chance = masters(1), MemoryServers(1), random.Random(1)
+
+    def step(client, action, key, ttl, waited):
+        if action == b"write":
+            reply = client.delete(b"r") or client.set(b"r", b"writer", px=ttl)
+        else:
+            keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open"})]
+            reply = client.eval(SHARED_SCRIPT, len(keys), *keys, action, key, ttl, waited)
+        reply = sorted(reply[::2]) if isinstance(reply, list) else True if reply == b"OK" else reply or None
+        return reply, *((client.get(name), round(client.pttl(name), -6)) for name in (b"r", GATE.encode()))
+
+    for _ in range(3000):
+        action = chance.choice(b"join join join renew leave leave read list close open open write".split())
+        waited = 1_000_000 * chance.randint(0, 3) + 500_000 * (action != b"close")
+        words = action, chance.choice([b"a", b"b", b"c"]), 1_000_000 * chance.randint(1, 3), waited
+        assert step(real.admin, *words) == step(memory, *words), words
+
+
+# -- fairness ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
+    """Redisson 5379, and Symfony."""
+    with client().rwlock("r", ttl=0.6).read:
+        writer = waiting_writer(pool, client)
+        time.sleep(2)  # longer than the gate's TTL
+        with pytest.raises(LockContended, match="'r' has a writer that"), client().rwlock("r", timeout=0.1).read:
+            pass
+    writer.result()
+    assert can_read(client())
+
+
+def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
+    with client().rwlock("r").read:
+        writer = waiting_writer(pool, client, timeout=0.5)
+        reader = pool.submit(client().rwlock("r").read.acquire, timeout=1.3)  # before the gate would expire
+        assert isinstance(writer.exception(), LockContended)
+        reader.result().release()
+
+
+def test_a_dead_waiting_writer_stops_readers_only_briefly(servers):
+    code = "import sys, redlock; redlock.Redlock(sys.argv[1:]).rwlock('r').write.acquire()"
+    with manager(servers).rwlock("r").read:
+        with Program(code, *(server.url for server in servers)) as writer:
+            wait_until(lambda: all(held(servers, GATE)))
+            writer.interrupt(signal.SIGKILL)
+        manager(servers).rwlock("r").read.acquire(timeout=2.5).release()
+
+
+@pytest.mark.parametrize("processes", [1, 8])
+def test_readers_that_waited_enter_together_and_before_a_later_writer(servers, pool, processes):
+    """Redisson 1542 and 3891."""
+    together, managers, order = threading.Barrier(8, timeout=5), [process(servers) for _ in range(processes)], []
+
+    def enter(lock, side):
+        with lock:
+            order.append(side)
+            if side == "read":
+                together.wait()
+
+    with process(servers).rwlock("r").write:
+        calls = [pool.submit(enter, managers[index % processes].rwlock("r").read, "read") for index in range(8)]
+        wait_until(lambda: managers[0].status("r").waiting == processes)
+        wait_until(lambda: sum(dlm.stats().waiting for dlm in managers) == 8)
+        calls.append(pool.submit(enter, process(servers).rwlock("r").write, "write"))
+        wait_until(lambda: managers[0].status("r").waiting == processes + 1)
+    for call in calls:
+        call.result()
+    assert order == ["read"] * 8 + ["write"]
+
+
+def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    proxy.delay = 0.02
+
+    async def main():
+        lock, writer = amanager([proxy]).rwlock("r"), take(manager([server]))
+        waiting = asyncio.gather(*(lock.read.acquire() for _ in range(100)))
+        await asyncio.sleep(0.5)
+        writer.release()
+        leases = await asyncio.wait_for(waiting, 100 * proxy.delay / 2)
+        await asyncio.gather(*(lease.release() for lease in leases))
+
+    run(main())
+    nothing_left([server])
+
+
+@pytest.mark.parametrize(
+    "busy, other, acl", [("read", "write", []), ("write", "read", []), ("read", "write", ["-client"])]
+)
+def test_one_side_does_not_starve_the_other(masters, pool, busy, other, acl):
+    (server,) = masters(1)
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", *acl)
+    place, done = SimpleNamespace(url=server.url.replace("//", "//app:secret@")), threading.Event()
+
+    def work(lock):
+        while not done.is_set():
+            with lock:
+                time.sleep(0.02)
+
+    shared = process([place])
+    workers = [pool.submit(work, getattr(dlm.rwlock("r"), busy)) for dlm in (*[shared] * 3, process([place]))]
+    try:
+        for _ in range(5):
+            time.sleep(0.1)
+            with getattr(process([place]).rwlock("r", timeout=5), other):
+                pass
+    finally:
+        done.set()
+    for worker in workers:
+        worker.result()
+    nothing_left([server])
+
+
+def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):
+    (server,) = masters(1)
+    with manager([server]).rwlock("r").read:
+        writer = waiting_writer(pool, lambda: manager([server]))
+        reader = pool.submit(manager([server]).rwlock("r").read.acquire)
+        time.sleep(0.3)
+        server.admin.config_resetstat()
+        time.sleep(1)
+        assert server.admin.info("commandstats")["cmdstat_eval"]["calls"] < 15
+    writer.result()
+    reader.result().release()
+
+
+# -- nesting -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_nested_read_passes_a_waiting_writer_and_ends_by_itself(client, pool):
+    """Redisson 7251: renewal went on after nested reads."""
+    dlm = client()
+    with dlm.rwlock("r").read as outer:
+        writer = waiting_writer(pool, client)
+        blocked = pool.submit(can_read, dlm)
+        with dlm.rwlock("r", timeout=5).read as inner, copy.copy(dlm).rwlock("r").read:
+            assert inner is not outer
+        assert not blocked.result()
+        assert [holder.state for holder in dlm.status("r").holders] == ["shared"]
+    writer.result()
+    assert dlm.stats().held == 0
+
+
+def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
+    async def main():
+        lock = client(AsyncRedlock).rwlock("r", timeout=5)
+
+        async def read():
+            async with lock.read:
+                pass
+
+        (lease,) = await asyncio.gather(lock.read.acquire())  # acquired in another task
+        writer = await asyncio.to_thread(waiting_writer, pool, client)
+        await asyncio.gather(read(), read())
+        await lease.release()
+        await asyncio.wrap_future(writer)
+
+    run(main())
+
+
+def test_a_reader_cannot_write(face, servers):
+    """Redisson 4796 blocks for ever, and Symfony deletes the read lock."""
+    dlm = face(servers)
+    with dlm.rwlock("r").read:
+        with pytest.raises(RuntimeError, match="cannot write 'r': this thread or task holds a read lock"):
+            dlm.rwlock("r").write.acquire()
+        assert not any(held(servers, GATE))
+        with dlm.rwlock("another").write:
+            pass
+    with dlm.rwlock("r").write:
+        pass
+    nothing_left(servers)
+
+
+def test_a_task_that_a_reader_starts_may_wait_to_write(client):
+    async def main():
+        lock = client(AsyncRedlock).rwlock("r", timeout=5)
+
+        @lock.write
+        async def update():
+            return "written"
+
+        async with lock.read:
+            task = asyncio.create_task(update())
+            await asyncio.sleep(0.1)
+        return await task
+
+    assert run(main()) == "written"
+
+
+def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
+    """There is no downgrade, so no renewal can stop after one, as in Redisson 4217."""
+    lock = client().rwlock("r", timeout=0.1)
+    with lock.read, lock.read:
+        assert not caplog.records
+    with lock.write, pytest.raises(LockContended, match="holds it itself"), lock.read:
+        pass
+
+
+def test_a_read_that_is_dropped_expires(servers, caplog):
+    manager(servers).rwlock("r", ttl=0.5).read.acquire()
+    gc.collect()
+    assert "dropped without a release" in caplog.text
+    nothing_left(servers)
+
+
+# -- losses and repairs ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
+@pytest.mark.parametrize("then", ["nothing", "a writer", "another reader"])
+def test_a_reader_learns_that_the_lock_was_deleted(face, masters, then, block):
+    (server,) = masters(1)
+    with contextlib.ExitStack() as others, pytest.raises(LockLost), face([server]).rwlock("r").read:
+        server.admin.delete("r")
+        if then != "nothing":
+            others.enter_context(
+                getattr(manager([server]).rwlock("r", timeout=1), "write" if then == "a writer" else "read")
+            )
+        time.sleep(block)
+    nothing_left([server])
+
+
+def test_a_server_that_has_forgotten_a_reader_gets_it_again_although_a_writer_waits(servers, pool):
+    dlm = manager(servers)
+    warm(dlm, servers)
+    with dlm.rwlock("r", ttl=1.5).read as lease:
+        writer = waiting_writer(pool, lambda: manager(servers))
+        servers[0].admin.delete("r", READERS)
+        wait_until(lambda: servers[0].admin.zscore(READERS, lease.key))
+    writer.result()
+
+
+def test_a_reader_that_gets_only_a_minority_leaves_nothing(servers):
+    occupy(servers[:2])
+    assert not can_read(manager(servers))
+    nothing_left(servers[2:])
+
+
+def test_reads_and_writes_go_on_while_a_minority_is_down(servers, pool):
+    servers[0].kill()
+    with manager(servers).rwlock("r").read:
+        writer = waiting_writer(pool, lambda: manager(servers))
+    writer.result()
+    nothing_left(servers[1:])
+
+
+# -- on call -----------------------------------------------------------------------------------------------------------
+
+
+def test_status_and_locks_show_each_reader(client, pool):
+    dlm = client()
+    with client().rwlock("r", owner="first").read, client().rwlock("r", owner="second", ttl=10).read:
+        for status in (dlm.status("r"), *dlm.locks()):
+            assert sorted((each.owner, each.state, round(each.remaining, -1)) for each in status.holders) == [
+                ("first", "shared", 30),
+                ("second", "shared", 10),
+            ]
+        assert [status.name for status in dlm.locks()] == ["r"]
+        assert dlm.locked("r")
+        with pytest.raises(LockContended, match="'r' is held by readers"):
+            pool.submit(write, dlm, timeout=0.1).result()
+
+
+def test_force_release_ends_all_reads(servers):
+    leases = [manager(servers).rwlock("r").read.acquire() for _ in range(3)]
+    assert manager(servers).force_release("r")
+    nothing_left(servers)
+    for lease in leases:
+        with pytest.raises(LockLost):
+            lease.release()
+
+
+def test_force_release_deletes_a_marker_whose_readers_are_gone(masters):
+    (server,) = masters(1)
+    server.admin.set("r", SHARED_MARKER, px=TTL)
+    assert [str(holder) for holder in manager([server]).status("r").holders] == ["readers"]
+    manager([server]).force_release("r")
+    nothing_left([server])
+
+
+# -- what cannot work --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("option", [{"fencing": True}, {"min_hold": 0.1}])
+def test_some_options_are_only_for_writers(face, servers, option):
+    lock = face(servers).rwlock("r", **option)
+    with pytest.raises(ValueError, match=f"{next(iter(option))} is only for writers"):
+        _ = lock.read
+    with lock.write as lease:
+        assert bool(lease.token) == ("fencing" in option)
+
+
+@pytest.mark.parametrize("denied", ["-@scripting", "-@sortedset", "-zadd", "-set"])
+def test_a_reader_fails_at_once_without_the_commands_that_it_needs(masters, denied):
+    (server,) = masters(1)
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", denied)
+    with pytest.raises(QuorumUnavailable, match=r"needs scripts|NOPERM"):
+        Redlock([server.url.replace("//", "//app:secret@")]).rwlock("r").read.acquire()
+    nothing_left([server])
+
+
+def test_a_right_to_a_prefix_is_enough(masters, pool):
+    (server,) = masters(1)
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~lock:*", "+@all", "-time")
+
+    def client():
+        return Redlock([server.url.replace("//", "//app:secret@")], prefix="lock:")
+
+    with client().rwlock("r").read:
+        writer = waiting_writer(pool, client)
+    writer.result()
+
+
+def test_clients_with_their_own_methods_are_refused(masters):
+    (server,) = masters(1)
+    with pytest.raises(NotImplementedError, match="no read-write lock for 'r': the own methods of the client"):
+        Redlock([Own(port=server.port)]).rwlock("r")
+
+
+def test_no_writer_can_have_the_key_of_readers(servers):
+    """Symfony 65721."""
+    dlm = manager(servers)
+    dlm.get_unique_id = lambda: SHARED_MARKER
+    with pytest.raises(ValueError, match="must not return a key that ends with"):
+        dlm.lock("r", TTL)
+    with manager(servers).rwlock("r", owner=SHARED_MARKER.decode()).write:
+        assert not can_read(manager(servers))
+
+
+def test_readers_do_not_share_a_key_although_the_manager_has_only_one(servers, pool):
+    def client():
+        dlm = manager(servers)
+        dlm.get_unique_id = lambda: "always the same"
+        return dlm
+
+    with client().rwlock("r").read:
+        assert can_read(client())
+        writer = waiting_writer(pool, client)
+        assert not writer.done()
+    writer.result()
+    nothing_left(servers, timeout=0.5)
+
+
+def test_other_mistakes_are_refused(client):
+    with pytest.raises(TypeError, match="one name"):
+        client().rwlock(["a", "b"])
+    with pytest.raises(TypeError, match="tuple"):
+        client().rwlock(("user", 7))
+    with pytest.raises(TypeError, match="use its read or write"):
+        bool(client().rwlock("r"))
+    assert not hasattr(client().rwlock("r").read, "release")
