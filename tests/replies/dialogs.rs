@@ -8,7 +8,7 @@ use redlock::engine::inspect::{Known, inspect};
 use redlock::engine::release::{release_and_verify, stall_end, was_held};
 use redlock::engine::request::Vote;
 use redlock::engine::request::{Entry, Stored};
-use redlock::wire::lock_state::{LockEvent, MasterEvent};
+use redlock::wire::lock_state::{DeleteResult, LockEvent, MasterEvent};
 
 /// The beginning of a command, and the reply to it: `OK`, `nil`, a number, `-ERROR`, `[a list]` or a string. In
 /// replies, `KEY` and `TICKET` are those that the engine has sent last.
@@ -406,7 +406,7 @@ fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
 
 #[test]
 fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() {
-    use MasterEvent::{DeleteAnswered, DeleteSent, Deleted, ReleaseSent, Released, Sent};
+    use MasterEvent::{ReleaseSent, Released, Sent};
     for (is_sent_twice, is_found) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut dialog, held) = Dialog::held("OK");
         assert!(is_sent_twice || held.lock_state.apply_at(2, Sent));
@@ -416,14 +416,13 @@ fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() 
         });
         dialog.harness.turn();
         held.lock_state.apply_at(2, ReleaseSent);
-        held.lock_state.apply_at(2, DeleteSent);
+        held.lock_state.begin_delete(2, b"r");
         for (master, reply) in ["1", "0"].into_iter().chain(is_sent_twice.then_some("0")).enumerate() {
             dialog.expect(master, &[("EVAL", reply)]);
         }
         assert!(answers.try_recv().is_err(), "the other session has no answer yet");
-        for event in is_found.then_some(Deleted).into_iter().chain([DeleteAnswered, Released]) {
-            held.lock_state.apply_at(2, event);
-        }
+        held.lock_state.end_delete(2, b"r", if is_found { DeleteResult::Found } else { DeleteResult::Absent });
+        held.lock_state.apply_at(2, Released);
         dialog.harness.turn();
         assert!(answers.try_recv().is_ok());
         assert_eq!(was_held(&held.lock_state, 3, 2), is_found);
