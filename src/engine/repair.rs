@@ -312,6 +312,15 @@ async fn backfill(
     resource: &[u8],
 ) -> Result<bool, Error> {
     let lock_state = &repair.lock_state;
+    // While the holder relies on this master, no release can follow a `SET` that gets no answer. That `SET` could
+    // arrive after the holder's release. So it is sent only if the lock is really missing.
+    if lock_state.at(repair.master).is_counted() {
+        if prolong(handle, master, repair, resource).await? {
+            lock_state.record_arrival(repair.master, handle.now());
+            return Ok(true);
+        }
+        lock_state.apply_at(repair.master, MasterEvent::Missing);
+    }
     let still_needed = || repair.is_still_needed(handle.now(), master);
     let sent_lock = || SentLock { lock_state: Arc::clone(lock_state), master: repair.master };
     let ttl_ms = || repair.left(handle.now());

@@ -257,6 +257,12 @@ impl MasterState {
         self.decision == Some(Decision::Withdrawn)
     }
 
+    /// Whether the holder relies on the lock there, so that only its own release may be sent.
+    #[must_use]
+    pub fn is_counted(&self) -> bool {
+        self.decision == Some(Decision::Counted)
+    }
+
     /// Whether it is known to have had all `resources` of the lock until the holder let go.
     #[must_use]
     pub fn has_kept(&self, resources: usize) -> bool {
