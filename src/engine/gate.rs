@@ -40,26 +40,31 @@ struct Shared {
 /// What the writer wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// It lets all readers pass.
-    Open,
     /// It stops readers that came after this instant.
     Closed(Instant),
     /// The same, but a writer ahead of it may have set the gate. When that one has left, the state changes to `Closed`,
     /// which sets the gate at once.
     Pending(Instant),
+    /// The same, for a writer that does not ask yet. If it stopped the readers ahead of it in the queue, all would wait
+    /// for ever. So it understates its wait by more than the clocks drift, and those readers soon count as older.
+    Behind(Instant),
     /// It waits no longer.
     Ended,
 }
 
 impl Gate {
-    /// Starts a task for each master that keeps the gate of `name` as [`Self::set`] says.
-    pub(super) fn new(masters: &Masters, name: &[u8]) -> Self {
-        let state = Mutex::new(State::Open);
+    /// Starts a task for each master that keeps the gate of `name` in this `state`.
+    pub(super) fn new(masters: &Masters, name: &[u8], state: State) -> Self {
+        let state = Mutex::new(state);
         let shared = Arc::new(Shared { name: name.to_vec(), key: masters.fresh_key(), state, changed: Notify::new() });
         for master in masters.iter() {
             masters.handle().spawn(keep(Arc::clone(&shared), Arc::clone(master), masters.handle().clone()));
         }
         Self(shared)
+    }
+
+    pub(super) fn state(&self) -> State {
+        *lock(&self.0.state)
     }
 
     pub(super) fn set(&self, state: State) {
@@ -77,19 +82,18 @@ impl Drop for Gate {
 
 /// Sends one command at a time, so the master always ends up in the last state.
 async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
-    let mut may_be_closed = false;
     loop {
         let (changed, state) = (pin!(gate.changed.notified()), *lock(&gate.state));
-        let since = if let State::Closed(since) | State::Pending(since) = state { Some(since) } else { None };
         let exchange = |connection: Connection| {
-            let waited = since.map(|since| handle.now().since(since));
-            let action = if since.is_some() { Action::Close } else { Action::Open };
-            let command = action.command(&gate.name, &gate.key, GATE_TTL_MS, Some(waited.unwrap_or_default()));
+            let (action, waited) = match state {
+                State::Closed(since) | State::Pending(since) => (Action::Close, handle.now().since(since)),
+                State::Behind(since) => (Action::Close, handle.now().since(since) * 97 / 100),
+                State::Ended => (Action::Open, Duration::ZERO),
+            };
+            let command = action.command(&gate.name, &gate.key, GATE_TTL_MS, Some(waited));
             async move { Ok(tolerate_error(script::read(connection.call(&command, None).await?, Ok))) }
         };
-        if std::mem::replace(&mut may_be_closed, since.is_some()) || since.is_some() {
-            _ = master.call(Purpose::Ask, &gate.name, exchange, || true).await;
-        }
+        _ = master.call(Purpose::Ask, &gate.name, exchange, || true).await;
         if state == State::Ended {
             return;
         }

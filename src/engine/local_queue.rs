@@ -97,16 +97,18 @@ impl LocalQueue {
         }
     }
 
-    /// Has the gate stop later readers, if these are writers. A writer that is far behind leaves it open: otherwise it
-    /// could stop the readers ahead of it, and wait for them.
+    /// Has the gate stop later readers, if these are writers.
     fn update_gate(&mut self, masters: &Masters, rank: Rank) {
-        if let Target::Side(name, Role::Writer) = &*self.target {
-            self.gate.get_or_insert_with(|| Gate::new(masters, name)).set(match rank {
-                Rank::Joining | Rank::First | Rank::NoQueue => gate::State::Closed(self.since),
-                Rank::Second(_) => gate::State::Pending(self.since),
-                Rank::Behind => gate::State::Open,
-            });
+        let Target::Side(name, Role::Writer) = &*self.target else { return };
+        if rank == Rank::Behind && self.gate.as_ref().map(Gate::state) != Some(gate::State::Behind(self.since)) {
+            self.since = masters.handle().now(); // all that are ahead have come before this moment
         }
+        let state = match rank {
+            Rank::Joining | Rank::First | Rank::NoQueue => gate::State::Closed(self.since),
+            Rank::Second(_) => gate::State::Pending(self.since),
+            Rank::Behind => gate::State::Behind(self.since),
+        };
+        self.gate.get_or_insert_with(|| Gate::new(masters, name, state)).set(state);
     }
 
     fn rank(&self) -> Option<Rank> {

@@ -22,36 +22,34 @@ elseif is_taken then
     return action ~= 'join' and found
 end
 
-local function last_deadline()
-    return tonumber(call('zrange', readers, -1, -1, 'withscores')[2])
-end
-local before = found and last_deadline()
+if not found then call('del', readers) end
+local top = call('zrange', readers, -2, -1, 'withscores')
+local before = tonumber(top[#top])
 local now = before and before - call('pttl', lock) or 0
-local deadline = before and tonumber(call('zscore', readers, key)) or 0
+local deadline = tonumber(call('zscore', readers, key)) or 0
 local is_reader = before and deadline > now
 if action == 'read' then
     return is_reader and key
 elseif action == 'list' then
-    local list = before and call('zrange', readers, 0, -1, 'withscores') or {}
+    local list = call('zrange', readers, 0, -1, 'withscores')
     for index = 2, #list, 2 do list[index] = list[index] - now end
     return list
 elseif not is_reader and (action == 'renew' or is_gated) then
     return false
 end
 
-if not found then call('del', readers) end
-call('zremrangebyscore', readers, '-inf', now)
 local is_leaving = action == 'leave'
-if is_leaving then call('zrem', readers, key) end
 deadline = math.max(deadline, now + ttl)
-local last = last_deadline()
-if not is_leaving then last = math.max(last or deadline, deadline) end
-if last then
+local last = tonumber(top[top[#top - 1] == key and #top - 2 or #top]) or 0
+if not is_leaving then last = math.max(last, deadline) end
+if last > now then
     local left = string.format('%.0f', last - now)
+    if is_leaving then call('zrem', readers, key) end
     if last ~= before then call('set', lock, marker, 'px', left) end
     if not is_leaving then call('zadd', readers, deadline, key) end
+    call('zremrangebyscore', readers, '-inf', now)
     call('pexpire', readers, left)
 else
-    call('del', lock)
+    call('del', lock, readers)
 end
 return is_leaving and (is_reader and 1 or 0) or action == 'join' and {ok = 'OK'} or key

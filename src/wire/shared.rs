@@ -8,6 +8,8 @@
 //!   forward, so no reader ends early.
 //! - The *gate* names the writer that has waited longest. It says for how many milliseconds that writer will have waited
 //!   when the gate expires. Only a reader that has waited longer may pass it. The gate only advises.
+//!
+//! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves.
 
 use std::time::Duration;
 

@@ -222,6 +222,20 @@ def test_a_read_write_lock_works_on_each_shard(cluster):
         dlm.rwlock("a{b").read.acquire()
 
 
+@pytest.mark.every_kind
+def test_the_last_reader_frees_the_lock_while_its_slot_is_open(cluster):
+    """A script must not touch a key that it has just deleted there."""
+    target, source, _ = cluster.nodes
+    key = cluster.key_at(source)
+    try:
+        with manager([cluster]).rwlock(key).read:
+            cluster.begin_migration(key, target)
+        nothing_left(cluster.nodes)
+    finally:
+        cluster.migrate(key, target)
+        cluster.migrate(key, source)
+
+
 def test_a_read_outlasts_the_move_of_its_slot(cluster):
     target, source, _ = cluster.nodes
     key, dlm = cluster.key_at(source), manager([cluster])

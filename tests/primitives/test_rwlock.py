@@ -223,6 +223,29 @@ def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     assert can_read(client())
 
 
+def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(servers, pool):
+    with manager(servers).rwlock("r").read:
+        ahead = [pool.submit(process(servers).mutex("r", timeout=10)(lambda: None)) for _ in range(2)]
+        wait_until(lambda: manager(servers).status("r").waiting == 2)
+        writer = pool.submit(write, process(servers))
+        wait_until(lambda: manager(servers).status("r").waiting == 3)
+        time.sleep(0.7)
+        assert not can_read(process(servers))
+    for call in (*ahead, writer):
+        call.result()
+
+
+def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
+    read, writer, end = client().rwlock("r").read, None, time.monotonic() + 5
+    while not (writer and writer.done()):
+        lease = read.acquire()
+        pool.submit(lambda lease=lease: time.sleep(0.1) or lease.release())
+        writer = writer or pool.submit(write, client())
+        time.sleep(0.02)
+        assert time.monotonic() < end
+    writer.result()
+
+
 def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
     with client().rwlock("r").read:
         writer = waiting_writer(pool, client, timeout=0.5)

@@ -11,8 +11,8 @@ use super::time::MS;
 use super::world::World;
 
 /// The changes of the script for planted bugs: a part of its text, and what takes its place.
-const OWN_DEADLINE: (&str, &str) = ("math.max(last or deadline, deadline)", "deadline");
-const ANY_READER_FREES: (&str, &str) = ("if last then", "if last and not is_leaving then");
+const OWN_DEADLINE: (&str, &str) = ("math.max(last, deadline)", "deadline");
+const ANY_READER_FREES: (&str, &str) = ("if last > now then", "if not is_leaving then");
 
 /// One call of the script.
 pub struct Call<'a> {
@@ -109,7 +109,7 @@ impl World {
         if reader.role != Some(Role::Reader) || reader.keys.len() > 1 || !is_undisturbed {
             return;
         }
-        // A writer needs some time to close the gate. While others are ahead of it, it may leave the gate open.
+        // A writer needs some time to close the gate. While others wait, the gate may be theirs.
         let to_close =
             24 * self.plan.longest_delay() + LATEST_PUSH + 1600 * MS * u64::from(!self.plan.always_notifies());
         let since = reader.began.saturating_sub(to_close + 500 * MS);

@@ -76,7 +76,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def _role(self, route: Any, caller: Any, timeout: float) -> Any:
         """Return the side of a read-write lock that this caller takes."""
 
-    def _record(self, lease: L, caller: Any) -> None:
+    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
         """Record who has acquired a lease of a read-write lock."""
 
     def _acquisition(self, route: Any, timeout: float, deadline: float, caller: Any) -> Operation:
@@ -96,7 +96,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
         )
         return all(map(is_held, operation.permit_names)) if self._permits else any(map(is_held, operation.names))
 
-    def _lease_of(self, route: Any, operation: Operation, outcome: Outcome, hold: Hold, caller: Any) -> L:
+    def _lease_of(self, route: Any, operation: Operation, outcome: Outcome, hold: Hold) -> L:
         """Make the lease of a grant.
 
         Raises:
@@ -106,9 +106,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
             raise self._refusal(route, operation, outcome)
         state = route.servers.engine.lease(operation, hold)
         name = state.resources[0] if self._permits else self.name
-        lease = self._lease_class(route, state, name, outcome.token, self._options)
-        self._record(lease, caller)
-        return lease
+        return self._lease_class(route, state, name, outcome.token, self._options)
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
         if outcome.reason == "contended" and self._is_self_held(route, operation):
@@ -123,9 +121,10 @@ class BasePrimitive(Unpicklable, Generic[L]):
         """Record a new lease. Return ``False`` if it has to be given back."""
         raise NotImplementedError
 
-    def _hand_out(self, lease: L, block: Block | None, *, is_new: bool) -> L:
+    def _hand_out(self, lease: L, block: Block | None, caller: Any, *, is_new: bool) -> L:
         """Make a lease ready for its caller."""
         if is_new:
+            self._record(lease, caller, block)
             lease._activate()
         if block:
             block.begin(lease)

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import Any, Generic, Literal, NoReturn, TypeVar
 from weakref import WeakValueDictionary, ref
 
+from redlock._core.block import Block
 from redlock._core.exceptions import CannotObtainLock, LockContended
 from redlock._core.primitive import BasePrimitive, L
 from redlock._core.types import Unpicklable
@@ -91,8 +92,10 @@ class BaseReader(Side[L]):
         """A nested read passes the writers that wait, since these wait for the read around it."""
         return "nested reader" if self._has_read(route, (caller, *caller.ancestors), timeout) else "reader"
 
-    def _record(self, lease: L, caller: Any) -> None:
-        caller.add(self._place(lease._route), lease)
+    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
+        """Leave out further leases of ``acquire``, which may go to workers: endless nesting would starve writers."""
+        if block or not self._has_read(lease._route, (caller, *caller.ancestors), 0):
+            caller.add(self._place(lease._route), lease)
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
         error = super()._refusal(route, operation, outcome)
@@ -118,6 +121,8 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
     Attributes:
         name: the name of the lock, the very object that was passed.
     """
+
+    name: Any
 
     _reader_class: Any
     _writer_class: Any

@@ -80,11 +80,11 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
                 while self._must_wait(deadline, block):  # noqa: ASYNC110 - the holder may be in another loop
                     await asyncio.sleep(POLL_INTERVAL)
                 operation = self._acquisition(route, timeout, deadline, caller)
-                lease = self._lease_of(route, operation, await route.run(operation), hold, caller)
+                lease = self._lease_of(route, operation, await route.run(operation), hold)
                 if not self._claim(lease, block):
                     await lease._send(hold.undo())
                     lease = None
-            self._hand_out(lease, block, is_new=is_new)
+            self._hand_out(lease, block, caller, is_new=is_new)
             if block:
                 lease._begin_scope()
         except GeneratorExit:
