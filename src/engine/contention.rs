@@ -124,7 +124,7 @@ impl ContentionTracker {
     }
 
     /// Whether to ask for the queue of a resource that was just granted. A name that is used once costs no probe.
-    pub(super) fn is_probe_due(&self, resource: &[u8], now: Instant) -> bool {
+    pub(super) fn claim_queue_probe(&self, resource: &[u8], now: Instant) -> bool {
         let (mut probes, next) = (lock(&self.probes), Probe::DueAt(now.after(PROBE_INTERVAL)));
         let Some(probe) = probes.get_mut(resource) else {
             drop(probes);
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn probes_are_rare_and_their_waiters_are_remembered_until_a_call_joins() {
         let (tracker, much_later) = (ContentionTracker::default(), START.after(CONTENTION_MEMORY * 9));
-        let is_due = |ms| tracker.is_probe_due(b"r", START.after(Duration::from_millis(ms)));
+        let is_due = |ms| tracker.claim_queue_probe(b"r", START.after(Duration::from_millis(ms)));
         assert_eq!([0, 99, 100, 199, 200].map(is_due), [false, false, true, false, true]);
         tracker.record_probe(b"r".to_vec(), Probe::Waiters);
         assert!(tracker.is_contended(b"r", much_later));
@@ -212,7 +212,7 @@ mod tests {
         assert!(!tracker.is_contended(b"r", much_later));
         tracker.record_probe(b"r".to_vec(), Probe::Refused);
         assert!(!is_due(1_000_000));
-        assert!(!(0..10_000_u32).any(|name| tracker.is_probe_due(&name.to_le_bytes(), START)));
+        assert!(!(0..10_000_u32).any(|name| tracker.claim_queue_probe(&name.to_le_bytes(), START)));
         assert!(lock(&tracker.probes).len() <= MAX_PROBES);
     }
 

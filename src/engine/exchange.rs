@@ -107,7 +107,7 @@ pub(super) async fn take(
             reply => reply.map(|grant| (grant, None)),
         });
     };
-    let command = |form| fence::Call::acquire(resource, key, ttl_ms(), token).command(form);
+    let command = |form| fence::Invocation::acquire(resource, key, ttl_ms(), token).command(form);
     let reply = run_fencing(connection, command, Some(&sent_lock), still_needed).await?;
     Ok(reply.map(|reply| (reply.granted.into(), Some(reply))))
 }

@@ -54,7 +54,7 @@ pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) 
 
 /// Asks who holds the lock that a call has waited for in vain. Returns what the masters say at once.
 pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> {
-    let Some(permit) = masters.may_ask_for_holders() else { return Vec::new() };
+    let Some(permit) = masters.try_holder_read_permit() else { return Vec::new() };
     let names: Arc<[_]> = request.target.names().iter().take(MAX_HOLDERS).cloned().collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
     for (index, master) in masters.iter().enumerate().filter(|(_, master)| master.is_healthy()) {

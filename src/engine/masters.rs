@@ -149,12 +149,12 @@ impl Masters {
 
     /// Waits until the masters may be asked to renew one more lease. Waiting tasks continue in the order in which they
     /// came.
-    pub(super) async fn may_renew(&self) -> Option<SemaphorePermit<'_>> {
+    pub(super) async fn renewal_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.renewals.acquire().await.ok()
     }
 
     /// Allows one more call to ask who holds a lock, until the result is dropped. `None` if too many are doing so.
-    pub(super) fn may_ask_for_holders(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_holder_read_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.holder_reads).try_acquire_owned().ok()
     }
 
@@ -264,7 +264,7 @@ impl Masters {
     /// is healthy again. Otherwise a suspect master is left out until it is its turn.
     pub(super) fn awaited(&self, quorum: usize) -> Vec<bool> {
         let all = self.needs_suspects(quorum);
-        self.iter().map(|master| all || master.is_due()).collect()
+        self.iter().map(|master| all || master.claim_probe()).collect()
     }
 
     /// The calls of this session that wait for `target`. If there are none, this calls `make`.
@@ -443,7 +443,8 @@ mod tests {
     #[test]
     fn only_some_leases_are_renewed_at_the_same_time() {
         let (session, _) = session();
-        let permits: Vec<_> = (0..=MAX_RENEWALS).filter_map(|_| session.masters.may_renew().now_or_never()).collect();
+        let permits: Vec<_> =
+            (0..=MAX_RENEWALS).filter_map(|_| session.masters.renewal_permit().now_or_never()).collect();
         assert_eq!(permits.len(), MAX_RENEWALS);
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn join_queue(masters: Arc<Masters>, target: Arc<Target>, quorum: usi
         loop {
             let mut may_join = false;
             if let Some(queue) = keeper() {
-                let result = queue.stand(&place).await.inspect_err(|why| queue.master.cannot_queue(why));
+                let result = queue.stand(&place).await.inspect_err(|why| queue.master.record_queue_refusal(why));
                 may_join = result.is_ok() || keeper().is_some_and(|next| !Arc::ptr_eq(&next.master, &queue.master));
             }
             place.publish(|place| place.rank = if may_join { Rank::Joining } else { Rank::NoQueue });
@@ -112,7 +112,7 @@ pub(super) fn has_waiters(masters: &Masters, request: &Request) -> bool {
 /// the next call, which then joins the queue. Otherwise a loop would always win, since it needs no notification.
 pub(super) fn probe(masters: &Masters, request: &Request) {
     let name = request.target.queue_name();
-    if !masters.contention.is_probe_due(&name, masters.handle().now()) {
+    if !masters.contention.claim_queue_probe(&name, masters.handle().now()) {
         return;
     }
     let Some(queue) = WaitQueue::of(masters, &request.target, request.quorum) else { return };

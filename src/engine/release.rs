@@ -209,7 +209,7 @@ async fn release_until(
 
 /// Tells the calls of this process that wait for the lock of its release, as soon as that is written.
 fn wake_local_waiters(masters: &Masters, lock_state: &LockState) {
-    if lock_state.status().linger_ms == 0
+    if lock_state.status().min_hold_left_ms == 0
         && lock_state.mode == Mode::Exclusive
         && let Some(released) = masters.contention.released(&queue_name(&lock_state.resources))
     {
@@ -237,10 +237,10 @@ async fn with_other_sessions(lock_state: &LockState, handle: &Handle, condition:
     select(pin!(handle.with_remote_wake(progress)), pin!(condition)).await;
 }
 
-/// What is known about a lock here. The caller decides whether it lingers: a release by key ignores `min_hold`.
+/// What is known about a lock here. The caller decides whether `min_hold` applies: a release by key ignores it.
 fn to_release(masters: &Masters, given: &Arc<LockState>) -> Arc<LockState> {
     let known = masters.known(given);
-    known.apply(LockEvent::Linger(given.status().linger_ms));
+    known.apply(LockEvent::MinHoldLeft(given.status().min_hold_left_ms));
     known
 }
 
@@ -421,7 +421,8 @@ async fn ask_for(
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         record_sent();
-        if let Some(release) = lock_state.mode.release(resource, &lock_state.key, lock_state.status().linger_ms) {
+        if let Some(release) = lock_state.mode.release(resource, &lock_state.key, lock_state.status().min_hold_left_ms)
+        {
             return connection.ask(&release, None, Ok).await;
         }
         let reply = compare_and(

@@ -127,13 +127,13 @@ impl SharedLease {
     /// Does [`Lease::set_min_hold`]. Every release of the lock keeps to it, whichever session sends it.
     pub fn set_min_hold(&self, now: Instant, min_hold: Duration) {
         self.with(|state| state.set_min_hold(now, min_hold));
-        self.update_linger(now);
+        self.update_min_hold_left(now);
     }
 
-    fn update_linger(&self, now: Instant) {
+    fn update_min_hold_left(&self, now: Instant) {
         let rest = self.with(|state| state.rest_of_min_hold(now));
         self.lock_state
-            .apply(LockEvent::Linger(u64::try_from(rest.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)));
+            .apply(LockEvent::MinHoldLeft(u64::try_from(rest.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)));
     }
 
     /// Makes the lease lost, unless it has ended.
@@ -156,7 +156,7 @@ impl SharedLease {
         if self.lock_state.status().is_over() {
             self.lose(Reason::Expired); // unless the lease has ended, a release by key in this process has ended the lock
         }
-        self.update_linger(now);
+        self.update_min_hold_left(now);
         self.with(|state| state.begin_release(now))
     }
 
@@ -184,7 +184,7 @@ impl SharedLease {
         // What a release by key has deleted must not count as held.
         let known = masters.known(&self.lock_state);
         let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
-        known.apply(LockEvent::Linger(self.lock_state.status().linger_ms));
+        known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
         known.apply(LockEvent::LetGo);
         let end = prepare(Arc::clone(&known)).await;
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
@@ -311,7 +311,7 @@ async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
         return wait(lease, handle, lease.with(|state| state.lost_at())).await;
     }
     let lost_at = lease.with(|state| state.lost_at());
-    let Either::Left((_permit, _)) = select(pin!(masters.may_renew()), handle.sleep_until(lost_at)).await else {
+    let Either::Left((_permit, _)) = select(pin!(masters.renewal_permit()), handle.sleep_until(lost_at)).await else {
         return;
     };
     // Another caller may just have extended the lease.

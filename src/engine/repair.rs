@@ -98,7 +98,7 @@ pub async fn run_repairs(masters: Arc<Masters>) {
                 running.push(apply(&masters, repair, in_flight, &gates[master]).map(move |()| master));
             }
         }
-        if running.is_empty() && worker.is_over() {
+        if running.is_empty() && worker.try_finish() {
             return;
         }
         // Repairs whose command was already sent are picked up only now and then. To wake another thread for each would

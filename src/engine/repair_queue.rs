@@ -323,7 +323,7 @@ impl WorkerGuard {
     }
 
     /// Ends the task if there are no new repairs.
-    pub(super) fn is_over(&mut self) -> bool {
+    pub(super) fn try_finish(&mut self) -> bool {
         let mut state = lock(&self.repair_queue.state);
         self.is_over = state.fresh.is_empty();
         state.has_worker = !self.is_over;
@@ -409,9 +409,9 @@ mod tests {
         assert!(repair_queue.add(repair(&lock_state, RepairKind::Release, true), START));
         assert!(!repair_queue.add(repair(&lock_state, RepairKind::Release, true), START));
         let mut worker = WorkerGuard::new(&repair_queue);
-        assert!(!worker.is_over() && repair_queue.has_worker());
+        assert!(!worker.try_finish() && repair_queue.has_worker());
         assert_eq!(repair_queue.take().len(), 2);
-        assert!(worker.is_over() && !repair_queue.has_worker());
+        assert!(worker.try_finish() && !repair_queue.has_worker());
         assert!(repair_queue.add(repair(&lock_state, RepairKind::Release, true), START));
         drop(worker); // it is over, so the new repair has a task of its own
         assert!(repair_queue.has_worker());

@@ -167,7 +167,7 @@ impl<'a> Round<'a> {
     }
 
     /// Proposes `token` to the masters that may have granted the lock. Returns whether a quorum has accepted it.
-    /// Source: the second round in `docs/fencing.md`.
+    /// Source: the second round in `docs/fencing-protocol.md`.
     async fn bump(&mut self, token: u64) -> bool {
         let Self { masters, attempt, fanout, .. } = self;
         lock(&attempt.state).is_decided = true;
@@ -267,7 +267,7 @@ impl AcquireAttempt {
     async fn vote(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let answers =
             for_all_resources(&self.lock_state.resources, |resource| self.ask_for(resource, master, index)).await?;
-        master.voted();
+        master.record_vote();
         let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
         if is_granted && !self.lock_state.apply_at(index, MasterEvent::Granted) {
             return Err(Error::Withdrawn);
@@ -326,7 +326,7 @@ impl AcquireAttempt {
     async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
         let (master, key, ttl_ms) = (&master, &self.lock_state.key, self.ttl_ms);
         let propose_for = |resource| async move {
-            let call = fence::Call::bump(resource, key, ttl_ms, token);
+            let call = fence::Invocation::bump(resource, key, ttl_ms, token);
             let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
             let replication = master.replication();
             let exchange = |connection| replication.track(connection, exchange);

@@ -80,7 +80,7 @@ impl<'a> Waiting<'a> {
         let Schedule { masters, request, .. } = self.schedule;
         let is_refused = votes.is_none_or(|votes| failure_reason(votes, request.quorum) == AcquireFailure::Contended);
         votes.filter(|_| is_refused).inspect(|votes| self.record_refusal(votes));
-        if !self.schedule.goes_on() {
+        if !self.schedule.try_continue() {
             return None;
         }
         if !is_refused || !masters.may_queue(request) {
@@ -112,7 +112,7 @@ impl<'a> Waiting<'a> {
             if is_counted && let Some(permit) = self.waiter.turn(pause, Duration::ZERO).now_or_never() {
                 break permit;
             }
-            if !self.schedule.goes_on() {
+            if !self.schedule.try_continue() {
                 return None;
             }
         };
@@ -136,7 +136,7 @@ impl Schedule<'_> {
     /// Whether the call has time for another try. If its last pause is over, this begins the next one.
     ///
     /// A try that begins early does not end the pause. So `lock()` takes the time that its tries allow.
-    fn goes_on(&mut self) -> bool {
+    fn try_continue(&mut self) -> bool {
         let (handle, delay) = (self.masters.handle(), self.request.retry_delay.max(MIN_RETRY_DELAY));
         let now = handle.now();
         if now >= self.pause_ends_at {

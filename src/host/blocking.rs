@@ -35,9 +35,9 @@ pub enum Completion<T, E> {
     /// It ended with its result after the wait was interrupted, perhaps several times. This has the last error. What
     /// the operation took must be released.
     Interrupted(T, E),
-    /// It has no result, since this is a child that was forked during the wait. The operation goes on only in the
-    /// parent.
-    Forked(E),
+    /// It has no result. This is a child that was forked during the wait, so the operation goes on only in the parent. Or
+    /// the wait was interrupted, and the driver that ran the operation has panicked.
+    Abandoned(E),
 }
 
 impl<T, E> Completion<T, E> {
@@ -46,7 +46,7 @@ impl<T, E> Completion<T, E> {
         match self {
             Self::Finished(value) => Completion::Finished(with(value)),
             Self::Interrupted(value, why) => Completion::Interrupted(with(value), why),
-            Self::Forked(why) => Completion::Forked(why),
+            Self::Abandoned(why) => Completion::Abandoned(why),
         }
     }
 }
@@ -80,7 +80,7 @@ where
         }
         if let Err(why) = wait_once(session, &mut wait) {
             if getpid() != pid {
-                return Completion::Forked(why);
+                return Completion::Abandoned(why);
             }
             interrupted = Some(why);
             session.handle().deferrals().clear();

@@ -52,7 +52,7 @@ const EXIT_TIMEOUT_FACTOR: u32 = 5;
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// How long the thread stays for an open pool with nothing to do, so that the next lease need not start another.
-const LINGER: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the system may still list a thread that has ended, at most. It does not list the threads of shuttle.
 const THREAD_EXIT_TIMEOUT: Duration =
@@ -399,7 +399,7 @@ struct Lane {
     is_lent: bool,
     /// How long the session is kept when it has nothing to do. After a lease, another one often follows. After a repair
     /// the thread does not stay, since a process that forks would be warned of it.
-    lingers: Duration,
+    idle_timeout: Duration,
     idle_since: Option<Instant>,
     has_notified: bool,
 }
@@ -504,7 +504,7 @@ impl Lanes {
         let now = BootClock.now();
         let is_finishing = lock(&self.driver.mailbox).finish != Finish::No;
         for mut lane in std::mem::take(&mut self.list) {
-            if lane.goes_on(now, is_finishing) {
+            if lane.try_continue(now, is_finishing) {
                 self.list.push(lane);
             } else if lane.is_lent {
                 lane.pool.take_back(lane.session);
@@ -552,7 +552,7 @@ impl Lane {
         // A session keeps its waker. If it is lent, other threads drive it later, so it gets one of its own.
         session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
         let (leases, workers, background, cancel_all) = Default::default();
-        let (lingers, idle_since) = (Duration::ZERO, None);
+        let (idle_timeout, idle_since) = (Duration::ZERO, None);
         Self {
             pool,
             session,
@@ -561,7 +561,7 @@ impl Lane {
             background,
             cancel_all,
             is_lent,
-            lingers,
+            idle_timeout,
             idle_since,
             has_notified: false,
         }
@@ -574,7 +574,7 @@ impl Lane {
             Task::Run(operation, cancelled) => {
                 let cancel_all = Arc::clone(&self.cancel_all);
                 let (cancel, cancel_of_operation) = oneshot::channel::<()>();
-                self.lingers = LINGER;
+                self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|_| async move {
                     select(cancelled, pin!(cancel_all.notified())).await;
                     drop(cancel);
@@ -583,7 +583,7 @@ impl Lane {
             }
             Task::EnsureRelease(lease, due) => {
                 self.leases.push(Arc::downgrade(&lease));
-                self.lingers = LINGER;
+                self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|masters| async move {
                     masters.handle().sleep_until(due).await;
                     lease.ensure_release(&masters).await;
@@ -604,7 +604,7 @@ impl Lane {
             }),
             Task::Renew(mut renewal) => {
                 self.leases.push(Arc::downgrade(&renewal.lease));
-                self.lingers = LINGER;
+                self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|masters| async move {
                     keep(masters, Arc::clone(&renewal.lease)).await;
                     renewal.is_renewed = false;
@@ -648,7 +648,7 @@ impl Lane {
     }
 
     /// Whether there is something to do in this session, or may be soon.
-    fn goes_on(&mut self, now: Instant, is_finishing: bool) -> bool {
+    fn try_continue(&mut self, now: Instant, is_finishing: bool) -> bool {
         let workers = self.workers();
         if self.leases.len() > 2 * workers {
             self.leases.retain(|lease| lease.strong_count() > 0);
@@ -665,8 +665,8 @@ impl Lane {
 
     /// When to look at the session again if nothing happens.
     fn closes_at(&self) -> Instant {
-        let lingers = if self.pool.is_closed() { Duration::ZERO } else { self.lingers };
-        self.idle_since.map_or(Instant::from_zero(Duration::MAX), |since| since.after(lingers))
+        let idle_timeout = if self.pool.is_closed() { Duration::ZERO } else { self.idle_timeout };
+        self.idle_since.map_or(Instant::from_zero(Duration::MAX), |since| since.after(idle_timeout))
     }
 }
 

@@ -49,7 +49,7 @@ impl ProcessPool {
         };
         let request = Arc::clone(request);
         let go_on = |masters: Arc<Masters>, cancel| async move { on_end(call.wait(&masters, &request, cancel).await) };
-        match self.delegate(driver::current(), host_waker, go_on.clone(), &mut wait) {
+        match self.run_on_driver(driver::current(), host_waker, go_on.clone(), &mut wait) {
             Some(ended) => ended,
             None => self.run(None, Duration::ZERO, go_on, wait),
         }
@@ -78,10 +78,10 @@ impl ProcessPool {
                 let is_connected = masters.iter().all(|master| master.is_connected(&resource));
                 if is_connected { Some(operation(masters, cancel).await) } else { None }
             };
-            match self.delegate(driver::current(), host_waker, if_connected, &mut wait) {
+            match self.run_on_driver(driver::current(), host_waker, if_connected, &mut wait) {
                 Some(Completion::Finished(Some(value))) => return Completion::Finished(value),
                 Some(Completion::Interrupted(Some(value), why)) => return Completion::Interrupted(value, why),
-                Some(Completion::Forked(why)) => return Completion::Forked(why),
+                Some(Completion::Abandoned(why)) => return Completion::Abandoned(why),
                 Some(Completion::Interrupted(None, why)) => interruption = Some(why),
                 Some(Completion::Finished(None)) | None => {}
             }
@@ -107,7 +107,7 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         self.try_run(key, answer_timeout, operation.clone(), &mut wait)
-            .or_else(|| self.delegate(driver::current(), host_waker, operation.clone(), &mut wait))
+            .or_else(|| self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait))
             .unwrap_or_else(|| self.run(key, answer_timeout, operation, wait))
     }
 
@@ -139,7 +139,7 @@ impl ProcessPool {
     }
 
     /// Has the driver run an operation, and waits for the result. Returns `None` if the driver cannot do so.
-    pub(super) fn delegate<T, E, F>(
+    pub(super) fn run_on_driver<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         host_waker: fn() -> Option<HostWaker>,
@@ -151,10 +151,10 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         let mut tries = iter::repeat_n(operation, TRIES);
-        tries.find_map(|operation| self.delegate_once(driver, host_waker, operation, &mut wait))
+        tries.find_map(|operation| self.run_on_driver_once(driver, host_waker, operation, &mut wait))
     }
 
-    fn delegate_once<T, E, F>(
+    fn run_on_driver_once<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         host_waker: fn() -> Option<HostWaker>,
@@ -171,7 +171,7 @@ impl ProcessPool {
         match blocking::run(&mut wake_session, self.pid, |_, interrupted| posted.result(interrupted), wait) {
             Completion::Finished(result) => result.map(Completion::Finished),
             Completion::Interrupted(Some(value), why) => Some(Completion::Interrupted(value, why)),
-            Completion::Interrupted(None, why) | Completion::Forked(why) => Some(Completion::Forked(why)),
+            Completion::Interrupted(None, why) | Completion::Abandoned(why) => Some(Completion::Abandoned(why)),
         }
     }
 }
@@ -214,7 +214,7 @@ mod tests {
             assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "as planted");
         };
         let wait = |sources: &[Arc<Source>], timeout| blocking::poll(sources, timeout).map(drop);
-        let ended = Pool::default().current().delegate(&Arc::default(), blocking::host_waker, operation, wait);
+        let ended = Pool::default().current().run_on_driver(&Arc::default(), blocking::host_waker, operation, wait);
         assert!(matches!(ended, Some(Completion::Finished(()))));
     }
 }

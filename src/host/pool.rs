@@ -351,7 +351,7 @@ impl ProcessPool {
     {
         let _worker = Arc::clone(&self.workers);
         let ended = blocking::run(&mut session, self.pid, operation, wait);
-        if matches!(ended, Completion::Forked(_)) {
+        if matches!(ended, Completion::Abandoned(_)) {
             return ended; // in a child that was forked meanwhile, not even the mutex can be used
         }
         Arc::clone(self).take_back(session);

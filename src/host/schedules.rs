@@ -50,7 +50,7 @@ fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Er
 /// Has the driver run an operation, and parks this thread meanwhile.
 fn call(driver: &Arc<Driver>, pool: &Arc<ProcessPool>, number: u32) {
     let operation = move |_: Arc<Masters>, _: Cancel| async move { number };
-    let ended = pool.delegate(driver, host_waker, operation, wait);
+    let ended = pool.run_on_driver(driver, host_waker, operation, wait);
     assert!(matches!(ended, Some(Completion::Finished(result)) if result == number));
 }
 

@@ -205,7 +205,7 @@ impl Health {
     /// Whether to wait for it although there is a quorum without it: it is healthy, or it is time to try it again. Only
     /// one caller tries a suspect master again, and the others wait for their turn, unless that caller [gives its turn
     /// back](Self::yield_probe).
-    pub fn is_due(&self, now: Instant, random: &mut impl Rng) -> bool {
+    pub fn claim_probe(&self, now: Instant, random: &mut impl Rng) -> bool {
         let mut record = lock(&self.record);
         let has_turn = record.failures > 0 && now >= record.retry_at;
         if has_turn {
@@ -239,7 +239,7 @@ impl Health {
     }
 
     /// Records that it has granted or refused a lock, so that no error is left.
-    pub fn voted(&self) {
+    pub fn record_vote(&self) {
         let mut record = lock(&self.record);
         if record.reported.take().is_some() {
             self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
@@ -305,7 +305,7 @@ impl Health {
     }
 
     /// Records that it keeps no queue of the callers that wait for a lock. This is logged once.
-    pub fn cannot_queue(&self, why: &Error, now: Instant) {
+    pub fn record_queue_refusal(&self, why: &Error, now: Instant) {
         if lock(&self.record).queue_refused_at.replace(now).is_none() {
             let message =
                 format!("Redis at {} keeps no queue for locks, so waiters poll and may starve: {why}", self.name);
@@ -373,7 +373,7 @@ impl Health {
     }
 
     /// Whether it is time to read its clock. Only one caller gets `true` each time.
-    pub fn clock_is_due(&self, now: Instant) -> bool {
+    pub fn claim_clock_check(&self, now: Instant) -> bool {
         let mut record = lock(&self.record);
         let is_due = now >= record.clock_due;
         if is_due {
@@ -437,7 +437,7 @@ mod tests {
         health.answered_with(&Error::Reply("OOM".into()));
         let failure = Some(Error::Reply("OOM".into()));
         assert_eq!(health.summary(), Summary { failure, errors: 2, timeouts: 1 });
-        health.voted();
+        health.record_vote();
         assert_eq!(health.summary(), Summary { failure: None, errors: 2, timeouts: 1 });
     }
 
@@ -456,7 +456,7 @@ mod tests {
         health.answered();
         health.answered_with(&Error::Reply("OOM".into()));
         assert_eq!(event_log.take().len(), 1);
-        health.voted();
+        health.record_vote();
         assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 answers again".to_owned())]);
     }
 
@@ -495,24 +495,24 @@ mod tests {
     #[test]
     fn one_caller_at_a_time_tries_a_suspect_again() {
         let (health, _, mut random) = health();
-        assert!(health.is_healthy() && health.is_due(at(0), &mut random));
+        assert!(health.is_healthy() && health.claim_probe(at(0), &mut random));
         health.failed(&Error::Timeout, at(0), at(0), &mut random);
-        assert!(!health.is_healthy() && health.is_hung() && !health.is_due(at(1), &mut random));
-        assert_eq!([101, 102].map(|millis| health.is_due(at(millis), &mut random)), [true, false]);
+        assert!(!health.is_healthy() && health.is_hung() && !health.claim_probe(at(1), &mut random));
+        assert_eq!([101, 102].map(|millis| health.claim_probe(at(millis), &mut random)), [true, false]);
         health.failed(&Error::Closed, at(101), at(103), &mut random);
-        assert!(!health.is_hung() && !health.is_due(at(104), &mut random));
+        assert!(!health.is_hung() && !health.claim_probe(at(104), &mut random));
         health.answered();
-        assert!(health.is_healthy() && health.is_due(at(105), &mut random));
+        assert!(health.is_healthy() && health.claim_probe(at(105), &mut random));
     }
 
     #[test]
     fn an_unused_turn_goes_to_the_next_caller() {
         let (health, _, mut random) = health();
         health.failed(&Error::Timeout, at(0), at(0), &mut random);
-        assert!(health.is_due(at(101), &mut random));
+        assert!(health.claim_probe(at(101), &mut random));
         health.yield_probe(at(102));
-        assert!(health.is_due(at(102), &mut random));
-        assert!(!health.is_due(at(103), &mut random));
+        assert!(health.claim_probe(at(102), &mut random));
+        assert!(!health.claim_probe(at(103), &mut random));
     }
 
     #[test]
@@ -521,9 +521,9 @@ mod tests {
         for _ in 0..20 {
             health.failed(&Error::Timeout, at(0), at(500), &mut random);
         }
-        assert!(health.is_due(at(601), &mut random));
+        assert!(health.claim_probe(at(601), &mut random));
         health.failed(&Error::Timeout, at(500), at(1000), &mut random);
-        assert!(!health.is_due(at(1099), &mut random));
+        assert!(!health.claim_probe(at(1099), &mut random));
         assert_eq!(health.summary().timeouts, 21);
     }
 

@@ -199,7 +199,7 @@ async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error>
 }
 
 async fn ask_time_if_due(connection: &Connection, health: &Health, handle: &Handle) {
-    if health.clock_is_due(handle.now()) {
+    if health.claim_clock_check(handle.now()) {
         ask_time(connection, health, handle).await;
     }
 }

@@ -158,10 +158,10 @@ impl Master {
     /// Whether to wait for it although there is a quorum without it: it is healthy, or it is time to try it again. Then
     /// this caller has the turn to do so.
     #[must_use]
-    pub fn is_due(&self) -> bool {
+    pub fn claim_probe(&self) -> bool {
         self.is_healthy()
             || self.is_delegated()
-            || self.handle.with_random(|random| self.health.is_due(self.handle.now(), random))
+            || self.handle.with_random(|random| self.health.claim_probe(self.handle.now(), random))
     }
 
     /// Gives the turn to the next caller, since nothing was sent to the master.
@@ -170,15 +170,15 @@ impl Master {
     }
 
     /// Records that it has granted or refused a lock, so that no error is left.
-    pub fn voted(&self) {
-        self.health.voted();
+    pub fn record_vote(&self) {
+        self.health.record_vote();
     }
 
     /// Records that it gave a caller no place in its queue. If it has answered with an error that will not pass, it
     /// keeps no queue.
-    pub fn cannot_queue(&self, why: &Error) {
+    pub fn record_queue_refusal(&self, why: &Error) {
         if matches!(why, Error::Reply(_) | Error::Setup(_) | Error::Denied(_)) && !why.is_transient() {
-            self.health.cannot_queue(why, self.handle.now());
+            self.health.record_queue_refusal(why, self.handle.now());
         }
     }
 
@@ -213,7 +213,7 @@ impl Master {
 
     /// Compares its clock with ours now and then. The question is sent together with other commands.
     pub fn watch_clock(&self, connection: &Connection) {
-        if !connection.capabilities().is_minimal && self.health.clock_is_due(self.handle.now()) {
+        if !connection.capabilities().is_minimal && self.health.claim_clock_check(self.handle.now()) {
             let (connection, health, handle) = (connection.clone(), Arc::clone(&self.health), self.handle.clone());
             self.handle.spawn(async move { identity::ask_time(&connection, &health, &handle).await });
         }
@@ -298,12 +298,12 @@ impl Master {
         let mut request = MasterCall { exchange, still_needed, purpose };
         let start = self.handle.now();
         let first = self.call_once(resource, &request, start).await;
-        let is_over = match first {
+        let is_connection_lost = match first {
             Err(Error::Closed) => true,
             Err(Error::StaleConnection) => request.purpose != Purpose::Take,
             _ => false,
         };
-        let repeated = is_over && (request.still_needed)();
+        let repeated = is_connection_lost && (request.still_needed)();
         if purpose == Purpose::Verify {
             request.purpose = Purpose::Ask; // the new connection is not dead, however long its answer takes
         }

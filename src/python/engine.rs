@@ -79,7 +79,7 @@ impl Engine {
         match ended {
             Completion::Finished(()) => {}
             Completion::Interrupted((), why) => error = waiting::last(py, error, Some(why)),
-            Completion::Forked(why) => return Err(why),
+            Completion::Abandoned(why) => return Err(why),
         }
         waiting::last(py, error, self.write_log(py).err()).map_or(Ok(()), Err)
     }

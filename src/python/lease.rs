@@ -118,7 +118,7 @@ impl Events {
                 caller.pool.run(None, Duration::ZERO, next_event, wait)
             }
         };
-        if let Completion::Interrupted((), reason) | Completion::Forked(reason) = ended {
+        if let Completion::Interrupted((), reason) | Completion::Abandoned(reason) = ended {
             return Err(reason);
         }
         Ok(std::mem::take(&mut *lock(&self.inbox.events)))

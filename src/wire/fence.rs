@@ -4,7 +4,7 @@
 //! is proposed to all masters together with the lock. A master accepts it if it is greater than its fence. The token is
 //! valid if a strict majority has accepted it. Two majorities have a master in common, and each master accepts only
 //! greater values. So every token is greater than all tokens before, whatever the clocks show: they only make it likely
-//! that the first proposal is accepted. See `docs/fencing.md`.
+//! that the first proposal is accepted. See `docs/fencing-protocol.md`.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -144,7 +144,7 @@ pub(super) fn runs_no_scripts(error: &ServerError) -> bool {
 
 /// One call of one of the scripts.
 #[derive(Debug)]
-pub struct Call<'a> {
+pub struct Invocation<'a> {
     script: &'static Script,
     resource: &'a [u8],
     arguments: Vec<Vec<u8>>,
@@ -195,7 +195,7 @@ impl Form {
     }
 }
 
-impl<'a> Call<'a> {
+impl<'a> Invocation<'a> {
     /// Takes `resource` with `key`, and proposes a token.
     #[must_use]
     pub fn acquire(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, proposal: u64) -> Self {
@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn a_call_names_the_lock_and_its_fence() {
         let words = |resource: &[u8], form| {
-            let command = Call::bump(resource, b"key", 1000, 7).command(form);
+            let command = Invocation::bump(resource, b"key", 1000, 7).command(form);
             let words = command.args_iter().map(|word| match word {
                 redis::Arg::Simple(word) => String::from_utf8_lossy(word).into_owned(),
                 _ => "?".to_owned(),

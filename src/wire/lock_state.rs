@@ -48,7 +48,7 @@ pub struct Status {
     /// Until when no other client can have held it: the start of its round, or the last check of its witnesses.
     proven_at: Instant,
     /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
-    pub linger_ms: u64,
+    pub min_hold_left_ms: u64,
 }
 
 /// A lock only moves down this list.
@@ -72,7 +72,7 @@ pub enum LockEvent {
     /// A quorum has lost it, perhaps because another process has released it.
     Lost,
     /// From now on, a release leaves it on the masters for this many milliseconds.
-    Linger(u64),
+    MinHoldLeft(u64),
     /// Its holder has let go, and will release it after a read. No extension that has begun is sent any more.
     LetGo,
     /// Its release begins.
@@ -232,7 +232,7 @@ impl Status {
                 (self.phase, self.has_withdrawal) = (Phase::Releasing, false);
                 self.releases += 1;
             }
-            LockEvent::Linger(ms) => self.linger_ms = ms,
+            LockEvent::MinHoldLeft(ms) => self.min_hold_left_ms = ms,
             LockEvent::Superseded => self.is_superseded = true,
         }
     }
@@ -385,7 +385,7 @@ impl LockState {
     /// The command that releases one of its resources, for callers that cannot react to a `NOSCRIPT`.
     #[must_use]
     pub fn release_command(&self, way: CompareAndDelete, resource: &[u8]) -> redis::Cmd {
-        let own = self.mode.release(resource, &self.key, self.status().linger_ms);
+        let own = self.mode.release(resource, &self.key, self.status().min_hold_left_ms);
         own.unwrap_or_else(|| way.release_in_full(&self.script, resource, &self.key))
     }
 
