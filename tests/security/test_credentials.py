@@ -26,10 +26,11 @@ class Tokens(redis.CredentialProvider):
 
     def __init__(self, *credentials):
         self.credentials = credentials
-        self.asked = 0
+        self.asked, self._counting = 0, threading.Lock()
 
     def get_credentials(self):
-        self.asked += 1
+        with self._counting:  # each connection asks in a thread of its own
+            self.asked += 1
         return self.credentials
 
 
