@@ -35,8 +35,8 @@ PARALLEL := --numprocesses=auto --dist=loadfile
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  %-19s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+help: # this list
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  %-6s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # ---- for developers ----
 
@@ -52,11 +52,11 @@ test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on
 check: dev ## lints, types, documentation, recipes, planted bugs, other interpreters, dependents
 	@.ci/total 'test-matrix test-recipes test-dependents' 'lint check-groups test-schedules test-planted'
 
-dev: $(TESTABLE) .venv/.check ## .venv with the engine and all tools; Python changes need no rebuild
+dev: $(TESTABLE) .venv/.check # .venv with the engine and all tools; Python changes need no rebuild
 
-lint: lint-rust lint-python lint-actions lint-words ## formatting, lints, types and spelling
+lint: lint-rust lint-python lint-actions lint-words # formatting, lints, types and spelling
 
-hooks: .venv/.check ## check each commit before it is made (git hooks, by pre-commit)
+hooks: .venv/.check # check each commit before it is made (git hooks, by pre-commit)
 	$(BIN)/pre-commit install
 
 fmt: .venv/.check ## format all sources
@@ -67,21 +67,21 @@ fmt: .venv/.check ## format all sources
 bench: release .venv/.check $(PEERS) .venvs/baseline/.installed ## compare with other libraries, raw sockets and a fixed commit; QUICK=1 for a short run
 	@PYTHONPATH=tests $(BIN)/python -m benches $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
-bench-resources: release ## threads, descriptors and the servers' memory over SECONDS=n (600 otherwise)
+bench-resources: release # threads, descriptors and the servers' memory over SECONDS=n (600 otherwise)
 	@PYTHONPATH=tests $(BIN)/python -m benches.resources $(SECONDS)
 
-bench-stores: release .venv/.check $(patsubst %,.venvs/%/.installed,stores redis-py python-redis-lock) ## compare with PostgreSQL, etcd and ZooKeeper
+bench-stores: release .venv/.check $(patsubst %,.venvs/%/.installed,stores redis-py python-redis-lock) # compare with PostgreSQL, etcd and ZooKeeper
 	@type etcd && ls /usr/share/java/zookeeper.jar # if this fails, install the Debian packages etcd-server and zookeeper
 	@PYTHONPATH=tests $(BIN)/python -m benches.stores $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)")
 
-bench-docs: .venvs/plots/.installed ## tables and plots of the documentation, from the newest results of `bench`
+bench-docs: .venvs/plots/.installed # tables and plots of the documentation, from the newest results of `bench`
 	@.venvs/plots/bin/python -m benches.docs
 
-audit: .venv/.check .venvs/audit/.installed $(TOOLS)/bin/cargo-deny ## licences, sources and known vulnerabilities of all dependencies
+audit: .venv/.check .venvs/audit/.installed $(TOOLS)/bin/cargo-deny # licences, sources and known vulnerabilities of all dependencies
 	PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" cargo deny --offline check licenses bans sources
 	.ci/advisories
 
-fuzz: $(TOOLS)/bin/cargo-fuzz ## random replies and random settings of masters, for SECONDS=n each (300 otherwise)
+fuzz: $(TOOLS)/bin/cargo-fuzz # random replies and random settings of masters, for SECONDS=n each (300 otherwise)
 	for target in replies endpoints; do \
 		mkdir -p fuzz/corpus/$$target; \
 		PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" RUSTC_BOOTSTRAP=1 \
@@ -96,7 +96,7 @@ docs-site: .venvs/docs/.installed # fails on any warning, for example about a de
 	NO_MKDOCS_2_WARNING=1 .venvs/docs/bin/mkdocs build
 	! grep -rohE '(src|<link[^>]+href)="?(https?:)?//' target/site --include=*.html | grep -v canonical # nothing from other hosts
 
-man: dev ## man pages of the command, into target/man
+man: dev # man pages of the command, into target/man
 	$(BIN)/python docs/man.py target/man
 
 docs-rust:
@@ -155,17 +155,17 @@ check-groups: | $(UV) # what `demo` and `test` install has wheels for each inter
 			|| { echo "no wheels for Python $$python on $$platform"; exit 1; }; \
 	done; done
 
-test-windows: .venv/.test ## the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
+test-windows: .venv/.test # the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
 	.ci/windows
 
-test-musl: $(TESTABLE) ## the engine, built for Linux with musl; installs system packages by apt-get
+test-musl: $(TESTABLE) # the engine, built for Linux with musl; installs system packages by apt-get
 	.ci/musl
 
 SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
-sim: planted ## thousands of simulated worlds; SEED=n replays one (BUG=LateSet, BROKEN=Forgets)
+sim: planted # thousands of simulated worlds; SEED=n replays one (BUG=LateSet, BROKEN=Forgets)
 	$(SIM) $(if $(SEED),no_world_breaks_a_rule) -- --nocapture
 
 soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; FIRST_SEED=n repeats a run
@@ -175,36 +175,36 @@ soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; F
 # The rules, and the engine that follows them.
 MUTATED ?= src/{backoff,key,lease,quorum}.rs src/{engine,wire}/*.rs
 
-mutants: $(TOOLS)/bin/cargo-mutants | .venv/bin/python ## find changes to the engine that no test notices; MUTATED=file for one file
+mutants: $(TOOLS)/bin/cargo-mutants | .venv/bin/python # find changes to the engine that no test notices; MUTATED=file for one file
 	PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" $(BIN)/python tests/simulation/mutants.py $(MUTATED)
 
-model: planted ## check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
+model: planted # check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
 
 sim-docs: planted # the tables of docs/simulation.md
 	WRITE_DOCS=1 PLANTED_SEEDS=500 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
 
-chaos: $(TESTABLE) ## real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
+chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
 	$(BIN)/python tests/chaos.py --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
 	$(BIN)/python tests/chaos_failover.py $(if $(FAILOVERS),--failovers $(FAILOVERS))
 	$(BIN)/python tests/chaos_cluster.py $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
-test-install: .venv/.engine ## the wheel and the sdist, installed in an empty home directory; needs the right to mount
+test-install: .venv/.engine # the wheel and the sdist, installed in an empty home directory; needs the right to mount
 	.ci/install
 
 test-python: $(TESTABLE)
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not check'
 
-test-recipes: dev docs-site $(WHEEL) release ## the examples of the documentation, the wheel's content, and the largest tests
+test-recipes: dev docs-site $(WHEEL) release # the examples of the documentation, the wheel's content, and the largest tests
 	$(BIN)/python -m pytest $(PARALLEL) -m check
 
 test-matrix: $(TESTABLE) $(WHEEL) # other interpreters
 	.ci/matrix $(PARALLEL)
 
-test-dependents: $(TESTABLE) $(WHEEL) ## packages that were written for redlock-py, on this wheel; needs PyPI
+test-dependents: $(TESTABLE) $(WHEEL) # packages that were written for redlock-py, on this wheel; needs PyPI
 	$(BIN)/python -m pytest tests/dependents/dependents.py
 
-test-free-threaded: .venv/.build .venvs/redlock-py/.installed ## the Python tests without the GIL; needs python3.14t
+test-free-threaded: .venv/.build .venvs/redlock-py/.installed # the Python tests without the GIL; needs python3.14t
 	rm -rf target/free-threaded
 	$(UV) venv --quiet --clear --python 3.14t .venvs/free-threaded
 	$(BIN)/maturin build --locked --quiet --interpreter .venvs/free-threaded/bin/python --out target/free-threaded
