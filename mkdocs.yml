@@ -1,7 +1,7 @@
 # `make docs` builds the site into target/site. Nothing is loaded from another host, neither when it is built nor when
 # it is read: no web fonts, no external scripts, no analytics.
 site_name: redlock-rs
-site_description: A distributed lock for Python on several Redis or Valkey servers, which replaces redlock-py without a change in your code
+site_description: A distributed lock for Python on Redis or Valkey, which replaces redlock-py without a change in your code
 site_dir: target/site
 docs_dir: docs
 exclude_docs: |
@@ -47,34 +47,63 @@ extra_css: [site.css]
 hooks: [docs/hooks.py]
 
 nav:
-  - Quickstart: index.md
-  - Migrating: migrating.md
-  - Which lock is for me?: choosing.md
-  - Guide:
-      - Which call to use: primitives.md
-      - Leases: leases.md
-      - asyncio: asyncio.md
-      - Fencing tokens: fencing.md
-      - Recipes: recipes.md
-      - Testing without Redis: testing.md
-  - Command line: cli.md
-  - Operations:
-      - A lock is stuck: stuck.md
-      - Running the servers: operating.md
-      - One server with failover: failover.md
-      - Sentinel and clusters: reach.md
-      - Security: security.md
-  - Safety:
-      - Is it safe?: safety.md
-      - How it works: how.md
-      - Design: design.md
-      - Simulation: simulation.md
-  - FAQ and troubleshooting: faq.md
+  - Tutorial:
+      - Your first lock: index.md
+  - How-to guides:
+      - Choose a kind of lock: primitives.md
+      - Handle timeouts and lost locks: leases.md
+      - Use asyncio: asyncio.md
+      - Refuse late writes: fencing.md
+      - Migrate from another library: migrating.md
+      - Recipes:
+          - A Celery task, once for each order: celery.md
+          - A FastAPI endpoint: fastapi.md
+          - A scheduled job on three hosts: scheduling.md
+          - Leader election: leader.md
+          - Unit tests without Redis: testing.md
+      - Operations:
+          - Run in production: operating.md
+          - Survive a failover: failover.md
+          - Monitor your locks: monitoring.md
+          - A lock is stuck: stuck.md
+          - Solve common problems: faq.md
   - Reference:
-      - API: api.md
+      - Python:
+          - Managers: reference/manager.md
+          - Options of a lock: reference/options.md
+          - Mutexes: reference/mutex.md
+          - Semaphores: reference/semaphore.md
+          - Read-write locks: reference/rwlock.md
+          - Leases: reference/lease.md
+          - Exceptions: reference/errors.md
+          - Status of a lock: reference/status.md
+          - Statistics and hooks: reference/monitoring.md
+          - Servers in memory: reference/testing.md
+          - A fenced resource: reference/fencing.md
+          - redlock-py's calls: reference/redlock-py.md
+          - Types: reference/types.md
+      - The command: cli.md
+      - Server addresses: reach.md
+      - Rights and secrets: security.md
+      - Platforms: platforms.md
+      - Changelog: changes.md
+  - Explanation:
+      - How it works: how.md
+      - What is promised: safety.md
+      - When to use something else: choosing.md
       - Performance: performance.md
-      - All measurements: measurements.md
-      - Changes: changes.md
+  - Internals:
+      - The code:
+          - Design: design.md
+          - Timeouts, connections and threads: runtime.md
+          - Commands that are sent: commands.md
+          - The protocol of fencing tokens: fencing-protocol.md
+      - The evidence:
+          - Simulation: simulation.md
+          - Failovers in detail: failover-details.md
+          - The debate about Redlock: kleppmann.md
+          - All measurements: measurements.md
+          - Beside other stores: stores.md
 
 markdown_extensions:
   - admonition
@@ -86,7 +115,7 @@ markdown_extensions:
   - pymdownx.snippets: {base_path: ["."], check_paths: true}
   - pymdownx.superfences
   - pymdownx.tabbed: {alternate_style: true}
-  - toc: {permalink: true, toc_depth: 4} # the fourth level has the methods in the API reference
+  - toc: {permalink: true, toc_depth: 3} # the third level has the methods in the reference
 
 plugins:
   - search
@@ -100,7 +129,7 @@ plugins:
             extensions: [docs/hooks.py]
             docstring_section_style: list
             filters: ["!^_"]
-            heading_level: 3
+            heading_level: 2
             inherited_members: true
             line_length: 88
             separate_signature: true

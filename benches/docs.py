@@ -19,11 +19,9 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent
 IMAGES = ROOT / "docs" / "img"
 ALT = {
-    "pairs": "Lock and unlock with healthy servers: microseconds for each library and number of servers.",
     "faults": "Lock and unlock with one server slow, hung or dead: milliseconds for each library.",
     "crowd": "Pairs a second by the number of threads that share one manager, for each library.",
     "waiters": "Grants a second of one lock by the number of threads that want it, for each library.",
-    "load": "Grants a second of one lock by the offered load, with a round trip of 10 ms, for each library.",
     "hand-over": "From the unlock until a waiting process holds the lock: milliseconds for each library.",
 }
 NOTES = {
@@ -43,27 +41,28 @@ which shares the processors with what is measured. CPU is that of the process th
 Of the bytes by which it grew for a lease, those beside Python's objects are the engine's and the allocators'.""",
 }
 CONTENDED = """\
-How often one lock is granted to four processes, with a round trip of 10 ms. Under overload, four requests arrive for
-each round trip, and each waits for a second at most:"""
+This table shows how often one contended lock is granted to four processes, over a network with a round trip of 10 ms.
+Under overload, four requests arrive for each round trip, and each waits for a second at most."""
+FREE = "This table shows how long it takes to lock and unlock when the servers are on the same machine."
 
 
 def readme(results: Results) -> str:
     """Return the section of the README."""
-    return "\n\n".join([markdown(summary(results)), _machine_line(results), CONTENDED, markdown(contended(results))])
+    return "\n\n".join(
+        [CONTENDED, markdown(contended(results)), FREE, markdown(summary(results)), _machine_line(results)]
+    )
 
 
 def performance(results: Results) -> str:
-    """Return the section of docs/performance.md."""
-    images = [f"![{alt}](img/{name}.svg)" for name, alt in ALT.items()]
-    facts = results.machine
-    source = f"All figures are from one run of commit {facts['commit']} on {facts['cpu']}."
-    return "\n\n".join([markdown(ratios(results)), source, *images])
+    """Return the section of docs/performance.md. The page itself has the two main plots."""
+    return f"{markdown(contended(results))}\n\nAll figures on this page are from one run on {results.machine['cpu']}."
 
 
 def appendix(results: Results) -> str:
     """Return the section of docs/measurements.md, with all measurements."""
     facts = _folded("Machine and versions", markdown([("", "measured on and with"), *results.machine.items()]))
-    return "\n\n".join([facts, *_sections(results.records)])
+    images = [f"![{alt}](img/{name}.svg){{ .plot }}" for name, alt in ALT.items()]
+    return "\n\n".join([markdown(ratios(results)), *images, facts, *_sections(results.records)])
 
 
 def _folded(heading: str, *parts: str) -> str:
@@ -110,7 +109,7 @@ def main() -> None:
     results = Results.load(path)
     draw(results.of_this_revision(), IMAGES)
     insert(ROOT / "README.md", readme(results.of_this_revision()))
-    insert(ROOT / "docs" / "performance.md", performance(results))
+    insert(ROOT / "docs" / "performance.md", performance(results.of_this_revision()))
     insert(ROOT / "docs" / "measurements.md", appendix(results))
     print(f"The tables and plots of the documents are now those of {path}")
 

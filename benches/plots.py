@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 # The first color is for this library. This is Wong's palette, which is also suitable for color-blind readers.
 COLOURS = ("#D55E00", "#0072B2", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#808080")
+WIDTH = 4.4  # inches: the text can still be read when a phone shows the whole plot
 INK = (
     ":root{color:#2b2b2b}text{fill:currentColor}"
     "@media(prefers-color-scheme:dark){:root{color:#e4e4e4}}"  # browsers apply it inside images, too
@@ -27,7 +28,7 @@ STYLE = {
     "svg.hashsalt": "redlock",  # instead of random names
     "svg.fonttype": "none",  # text stays text: small files, readable differences
     "font.family": "sans-serif",
-    "font.size": 9,
+    "font.size": 10,
     "axes.spines.top": False,
     "axes.spines.right": False,
 }
@@ -60,8 +61,14 @@ def adapt(svg: str) -> str:
 
 def _pairs(results: Results) -> Figure:
     records = results.where(lambda record: (record.scenario, record.condition) == ("pairs", "healthy"))
-    panels = {f"N = {size}": [r for r in records if r.masters == size] for size in sorted({r.masters for r in records})}
-    return _panels("lock and unlock, healthy servers", panels)
+    panels = {
+        _servers(size): [r for r in records if r.masters == size] for size in sorted({r.masters for r in records})
+    }
+    return _panels("Time to lock and unlock (less is better)", panels)
+
+
+def _servers(count: int) -> str:
+    return "1 server" if count == 1 else f"{count} servers"
 
 
 def _faults(results: Results) -> Figure:
@@ -71,27 +78,28 @@ def _faults(results: Results) -> Figure:
     panels = {name: [r for r in records if (r.masters, r.condition) == (most, name)] for name in conditions}
     # The raw sockets wait for all masters, so they were not measured with a broken one.
     panels["healthy"] = [record for record in panels["healthy"] if not record.contender.startswith(RAW)]
-    return _panels(f"lock and unlock, N = {most}", panels)
+    return _panels(f"Time to lock and unlock on {most} servers (less is better)", panels)
 
 
 def _hand_over(results: Results) -> Figure:
     records = results.where(lambda record: record.scenario == "hand-over")
     groups = sorted({(record.masters, record.callers) for record in records})
     panels = {
-        f"N = {size}, {callers} processes": [r for r in records if (r.masters, r.callers) == (size, callers)]
+        f"{_servers(size)}, {callers} processes": [r for r in records if (r.masters, r.callers) == (size, callers)]
         for size, callers in groups
     }
-    return _panels("from the unlock until another process holds the lock", panels)
+    return _panels("Time until the next process holds the lock", panels)
 
 
 def _panels(title: str, panels: dict[str, list[Record]]) -> Figure:
     """Draw a row for each contender: a dot for the median and a line for the middle half, on a logarithmic scale."""
     names = contenders(record for records in panels.values() for record in records)
-    figure = Figure(figsize=(2.6 * len(panels) + 1, 0.34 * len(names) + 1), layout="constrained")
-    axes = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
-    figure.suptitle(title)
+    figure = Figure(figsize=(WIDTH, (0.3 * len(names) + 0.5) * len(panels) + 0.4), layout="constrained")
+    axes = figure.subplots(len(panels), 1, sharex=True, sharey=True, squeeze=False)[:, 0]
+    figure.suptitle(title, fontsize=10)
     for axis, (heading, records) in zip(axes, panels.items(), strict=True):
-        axis.set_title(heading, fontsize=9)
+        axis.set_title(heading, fontsize=10)
+        axis.tick_params(labelbottom=True)
         axis.set_xscale("log")
         axis.grid(axis="x", alpha=0.3)
         axis.set_ylim(len(names) - 0.5, -0.6)
@@ -105,34 +113,37 @@ def _panels(title: str, panels: dict[str, list[Record]]) -> Figure:
 
 def _dot(axis: Any, place: int, record: Record) -> None:
     if record.median is None or record.low is None or record.high is None:
-        axis.text(0.05, place, short(record.trouble), transform=axis.get_yaxis_transform(), va="center", fontsize=7)
+        axis.text(0.05, place, short(record.trouble), transform=axis.get_yaxis_transform(), va="center", fontsize=9)
         return
     micro = {"µs": 1, "ms": 1e3}[record.unit]
     color = COLOURS[0 if record.contender.startswith(OURS) else -1]
     axis.plot([record.low * micro, record.high * micro], [place, place], color=color, alpha=0.5, linewidth=3)
     axis.plot([record.median * micro], [place], "o", color=color, markersize=5)
     label = time(record.median, record.unit) + (" (some fail)" if record.trouble else "")
-    axis.annotate(label, (record.median * micro, place), (0, 5), textcoords="offset points", ha="center", fontsize=7)
+    axis.annotate(label, (record.median * micro, place), (0, 5), textcoords="offset points", ha="center", fontsize=9)
 
 
 def _crowd(results: Results) -> Figure:
     records = results.where(lambda record: record.scenario == "crowd" and bool(record.samples))
-    title = f"pairs of lock and unlock a second, N = {records[0].masters}"
-    return _curves(title, "threads that share one manager (under asyncio: tasks)", records)
+    title = f"Locks a second on {_servers(records[0].masters)}"
+    return _curves(title, "threads or tasks that share one manager", records)
 
 
 def _waiters(results: Results) -> Figure:
     records = results.where(lambda record: record.scenario == "waiters" and record.masters > 1)
-    title = f"grants a second of one lock that all want, N = {records[0].masters}"
-    return _curves(title, "threads in four processes (under asyncio: tasks)", records)
+    title = f"Grants a second of one lock on {_servers(records[0].masters)}"
+    return _curves(title, "threads or tasks in four processes", records)
 
 
 def _load(results: Results) -> Figure:
     # The median and the quartiles are those of the waits, which are not drawn.
     records = [replace(record, median=None, low=None, high=None) for record in usual(results, "load")]
     first = records[0]
-    title = f"grants a second of one lock, round trip {first.round_trip:.1f} ms, timeout {first.timeout:g} s"
-    label = f"requests a second from {first.processes} processes ({OURS}: N = {first.masters}, the others: N = 1)"
+    setting = f"round trip {first.round_trip:.0f} ms, timeout {first.timeout:g} s"
+    title = f"Grants a second of one lock (more is better)\n{setting}"
+    label = (
+        f"requests a second from {first.processes} processes\n({OURS} on {_servers(first.masters)}, the others on 1)"
+    )
     return _curves(title, label, records, lambda record: record.load * 1000 / record.round_trip)
 
 
@@ -140,18 +151,18 @@ def _curves(
     title: str, label: str, records: Sequence[Record], x: Callable[[Record], float] = lambda record: record.callers
 ) -> Figure:
     """Draw operations a second by ``x``, with a line for each contender."""
-    figure = Figure(figsize=(6.4, 3.2))
+    figure = Figure(figsize=(WIDTH, 4.2), layout="constrained")
     axis = figure.subplots()
     axis.set_xscale("log", base=2)
     axis.set_ylim(0, max(record.high or record.rate or 0 for record in records) * 1.05)
     axis.set_xticks(sorted({x(record) for record in records}))
     axis.xaxis.set_major_formatter(lambda value, _: number(value))
     axis.set_xlabel(label)
-    axis.set_title(title)
+    axis.set_title(title, fontsize=10)
     axis.grid(alpha=0.3)
     for name, color in zip(contenders(records), COLOURS, strict=False):
         _line(axis, [record for record in records if record.contender == name], x, color)
-    axis.legend(frameon=False, loc="upper left", bbox_to_anchor=(1, 1))
+    figure.legend(frameon=False, loc="outside lower center", ncols=2, columnspacing=1)
     return figure
 
 

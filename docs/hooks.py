@@ -7,6 +7,7 @@ import re
 import griffe
 
 _ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):<code>~?(?:redlock\.)?(?:_\w+\.)*")
+_TWIN = re.compile(r":meth:`([\w.]+)` for asyncio[^.]*?(?:`[^`]*`)?\.\s*(.*)", re.DOTALL)
 
 
 def on_page_content(html: str, **_: object) -> str:
@@ -28,3 +29,14 @@ class Attributes(griffe.Extension):  # type: ignore[misc] # griffe is in another
         """Hide values that are computed, since they are no defaults. griffe calls this for each attribute."""
         if isinstance(attr.value, griffe.Expr):
             attr.value = None
+
+
+class Twins(griffe.Extension):  # type: ignore[misc] # griffe is in another environment
+    """Gives each method for asyncio the description of the method for threads to which its docstring refers."""
+
+    def on_function(self, *, func: griffe.Function, **_: object) -> None:
+        """Put what differs for asyncio after the first line of that description. griffe calls this method."""
+        if func.docstring and (found := _TWIN.fullmatch(func.docstring.value)):
+            summary, _blank, details = func.package[found[1]].docstring.value.partition("\n\n")
+            parts = (summary, found[2]) if "\n\n" in found[2] else (summary, found[2], details)
+            func.docstring.value = "\n\n".join(filter(None, parts))

@@ -222,7 +222,7 @@ class MemoryServer(InMemory):
             self._put_readers(name, readers | {key: readers[key] + duration})
 
     def _fence(self, name: Encodable, key: Encodable, *ttl_and_token: int) -> list[object]:
-        """Take the lock if there is a ttl, and accept the token if it is the greatest: see ``docs/fencing.md``."""
+        """Take the lock if there is a ttl, and accept the token if it is the greatest, as the fencing script does."""
         *ttl, token = ttl_and_token
         fence = encode("name", name)
         with self._world.mutex:

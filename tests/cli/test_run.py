@@ -690,22 +690,12 @@ def test_arguments_after_the_dashes_belong_to_the_command(masters):
     assert redlock_(*urls(servers), *words) == (0, "--help,--,--ttl,", "")
 
 
-def crontabs():
-    """The crontab lines in the output of `redlock run --help`, and those in docs/cli.md."""
-    manual = subprocess.run([*WORDS, "run", "--help"], capture_output=True, text=True, check=True).stdout
-    page = (Path(__file__).parents[2] / "docs" / "cli.md").read_text()
-    return [
-        re.findall(r"^ *(REDLOCK_URLS=)\"(.*)\"\n *(?:\* ){5} *(.+)$", text, re.MULTILINE) for text in (manual, page)
-    ]
-
-
-def test_documented_crontab_lines_run_in_the_environment_of_cron(masters, tmp_path):
+def test_the_crontab_lines_of_the_help_run_in_the_environment_of_cron(masters, tmp_path):
     (tmp_path / "redlock").symlink_to(Path(sys.executable).parent / "redlock")
     (tmp_path / "poll").write_text("#!/bin/sh\necho polled\n")
     (tmp_path / "poll").chmod(0o755)
-    manual, page = crontabs()
-    assert manual == page
-    ((name, value, line),) = page
+    manual = subprocess.run([*WORDS, "run", "--help"], capture_output=True, text=True, check=True).stdout
+    ((name, value, line),) = re.findall(r"^ *(REDLOCK_URLS=)\"(.*)\"\n *(?:\* ){5} *(.+)$", manual, re.MULTILINE)
     for place, server in zip(("a:6379", "b:6379", "c:6379"), masters(3), strict=True):
         value = value.replace(place, f"{server.host}:{server.port}")
     environment = ["env", "-i", "HOME=/", "PATH=/usr/bin:/bin", f"{name}{value}"]

@@ -165,9 +165,9 @@ def test_redis_refuses_a_late_write_of_an_earlier_holder(masters):
     server = masters(1)[0]
     check(
         lambda text, token: RECIPES["write_to_redis"](server.admin, "report", text, token),
-        lambda: server.get("report").decode(),
+        lambda: server.get("document:{report}").decode(),
     )
-    assert server.get("report:fence") == b"%d" % LATER
+    assert server.get("document:{report}:fence") == b"%d" % LATER
 
 
 @pytest.mark.every_kind

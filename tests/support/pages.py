@@ -8,9 +8,8 @@ HTML comments, which readers do not see, contain additional code and instruction
     <!-- raises: LockLost -->        what the next block raises
     <!-- not run: why -->            the next block is not run
 
-Masters are ``a:6379`` to ``e:6379``, or ``localhost:6379`` and the two ports after it. `tests/tooling/test_recipes.py`
-runs the
-crontabs.
+Masters are ``a:6379`` to ``e:6379``, or ``localhost:6379`` and the two ports after it. ``REDIS_URL`` names the first.
+`tests/tooling/test_recipes.py` runs the crontabs.
 """
 
 from __future__ import annotations
@@ -116,10 +115,11 @@ def run(page: Path, masters: Sequence[str], timeout: float = 120.0) -> None:
     Raises:
         AssertionError: an example failed. The message contains the output.
     """
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         [sys.executable, "-m", "support.pages", str(page), *masters],
         cwd=Path(__file__).parents[1],
-        env={**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"},
+        env={**os.environ, "PATH": path, "REDIS_URL": "".join(f"redis://{first}" for first in masters[:1])},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,

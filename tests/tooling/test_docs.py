@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import builtins
+import contextlib
 import importlib.util
 import inspect
 import re
 import subprocess
 import sys
+import typing
 from pathlib import Path
 
 import pytest
@@ -18,13 +21,16 @@ from support.pages import blocks, run
 pytestmark = pytest.mark.check
 
 ROOT = Path(__file__).parents[2]
-PAGES = {page.name: page for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))}
+PAGES = {"README.md": ROOT / "README.md"}
+PAGES |= {page.relative_to(ROOT / "docs").as_posix(): page for page in sorted((ROOT / "docs").rglob("*.md"))}
 BLOCKS = {name: blocks(page) for name, page in PAGES.items()}
 
 # Other packages that the pages use. They are in the group `check`, so some test environments do not have them.
 NEEDS = {
-    "leases.md": ("prometheus_client", "opentelemetry"),
-    "recipes.md": ("apscheduler", "celery", "django", "fastapi", "httpx"),
+    "celery.md": ("celery",),
+    "fastapi.md": ("fastapi", "httpx"),
+    "monitoring.md": ("prometheus_client", "opentelemetry"),
+    "scheduling.md": ("apscheduler", "django"),
 }
 
 
@@ -110,7 +116,7 @@ def test_the_readme_for_pypi_has_absolute_links(tmp_path):
     assert [link for link in links(readme) if not link.startswith(("https://", "#"))] == []
     assert set(links(readme)) >= {
         "https://example.org/a/b/raw/c/docs/img/demo.svg",
-        "https://example.org/a/b/blob/c/docs/operating.md#platforms",
+        "https://example.org/a/b/blob/c/docs/platforms.md",
         "https://github.com/SPSCommerce/redlock-py",
     }
 
@@ -129,14 +135,40 @@ def public_names(module):
         yield f"{module.__name__}.{name}"
 
 
-def test_the_reference_has_every_public_name(tmp_path):
-    mkdocs = ROOT / ".venvs" / "docs" / "bin" / "mkdocs"
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    """The articles of all pages of the reference, as HTML."""
+    mkdocs, site = ROOT / ".venvs" / "docs" / "bin" / "mkdocs", tmp_path_factory.mktemp("site")
     if not mkdocs.exists():
         pytest.skip("`make docs-site` makes the environment that builds the site")
-    subprocess.run([mkdocs, "build", "--quiet", "--site-dir", tmp_path], cwd=ROOT, check=True)
-    shown = re.findall(r'<h\d id="(redlock[\w.]+)"', (tmp_path / "api.html").read_text())
+    subprocess.run([mkdocs, "build", "--quiet", "--site-dir", site], cwd=ROOT, check=True)
+    return "".join(page.read_text().partition("<article")[2] for page in (site / "reference").glob("*.html"))
+
+
+def test_the_reference_has_every_public_name(reference):
+    shown = re.findall(r'<h\d id="(redlock[\w.]+)"', reference)
     modules = (redlock, fencing, instrumentation, otel, testing)
     assert {name for module in modules for name in public_names(module)} - set(shown) == set()
+
+
+def test_each_entry_of_the_reference_explains_itself(reference):
+    entries = re.findall(
+        r'<h\d id="(redlock[\w.]+)".*?<div class="doc doc-contents[^>]*>(.*?)</div>', reference, re.DOTALL
+    )
+    texts = {name: " ".join(re.sub(r"<[^>]+>", "", html).split()) for name, html in entries}
+    assert {"redlock.Mutex", "redlock.Mutex.acquire", "redlock.AsyncLease.extend"} <= set(texts)
+    assert {name for name, text in texts.items() if not text or re.match(r"The same|\S+ for asyncio\.$", text)} == set()
+
+
+def test_the_reference_defines_each_type_that_it_shows(reference):
+    signatures = re.findall(r'<div class="doc-signature.*?</div>', reference, re.DOTALL)
+    shown = {name for html in signatures for name in re.findall(r'class="n">([A-Z]\w*)<', html)}
+    defined = re.findall(r'<h\d id="redlock[\w.]*\.(\w+)"', reference) + re.findall(
+        r"`(\w+)`", PAGES["reference/types.md"].read_text()
+    )
+    standard = {*dir(builtins), *dir(typing), *dir(contextlib), "Self", "Unpack", "RedisError"}
+    assert "Seconds" in shown
+    assert shown - set(defined) - standard == set()
 
 
 def test_the_figures_match_the_output_of_their_script(tmp_path):

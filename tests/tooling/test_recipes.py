@@ -12,43 +12,67 @@ import signal
 import socket
 import subprocess
 import sys
+import textwrap
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from support.locks import TTL_SECONDS, manager
+from support.locks import manager
 from support.pages import blocks, placed
 from support.servers import wait_until
 
 celery, httpx, *_ = [
     pytest.importorskip(name, reason="`make check` runs the recipes")
-    for name in ("celery", "httpx", "django", "fastapi", "gevent", "gunicorn", "uvicorn")
+    for name in ("celery", "httpx", "apscheduler", "django", "django_redis", "fastapi", "gevent", "gunicorn", "uvicorn")
 ]
 pytestmark = pytest.mark.check
 
 DOCS = Path(__file__).parents[2] / "docs"
 SHOWN = [block for page in sorted(DOCS.glob("*.md")) for block in blocks(page) if not block.hidden]
-EXAMPLES = [block.code for block in SHOWN if (block.page, block.language) == ("recipes.md", "python")]
 LONG = 60  # seconds: programs start slowly on a busy machine
 
+# Stands for the reader's work. It reports its start and its end, and counts how many run at the same time.
 WORK = """
-import os, time
+import os, time, redis
+
+record = redis.Redis.from_url(os.environ["REDIS_URL"])
 
 def work(*_):
-    server = dlm.servers[0]
-    server.rpush("begun", os.getpid())
-    while not server.exists("enough"):
+    record.rpush("at once", record.incr("running"))
+    record.rpush("begun", os.getpid())
+    while not record.exists("enough"):
         time.sleep(0.01)
-    server.rpush("done", os.getpid())
+    record.decr("running")
+    record.rpush("done", os.getpid())
 """
 
 
-def module(path, servers, *parts):
-    """Write a module with the manager, the work, and for each part the example that contains it, or the part itself."""
-    code = [EXAMPLES[0], WORK, *(next((each for each in EXAMPLES if part in each), part) for part in parts)]
+@pytest.fixture
+def server(masters, monkeypatch):
+    """The one server, which `REDIS_URL` names."""
+    (server,) = masters(1)
+    monkeypatch.setenv("REDIS_URL", server.url)
+    return server
+
+
+def example(page, part):
+    """The code of the one example on a page that contains `part`."""
+    (code,) = (block.code for block in SHOWN if block.page == page and part in block.code)
+    return code
+
+
+def module(path, *parts):
+    """Write a module with the work and these parts."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(placed("\n".join(code), [f"{server.host}:{server.port}" for server in servers]))
+    path.write_text("\n".join([WORK, *parts]))
+
+
+def runs_and_overlaps(server):
+    """How often the work has begun, and how often that was while it was running elsewhere."""
+    counts = [int(count) for count in server.admin.lrange("at once", 0, -1)]
+    return len(counts), sum(count > 1 for count in counts)
 
 
 @contextlib.contextmanager
@@ -83,141 +107,147 @@ def told(server, event):
     return int(found[1])
 
 
-def outlive(servers, name):
-    """Let the lock of a killed process expire, but not before another call waits for it."""
-    for server in servers:
-        server.admin.expire(name, 3600)
-    wait_for_a_waiter(servers, name)
-    for server in servers:
-        server.admin.pexpire(name, 1)
+def kill(server, pid, name):
+    """Kill the process that works, and let its lock expire."""
+    os.kill(pid, signal.SIGKILL)
+    server.admin.decr("running")
+    server.admin.pexpire(name, 200)
 
 
-def wait_for_a_waiter(servers, name):
-    dlm = manager(servers)
-    wait_until(lambda: dlm.status(name).waiting, LONG, f"a call that waits for {name}")
+ORDERS = """
+is_charged = lambda order: record.sismember("charged", order)
+mark_charged = lambda order: record.sadd("charged", order)
+charge = work
 
-
-@pytest.mark.parametrize(
-    "crontab", [block for block in SHOWN if block.language == "crontab"], ids=lambda block: f"{block.page}:{block.line}"
-)
-def test_a_crontab_runs_its_job_on_one_machine_at_a_time(crontab, masters, tmp_path):
-    (tmp_path / "redlock").symlink_to(Path(sys.executable).with_name("redlock"))
-    (name,) = set(re.findall(r"/usr/local/bin/([\w-]+)", crontab.code)) - {"redlock"}
-    job = tmp_path / name
-    job.write_text(f"#!/bin/sh\ncd {tmp_path}\ntouch begun\nwhile [ ! -e enough ]; do sleep 0.01; done\necho done\n")
-    job.chmod(0o755)
-
-    # cron reads variables, and a command that ends at the first % without a backslash.
-    code = placed(crontab.code, [f"{server.host}:{server.port}" for server in masters(3)])
-    *variables, line = code.replace("/usr/local/bin", str(tmp_path)).splitlines()
-    environment = {"HOME": "/", "LOGNAME": "root", "PATH": "/usr/bin:/bin", "SHELL": "/bin/sh"}
-    environment |= [re.fullmatch(r'(\w+)="(.*)"', variable).groups() for variable in variables]
-    command = re.split(r"(?<!\\)%", line.split(maxsplit=5)[5])[0].replace(r"\%", "%")
-
-    def machine():
-        words = ["/bin/sh", "-c", command]
-        return subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-
-    with machine() as first:
-        try:
-            wait_until(lambda: (tmp_path / "begun").exists() or first.poll() is not None, LONG, "the job")
-            with machine() as second:
-                assert second.communicate(timeout=LONG)[0] == ""  # cron would mail any output
-                assert second.returncode in {1, 75}
-        finally:
-            (tmp_path / "enough").touch()
-        assert (first.communicate(timeout=LONG)[0], first.returncode) == ("done\n", 0)
-
-
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_celery_task_of_a_killed_worker_is_completed_once(pool, masters, tmp_path):
-    servers = masters(3)
-    module(tmp_path / "reports.py", servers, "def nightly_report", "make_report = work")
-    worker = ("celery", "--app=reports", "worker", "--concurrency=2", "--loglevel=warning")
-    broker = servers[0].client(db=1)
-    with contextlib.ExitStack() as stack:
-        app = stack.enter_context(celery.Celery(broker=f"redis://{servers[0].host}:{servers[0].port}/1"))
-        process = stack.enter_context(running(tmp_path, *worker, f"--pool={pool}"))
-        app.send_task("reports.nightly_report")
-        first = told(servers[0], "begun")
-        os.kill(first, signal.SIGKILL)
-        if first == process.pid:  # the whole worker: others deliver its tasks again after `visibility_timeout`
-            # The server must first notice that the worker is dead, or it would still send it the task.
-            wait_until(lambda: servers[0].info("blocked_clients") == 0)
-            with app.connection() as connection:
-                for tag in broker.zrange("unacked_index", 0, -1):
-                    connection.default_channel.qos.restore_by_tag(tag)
-            stack.enter_context(running(tmp_path, *worker))
-        outlive(servers, "nightly-report")
-        second = told(servers[0], "begun")
-        assert second != first
-        servers[0].admin.set("enough", 1)
-        wait_until(lambda: not broker.exists("celery", "unacked"), LONG, "the end of all tasks")
-        assert servers[0].admin.lrange("done", 0, -1) == [b"%d" % second]
-
-
-BEAT = """
-from celery.signals import task_postrun
-
-send_reminders = work
-app.conf.beat_schedule = {"reminders": {"task": "reports.every_minute", "schedule": 1}}
-
-@task_postrun.connect
-def say_who_has_sent_it(task, **_):
-    dlm.servers[0].rpush("sent", task.request.origin.removeprefix("gen").partition("@")[0])
+from celery.signals import task_retry, task_success
+task_retry.connect(lambda **_: record.rpush("retried", os.getpid()), weak=False)
+task_success.connect(lambda **_: record.rpush("succeeded", os.getpid()), weak=False)
 """
 
 
-def test_the_tasks_of_two_celery_beats_do_the_work_once(masters, tmp_path):
-    servers = masters(3)
-    servers[0].admin.set("enough", 1)
-    module(tmp_path / "reports.py", servers, "def nightly_report", "def every_minute", BEAT)
+@pytest.mark.parametrize("pool, is_killed", [("prefork", False), ("prefork", True), ("gevent", False)])
+def test_celery_charges_an_order_once_although_its_task_is_sent_four_times(server, tmp_path, pool, is_killed):
+    module(tmp_path / "shop.py", example("celery.md", "def charge_order"), ORDERS)
+    worker = ("celery", "--app=shop", "worker", "--concurrency=2", "--loglevel=warning", f"--pool={pool}")
     with (
-        running(tmp_path, "celery", "--app=reports", "worker", "--concurrency=1", "--loglevel=warning"),
-        running(tmp_path, "celery", "--app=reports", "beat", "--schedule=one", "--pidfile=") as one,
-        running(tmp_path, "celery", "--app=reports", "beat", "--schedule=other", "--pidfile=") as other,
+        celery.Celery(broker=server.url) as app,
+        running(tmp_path, *worker, "--hostname=one"),
+        running(tmp_path, *worker, "--hostname=other"),
     ):
-        told(servers[0], "done")
-        for server in servers:
-            server.admin.persist("every-minute")  # the minute does not end before both beats have sent a task
-        senders = set()
-        while senders != {one.pid, other.pid}:
-            senders.add(told(servers[0], "sent"))
-        assert not servers[0].admin.exists("done")
+        for _ in range(4):
+            app.send_task("shop.charge_order", (7,))
+        first = told(server, "begun")
+        told(server, "retried")
+        if is_killed:
+            kill(server, first, "order:7")
+        server.admin.set("enough", 1)
+        for _ in range(4):
+            told(server, "succeeded")
+    assert runs_and_overlaps(server) == (1 + is_killed, 0)
+    assert server.admin.llen("done") == 1
 
 
-def test_endpoints_return_409_for_a_held_lock_and_503_in_an_outage(masters, tmp_path):
-    servers = masters(3)
-    work = "send = print\nasync def paper(order): ..."
-    module(tmp_path / "api.py", servers, "api = FastAPI()", "def send_order", "async def print_order", work)
-    with ThreadPoolExecutor() as threads, serving(tmp_path, "uvicorn", "--fd={}", "api:api") as browser:
+@pytest.mark.parametrize("endpoint", ["send", "print"])
+def test_fastapi_lets_one_request_work_even_for_longer_than_the_ttl(server, tmp_path, endpoint):
+    work = "import asyncio\nprint_invoice = work\nasync def send(order): await asyncio.to_thread(work)"
+    code = example("fastapi.md", "def send_order") + example("fastapi.md", "def print_order")
+    module(tmp_path / "api.py", work, code.replace("timeout=0", "timeout=0, ttl=3"))
+    uvicorn, path = ("uvicorn", "--fd={}", "api:app"), f"/orders/7/{endpoint}"
+    with ThreadPoolExecutor() as threads, serving(tmp_path, *uvicorn) as one, serving(tmp_path, *uvicorn) as other:
+        slow = threads.submit(one.post, path)
+        told(server, "begun")
+        end = time.monotonic() + 4
+        while time.monotonic() < end:
+            assert [browser.post(path).status_code for browser in (one, other)] == [409, 409]
+            time.sleep(0.1)
+        server.admin.set("enough", 1)
+        assert [slow.result().status_code, other.post(path).status_code] == [200, 200]
+        assert runs_and_overlaps(server) == (2, 0)
+        server.kill()
+        assert one.post(path).status_code == 503
 
-        def answers():
-            return [answer.status_code for answer in threads.map(browser.post, ["/orders/7/send", "/orders/8/print"])]
 
-        assert answers() == [200, 200]
-        with manager(servers).mutex(["order:7", "order:8"], ttl=TTL_SECONDS):
-            assert answers() == [409, 409]
-        for server in servers[1:]:
-            server.kill()
-        assert answers() == [503, 503]
+def test_cron_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
+    (tmp_path / "redlock").symlink_to(Path(sys.executable).with_name("redlock"))
+    (tmp_path / "make-report").write_text("#!/bin/sh\necho done\n")
+    (tmp_path / "make-report").chmod(0o755)
+    code = placed(example("scheduling.md", "0 * * * *"), [f"{server.host}:{server.port}"])
+    *variables, line = code.replace("/usr/local/bin", str(tmp_path)).splitlines()
+    environment = {"HOME": "/", "LOGNAME": "root", "PATH": "/usr/bin:/bin", "SHELL": "/bin/sh"}  # as in cron
+    environment |= [re.fullmatch(r'(\w+)="(.*)"', variable).groups() for variable in variables]
+    words = ["/bin/sh", "-c", line.split(maxsplit=5)[5]]
+    hosts = [subprocess.run(words, env=environment, capture_output=True, text=True, check=False) for _ in range(3)]
+    # cron would mail any output.
+    assert [(host.returncode, host.stdout + host.stderr) for host in hosts] == [(0, "done\n"), (75, ""), (75, "")]
 
 
-SETTINGS = """
-ALLOWED_HOSTS = ["*"]
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
-INSTALLED_APPS = ["books"]
-REDLOCK_SERVERS = ["redis://a:6379", "redis://b:6379", "redis://c:6379"]
-ROOT_URLCONF = "shop"
+def test_django_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
+    server.admin.set("enough", 1)
+    module(tmp_path / "settings.py", "INSTALLED_APPS = ['books']")
+    command = example("scheduling.md", "class Command")
+    module(tmp_path / "books/management/commands/report.py", "make_report = work", command)
+    for _ in range(3):
+        with running(tmp_path, "django", "report", "--settings=settings") as host:
+            assert host.wait(LONG) == 0
+    assert runs_and_overlaps(server) == (1, 0)
+
+
+# Moves the job into a store that has to save it, and makes it due.
+HOST = """
+import datetime, os, threading
+from apscheduler.events import EVENT_JOB_EXECUTED
+from apscheduler.jobstores.redis import RedisJobStore
+import jobs
+
+store = RedisJobStore(jobs_key=f"jobs:{os.getpid()}", run_times_key=f"times:{os.getpid()}")
+store.redis, ran = jobs.record, threading.Event()
+jobs.scheduler.add_jobstore(store, "redis")
+jobs.scheduler.add_listener(lambda _: ran.set(), EVENT_JOB_EXECUTED)
+job, now = jobs.scheduler.get_job("report"), datetime.datetime.now()
+jobs.scheduler.add_job(job.func, job.trigger, jobstore="redis", next_run_time=now, misfire_grace_time=60)
+assert ran.wait(60)
 """
+
+
+def test_apscheduler_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
+    server.admin.set("enough", 1)
+    module(tmp_path / "jobs.py", "make_report = work", example("scheduling.md", "BackgroundScheduler"))
+    module(tmp_path / "host.py", HOST)
+    for _ in range(3):
+        with running(tmp_path, "host") as host:
+            assert host.wait(LONG) == 0
+    assert runs_and_overlaps(server) == (1, 0)
+
+
+def test_forked_workers_take_turns_around_a_django_transaction(server, tmp_path):
+    settings = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}}"
+    module(tmp_path / "settings.py", settings, "ALLOWED_HOSTS, ROOT_URLCONF = ['*'], 'shop'")
+    module(tmp_path / "shop.py", SHOP.format(textwrap.indent(example("leases.md", "transaction.atomic"), "    ")))
+    words = ("gunicorn", "--workers=2", "--preload", "--no-control-socket", "--bind=fd://{}", "shop:application")
+    with ThreadPoolExecutor() as threads, serving(tmp_path, *words) as browser:
+        answers = [threads.submit(browser.get, "/ship")]
+        first = told(server, "begun")
+        answers.append(threads.submit(browser.get, "/ship"))
+        wait_until(lambda: manager([server]).status("order:7").waiting, LONG)
+        server.admin.set("enough", 1)
+        assert [answer.result().status_code for answer in answers] == [200, 200]
+    assert told(server, "begun") != first
+    assert runs_and_overlaps(server) == (2, 0)
+
+
 SHOP = """
 from types import SimpleNamespace
 from django.core.wsgi import get_wsgi_application
+from django.db import transaction
 from django.http import HttpResponse
 from django.urls import path
+from redlock import Redlock
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+dlm, order = Redlock.from_url(os.environ["REDIS_URL"]), SimpleNamespace(pk=7, save=work)
 
 def view(request):
-    ship(SimpleNamespace(pk=7, save=work))
+{}
     return HttpResponse()
 
 urlpatterns = [path("ship", view)]
@@ -225,45 +255,30 @@ application = get_wsgi_application()
 """
 
 
-@pytest.fixture
-def project(masters, tmp_path):
-    """Create a Django project in `tmp_path`; return its masters."""
-    servers = masters(3)
-    module(tmp_path / "settings.py", servers, SETTINGS)
-    chosen = 'os.environ["DJANGO_SETTINGS_MODULE"] = "settings"'
-    module(tmp_path / "shop.py", servers, chosen, "Redlock(settings.REDLOCK_SERVERS)", "def ship", SHOP)
-    module(tmp_path / "books/management/commands/close_books.py", servers, "class Command", "close_books = work")
-    return servers
+def test_one_of_three_processes_leads_and_another_takes_over_when_it_is_killed(server, tmp_path):
+    module(tmp_path / "leader.py", "do_one_step = work", example("leader.md", "do_one_step"))
+    with running(tmp_path, "leader"), running(tmp_path, "leader"), running(tmp_path, "leader"):
+        first = told(server, "begun")
+        wait_until(lambda: manager([server]).status("leader").waiting == 2, LONG)
+        kill(server, first, "leader")
+        assert told(server, "begun") != first
+        wait_until(lambda: manager([server]).status("leader").waiting == 1, LONG)
+        assert runs_and_overlaps(server) == (2, 0)
 
 
-def test_workers_of_a_django_project_take_turns(project, tmp_path):
-    """The manager is created before the fork."""
-    words = ("gunicorn", "--workers=2", "--preload", "--no-control-socket", "--bind=fd://{}", "shop:application")
-    with ThreadPoolExecutor() as threads, serving(tmp_path, *words) as browser:
-        answers = [threads.submit(browser.get, "/ship")]
-        first = told(project[0], "begun")
-        answers.append(threads.submit(browser.get, "/ship"))
-        wait_for_a_waiter(project, "order:7")
-        project[0].admin.set("enough", 1)
-        assert [told(project[0], "done"), told(project[0], "done")] == [first, second := told(project[0], "begun")]
-        assert first != second
-        assert [answer.result().status_code for answer in answers] == [200, 200]
+def test_the_unit_tests_of_the_guide_pass_without_a_server(tmp_path, monkeypatch):
+    monkeypatch.setenv("REDIS_URL", "memory://")
+    code = [block.code for block in SHOWN if block.page == "testing.md" and "fakeredis" not in block.code]
+    (tmp_path / "test_orders.py").write_text("\n".join(code))
+    with running(tmp_path, "pytest", "-q", stdout=subprocess.PIPE, text=True) as process:
+        assert "4 passed" in process.communicate(timeout=LONG)[0]
 
 
-def test_a_django_command_runs_on_one_machine_at_a_time(project, tmp_path):
-    with running(tmp_path, "django", "close_books", "--settings=settings") as first:
-        told(project[0], "begun")
-        with running(tmp_path, "django", "close_books", "--settings=settings") as second:
-            assert second.wait(LONG) == 75
-        project[0].admin.set("enough", 1)
-        assert first.wait(LONG) == 0
-
-
-def test_another_process_becomes_leader_after_the_leader_is_killed(masters, tmp_path):
-    servers = masters(3)
-    module(tmp_path / "leader.py", servers, "lead_a_little = work", "def run_for_leader")
-    with running(tmp_path, "leader"), running(tmp_path, "leader"):
-        first = told(servers[0], "begun")
-        os.kill(first, signal.SIGKILL)
-        outlive(servers, "leader")
-        assert told(servers[0], "begun") != first
+def test_the_key_of_django_redis_in_the_migration_guide_excludes_its_lock(server, tmp_path):
+    (key,) = re.findall(r"django-redis `cache.lock` \| `(\S+)`", (DOCS / "migrating.md").read_text())
+    caches = {"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": server.url}}
+    code = "from django.core.cache import cache\nraise SystemExit(cache.lock('invoices').acquire(blocking=False))"
+    module(tmp_path / "old.py", f"import django.conf\ndjango.conf.settings.configure(CACHES={caches})", code)
+    for name, is_excluded in [(key, True), ("invoices", False)]:
+        with manager([server]).mutex(name), running(tmp_path, "old") as old:
+            assert old.wait(LONG) == (not is_excluded)

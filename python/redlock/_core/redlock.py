@@ -27,9 +27,13 @@ class BaseRedlock(Unpicklable):
     """The common part of :class:`Redlock` and :class:`AsyncRedlock`. The engine reads its attributes for each call."""
 
     default_retry_count: float = 3
+    """How often ``lock`` tries, unless the constructor gets a ``retry_count``."""
     default_retry_delay: float = 0.2
+    """The longest pause between two tries of ``lock`` in seconds, unless the constructor gets a ``retry_delay``."""
     clock_drift_factor: float = 0.01
+    """The share of the ttl by which clocks may differ. The validity is shorter by that share, and by 2 milliseconds."""
     unlock_script: str = UNLOCK_SCRIPT
+    """The Lua script that deletes a key only if it still has the holder's value, as in redlock-py."""
     prefix: Encodable = ""
     hooks: Sequence[Hook] = ()
 

@@ -12,7 +12,13 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack as Unpack  # noqa: PLC0414
 
     class Lock(NamedTuple):
-        """A lock that was acquired; see the class of the same name below."""
+        """A lock that was acquired. A named tuple, as in redlock-py.
+
+        Attributes:
+            validity: milliseconds for which it can be relied on after ``lock`` has returned: ttl - elapsed - drift.
+            resource: the resource, the very object that was passed.
+            key: the proof of ownership, 22 random letters and digits (bytes): the value of the resource's key in Redis.
+        """
 
         validity: int
         resource: Any
@@ -24,13 +30,7 @@ else:
 
     # A plain namedtuple, in redlock-py's module: locks that either library pickled can be loaded by the other.
     Lock = namedtuple("Lock", ("validity", "resource", "key"), module="redlock")  # noqa: PYI024
-    Lock.__doc__ = """A lock that was acquired. A named tuple, as in redlock-py.
-
-    Attributes:
-        validity: milliseconds for which it can be relied on after ``lock`` has returned: ttl - elapsed - drift.
-        resource: the resource, the very object that was passed.
-        key: the proof of ownership, 22 random letters and digits (bytes): the value of the resource's key in Redis.
-    """
+    Lock.__doc__ = "A lock that was acquired: its ``validity`` in milliseconds, its ``resource`` and its ``key``."
 
 Encodable: TypeAlias = str | bytes | memoryview | int | float
 """The types that redis-py encodes, for resources and keys."""
