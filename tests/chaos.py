@@ -208,15 +208,18 @@ class Chaos:
                 undo()
             time.sleep(self._chance.uniform(0.0, 0.4))
 
+    def _choose_running_server(self) -> Server:
+        return self._chance.choice([server for server in self.servers if server.alive and not server.frozen])
+
     # Each of these methods starts a fault, and returns a function that ends it.
 
     def _freeze(self) -> Callable[[], object]:
-        server = self._chance.choice(self.servers)
+        server = self._choose_running_server()
         server.freeze()
         return server.thaw
 
     def _kill(self) -> Callable[[], object]:
-        server = self._chance.choice(self.servers)
+        server = self._choose_running_server()
         server.kill()
         return server.restart
 
