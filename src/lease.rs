@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(lease.capped(at(3000), ttl(9000)), ttl(7000));
         lease.extended(at(3000), ttl(9000), at(10_000)).unwrap();
         assert_eq!(lease.expires_at(), at(10_000));
-        // No renewal would make it longer.
+        // No renewal could make the lease any longer.
         assert_eq!(lease.next(at(9000)), Step::Wait(lease.lost_at()));
         assert_eq!(lease.next(lease.lost_at()), Step::Lose(Reason::Expired));
         lease.lose(Reason::Expired);

@@ -61,7 +61,7 @@ class MemoryServer(InMemory):
 
     def __init__(self, name: str, world: Any) -> None:
         super().__init__(name, world)
-        self._values: dict[bytes, tuple[bytes, float]] = {}  # and when they expire
+        self._values: dict[bytes, tuple[bytes, float]] = {}  # each value, and when it expires
         self._fences: dict[bytes, int] = {}
         self._readers: dict[bytes, dict[bytes, float]] = {}  # by name and key: when they expire
         self._failure: RedisError | None = None

@@ -107,7 +107,7 @@ impl Call {
         let (start, skipped) = (self.start, waiting.schedule.skipped);
         let after_pauses = |pauses| request.after_pauses(start, pauses).before(skipped);
         let needs_last_try = match request.retry {
-            // Others may be ahead in the queue, but they may be dead.
+            // The call may have skipped its last try because others were ahead in the queue. Those may have died.
             Retry::Count(tries) => self.asked_at < Some(after_pauses(tries.saturating_sub(1))),
             // The timeout may have been too short to learn that the lock is free, or that the masters are silent.
             Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.waiter.is_behind_others(),
@@ -115,7 +115,7 @@ impl Call {
         // Leave the queue before the caller continues.
         drop(waiting);
         masters.handle().sleep(Duration::ZERO).await;
-        // If many calls have such timeouts, they must not split the votes again and again.
+        // The last try asks one master first. Otherwise many calls with short timeouts would keep splitting the votes.
         let first_master = masters.first_master(request.target.resources(), request.quorum, 0);
         let first_master = first_master.filter(|_| matches!(request.retry, Retry::Until(_)));
         if needs_last_try
@@ -227,7 +227,7 @@ impl Call {
                     masters.record_votes(request, &[]);
                     return Some(Ok(held));
                 }
-                // The timeout may have cut this round short. Then the round before it tells more.
+                // If the timeout has cut this round short, the votes of the previous round say more about the lock.
                 Err(votes) if masters.handle().now() >= limit => {
                     return Some(Err(self.votes.take().unwrap_or(votes)));
                 }

@@ -77,7 +77,7 @@ pub(super) async fn has(master: &Master, lock_state: &LockState, purpose: Purpos
         }
     };
     let answers = for_each_resource(&lock_state.resources, MAX_AT_ONCE, has_one).await;
-    // One resource that is gone decides, even if the others could not be read.
+    // If one resource is gone, this master has lost the lock, even if the other resources could not be read.
     if answers.contains(&Ok(Some(false))) {
         return Ok(Some(false));
     }

@@ -101,7 +101,7 @@ impl LocalQueue {
     fn update_gate(&mut self, masters: &Masters, rank: Rank) {
         let Target::Side(name, Role::Writer) = &*self.target else { return };
         if rank == Rank::Behind && self.gate.as_ref().map(Gate::state) != Some(gate::State::Behind(self.since)) {
-            self.since = masters.handle().now(); // all that are ahead have come before this moment
+            self.since = masters.handle().now(); // all waiters ahead of this one have come earlier
         }
         let state = match rank {
             Rank::Joining | Rank::First | Rank::NoQueue => gate::State::Closed(self.since),

@@ -67,7 +67,7 @@ async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> 
     while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut end).await {
         match status {
             Ok(status) if !status.exists && master.is_cluster() && !held.contains(&false) => {
-                // The other shards have as long again.
+                // A free permit is known now. Wait for the other shards only for as long as this answer took.
                 (held[index], end) = (false, handle.sleep(handle.now().since(start)));
             }
             Ok(status) => held[index] = status.exists,

@@ -118,7 +118,8 @@ pub(super) fn probe(masters: &Masters, request: &Request) {
     let Some(queue) = WaitQueue::of(masters, &request.target, request.quorum) else { return };
     let (name, contention) = (name.into_owned(), Arc::clone(&masters.contention));
     masters.handle().spawn(async move {
-        // Not a command that reads, or the server could track a list that is never written.
+        // `PEXPIRE` shows whether the list exists. After a command that reads, the server would track the list, perhaps
+        // for ever.
         match queue.ask(&queue.list, cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS)).await {
             Ok(true) => contention.record_probe(name, Probe::Waiters),
             Err(error @ Error::Reply(_)) if !error.is_transient() => contention.record_probe(name, Probe::Refused),
@@ -189,7 +190,7 @@ impl WaitQueue {
     /// Adds a ticket to the end. Returns the length of the queue, and the two tickets ahead of it.
     async fn push(&self, ticket: &[u8]) -> Result<(u64, Vec<Ticket>), Error> {
         let key = self.key_of(ticket);
-        // Not `SET`, which stands for a lock in the statistics and the log of a server.
+        // This avoids `SET`, so that each `SET` in the statistics and the log of a server stands for a lock.
         let set = cmd("PSETEX").arg(&key).arg(TICKET_TTL_MS).arg("").take();
         let push = cmd("RPUSH").arg(&self.list).arg(ticket).take();
         let keep = cmd("PEXPIRE").arg(&self.list).arg(LIST_TTL_MS).take();

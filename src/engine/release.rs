@@ -213,7 +213,7 @@ fn wake_local_waiters(masters: &Masters, lock_state: &LockState) {
         && lock_state.mode == Mode::Exclusive
         && let Some(released) = masters.contention.released(&queue_name(&lock_state.resources))
     {
-        // A timer fires only after all tasks have done what they can.
+        // Wake the waiters after the release was sent. A timer does that, since it fires only when all tasks are idle.
         masters.handle().spawn(masters.handle().sleep(Duration::ZERO).map(move |()| released.notify_waiters()));
     }
 }
@@ -327,7 +327,7 @@ pub(super) async fn release_where(
             quorum::verdict(heard.count(), fanout.rest.len(), quorum) != Verdict::Open
                 && (!fanout.answers.contains(&Ok(Release::Absent)) || is_decided())
         };
-        // On the heap, since the future of each waiting call would have room for it.
+        // This future is boxed, because it would otherwise enlarge the future of each waiting call.
         Box::pin(masters.await_silent(&mut fanout, is_over, start.after(stall_timeout), "release", lock_state)).await;
     }
     let is_confirmed = |fanout: &Fanout<Release>| {
@@ -343,8 +343,8 @@ pub(super) async fn release_where(
         fanout.take_until(|_| elsewhere.is_empty() && is_decided()).await;
     }
     if !fanout.rest.is_empty() {
-        // Masters that are as near as the quorum answer in half the time again. The caller does not wait for one that
-        // is far away or does not answer.
+        // Wait a little longer for masters that are about as near as those of the quorum. The caller does not wait for
+        // one that is far away or does not answer.
         let took = handle.now().since(start);
         let is_near = |(answer, master): (&Answer, &Arc<Master>)| {
             *answer == Err(Error::NotAwaited) && master.round_trip_time() <= took * NEAR_FACTOR

@@ -154,7 +154,7 @@ impl SharedLease {
     /// Ends the lease here, without asking a master. Returns whether [`Self::release`] still has to follow.
     pub fn begin_release(&self, now: Instant) -> bool {
         if self.lock_state.status().is_over() {
-            self.lose(Reason::Expired); // unless the lease has ended, a release by key in this process has ended the lock
+            self.lose(Reason::Expired); // a release by key in this process has ended the lock
         }
         self.update_min_hold_left(now);
         self.with(|state| state.begin_release(now))
@@ -162,7 +162,7 @@ impl SharedLease {
 
     /// Releases the lease. Returns what each master answered, or `None` if they have answered an earlier release.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
-        // On the heap, since the future of each renewed lease would have room for it.
+        // This future is boxed, because it would otherwise enlarge the future of each renewed lease.
         let read = |known| async move { read_before_release(masters, &known, self.quorum).await }.boxed();
         self.release_after(masters, read).await
     }
@@ -181,7 +181,7 @@ impl SharedLease {
         if !self.begin_release(masters.handle().now()) {
             return None;
         }
-        // What a release by key has deleted must not count as held.
+        // A lock that a release by key has deleted must not count as held.
         let known = masters.known(&self.lock_state);
         let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
         known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
@@ -280,7 +280,7 @@ pub async fn keep(masters: Arc<Masters>, lease: Arc<SharedLease>) {
     loop {
         match lease.next(handle.now()) {
             Step::Wait(at) => wait(&lease, handle, at).await,
-            // On the heap, since only a few of thousands of leases are renewed at the same time.
+            // This future is boxed to save memory: only a few of thousands of leases are renewed at the same time.
             Step::Renew(ttl) => Box::pin(renew(&lease, &masters, ttl)).await,
             Step::Lose(reason) => lease.lose(reason),
             Step::Over => return,
@@ -317,7 +317,7 @@ async fn renew(lease: &SharedLease, masters: &Masters, ttl: Ttl) {
     // Another caller may just have extended the lease.
     if let Step::Renew(ttl) = lease.next(handle.now()) {
         let mut extension = pin!(lease.extend(masters, ttl));
-        // The extension may take longer than the holder can wait for the news of a loss.
+        // The lease may expire while the extension runs, and its holder must learn of that in time.
         while let Either::Right(((), _)) = select(extension.as_mut(), pin!(wait_for_loss(lease, handle))).await {
             if let Step::Lose(reason) = lease.next(handle.now()) {
                 lease.lose(reason);

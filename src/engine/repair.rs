@@ -149,7 +149,7 @@ async fn apply(masters: &Masters, mut repair: Repair, mut in_flight: InFlightGua
         && !at.is_witness
         && !repair.lock_state.status().is_over()
     {
-        is_still_held(masters, &repair).await; // this makes it a witness
+        is_still_held(masters, &repair).await; // the check makes this master a witness
     }
     if repair.lock_state.status().is_over() {
         // The release left this master to us, since our connection may have carried the lock there.
@@ -241,7 +241,7 @@ async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
 async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
     let (lock_state, others) = (&repair.lock_state, (0..masters.len()).filter(|&index| index != repair.master));
     let had_it = lock_state.at(repair.master).has_lock();
-    // If a master does not say, nothing speaks against the lock.
+    // A master whose answer does not tell whether it has the lock counts as having it.
     let may_have = |index: usize| has(&masters[index], lock_state, Purpose::Ask).map_ok(|has_it| has_it != Some(false));
     let answers = join_all(others.map(|index| may_have(index).map(move |has_it| (index, has_it)))).await;
     let having = answers.iter().filter(|(_, has_it)| *has_it == Ok(true)).map(|(index, _)| *index);

@@ -303,7 +303,7 @@ impl AcquireAttempt {
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
         lock(&self.state).answered[index] = true;
         if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
-            return Err(error); // it was found out together with this reply
+            return Err(error); // the quarantine became known with this reply
         }
         match response.reply.map_err(|reply| take_error(reply, self.lock_state.mode, self.proposal))? {
             (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
@@ -386,7 +386,7 @@ impl AcquireAttempt {
             },
         )
         .await;
-        // A `SET` that is on its way still arrives.
+        // A `SET` that has no answer yet may still arrive, so these masters need a release, too.
         enqueue_releases(masters, &self.lock_state, unconfirmed(&answers), true);
     }
 }

@@ -74,7 +74,8 @@ impl Session {
     /// Closes the session, and leaves the locks that masters still have to get to `heir`.
     pub fn hand_over(self, heir: &Self) {
         let mut repairs = self.masters.repair_queue.pending();
-        // The caller may use its own key again, and the heir would not know that a release has become wrong.
+        // Releases are not handed over. The caller may take the lock again with the same key, and the heir would then
+        // delete the new lock.
         repairs.retain(|repair| repair.kind != RepairKind::Release);
         drop(self);
         heir.masters.enqueue_repairs(repairs);

@@ -116,7 +116,8 @@ impl<'a> Waiting<'a> {
                 return None;
             }
         };
-        // Others ask at the same moment if the votes were split, and they may if nothing says whose turn it is.
+        // Other clients may ask at the same moment, after split votes or if no queue says whose turn it is. Then this
+        // call asks one master first, so that one client wins.
         let may_split =
             permit.is_none() || masters.contention.is_split(&request.target.queue_name(), masters.handle().now());
         let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);

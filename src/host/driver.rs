@@ -341,7 +341,7 @@ impl Driver {
 
     pub(super) fn resume(self: &Arc<Self>) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
-        // If there was a job meanwhile, there is a thread already, and nothing is left.
+        // If a job has arrived meanwhile, it has started a thread, which has taken over the remaining work.
         if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
@@ -454,7 +454,7 @@ impl Lanes {
             mailbox.finish = Finish::Begun;
         }
         drop(mailbox);
-        // One after another: if a job panics, the others are still there.
+        // Take the jobs one at a time, so that the others stay in the queue if one of them panics.
         self.had_jobs = false;
         while let Some(job) = self.next_job() {
             self.had_jobs |= !matches!(job.task, Task::Run(..));

@@ -79,7 +79,7 @@ impl Effects for System {
                     socket::connect_any(&addresses, &unreached, &keepalive, &handle).await?
                 }
                 Address::Unix(path) => socket::connect_unix(&path, &handle).await?,
-                // The sentinels are asked before, and the address that they name is connected to.
+                // The caller has asked the sentinels before, and connects to the address that they have named.
                 Address::Sentinel { .. } | Address::Client(_) => return Err(io::ErrorKind::Unsupported.into()),
             };
             Ok(Box::new(socket) as Stream)

@@ -26,7 +26,7 @@ fn explore(work: impl Fn() + Send + Sync + 'static) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
     config.max_steps = MaxSteps::FailAfter(100_000);
-    // Not in the main thread, which is never parked.
+    // This must not run in the main thread, which is never parked.
     let all = std::thread::spawn(move || {
         let work = Arc::new(work);
         let (ranked, random) = (Arc::clone(&work), work);

@@ -127,7 +127,7 @@ async fn log_in_over(
     handle: &Handle,
     protocol: ProtocolVersion,
 ) -> Result<Connection, RedisError> {
-    // The deadlines are our own. Without any here, redis-rs needs no runtime.
+    // The engine applies its own deadlines. Without timeouts of its own, redis-rs needs no runtime.
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     let mut config = config.set_pipeline_buffer_size(MAX_QUEUED);
     let invalidations = (protocol != ProtocolVersion::RESP2).then(Arc::<Invalidations>::default);

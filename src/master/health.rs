@@ -65,7 +65,7 @@ impl EventLog {
         let mut servers = lock(&self.servers);
         let names = servers.entry(run_id).or_default();
         if names.iter().any(|known| known == name) {
-            return; // two connections have asked
+            return; // another connection has already recorded it
         }
         names.push(name.to_owned());
         if let [first, _, ..] = names.as_slice() {

@@ -375,7 +375,7 @@ impl Master {
         T: Send,
     {
         let mut route = Route::to(self.node_for(resource, request.purpose));
-        // If no node serves the key, the error of the first one that failed tells most.
+        // If no node serves the key, report the error of the first node that failed, which is the most useful.
         let mut first_failure = None;
         loop {
             let result = self.ask(&route.node, route.is_asking, request).await;

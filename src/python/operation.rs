@@ -425,7 +425,7 @@ impl Job {
     /// Asks the masters, and keeps the outcome.
     pub(super) async fn perform(self: Arc<Self>, masters: Arc<Masters>, cancel: Cancel) {
         let quorum = self.quorum;
-        // Boxed, so that a release does not move a future as large as that of a wait.
+        // The future is boxed, so that a release does not move a future as large as that of a wait.
         let outcome = match (&self.kind, self.rest()) {
             (Kind::Acquire(_), None) => Outcome::ended(Some(Reason::Expired)),
             (Kind::Acquire(_), Some(request)) => {

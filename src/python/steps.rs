@@ -80,7 +80,7 @@ impl Steps {
     }
 
     fn cancel(&mut self) -> bool {
-        // In a forked child, or after a panic, there is nothing to go on with.
+        // In a forked child, or after a panic, the operation cannot be continued.
         let goes_on = self.pool.is_current() && !self.session.is_poisoned();
         self.cancel.take_if(|_| goes_on).map(|cancel| cancel.send(()));
         goes_on

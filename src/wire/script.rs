@@ -333,7 +333,7 @@ pub fn ttl(reply: Value) -> Result<i64, Error> {
 pub fn expiry(reply: Value) -> Result<Option<Duration>, Error> {
     Ok(match ttl(reply)? {
         -2 => Some(Duration::ZERO),
-        // The last millisecond must be over, too.
+        // A key still exists during its last millisecond, so wait one more.
         ttl => u64::try_from(ttl).ok().map(|ttl| Duration::from_millis(ttl.saturating_add(1))),
     })
 }

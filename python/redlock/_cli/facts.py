@@ -131,7 +131,7 @@ def _ask(client: Any, name: str) -> Facts:
     try:
         _get(client, name)
     except redis.exceptions.NoPermissionError:
-        pass  # it answers
+        pass  # the server has answered
     except (redis.RedisError, OSError) as error:
         facts.error = error_text(error)
         return facts

@@ -70,7 +70,7 @@ class Parser(argparse.ArgumentParser):
         return options, others
 
     def _refuse(self, options: Any, others: Sequence[str]) -> None:
-        # Here, and not in the main parser, since its usage would not show the arguments of the subcommand.
+        # The subcommand's parser reports this, since the main parser's usage would not show these arguments.
         if others and options.function != DEMO:
             self.error(f"unrecognized arguments: {' '.join(others)}")
 

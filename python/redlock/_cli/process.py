@@ -267,7 +267,7 @@ class Command:
 
 def _spawn(words: list[str], environment: dict[str, str], terminal: Terminal) -> int:
     """Start a program in its own process group, and return its number."""
-    # Not with `fork`: after that, Python cannot safely continue if other threads were running.
+    # This avoids `fork`, after which Python cannot safely continue if other threads were running.
     if terminal.is_ours:
         return os.posix_spawnp(words[0], words, environment, setsigdef=_RESTORED, setpgroup=0)
     # `posix_spawn` cannot start a session in a Python that was built for an old glibc, such as conda's.

@@ -60,7 +60,7 @@ def run(options: argparse.Namespace) -> int:
         try:
             code = _run_under(out, lease, options, signals, guard)
         finally:
-            with suppress(LockLost):  # the verdict tells of it
+            with suppress(LockLost):  # the exit code reports the loss
                 lease.release()
     return _verdict(out, lease, options, held_since, code)
 

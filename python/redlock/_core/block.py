@@ -126,7 +126,7 @@ class _ExitMethod:
     def __get__(self, owner: object, kind: type | None = None) -> object:
         block, caller = Block(), sys._getframe().f_back
         bound = partial(self._method, block) if owner is None else partial(self._method, block, owner)
-        # Other code may drop what it has looked up while it goes on to rely on the lock.
+        # Only a `with` statement keeps the exit for as long as it relies on the lock. Other code may drop it earlier.
         block._is_statement, block._code = bool(caller and _is_at_with(caller)), caller and caller.f_code
         block._exit, _THREAD.looked_up = ref(bound), block
         return bound

@@ -40,7 +40,7 @@ def locks(manager: Any, pattern: str | bytes, on_progress: Callable[[int], objec
     if not isinstance(pattern, (str, bytes)):
         raise TypeError(f"pattern must be a str such as 'orders:*', not {type(pattern).__name__}: {pattern!r:.80}")
     prefix, wanted = encode("prefix", manager.prefix or ""), _decode(encode("pattern", pattern))
-    # The servers get a wider pattern: they read brackets in another way, and the names of permits go on.
+    # The servers get a wider pattern, because they read brackets differently, and permits have longer names.
     start = re.split(rb"[\[\\?]", encode("pattern", pattern))[0].rstrip(b"*")
     glob = re.sub(rb"[\[\]\\?*]", rb"\\\g<0>", prefix) + start + b"*"
     names: set[bytes] = set()

@@ -47,7 +47,7 @@ class BaseRedlock(Unpicklable):
     _guards = NO_GUARDS
     _is_closed = False
     _host = _HOST
-    _records_holder = True  # otherwise, only the key of a lease with an `owner` does
+    _records_holder = True  # if false, only a lease with an `owner` records its holder
     _failing: frozenset[object] = frozenset()  # the servers on which the last release failed
 
     def __init__(

@@ -130,7 +130,7 @@ class Registry:
                     events += [(number, "check") for number in self._renewed.copy()]
                 for event in events:
                     self._deliver(*event)
-                with contextlib.suppress(BaseException):  # of a log handler
+                with contextlib.suppress(BaseException):  # a log handler may raise anything
                     sync_debug_log()
             finally:
                 self._running.release()

@@ -18,11 +18,11 @@ class Latch:
         """End all waits."""
         try:  # noqa: SIM105 - each release does this, and `suppress` takes ten times as long
             self._closed.release()
-        except RuntimeError:  # it is open
+        except RuntimeError:  # the latch is already open
             pass
 
     def wait(self, timeout: float = MAX_WAIT) -> None:
         """Wait at most this many seconds. The wait may end too early."""
-        # Not for long: a signal that comes just before the wait does not interrupt it.
+        # Each wait is short, because a signal that comes just before the wait does not interrupt it.
         if self._closed.acquire(timeout=min(timeout, MAX_WAIT)):
             self.open()  # for the next thread that waits

@@ -174,7 +174,7 @@ class LoopHost:
         if self._shutdown_hook and not self._client_tasks and not self._shutdown_hook.ag_running:
             _advance(self._shutdown_hook)
         if has_log_events:
-            # Not now: a log handler may raise, and `finished` must reach its callers.
+            # The log is written later, because a log handler may raise, and `finished` must reach its callers.
             asyncio.get_running_loop().call_soon(self._session.write_log)
         if poller is not None and poller != self._watched:
             Context().run(self._watch, poller)

@@ -66,7 +66,7 @@ _SENTINEL_URL = re.compile(
 _SEVERAL_URLS = re.compile(
     r"\S[\s,;|]+(redis|valkey|unix)[+\w]*://|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*)?[\s,;|]+[^\s,;|?#@][^@]*$"
 )
-# Not typed by redis-py.
+# redis-py has no type annotations for this.
 _parse_url: Any = redis.connection.parse_url
 _sentinel: Any = redis.sentinel.Sentinel
 
@@ -151,7 +151,7 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
         text = str(error)
     for secret in sorted(secrets, key=len, reverse=True):
         text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
-    # Not in the `except` block: the error, which may quote a password, would be the Warning's context.
+    # Raise outside the `except` block. The error may quote a password, and would be the Warning's context.
     raise Warning(text)
 
 
@@ -353,7 +353,7 @@ def _connection(server: Any) -> Connection:
     # For synchronous clients, `Redlock` checks this before each call.
     if is_async and not all(map(is_redis_py, (kind.connect, *(getattr(server, name) for name in PATCHABLE)))):
         raise NotNativeError("a method is patched")
-    # Without the local settings, since redis-py warns of some of them.
+    # Leave out the local settings, since redis-py warns of some of them.
     settings = {option: value for option, value in settings.items() if option not in _LOCAL_SETTINGS}
     connection = _or_warning(lambda kind: kind(**settings), kind, _secrets_of(settings))
     for option, value in settings.items():
