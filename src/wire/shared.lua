@@ -45,6 +45,7 @@ if not is_leaving then last = math.max(last, deadline) end
 if last > now then
     local left = string.format('%.0f', last - now)
     if is_leaving then call('zrem', readers, key) end
+    if action == 'renew' then call('pexpire', readers, left) end
     if last ~= before then call('set', lock, marker, 'px', left) end
     if not is_leaving then call('zadd', readers, deadline, key) end
     call('zremrangebyscore', readers, '-inf', now)

@@ -9,7 +9,8 @@
 //! - The *gate* names the writer that has waited longest. It says for how many milliseconds that writer will have waited
 //!   when the gate expires. Only a reader that has waited longer may pass it. The gate only advises.
 //!
-//! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves.
+//! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves. A
+//! renewal begins with `PEXPIRE`: a server whose memory is full runs a script only if its first write needs no memory.
 
 use std::time::Duration;
 

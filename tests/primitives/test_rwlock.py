@@ -359,6 +359,29 @@ def test_a_nested_read_passes_a_waiting_writer_and_ends_by_itself(client, pool):
     assert dlm.stats().held == 0
 
 
+def test_a_nested_acquire_counts_as_a_read_after_the_read_around_it_has_ended(client, pool):
+    lock = client().rwlock("r", timeout=2)
+    outer, inner = lock.read.acquire(), lock.read.acquire()
+    outer.release()
+    writer = waiting_writer(pool, client)
+    with lock.read:
+        pass
+    with pytest.raises(RuntimeError, match="holds a read lock"):
+        lock.write.acquire()
+    inner.release()
+    writer.result()
+
+
+@pytest.mark.every_kind
+def test_a_read_is_renewed_at_maxmemory(spawn):
+    server = spawn("--maxmemory-policy", "noeviction")
+    with manager([server]).rwlock("r", ttl=1.5).read as lease:
+        server.admin.config_set("maxmemory", 1)
+        time.sleep(2)
+        assert not lease.lost.is_set()
+    nothing_left([server])
+
+
 def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
     async def main():
         lock = client(AsyncRedlock).rwlock("r", timeout=5)

@@ -73,16 +73,16 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def _current_caller() -> Any:
         """Return what a read-write lock has to know about the caller. A coroutine may later run in another task."""
 
-    def _role(self, route: Any, caller: Any, timeout: float) -> Any:
+    def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Any:
         """Return the side of a read-write lock that this caller takes."""
 
-    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
+    def _record(self, lease: L, caller: Any, role: Any, block: Block | None) -> None:
         """Record who has acquired a lease of a read-write lock."""
 
-    def _acquisition(self, route: Any, timeout: float, deadline: float, caller: Any) -> Operation:
+    def _acquisition(self, route: Any, timeout: float, deadline: float, role: Any) -> Operation:
         """Return the operation that takes the lock. Log a warning if its caller would wait for itself."""
         self._check_supports(route)
-        role, manager = self._role(route, caller, timeout), self._manager
+        manager = self._manager
         timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one try, however long it takes
         records_holder = manager._records_holder and "get_unique_id" not in route.overridden
         operation = Operation.acquire(manager, self._names, self._permits, self._options, timeout, records_holder, role)
@@ -121,10 +121,9 @@ class BasePrimitive(Unpicklable, Generic[L]):
         """Record a new lease. Return ``False`` if it has to be given back."""
         raise NotImplementedError
 
-    def _hand_out(self, lease: L, block: Block | None, caller: Any, *, is_new: bool) -> L:
+    def _hand_out(self, lease: L, block: Block | None, *, is_new: bool) -> L:
         """Make a lease ready for its caller."""
         if is_new:
-            self._record(lease, caller, block)
             lease._activate()
         if block:
             block.begin(lease)

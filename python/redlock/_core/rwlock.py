@@ -67,10 +67,10 @@ class Side(BasePrimitive[L]):
         """Identify this lock among those of all managers."""
         return route.servers.scope, encode("prefix", self._manager.prefix or "") + encode("name", self.name)
 
-    def _has_read(self, route: Any, callers: Iterable[Caller], timeout: float) -> bool:
-        """Whether one of them reads. Another manager counts as another client, unless the wait would never end."""
+    def _own_reads(self, route: Any, callers: Iterable[Caller], timeout: float) -> list[Any]:
+        """Return their read leases. Another manager counts as another client, unless the wait would never end."""
         leases = (lease for caller in callers for lease in caller.leases(self._place(route)))
-        return any(lease._route.manager is self._manager or timeout == math.inf for lease in leases)
+        return [lease for lease in leases if lease._route.manager is self._manager or timeout == math.inf]
 
     def _check_supports(self, route: Any) -> None:
         super()._check_supports(route)
@@ -88,14 +88,15 @@ class BaseReader(Side[L]):
     def __repr__(self) -> str:
         return f"<redlock read lock {self.name!r:.80}>"
 
-    def _role(self, route: Any, caller: Any, timeout: float) -> Literal["reader", "nested reader"]:
+    def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Literal["reader", "nested reader"]:
         """A nested read passes the writers that wait, since these wait for the read around it."""
-        return "nested reader" if self._has_read(route, (caller, *caller.ancestors), timeout) else "reader"
+        reads = self._own_reads(route, (caller, *caller.ancestors), timeout)
+        return "nested reader" if any(block or read._nests_acquire for read in reads) else "reader"
 
-    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
-        """Leave out further leases of ``acquire``, which may go to workers: endless nesting would starve writers."""
-        if block or not self._has_read(lease._route, (caller, *caller.ancestors), 0):
-            caller.add(self._place(lease._route), lease)
+    def _record(self, lease: Any, caller: Any, role: Any, block: Block | None) -> None:
+        # Leases of `acquire` may go to workers. If each of them made the next one nested, writers would starve.
+        lease._nests_acquire = bool(block) or role == "reader"
+        caller.add(self._place(lease._route), lease)
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
         error = super()._refusal(route, operation, outcome)
@@ -108,8 +109,8 @@ class BaseReader(Side[L]):
 class BaseWriter(Side[L]):
     """The writers' side."""
 
-    def _role(self, route: Any, caller: Any, timeout: float) -> Literal["writer"]:
-        if self._has_read(route, (caller,), timeout):
+    def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Literal["writer"]:  # noqa: ARG002
+        if self._own_reads(route, (caller,), timeout):
             remedy = "release it first, or take the write lock from the start"
             raise RuntimeError(f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}")
         return "writer"

@@ -75,14 +75,16 @@ class Primitive(BasePrimitive[Lease]):
         operation = None
         try:
             if lease := self._slot.reenter(hold):
-                return self._hand_out(lease, block, caller, is_new=False)
+                return self._hand_out(lease, block, is_new=False)
             while True:
                 while self._must_wait(deadline, block):
                     time.sleep(POLL_INTERVAL)
-                operation = self._acquisition(route, timeout, deadline, caller)
+                role = self._role(route, caller, timeout, block)
+                operation = self._acquisition(route, timeout, deadline, role)
                 lease = self._lease_of(route, operation, route.run(operation), hold)
+                self._record(lease, caller, role, block)
                 if self._claim(lease, block):
-                    return self._hand_out(lease, block, caller, is_new=True)
+                    return self._hand_out(lease, block, is_new=True)
                 lease._send(hold.undo())
         except BaseException:
             release = hold.undo()

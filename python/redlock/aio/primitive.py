@@ -79,12 +79,14 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             while not lease:
                 while self._must_wait(deadline, block):  # noqa: ASYNC110 - the holder may be in another loop
                     await asyncio.sleep(POLL_INTERVAL)
-                operation = self._acquisition(route, timeout, deadline, caller)
+                role = self._role(route, caller, timeout, block)
+                operation = self._acquisition(route, timeout, deadline, role)
                 lease = self._lease_of(route, operation, await route.run(operation), hold)
+                self._record(lease, caller, role, block)
                 if not self._claim(lease, block):
                     await lease._send(hold.undo())
                     lease = None
-            self._hand_out(lease, block, caller, is_new=is_new)
+            self._hand_out(lease, block, is_new=is_new)
             if block:
                 lease._begin_scope()
         except GeneratorExit:
