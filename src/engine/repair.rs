@@ -312,12 +312,16 @@ async fn backfill(
     resource: &[u8],
 ) -> Result<bool, Error> {
     let lock_state = &repair.lock_state;
-    // While the holder relies on this master, no release can follow a `SET` that gets no answer. That `SET` could
+    // Once an extension relies on this master, no release can follow a `SET` that gets no answer. That `SET` could
     // arrive after the holder's release. So it is sent only if the lock is really missing.
-    if lock_state.at(repair.master).is_counted() {
+    let at = lock_state.at(repair.master);
+    if at.is_counted() || at.is_witness {
         if prolong(handle, master, repair, resource).await? {
             lock_state.record_arrival(repair.master, handle.now());
             return Ok(true);
+        }
+        if !lock_state.status().is_wanted() {
+            return Ok(false); // the holder's own release may have deleted it
         }
         lock_state.apply_at(repair.master, MasterEvent::Missing);
     }
