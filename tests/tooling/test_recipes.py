@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from support.locks import manager
-from support.pages import blocks, placed
+from support.pages import blocks
 from support.servers import wait_until
 
 celery, httpx, *_ = [
@@ -171,7 +171,7 @@ def test_cron_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
     (tmp_path / "redlock").symlink_to(Path(sys.executable).with_name("redlock"))
     (tmp_path / "make-report").write_text("#!/bin/sh\necho done\n")
     (tmp_path / "make-report").chmod(0o755)
-    code = placed(example("scheduling.md", "0 * * * *"), [f"{server.host}:{server.port}"])
+    code = example("scheduling.md", "redlock run").replace("redis.example.com:6379", f"{server.host}:{server.port}")
     *variables, line = code.replace("/usr/local/bin", str(tmp_path)).splitlines()
     environment = {"HOME": "/", "LOGNAME": "root", "PATH": "/usr/bin:/bin", "SHELL": "/bin/sh"}  # as in cron
     environment |= [re.fullmatch(r'(\w+)="(.*)"', variable).groups() for variable in variables]

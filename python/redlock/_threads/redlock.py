@@ -154,7 +154,7 @@ class Redlock(BaseRedlock):
                 several hosts start at about the same time runs on only one of them.
 
         Returns:
-            The decorator. It refuses the same functions as a mutex does.
+            The decorator. It refuses async functions and generators, which would run after the release.
         """
         mutex = Mutex(self, name, _options({**options, "timeout": options.get("timeout") or 0}))
 

@@ -50,7 +50,7 @@ class AsyncRedlock(BaseRedlock):
         retry_count: how often :meth:`lock` tries.
         retry_delay: the longest pause between two tries, in seconds.
         prefix: the beginning of each name in Redis.
-        hooks: as in :class:`redlock.Redlock`.
+        hooks: functions that are called around each operation; see :class:`redlock.instrumentation.Hook`.
     """
 
     __module__ = "redlock"
