@@ -84,7 +84,7 @@ impl Client {
 fn finished<T, E>(completion: Completion<T, E>) -> T {
     match completion {
         Completion::Finished(value) => value,
-        Completion::Interrupted(..) | Completion::Forked(_) => panic!("nothing interrupts it"),
+        Completion::Interrupted(..) | Completion::Abandoned(_) => panic!("nothing interrupts it"),
     }
 }
 
