@@ -168,15 +168,14 @@ impl WaitQueue {
     async fn stand(&self, place: &Shared<Place>) -> Result<(), Error> {
         self.track().await?;
         if self.master.round_trip_time().is_zero() {
-            // Another task has just asked for the tracking. The first answer shows whether it was refused, and how far
-            // away the master is.
-            self.range(0, 0).await?;
-            self.track().await?;
+            self.range(0, 0).await?; // the first answer shows how far away the master is
         }
         let name = key::generate(|bytes| self.handle.effects().fill_random(bytes));
         let round_trip = self.master.round_trip_time().as_millis().to_string();
         let TicketGuard(_, ticket) = &TicketGuard(self, [&name[..], b"-", round_trip.as_bytes()].concat());
         let (length, ahead) = self.push(ticket).await?;
+        // Another task may have asked for the tracking just before this one. By now, a refusal has arrived.
+        self.track().await?;
         place.with(|place| place.joined_as = length);
         select(pin!(self.refresh(ticket)), pin!(self.advance(ticket, ahead, place))).await.factor_first().0
     }
