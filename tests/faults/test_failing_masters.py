@@ -420,7 +420,7 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
 
     other = threading.Thread(target=lock_another)
     other.start()
-    wait_until(lambda: servers[0].get("other"))
+    wait_until(lambda: any(b"other" in link.sent for link in proxies[0].links))  # the key itself is soon gone again
     for proxy in proxies:
         proxy.delay = proxy.delay_requests = 0
     dlm.unlock(lock)
