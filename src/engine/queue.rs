@@ -83,7 +83,8 @@ pub(super) fn join_queue(masters: Arc<Masters>, target: Arc<Target>, quorum: usi
         loop {
             let mut may_join = false;
             if let Some(queue) = keeper() {
-                let result = queue.stand(&place).await.inspect_err(|why| queue.master.record_queue_refusal(why));
+                let result = Box::pin(queue.stand(&place)).await;
+                let result = result.inspect_err(|why| queue.master.record_queue_refusal(why));
                 may_join = result.is_ok() || keeper().is_some_and(|next| !Arc::ptr_eq(&next.master, &queue.master));
             }
             place.publish(|place| place.rank = if may_join { Rank::Joining } else { Rank::NoQueue });
