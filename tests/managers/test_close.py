@@ -145,4 +145,7 @@ def test_a_manager_for_each_block_needs_few_descriptors(face, servers, closes):
             counts.append(len(os.listdir("/proc/self/fd")))  # noqa: PTH208
         if closes:
             close(dlm)
-    assert max(counts) - counts[0] < 40
+    if closes:  # a closed manager's connections may stay for a moment, and many managers fit into that moment
+        wait_until(lambda: len(os.listdir("/proc/self/fd")) <= counts[0], 2)  # noqa: PTH208
+    else:
+        assert max(counts) - counts[0] < 40
