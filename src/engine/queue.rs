@@ -175,8 +175,6 @@ impl WaitQueue {
         let round_trip = self.master.round_trip_time().as_millis().to_string();
         let TicketGuard(_, ticket) = &TicketGuard(self, [&name[..], b"-", round_trip.as_bytes()].concat());
         let (length, ahead) = self.push(ticket).await?;
-        // Another task may have asked for the tracking just before this one. By now, a refusal has arrived.
-        self.track().await?;
         place.with(|place| place.joined_as = length);
         select(pin!(self.refresh(ticket)), pin!(self.advance(ticket, ahead, place))).await.factor_first().0
     }
@@ -337,7 +335,9 @@ impl WaitQueue {
 /// The two tickets directly ahead of `ticket` in `tickets`, or as many as there are. `None` if it is not among them.
 fn ahead_of(ticket: &[u8], tickets: &[Ticket]) -> Option<Vec<Ticket>> {
     let place = tickets.iter().position(|other| other == ticket)?;
-    Some(tickets[place.saturating_sub(2)..place].to_vec())
+    let mut ahead = tickets[place.saturating_sub(2)..place].to_vec();
+    ahead.dedup(); // an `RPUSH` that was repeated may have added a ticket twice
+    Some(ahead)
 }
 
 /// How long a round trip of the owner of a ticket takes. Zero if the ticket does not say so.
@@ -356,6 +356,11 @@ mod tests {
         for (ticket, millis) in [(&b"name-12"[..], 12), (b"na-me-0", 0), (b"name", 0), (b"name-x", 0), (b"", 0)] {
             assert_eq!(round_trip_of(ticket), Duration::from_millis(millis), "{ticket:?}");
         }
+    }
+
+    #[test]
+    fn a_ticket_that_was_added_twice_is_one_waiter() {
+        assert_eq!(ahead_of(b"b", &["a", "a", "b"].map(Ticket::from)), Some(vec![b"a".to_vec()]));
     }
 
     #[test]

@@ -112,12 +112,12 @@ pub struct Capabilities {
     tracking: Tracking,
 }
 
-/// Whether the server pushes the changes of keys. This only moves down the list.
+/// Whether the server pushes the changes of keys, by its answer.
 #[derive(Debug, Clone, Copy, Default)]
 enum Tracking {
     #[default]
-    Off,
-    Requested,
+    Unknown,
+    On,
     Refused,
 }
 
@@ -336,20 +336,25 @@ impl Connection {
         (0..count).map(|_| self.0.outstanding.expect()).collect()
     }
 
-    /// Has the server push the changes of keys that are read on this connection from now on, by client tracking. Only
-    /// the first call asks the server. `Err` if the server does not do so.
+    /// Has the server push the changes of keys that are read on this connection from now on, by client tracking. Each
+    /// call asks the server until one has got a final answer. `Err` if the server does not do so.
     pub async fn track(&self) -> Result<(), Error> {
         if self.0.invalidations.is_none() {
             return Err(Error::Setup("RESP2 has no pushes".into()));
         }
         match self.capabilities().tracking {
-            Tracking::Off => self.learn(|server| server.tracking = Tracking::Requested),
-            Tracking::Requested => return Ok(()),
+            Tracking::Unknown => {}
+            Tracking::On => return Ok(()),
             Tracking::Refused => return Err(Error::Setup("it has refused CLIENT TRACKING".into())),
         }
-        let reply = self.call(redis::cmd("CLIENT").arg("TRACKING").arg("ON"), None).await;
-        let result = reply.and_then(|reply| reply.extract_error().map(drop).map_err(Error::from));
-        result.inspect_err(|_| self.learn(|server| server.tracking = Tracking::Refused))
+        let reply = self.call(redis::cmd("CLIENT").arg("TRACKING").arg("ON"), None).await?;
+        let result = reply.extract_error().map(drop).map_err(Error::from);
+        match &result {
+            Ok(()) => self.learn(|server| server.tracking = Tracking::On),
+            Err(error) if error.is_transient() => {}
+            Err(_) => self.learn(|server| server.tracking = Tracking::Refused),
+        }
+        result
     }
 
     /// Sends `command` and waits for its answer. If the master does not answer in time, the connection is given up: a

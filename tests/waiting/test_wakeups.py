@@ -187,6 +187,43 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
     assert caplog.text.count("keeps no queue for locks, so waiters poll") == 1
 
 
+def test_a_waiter_polls_although_an_earlier_one_has_left_before_the_refusal_came(masters, through, caplog):
+    (server,) = masters(1)
+    proxy = through(server)
+    as_user([server], "-client")
+    hold([server])
+
+    async def main():
+        mutex = AsyncRedlock([proxy.url.replace("//", "//waiter:any@")]).mutex("r")
+        assert not await mutex.acquire(blocking=False)
+        proxy.delay = 0.2
+        first = asyncio.ensure_future(mutex.acquire())
+        await asyncio.to_thread(wait_until, lambda: b"TRACKING" in proxy.links[0].sent)
+        first.cancel()
+        await asyncio.sleep(0.3)
+        proxy.delay = 0
+        assert not await mutex.acquire(timeout=0.5)
+
+    with caplog.at_level(logging.INFO, "redlock"):
+        asyncio.run(main())
+    assert "NOPERM" in caplog.text
+    assert "cmdstat_rpush" not in server.admin.info("commandstats")
+
+
+def test_a_waiter_asks_again_for_notifications_if_the_server_was_busy(spawn, through):
+    server = spawn("--lua-time-limit", "10")
+    proxy = through(server)
+    lock = hold([server])
+    proxy.delay_requests = 0.3
+    waiter = Waiter([proxy], "?socket_timeout=5")
+    wait_until(lambda: any(b"TRACKING" in link.sent for link in proxy.links))
+    server.admin.eval("local start = redis.call('time')[1] repeat until redis.call('time')[1] - start > 1", 0)
+    proxy.delay_requests = 0
+    wait_until(lambda: server.admin.llen("r::rlqueue"))
+    manager([server]).unlock(lock)
+    assert waiter.took_it()
+
+
 def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):
     lock = hold(servers)
     dlm = Redlock(as_user(servers, "-pttl"), 3, 0.01)
