@@ -26,6 +26,7 @@ class BaseLease(Unpicklable):
 
     _has_waiter = False
     _number = -1  # in the registry
+    _reads: Any = None  # for a read lease, all those of its caller
 
     def __init__(self, route: Any, state: LeaseState, name: Any, token: int | None, options: Options) -> None:
         self.name, self.token = name, token
@@ -106,6 +107,13 @@ class BaseLease(Unpicklable):
         self._number = self._registry.add(self, self._route.manager._counters, self._route.servers.scope)
         if self._options.renew:
             self._start_renewal()
+
+    def _deactivate(self) -> None:
+        """Record that this thread or task has let the lease go."""
+        self._registry.remove(self._number)
+        reads, self._reads = self._reads, None
+        if reads:
+            reads.record_release()
 
     def _start_renewal(self) -> None:
         """Have the engine renew the lease.

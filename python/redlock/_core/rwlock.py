@@ -21,6 +21,24 @@ W = TypeVar("W")
 class _Reads(list["ref[Any]"]):
     """The read leases of one caller on one name. Each of them refers to this list, and keeps it alive."""
 
+    def __init__(self, runner: "ref[object]") -> None:
+        self._runner = runner
+
+    def record_release(self) -> None:
+        """Record that this thread or task ends one of the leases.
+
+        If that is not the caller, the caller hands its leases to others. Then those that it has from ``acquire`` do not
+        make its next ``acquire`` nested. Otherwise they could overlap for ever, and writers would starve.
+        """
+        if self._runner() is not _runner():
+            for lease in filter(None, (each() for each in self)):
+                lease._is_handed_on = not lease._is_of_block
+
+
+def _runner() -> object:
+    asyncio = sys.modules.get("asyncio")
+    return (asyncio and asyncio._get_running_loop() and asyncio.current_task()) or threading.current_thread()
+
 
 class Caller:
     """A thread or a task in one context, and the read leases that it has acquired. It keeps none of them alive.
@@ -38,15 +56,14 @@ class Caller:
     @staticmethod
     def current() -> "Caller":
         """Return the caller of this moment."""
-        asyncio = sys.modules.get("asyncio")
-        runner = (asyncio and asyncio._get_running_loop() and asyncio.current_task()) or threading.current_thread()
+        runner = _runner()
         if (caller := _CALLER.get()) is None or caller._runner() is not runner:
             _CALLER.set(caller := Caller(runner, caller))
         return caller
 
     def add(self, place: object, lease: Any) -> None:
         """Record a read lease."""
-        lease._reads = reads = self._reads.setdefault(place, _Reads())
+        lease._reads = reads = self._reads.setdefault(place, _Reads(self._runner))
         reads[:] = [ref(each) for each in (*self.leases(place), lease)]
 
     def leases(self, place: object) -> list[Any]:
@@ -91,11 +108,10 @@ class BaseReader(Side[L]):
     def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Literal["reader", "nested reader"]:
         """A nested read passes the writers that wait, since these wait for the read around it."""
         reads = self._own_reads(route, (caller, *caller.ancestors), timeout)
-        return "nested reader" if any(block or read._nests_acquire for read in reads) else "reader"
+        return "nested reader" if any(block or not read._is_handed_on for read in reads) else "reader"
 
-    def _record(self, lease: Any, caller: Any, role: Any, block: Block | None) -> None:
-        # Leases of `acquire` may go to workers. If each of them made the next one nested, writers would starve.
-        lease._nests_acquire = bool(block) or role == "reader"
+    def _record(self, lease: Any, caller: Any, block: Block | None) -> None:
+        lease._is_of_block, lease._is_handed_on = bool(block), False
         caller.add(self._place(lease._route), lease)
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:

@@ -97,7 +97,7 @@ class Lease(BaseLease):
     def _send(self, release: Operation | None) -> None:
         """Run the release of a lease that was let go, if there is one."""
         if release:
-            self._registry.remove(self._number)
+            self._deactivate()
             self._ended.open()
             self._route.release(release)
 

@@ -109,7 +109,7 @@ class AsyncLease(BaseLease):
                 self._raise_if_lost()
 
         if release:
-            self._registry.remove(self._number)
+            self._deactivate()
         if not asyncio._get_running_loop():
             return finish(None)  # for a loop that the caller starts; otherwise the driver releases the lock
         task = self._release_task = self._start(finish(self._route.start(release) if release else None))
@@ -120,14 +120,14 @@ class AsyncLease(BaseLease):
     async def _send(self, release: Operation | None, started: Awaitable[None] | None = None) -> None:
         """Run the release of a lease that was let go, if there is one."""
         if release:
-            self._registry.remove(self._number)
+            self._deactivate()
             self._end_waits()
             await self._route.release(release, started)
 
     def _release_unattended(self, release: Operation) -> None:
         """Start the release of a block whose exit was interrupted."""
         self._scope = None
-        self._registry.remove(self._number)
+        self._deactivate()
         self._in_loop(self._end_waits)
         if self._route.servers.world:
             self._route.start(release)
