@@ -188,12 +188,14 @@ class MemoryServer(InMemory):
     def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:
         """Do what ``src/wire/shared.lua`` does. Calls poll servers in memory, so there is no action ``poll``."""
         (ttl, waited), time = ttl_and_waited, self._world.now()
-        age, _, writer = ((gate and self.get(gate)) or b"").partition(b":")
+        age, _, owner = ((gate and self.get(gate)) or b"").partition(b":")
         is_gated = bool(gate and age and int(age) - self.pttl(gate) >= waited)
         if gate and action == b"close":
-            return (writer == key or not is_gated) and self.set(gate, b"%d:%s" % (waited + ttl, key), px=ttl)
+            return (owner == key or not is_gated) and self.set(gate, b"%d:%s" % (waited + ttl, key), px=ttl)
         if gate and action == b"open":
-            return self.delete(gate) if writer == key else 0
+            return self.delete(gate) if owner == key else 0
+        if gate and action == b"gate":
+            return self.pttl(gate) if is_gated else -2
         if (found := self.get(name)) not in {None, SHARED_MARKER}:
             return {b"leave": 0, b"join": None}.get(action, found)
         readers = {each: end for each, end in self._readers.get(name, {}).items() if found and end > time}

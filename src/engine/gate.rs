@@ -1,4 +1,5 @@
-//! The gate of a writer that waits: it stops the readers that come later, so that the writer does not starve.
+//! The gate of a caller that waits for a read-write lock: it stops the callers of the other side that come later, so
+//! that this one does not starve.
 //!
 //! The gate only advises, so its errors are ignored. If a master misses its removal, it expires there.
 
@@ -17,12 +18,12 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::{Handle, lock};
 use crate::wire::script;
-use crate::wire::shared::Action;
+use crate::wire::shared::{Action, Side};
 
-/// How long a writer that has died stops readers. A writer that is alive can miss one refresh.
+/// How long a caller that has died stops others. A caller that is alive can miss one refresh.
 const GATE_TTL_MS: u64 = 1500;
 
-/// How often a writer refreshes the gate, or tries to set it while it belongs to another writer.
+/// How often a caller refreshes the gate, or tries to set it while it belongs to another caller.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The gate of one lock on all masters. It opens when this is dropped.
@@ -32,31 +33,33 @@ pub(super) struct Gate(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     name: Vec<u8>,
+    side: Side,
     key: Key,
     state: Mutex<State>,
     changed: Notify,
 }
 
-/// What the writer wants.
+/// What the caller wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// It stops readers that came after this instant.
+    /// It stops callers that came after this instant.
     Closed(Instant),
     /// The same, but a writer ahead of it may have set the gate. When that one has left, the state changes to `Closed`,
     /// which sets the gate at once.
     Pending(Instant),
-    /// The same, for a writer that does not ask yet. If it stopped the readers ahead of it in the queue, all would wait
-    /// for ever. So it understates its wait by more than the clocks drift, and those readers soon count as older.
+    /// The same, for a caller that may be stopped by those that it stops: a reader, or a writer that stands behind
+    /// readers in the queue. Both would wait for ever. So it understates its wait by more than the clocks drift, and
+    /// the others soon count as older.
     Behind(Instant),
     /// It waits no longer.
     Ended,
 }
 
 impl Gate {
-    /// Starts a task for each master that keeps the gate of `name` in this `state`.
-    pub(super) fn new(masters: &Masters, name: &[u8], state: State) -> Self {
-        let state = Mutex::new(state);
-        let shared = Arc::new(Shared { name: name.to_vec(), key: masters.fresh_key(), state, changed: Notify::new() });
+    /// Starts a task for each master that keeps the gate of one `side` of `name` in this `state`.
+    pub(super) fn new(masters: &Masters, name: &[u8], side: Side, state: State) -> Self {
+        let (key, state) = (masters.fresh_key(), Mutex::new(state));
+        let shared = Arc::new(Shared { name: name.to_vec(), side, key, state, changed: Notify::new() });
         for master in masters.iter() {
             masters.handle().spawn(keep(Arc::clone(&shared), Arc::clone(master), masters.handle().clone()));
         }
@@ -86,9 +89,9 @@ async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
         let (changed, state) = (pin!(gate.changed.notified()), *lock(&gate.state));
         let exchange = |connection: Connection| {
             let (action, waited) = match state {
-                State::Closed(since) | State::Pending(since) => (Action::Close, handle.now().since(since)),
-                State::Behind(since) => (Action::Close, handle.now().since(since) * 97 / 100),
-                State::Ended => (Action::Open, Duration::ZERO),
+                State::Closed(since) | State::Pending(since) => (Action::Close(gate.side), handle.now().since(since)),
+                State::Behind(since) => (Action::Close(gate.side), handle.now().since(since) * 97 / 100),
+                State::Ended => (Action::Open(gate.side), Duration::ZERO),
             };
             let command = action.command(&gate.name, &gate.key, GATE_TTL_MS, Some(waited));
             async move { Ok(tolerate_error(script::read(connection.call(&command, None).await?, Ok))) }

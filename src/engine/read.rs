@@ -14,7 +14,7 @@ use crate::master::invalidations::KeyInvalidated;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::wire::script;
-use crate::wire::shared::{self, Action};
+use crate::wire::shared::{Action, Side};
 
 /// Whether a read asks the master for a notification of the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,25 @@ pub(super) async fn for_reader(
     handle: &Handle,
 ) -> Result<KeyStatus, Error> {
     let poll = || Action::Poll.command(name, b"", 0, waited());
-    status(master, &[name, &shared::gate_of(name)], poll, tracking, handle).await
+    status(master, &[name, &Side::Writers.gate_of(name)], poll, tracking, handle).await
+}
+
+/// Reads whether anything refuses a writer that has `waited` for so long: a holder of the lock, or the readers' gate.
+/// The gate only advises, so its errors are ignored.
+pub(super) async fn for_writer(
+    master: &Master,
+    name: &[u8],
+    waited: impl Fn() -> Option<Duration> + Sync,
+    tracking: Tracking,
+    handle: &Handle,
+) -> Result<KeyStatus, Error> {
+    let lock = one(master, name, tracking, handle).await?;
+    if lock.exists {
+        return Ok(lock);
+    }
+    let check = || Action::CheckGate.command(name, b"", 0, waited());
+    let gate = status(master, &[&Side::Readers.gate_of(name)], check, tracking, handle).await;
+    Ok(gate.ok().filter(|gate| gate.exists).unwrap_or(lock))
 }
 
 /// Sends a `command` that reads `keys`, and replies as `PTTL` does.

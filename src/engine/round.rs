@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{pending, select};
+use futures_util::future::{Either, pending, select};
 use log::debug;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fencing, take, take_error};
+use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fencing, take, take_error, unless_gated};
 use crate::engine::fanout::Fanout;
 use crate::engine::release::{ReleaseMode, enqueue_releases, release_where, unconfirmed};
 use crate::engine::repair_queue::{Repair, RepairKind};
-use crate::engine::request::{Cancel, Held, Request, Role, Token, Vote};
+use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::{Connection, SentLock};
@@ -214,7 +214,7 @@ struct AcquireAttempt {
     drift: Duration,
     /// The token to propose, if one was asked for.
     proposal: Option<u64>,
-    /// Since when it has waited, if it is a reader that gives way to writers.
+    /// Since when it has waited, if it gives way to the other side of a read-write lock.
     waiting_since: Option<Instant>,
     handle: Handle,
     state: Mutex<AttemptState>,
@@ -250,7 +250,7 @@ impl AcquireAttempt {
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
             proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
-            waiting_since: (request.target.role() == Some(Role::Reader)).then_some(waiting_since),
+            waiting_since: request.target.meets_gate().then_some(waiting_since),
             handle: masters.handle().clone(),
             state: Mutex::new(AttemptState { is_decided: false, answered: vec![false; masters.len()] }),
         }
@@ -287,7 +287,13 @@ impl AcquireAttempt {
             master.watch_clock(&connection);
             let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
             let waited = self.waiting_since.map(|since| self.handle.now().since(since));
-            take(connection, resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed)
+            let take =
+                take(connection.clone(), resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed);
+            if waited.is_some() && self.lock_state.mode == Mode::Exclusive {
+                Either::Left(unless_gated(connection, resource, waited, take).boxed())
+            } else {
+                Either::Right(take)
+            }
         };
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);

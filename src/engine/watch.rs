@@ -17,7 +17,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::monitor::{Monitor, Shared};
 use crate::engine::read::{self, KeyStatus, Tracking};
-use crate::engine::request::Target;
+use crate::engine::request::{Role, Target};
 use crate::error::Error;
 
 /// How long a waiter relies on notifications before it reads again, since a server may lose one.
@@ -188,13 +188,12 @@ impl Watch {
             Target::Any(_) => read::together(master, &keys, self.tracking).await?,
         };
         let is_batch = batch.is_some();
-        let statuses = match batch {
-            Some(statuses) => statuses,
-            None if self.target.is_shared() => {
-                let waited = || self.target.waited(self.since, handle.now());
-                vec![read::for_reader(master, keys[0], waited, self.tracking, handle).await?]
-            }
-            None => read::each(master, &keys, self.tracking, handle).await?,
+        let waited = || self.target.meets_gate().then(|| handle.now().since(self.since));
+        let statuses = match (batch, self.target.role()) {
+            (Some(statuses), _) => statuses,
+            (None, None) => read::each(master, &keys, self.tracking, handle).await?,
+            (None, Some(Role::Writer)) => vec![read::for_writer(master, keys[0], waited, self.tracking, handle).await?],
+            (None, Some(_)) => vec![read::for_reader(master, keys[0], waited, self.tracking, handle).await?],
         };
         for (&name, status) in names.iter().zip(&statuses) {
             self.publish(index, name, if status.exists { KeyState::Held } else { KeyState::Free });

@@ -2,13 +2,15 @@ local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
 local action, key, ttl, waited = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local call, marker = redis.call, 'redlock/readers::rlshared'
 
-local age, writer = string.match(gate and call('get', gate) or '', '^(%d+):(.*)')
+local age, owner = string.match(gate and call('get', gate) or '', '^(%d+):(.*)')
 local is_gated = age and age - call('pttl', gate) >= waited
 if action == 'close' then
     local value = string.format('%.0f:%s', waited + ttl, key)
-    return (writer == key or not is_gated) and call('set', gate, value, 'px', ARGV[3])
+    return (owner == key or not is_gated) and call('set', gate, value, 'px', ARGV[3])
 elseif action == 'open' then
-    return writer == key and call('del', gate) or 0
+    return owner == key and call('del', gate) or 0
+elseif action == 'gate' then
+    return is_gated and call('pttl', gate) or -2
 end
 
 local found = call('get', lock)

@@ -26,6 +26,7 @@ from support.programs import Program
 from support.servers import wait_until
 
 GATE, READERS = "r::rlgate{r}", "r::rlreaders{r}"
+READERS_GATE = "r::rlreadgate{r}"
 NUMBERS = itertools.count()
 
 
@@ -197,13 +198,14 @@ def test_servers_in_memory_do_what_the_script_does(masters):
         if action == b"write":
             reply = client.delete(b"r") or client.set(b"r", b"writer", px=ttl)
         else:
-            keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open"})]
+            keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open", b"gate"})]
             reply = client.eval(SHARED_SCRIPT, len(keys), *keys, action, key, ttl, waited)
+        reply = round(reply, -6) if action == b"gate" else reply
         reply = sorted(reply[::2]) if isinstance(reply, list) else True if reply == b"OK" else reply or None
         return reply, *((client.get(name), round(client.pttl(name), -6)) for name in (b"r", GATE.encode()))
 
     for _ in range(3000):
-        action = chance.choice(b"join join join renew leave leave read list close open open write".split())
+        action = chance.choice(b"join join join renew leave leave read list close open open gate write".split())
         waited = 1_000_000 * chance.randint(0, 3) + 500_000 * (action != b"close")
         words = action, chance.choice([b"a", b"b", b"c"]), 1_000_000 * chance.randint(1, 3), waited
         assert step(real.admin, *words) == step(memory, *words), words
@@ -244,6 +246,23 @@ def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client
         time.sleep(0.02)
         assert time.monotonic() < end
     writer.result()
+
+
+def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
+    async def work(lease):
+        async with lease:
+            await asyncio.sleep(0.1)
+
+    async def main():
+        read, writer, workers = client(AsyncRedlock).rwlock("r").read, None, []
+        while not (writer and writer.done()):
+            workers.append(asyncio.create_task(work(await read.acquire())))
+            writer = writer or pool.submit(write, client(), timeout=5)
+            await asyncio.sleep(0.02)
+        await asyncio.gather(*workers)
+        writer.result()
+
+    run(main())
 
 
 def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
@@ -302,30 +321,51 @@ def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through)
     nothing_left([server])
 
 
-@pytest.mark.parametrize(
-    "busy, other, acl", [("read", "write", []), ("write", "read", []), ("read", "write", ["-client"])]
-)
-def test_one_side_does_not_starve_the_other(masters, pool, busy, other, acl):
-    (server,) = masters(1)
+@pytest.mark.parametrize("busy, other", [("read", "write"), ("write", "read")])
+@pytest.mark.parametrize("setting", ["queue", "no tracking", "RESP2", "own keys", "fencing", "memory"])
+def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting):
+    (server,), memory, done = masters(1), MemoryServers(1), threading.Event()
+    acl = ["-client"] if setting in {"no tracking", "fencing"} else []
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", *acl)
-    place, done = SimpleNamespace(url=server.url.replace("//", "//app:secret@")), threading.Event()
+    url = server.url.replace("//", "//app:secret@") + f"?protocol={2 if setting == 'RESP2' else 3}"
 
-    def work(lock):
+    def client():
+        dlm = Redlock(memory if setting == "memory" else [f"{url}&client_name={next(NUMBERS)}"])
+        if setting == "own keys":
+            dlm.get_unique_id = lambda: str(next(NUMBERS))
+        return dlm
+
+    def side(dlm, name):
+        return getattr(dlm.rwlock("r", timeout=5, fencing=(setting, name) == ("fencing", "write")), name)
+
+    def work(dlm):
         while not done.is_set():
-            with lock:
-                time.sleep(0.02)
+            with contextlib.suppress(LockContended), side(dlm, busy):
+                time.sleep(0.1)
 
-    shared = process([place])
-    workers = [pool.submit(work, getattr(dlm.rwlock("r"), busy)) for dlm in (*[shared] * 3, process([place]))]
+    workers = [pool.submit(work, dlm) for dlm in (*[client()] * 3, client())]
     try:
-        for _ in range(5):
-            time.sleep(0.1)
-            with getattr(process([place]).rwlock("r", timeout=5), other):
+        for _ in range(3):
+            time.sleep(0.15)
+            with side(client(), other):
                 pass
     finally:
         done.set()
     for worker in workers:
         worker.result()
+    server.admin.delete("r::rlfence")
+    nothing_left([server])
+
+
+def test_a_dead_reader_that_polls_stops_writers_only_briefly(masters):
+    (server,) = masters(1)
+    code = "import sys, redlock; redlock.Redlock(sys.argv[1:]).rwlock('r').read.acquire()"
+    with manager([server]).rwlock("r").write, Program(code, f"{server.url}?protocol=2") as reader:
+        wait_until(lambda: server.get(READERS_GATE))
+        reader.interrupt(signal.SIGKILL)
+    server.admin.config_resetstat()
+    write(manager([server]), timeout=2.5)
+    assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 10  # the writer has not kept asking
     nothing_left([server])
 
 
@@ -369,6 +409,19 @@ def test_a_nested_acquire_counts_as_a_read_after_the_read_around_it_has_ended(cl
     with pytest.raises(RuntimeError, match="holds a read lock"):
         lock.write.acquire()
     inner.release()
+    writer.result()
+
+
+def test_a_caller_that_overlaps_its_own_reads_never_waits_for_a_writer(face, servers, pool):
+    read = face(servers).rwlock("r").read
+    leases = [read.acquire(), read.acquire()]
+    writer = waiting_writer(pool, lambda: process(servers))
+    for _ in range(3):
+        leases.pop(0).release()
+        leases.append(read.acquire(timeout=1))
+        assert leases[1]
+    for lease in leases:
+        lease.release()
     writer.result()
 
 

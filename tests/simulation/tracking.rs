@@ -16,6 +16,7 @@ impl World {
             _ if let Some(Call { action: b"poll", lock, gate, .. }) = Call::of(request) => {
                 &[lock].into_iter().chain(gate).map(<[u8]>::to_vec).collect::<Vec<_>>()
             }
+            _ if let Some(Call { action: b"gate", gate: Some(gate), .. }) = Call::of(request) => &vec![gate.to_vec()],
             b"GET" | b"PTTL" | b"LRANGE" => &request[1..2],
             b"MGET" => &request[1..],
             _ => &[],
