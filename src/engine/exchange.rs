@@ -117,10 +117,11 @@ pub(super) async fn take(
 pub(super) async fn unless_gated(
     connection: Connection,
     resource: &[u8],
+    key: &[u8],
     waited: Option<Duration>,
     take: impl Future<Output = Result<Reply<FencedGrant>, Error>>,
 ) -> Result<Reply<FencedGrant>, Error> {
-    let check = shared::Action::CheckGate.command(resource, b"", 0, waited);
+    let check = shared::Action::CheckGate.command(resource, key, 0, waited);
     match join(connection.call(&check, None), take).await {
         (Ok(Value::Int(0..)), Ok(Ok((Grant::Granted, fence)))) => Ok(Ok((Grant::Refused, fence))),
         (_, reply) => reply,

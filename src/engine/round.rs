@@ -290,7 +290,7 @@ impl AcquireAttempt {
             let take =
                 take(connection.clone(), resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed);
             if waited.is_some() && self.lock_state.mode == Mode::Exclusive {
-                Either::Left(unless_gated(connection, resource, waited, take).boxed())
+                Either::Left(unless_gated(connection, resource, &self.lock_state.key, waited, take).boxed())
             } else {
                 Either::Right(take)
             }

@@ -35,6 +35,9 @@ use crate::python::outcome::Outcome;
 use crate::runtime::lock;
 use crate::wire::lock_state::{LockEvent, LockState};
 
+/// The longest pause of a reader that polls, whatever its `retry_delay` is. Its gate stops all writers meanwhile.
+const MAX_READER_PAUSE: Duration = Duration::from_millis(200);
+
 /// How long the end of a process waits for the rounds that its daemon threads have begun.
 const ROUND_TIMEOUT_AT_EXIT: Duration = Duration::from_millis(100);
 
@@ -156,7 +159,10 @@ impl Operation {
         } else {
             Vec::new()
         };
-        let request = Request { holder, fencing: options.fencing, ..request(manager, target, ttl, retry)? };
+        let mut request = Request { holder, fencing: options.fencing, ..request(manager, target, ttl, retry)? };
+        if request.target.is_shared() {
+            request.retry_delay = request.retry_delay.min(MAX_READER_PAUSE);
+        }
         let quorum = request.quorum;
         let job = Job { kind: Kind::Acquire(Arc::new(request)), quorum, terms: Some(terms), state: Mutex::default() };
         Ok(Self { resources, permits, key: Mutex::default(), is_cleanup: false, job: Arc::new(job) })

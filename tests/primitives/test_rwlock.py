@@ -9,6 +9,7 @@ import gc
 import itertools
 import random
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -248,7 +249,8 @@ def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client
     writer.result()
 
 
-def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
+@pytest.mark.parametrize("pause", [0, 0.02])
+def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool, pause):
     async def work(lease):
         async with lease:
             await asyncio.sleep(0.1)
@@ -258,7 +260,8 @@ def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, 
         while not (writer and writer.done()):
             workers.append(asyncio.create_task(work(await read.acquire())))
             writer = writer or pool.submit(write, client(), timeout=5)
-            await asyncio.sleep(0.02)
+            if pause:
+                await asyncio.sleep(pause)
         await asyncio.gather(*workers)
         writer.result()
 
@@ -363,10 +366,34 @@ def test_a_dead_reader_that_polls_stops_writers_only_briefly(masters):
     with manager([server]).rwlock("r").write, Program(code, f"{server.url}?protocol=2") as reader:
         wait_until(lambda: server.get(READERS_GATE))
         reader.interrupt(signal.SIGKILL)
+    with pytest.raises(LockContended, match="or has readers that wait"):
+        write(manager([server]), timeout=0)
     server.admin.config_resetstat()
     write(manager([server]), timeout=2.5)
     assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 10  # the writer has not kept asking
     nothing_left([server])
+
+
+def test_a_reader_that_polls_does_not_stop_writers_for_its_long_retry_delay(masters, pool):
+    (server,) = masters(1)
+    with manager([server]).rwlock("r").write:
+        reader = pool.submit(Redlock([f"{server.url}?protocol=2"], 3, 20).rwlock("r", timeout=5).read(lambda: None))
+        wait_until(lambda: server.get(READERS_GATE))
+        time.sleep(0.1)
+    write(manager([server]), timeout=3)
+    reader.result()
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("side", ["read", "write"])
+def test_a_wait_leaves_no_tracked_gate_on_the_server(masters, side):
+    (server,) = masters(1)
+    dlm = manager([server])
+    for name in map(str, range(10)):
+        server.admin.set(name, "another", px=100)
+        with getattr(dlm.rwlock(name), side):
+            pass
+    wait_until(lambda: server.info("tracking_total_keys") < 10, 3)
 
 
 def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):
@@ -450,6 +477,11 @@ def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
         await asyncio.wrap_future(writer)
 
     run(main())
+
+
+def test_a_read_works_while_another_thread_imports_asyncio(client, monkeypatch):
+    monkeypatch.setitem(sys.modules, "asyncio", SimpleNamespace())
+    assert can_read(client())
 
 
 def test_a_reader_cannot_write(face, servers):

@@ -12,11 +12,12 @@ use super::world::{Event, World};
 impl World {
     /// A tracked connection has read a key, so it will be told of the next change.
     pub fn arm_watch(&mut self, conn: usize, request: &Request) {
+        let master = &self.nodes[self.conns[conn].master].master;
         let names = match request[0].as_slice() {
-            _ if let Some(Call { action: b"poll", lock, gate, .. }) = Call::of(request) => {
-                &[lock].into_iter().chain(gate).map(<[u8]>::to_vec).collect::<Vec<_>>()
+            _ if let Some(Call { action: action @ (b"poll" | b"gate"), lock, gate, .. }) = Call::of(request) => {
+                let gate = gate.filter(|gate| master.value(gate).is_some());
+                &(action == b"poll").then_some(lock).into_iter().chain(gate).map(<[u8]>::to_vec).collect::<Vec<_>>()
             }
-            _ if let Some(Call { action: b"gate", gate: Some(gate), .. }) = Call::of(request) => &vec![gate.to_vec()],
             b"GET" | b"PTTL" | b"LRANGE" => &request[1..2],
             b"MGET" => &request[1..],
             _ => &[],

@@ -76,7 +76,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Any:
         """Return the side of a read-write lock that this caller takes."""
 
-    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
+    def _record(self, lease: L, caller: Any, role: Any, block: Block | None) -> None:
         """Record who has acquired a lease of a read-write lock."""
 
     def _acquisition(self, route: Any, timeout: float, deadline: float, role: Any) -> Operation:

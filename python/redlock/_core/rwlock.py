@@ -36,8 +36,10 @@ class _Reads(list["ref[Any]"]):
 
 
 def _runner() -> object:
-    asyncio = sys.modules.get("asyncio")
-    return (asyncio and asyncio._get_running_loop() and asyncio.current_task()) or threading.current_thread()
+    """Return the running task, or else the thread. Another thread may be importing asyncio at this moment."""
+    asyncio: Any = sys.modules.get("asyncio")
+    has_loop = hasattr(asyncio, "_get_running_loop") and asyncio._get_running_loop()
+    return (has_loop and asyncio.current_task()) or threading.current_thread()
 
 
 class Caller:
@@ -110,8 +112,10 @@ class BaseReader(Side[L]):
         reads = self._own_reads(route, (caller, *caller.ancestors), timeout)
         return "nested reader" if any(block or not read._is_handed_on for read in reads) else "reader"
 
-    def _record(self, lease: Any, caller: Any, block: Block | None) -> None:
-        lease._is_of_block, lease._is_handed_on = bool(block), False
+    def _record(self, lease: Any, caller: Any, role: Any, block: Block | None) -> None:
+        # If the reads around this one were handed on while it was acquired, it counts as handed on, too.
+        is_handed_on = role == "nested reader" and self._role(lease._route, caller, math.inf, None) == "reader"
+        lease._is_of_block, lease._is_handed_on = bool(block), is_handed_on and not block
         caller.add(self._place(lease._route), lease)
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
@@ -130,6 +134,12 @@ class BaseWriter(Side[L]):
             remedy = "release it first, or take the write lock from the start"
             raise RuntimeError(f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}")
         return "writer"
+
+    def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
+        error = super()._refusal(route, operation, outcome)
+        if isinstance(error, LockContended):
+            error.args = (str(error).replace("is held by others", "is held by others or has readers that wait"),)
+        return error
 
 
 class BaseRWLock(Unpicklable, Generic[R, W]):

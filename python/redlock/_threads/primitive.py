@@ -82,7 +82,7 @@ class Primitive(BasePrimitive[Lease]):
                 role = self._role(route, caller, timeout, block)
                 operation = self._acquisition(route, timeout, deadline, role)
                 lease = self._lease_of(route, operation, route.run(operation), hold)
-                self._record(lease, caller, block)
+                self._record(lease, caller, role, block)
                 if self._claim(lease, block):
                     return self._hand_out(lease, block, is_new=True)
                 lease._send(hold.undo())

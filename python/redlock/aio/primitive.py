@@ -82,7 +82,7 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
                 role = self._role(route, caller, timeout, block)
                 operation = self._acquisition(route, timeout, deadline, role)
                 lease = self._lease_of(route, operation, await route.run(operation), hold)
-                self._record(lease, caller, block)
+                self._record(lease, caller, role, block)
                 if not self._claim(lease, block):
                     await lease._send(hold.undo())
                     lease = None
