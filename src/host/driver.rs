@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, SetOnce, oneshot};
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::release::release;
@@ -124,9 +124,14 @@ pub fn read_late_votes(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     _ = current().post(Job { pool, task: Task::ReadVotes(lease, due) }, due);
 }
 
-/// Calls `work` at the instant `due`, unless the process ends before.
-pub(super) fn run_later(pool: Arc<dyn SessionSource>, due: Instant, work: impl FnOnce() + Send + 'static) {
-    _ = current().post(Job { pool, task: Task::Later(due, Box::new(work)) }, due);
+/// Calls `work` at the instant `due`, unless `cancelled` is set or the process ends before.
+pub(super) fn run_later(
+    pool: Arc<dyn SessionSource>,
+    due: Instant,
+    cancelled: Arc<SetOnce<()>>,
+    work: impl FnOnce() + Send + 'static,
+) {
+    _ = current().post(Job { pool, task: Task::Later(due, cancelled, Box::new(work)) }, due);
 }
 
 /// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.
@@ -242,7 +247,7 @@ enum Task {
     Release(Arc<SharedLease>),
     EnsureRelease(Arc<SharedLease>, Instant),
     ReadVotes(Arc<SharedLease>, Instant),
-    Later(Instant, Box<dyn FnOnce() + Send>),
+    Later(Instant, Arc<SetOnce<()>>, Box<dyn FnOnce() + Send>),
     Repair,
     Flush(Option<Session>),
 }
@@ -615,9 +620,11 @@ impl Lane {
                 lease.release_at_exit(&masters).await;
                 drop(workers);
             }),
-            Task::Later(due, work) => self.session.spawn(|masters| async move {
-                masters.handle().sleep_until(due).await;
-                work();
+            Task::Later(due, cancelled, work) => self.session.spawn(|masters| async move {
+                select(masters.handle().sleep_until(due), pin!(cancelled.wait())).await;
+                if !cancelled.initialized() {
+                    work();
+                }
                 drop(background);
             }),
             Task::Flush(_) => {}

@@ -386,7 +386,7 @@ impl ProcessPool {
         drop(sessions);
         if is_trim_due {
             let pool = Arc::clone(self);
-            driver::run_later(self.clone(), now.after(IDLE_TIMEOUT), move || {
+            driver::run_later(self.clone(), now.after(IDLE_TIMEOUT), Arc::clone(&self.closed), move || {
                 let mut sessions = lock(&pool.sessions);
                 sessions.is_trim_due = false;
                 pool.trim(sessions, pool.system.now());

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 
 import pytest
 import redis
 
-from redlock import Redlock
+from redlock import AsyncRedlock, Redlock
 from support.drivers import Own
 from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, manager, nothing_left, refusal, take, warm
 from support.proxy import Mode
@@ -145,7 +146,33 @@ def test_a_manager_for_each_block_needs_few_descriptors(face, servers, closes):
             counts.append(len(os.listdir("/proc/self/fd")))  # noqa: PTH208
         if closes:
             close(dlm)
-    if closes:  # a closed manager's connections may stay for a moment, and many managers fit into that moment
-        wait_until(lambda: len(os.listdir("/proc/self/fd")) <= counts[0], 2)  # noqa: PTH208
-    else:
-        assert max(counts) - counts[0] < 40
+    assert max(counts) - counts[0] < 40
+
+
+def test_closed_managers_leave_their_share_of_max_connections_to_the_next(masters):
+    (server,) = masters(1)
+
+    async def main():
+        for name in "abcdefgh":
+            async with AsyncRedlock([f"{server.url}?max_connections=5"]) as dlm:
+                lock = asyncio.ensure_future(dlm.lock(name, TTL))
+                await asyncio.sleep(0)
+                time.sleep(0.05)  # noqa: ASYNC251 - only the driver, which serves a loop without a share, goes on
+                assert not server.get(name)
+                assert await lock
+
+    asyncio.run(main())
+
+
+def test_close_ends_the_connections_of_the_driver_after_a_burst_of_threads(masters):
+    (server,) = masters(1)
+    dlm = manager([server])
+    server.admin.client_pause(100)
+    threads = [threading.Thread(target=dlm.lock, args=(number, TTL)) for number in range(3)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    refusal(dlm, 0, timeout=0.05)
+    dlm.close()
+    wait_until(lambda: not ids([server]), 2)

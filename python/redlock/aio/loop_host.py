@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 from collections.abc import AsyncGenerator
 from contextvars import Context
@@ -40,7 +41,8 @@ class LoopHost:
         self._shutdown_hook: Any = None
         self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
         self._is_turn_due = False
-        self._due: float | None = None  # not the timer itself, which would keep the loop alive
+        self._due = math.inf
+        self._timer: ref[asyncio.TimerHandle] | None = None  # a strong reference would keep the loop alive
         self._watched: int | None = None
         self._thread: ref[WatchingThread] | None = None  # the loop refers to it
 
@@ -71,7 +73,8 @@ class LoopHost:
             thread.stop()
         elif self._watched is not None:
             asyncio.get_running_loop().remove_reader(self._watched)
-        self._due = self._watched = self._thread = None  # a timer that is still set does nothing
+        self._watched = self._thread = None
+        self._cancel_timer()  # it would keep this host, and its share of `max_connections`
         self._session.disconnect()
         return True
 
@@ -200,14 +203,18 @@ class LoopHost:
         loop = asyncio.get_running_loop()
         due = loop.time() + min(pause, MAX_WAIT)
         # A timer that goes off too early costs one turn. A new timer for each operation would cost more.
-        if self._due is None or due < self._due:
-            self._due = due
-            loop.call_at(due, self._on_timer, due, context=Context())
+        if due < self._due:
+            self._cancel_timer()
+            self._due, self._timer = due, ref(loop.call_at(due, self._on_timer, context=Context()))
 
-    def _on_timer(self, due: float) -> None:
-        if due == self._due:
-            self._due = None
-            self._turn()
+    def _cancel_timer(self) -> None:
+        if timer := self._timer and self._timer():
+            timer.cancel()
+        self._due, self._timer = math.inf, None
+
+    def _on_timer(self) -> None:
+        self._due, self._timer = math.inf, None
+        self._turn()
 
 
 class _Call:
