@@ -3,7 +3,7 @@
 //! In tests with the feature `schedules`, these are shuttle's. Then a test decides at each step which thread goes on,
 //! and tries thousands of orders (`host/schedules.rs`).
 
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 
 #[cfg(not(all(test, feature = "schedules")))]
 pub(crate) use {
@@ -32,6 +32,22 @@ pub(crate) fn poll(
             return Ok(ready);
         }
         thread::yield_now();
+    }
+}
+
+/// Counts the tasks or threads that are at work. Each of them holds a guard.
+#[derive(Debug, Default)]
+pub(crate) struct TaskCounter(Arc<()>);
+
+impl TaskCounter {
+    /// Counts one more, until the guard is dropped.
+    pub(crate) fn enter(&self) -> impl Send + use<> {
+        Arc::clone(&self.0)
+    }
+
+    /// How many guards there are.
+    pub(crate) fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
     }
 }
 

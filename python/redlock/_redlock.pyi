@@ -5,7 +5,7 @@ in seconds. Deadlines are on the clock of :func:`now`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, final
+from typing import Any, Literal, NoReturn, final
 
 from redlock._core.types import Milliseconds, Reason, Seconds, Snapshot
 
@@ -585,6 +585,8 @@ class ExitGuard:
     """Calls :func:`finish` when it is freed."""
 
     def __new__(cls) -> ExitGuard: ...
+    def __call__(self, error: UnicodeError) -> NoReturn:
+        """Raise ``error``, as the strict error handler of :mod:`codecs` does."""
 
 def sync_debug_log() -> None:
     """Follow the level of the logger `redlock`, and write the debug records that wait."""

@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::engine::request::queue_name;
 use crate::runtime::lock;
+use crate::wire::lock_state::PoolId;
 
 /// How long contention is remembered. The other clients may be in other processes.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
@@ -25,6 +26,8 @@ const MAX_PROBES: usize = 4096;
 /// The calls that wait, by resource. The sessions of one manager share it.
 #[derive(Debug, Default)]
 pub struct ContentionTracker {
+    /// The pool of those sessions.
+    pub pool: PoolId,
     waiters: Mutex<HashMap<Vec<u8>, Arc<Contention>>>,
     probes: Mutex<HashMap<Vec<u8>, Probe>>,
     /// How many calls have their first try on its way.

@@ -341,7 +341,7 @@ impl Masters {
 
     /// Tells these masters from those of other pools.
     pub(super) fn pool(&self) -> PoolId {
-        Arc::as_ptr(&self.contention).addr()
+        self.contention.pool
     }
 
     /// Returns what is known about a lock here. The caller may know only its key, and the repair queue more.

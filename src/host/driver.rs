@@ -31,7 +31,7 @@ use crate::quorum::{DEFAULT_TIMEOUT, VOTE_GRACE};
 use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
-use crate::sync::{Condvar, Mutex, lock};
+use crate::sync::{Condvar, Mutex, TaskCounter, lock};
 use crate::wire::lock_state::LockState;
 
 /// The longest wait. The clock may jump during a wait, and new leases that are due later are picked up at its end. In
@@ -394,10 +394,10 @@ struct Lane {
     pool: Arc<dyn SessionSource>,
     session: Session,
     leases: Vec<Weak<SharedLease>>,
-    /// Each task that has to end before the process does holds a clone of this.
-    workers: Arc<()>,
-    /// Each other task holds a clone of this.
-    background: Arc<()>,
+    /// The tasks that have to end before the process does.
+    workers: TaskCounter,
+    /// All other tasks.
+    background: TaskCounter,
     /// Cancels the operations for which callers wait.
     cancel_all: Arc<Notify>,
     /// Whether the session belongs to the manager's pool, and must go back there.
@@ -573,8 +573,8 @@ impl Lane {
     }
 
     fn begin(&mut self, task: Task) {
-        let workers = Arc::clone(&self.workers);
-        let background = Arc::clone(&self.background);
+        let workers = self.workers.enter();
+        let background = self.background.enter();
         match task {
             Task::Run(operation, cancelled) => {
                 let cancel_all = Arc::clone(&self.cancel_all);
@@ -651,7 +651,7 @@ impl Lane {
 
     fn workers(&self) -> usize {
         let is_flushing = self.pool.is_closed() && self.session.awaits(None);
-        Arc::strong_count(&self.workers) - 1 + usize::from(is_flushing)
+        self.workers.count() + usize::from(is_flushing)
     }
 
     /// Whether there is something to do in this session, or may be soon.
@@ -660,7 +660,7 @@ impl Lane {
         if self.leases.len() > 2 * workers {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
-        let has_background_work = Arc::strong_count(&self.background) > 1;
+        let has_background_work = self.background.count() > 0;
         let is_needed = if is_finishing { self.session.pending() > 0 } else { has_background_work };
         if workers > 0 || is_needed {
             self.idle_since = None;

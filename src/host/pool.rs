@@ -22,7 +22,8 @@ use crate::master::quarantine::Guards;
 use crate::os::{self, Pid, getpid};
 use crate::runtime::Source;
 use crate::sync::thread::{self, ThreadId};
-use crate::sync::{Condvar, Mutex, lock};
+use crate::sync::{Condvar, Mutex, TaskCounter, lock};
+use crate::wire::lock_state::PoolId;
 
 /// How many unused sessions are kept for the next callers. Further ones are closed when they come back.
 const MAX_IDLE_SESSIONS: usize = 64;
@@ -78,8 +79,8 @@ pub struct ProcessPool {
     sessions: Mutex<Sessions>,
     /// Set when idle connections are no longer kept.
     closed: Arc<SetOnce<()>>,
-    /// Each thread at work holds a clone.
-    workers: Arc<()>,
+    /// The threads that are at work.
+    workers: TaskCounter,
     /// Signals that a session is back that was lent while it waited for answers.
     back: Condvar,
     child: OnceLock<Arc<ProcessPool>>,
@@ -255,7 +256,7 @@ impl ProcessPool {
         };
         let masters = endpoints.iter().map(|endpoint| (Arc::clone(endpoint), health(endpoint))).collect();
         let (contention, system, sessions) = (Arc::default(), System::default(), Mutex::default());
-        let workers = Arc::default();
+        let workers = TaskCounter::default();
         let (back, child) = (Condvar::new(), OnceLock::new());
         Arc::new_cyclic(|me: &Weak<Self>| {
             let repair_queue = Arc::new(RepairQueue::new(Box::new(WeakPool(Weak::clone(me)))));
@@ -281,6 +282,12 @@ impl ProcessPool {
         getpid() == self.pid
     }
 
+    /// Tells this pool from all others of the process, and from those of its parent.
+    #[must_use]
+    pub fn id(&self) -> PoolId {
+        self.contention.pool
+    }
+
     /// How many masters there are.
     #[must_use]
     pub const fn master_count(&self) -> usize {
@@ -295,7 +302,7 @@ impl ProcessPool {
 
     /// Makes a session for one more thread, unless that would take too many descriptors or connections.
     fn thread_session(&self) -> Option<Session> {
-        let needs = (Arc::strong_count(&self.workers) * self.masters.len()) as u64;
+        let needs = ((self.workers.count() + 1) * self.masters.len()) as u64;
         let permits = self.reserve_connections().filter(|_| needs <= os::max_descriptors() / DESCRIPTORS_SHARE)?;
         Some(self.new_session().with_permits(permits))
     }
@@ -349,7 +356,7 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let _worker = Arc::clone(&self.workers);
+        let _worker = self.workers.enter();
         let ended = blocking::run(&mut session, self.pid, operation, wait);
         if matches!(ended, Completion::Abandoned(_)) {
             return ended; // in a child that was forked meanwhile, not even the mutex can be used

@@ -117,8 +117,8 @@ impl Engine {
 
     /// Identifies the masters. Engines of the same process that share sessions have the same number.
     #[getter]
-    fn pool_id(&self) -> usize {
-        Arc::as_ptr(self.pool.current()).addr()
+    fn pool_id(&self) -> u64 {
+        self.pool.current().id().0
     }
 
     /// Makes a lease of the grant of an operation, and gives it its first hold.

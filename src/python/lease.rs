@@ -310,6 +310,12 @@ impl ExitGuard {
     const fn new() -> Self {
         Self
     }
+
+    /// Raises `error`, as the strict error handler of `codecs` does. That registry keeps only callables.
+    #[expect(clippy::unused_self, reason = "Python calls the instance")]
+    fn __call__(&self, error: Bound<'_, PyAny>) -> PyResult<()> {
+        Err(PyErr::from_value(error))
+    }
 }
 
 impl Drop for ExitGuard {

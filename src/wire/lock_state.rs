@@ -1,6 +1,7 @@
 //! The lock that one attempt asks for, and what is known about it at each master.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
@@ -29,7 +30,16 @@ pub struct LockState {
 }
 
 /// Tells the masters of one pool from those of another.
-pub type PoolId = usize;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PoolId(pub u64);
+
+/// Each default is a new id.
+impl Default for PoolId {
+    fn default() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
 
 /// What is known about a lock as a whole.
 #[derive(Debug, Clone, Copy, Default)]
@@ -539,9 +549,11 @@ mod tests {
 
     #[test]
     fn what_was_sent_to_one_pool_says_nothing_about_the_masters_of_another() {
-        let lock_state = Arc::new(LockState::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(1));
-        assert!(lock_state.seen_from(1).at(0).is_untouched && !lock_state.seen_from(2).at(0).is_untouched);
-        assert!(lock_state.seen_from(2).is(&lock_state));
+        let lock_state = Arc::new(LockState::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(PoolId(1)));
+        assert!(
+            lock_state.seen_from(PoolId(1)).at(0).is_untouched && !lock_state.seen_from(PoolId(2)).at(0).is_untouched
+        );
+        assert!(lock_state.seen_from(PoolId(2)).is(&lock_state));
     }
 
     #[test]

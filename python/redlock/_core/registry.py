@@ -10,7 +10,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 from weakref import ref
 
 from redlock._redlock import (
@@ -189,4 +189,4 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 # At exit, renewed leases are released when no Python code can rely on them any more. `atexit` is too early: other
 # handlers, daemon threads and destructors run later. The interpreter frees the registry of codecs after all of them.
 # The name is unique, so that a second import does not free the guard of the first.
-codecs.register_error(f"redlock-exit-{now()}", cast("Any", ExitGuard().__eq__))
+codecs.register_error(f"redlock-exit-{now()}", ExitGuard())
