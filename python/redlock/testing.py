@@ -185,7 +185,7 @@ class MemoryServer(InMemory):
                 self._put(name, found[0], int(ttl[0]))
             return found[0]
 
-    def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:
+    def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:  # noqa: PLR0911 - one for each action
         """Do what ``src/wire/shared.lua`` does. Calls poll servers in memory, so there is no action ``poll``."""
         (ttl, waited), time = ttl_and_waited, self._world.now()
         age, _, owner = ((gate and self.get(gate)) or b"").partition(b":")

@@ -70,10 +70,10 @@ mod planted_bugs {
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
         (Bug::LastTtlWins, 1_797_840_700_652_219_673),
         (Bug::ShunHung, 1_797_840_700_652_220_909),
-        (Bug::TrustsLateGrants, 1_797_840_700_652_261_566),
+        (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_797_840_700_652_222_651),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_000_719),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_000_049),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_009),
         (Bug::NoGate, 1_798_280_400_000_000_239),
     ];
