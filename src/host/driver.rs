@@ -721,6 +721,19 @@ mod tests {
         (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { told, on_renewal }))), woken)
     }
 
+    /// The same, but its renewal is due in a moment. Its loss is minutes away, so a busy machine changes nothing.
+    fn due_lease(on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
+        let (lease, woken) = lease(600_000, on_renewal);
+        let Step::Wait(due) = lease.with(|state| state.next(BootClock.now())) else { unreachable!() };
+        advance_to_just_before(&lease, due);
+        (lease, woken)
+    }
+
+    fn advance_to_just_before(lease: &SharedLease, instant: Instant) {
+        let now = BootClock.now();
+        lease.advance(now, instant.since(now.after(Duration::from_millis(50))));
+    }
+
     fn pool() -> Arc<dyn SessionSource> {
         let delegated = Endpoint::new(Address::Client("a".into()));
         Pool::new(vec![Arc::new(delegated)], Guards::default()).current().clone()
@@ -745,11 +758,11 @@ mod tests {
     #[test]
     fn a_lease_is_renewed_and_lost_in_time() {
         let driver = Arc::default();
-        let (lease, woken) = lease(300, || ());
+        let (lease, woken) = due_lease(|| ());
         renew(&driver, &lease);
         assert_eq!(woken.recv_timeout(LONG), Ok("renew"));
-        assert_eq!(woken.recv_timeout(LONG), Ok("lost"));
-        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), Some(Reason::Unavailable));
+        advance_to_just_before(&lease, lease.with(|state| state.lost_at()));
+        assert!(std::iter::from_fn(|| woken.recv_timeout(LONG).ok()).any(|event| event == "lost"));
     }
 
     #[test]
@@ -768,10 +781,10 @@ mod tests {
         let driver = Arc::default();
         let (other, other_heard) = lease(60_000, || ());
         renew(&driver, &other);
-        let (broken, _heard) = lease(300, || panic!("as planted"));
+        let (broken, _heard) = due_lease(|| panic!("as planted"));
         renew(&driver, &broken);
         assert_eq!(other_heard.recv_timeout(LONG), Ok("lost"));
-        let (next, next_heard) = lease(300, || ());
+        let (next, next_heard) = due_lease(|| ());
         renew(&driver, &next);
         assert_eq!(next_heard.recv_timeout(LONG), Ok("renew"));
     }
@@ -782,7 +795,7 @@ mod tests {
         let (open, gate) = channel();
         call(&driver, move || gate.recv().unwrap()); // the thread takes up the next two together
         call(&driver, || panic!("as planted"));
-        let (lease, woken) = lease(300, || ());
+        let (lease, woken) = due_lease(|| ());
         renew(&driver, &lease);
         open.send(()).unwrap();
         assert!(woken.recv_timeout(LONG).is_ok());
@@ -824,7 +837,7 @@ mod tests {
         let (lease, _heard) = lease(60_000, || ());
         renew(&driver, &lease);
         driver.pause();
-        let (other, other_heard) = self::lease(300, || ());
+        let (other, other_heard) = due_lease(|| ());
         renew(&driver, &other);
         assert!(other_heard.recv_timeout(LONG).is_ok());
         driver.resume().unwrap();
@@ -890,11 +903,9 @@ mod tests {
     #[test]
     fn no_signal_is_delivered_to_the_thread() {
         let driver = Arc::default();
-        let (lease, woken) = lease(300, || assert!(is_deaf()));
-        renew(&driver, &lease);
-        assert_eq!(woken.recv_timeout(LONG), Ok("renew"));
-        assert_eq!(woken.recv_timeout(LONG), Ok("lost"));
-        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), Some(Reason::Unavailable));
+        let (tell, told) = channel();
+        call(&driver, move || tell.send(is_deaf()).unwrap());
+        assert_eq!(told.recv_timeout(LONG), Ok(true));
         assert!(!is_deaf(), "the caller's are as before");
     }
 

@@ -175,14 +175,9 @@ def test_doctor_warns_of_servers_that_lose_keys_in_a_restart(spawn, doctor):
 def test_doctor_finds_a_slow_server(masters, doctor, through):
     servers = masters(3)
     proxy = through(servers[2])
-    proxy.delay = 0.05
-    ignore = ("same-machine", "persistence", "same-server", "clock")
-    words = ["--samples=3", "--ttl=200ms", "--read-only", *places([*servers[:2], proxy])]
-    code, found = doctor(*words, ignore=(*ignore, "rights"))
-    assert code == 1
-    assert ("latency", "warning", name(proxy)) in found
     proxy.delay = 0.15
-    code, found = doctor(*words, ignore=(*ignore, "rights"))
+    words = ["--samples=3", "--ttl=200ms", "--read-only", *places([*servers[:2], proxy])]
+    code, found = doctor(*words, ignore=("same-machine", "persistence", "same-server", "clock", "rights"))
     assert code == 2
     assert ("latency", "wrong", name(proxy)) in found
 
@@ -282,6 +277,11 @@ def test_clock_check_reports_a_server_with_a_wrong_clock(offset, level):
     good = [Facts("a", offset_ms=1.0), Facts("b", offset_ms=-3.0)]
     bad = Facts("c", offset_ms=float(offset))
     assert judged("clock", *good, bad) == ([(level, "c")] if level else [])
+
+
+@pytest.mark.parametrize("slowest, found", [(90, []), (110, [("warning", "a")]), (510, [("wrong", "a")])])
+def test_latency_check_compares_with_the_time_of_a_round(slowest, found):
+    assert judged("latency", Facts("a", round_trips_ms=[1, 1, slowest])) == found
 
 
 def test_clock_check_blames_this_machine_if_the_servers_agree():

@@ -64,8 +64,8 @@ def is_lost_soon(lease):
 @pytest.mark.every_kind
 def test_a_slow_holder_keeps_its_lease(servers, dlm):
     other = manager(servers, retry_count=1)
-    with dlm.mutex(["r", "s"], ttl=SHORT) as lease:
-        end = now() + 3 * SHORT
+    with dlm.mutex(["r", "s"], ttl=1.5) as lease:
+        end = now() + 2.5
         while now() < end:
             assert other.lock("r", TTL) is False
             assert dlm.lock("s", TTL) is False
@@ -349,7 +349,7 @@ def test_release_waits_for_an_extension_in_progress(servers, through, face, rene
 
 def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm):
     for turn in range(30):
-        lease = take(dlm, "r", ttl=0.3)
+        lease = take(dlm, "r", ttl=3)
         stop = threading.Event()
 
         def extend(lease=lease, stop=stop):

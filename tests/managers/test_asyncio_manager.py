@@ -543,23 +543,14 @@ def test_tasks_cancelled_repeatedly_by_anyio_leave_no_lock(masters, through):
         assert scope.cancelled_caught
         await adlm.unlock(lock)
         for proxy in proxies:
-            proxy.delay = 0.3
+            proxy.mode = Mode.SWALLOW_REPLIES
         async with anyio.create_task_group() as group:
             for number in range(100):
-                group.start_soon(take, number)
+                group.start_soon(adlm.lock, f"r{number}", TTL)
             await anyio.to_thread.run_sync(wait_until, lambda: all(server.keys() for server in servers))
             group.cancel_scope.cancel()
-        await anyio.sleep(0.5)
-        for lock in taken:  # a slow machine may have had time to acquire some
-            await adlm.unlock(lock)
-
-    taken = []
-
-    async def take(number):
-        taken.append(await adlm.lock(f"r{number}", TTL))
 
     anyio.run(main)
-    assert len(taken) < 100
     nothing_left(servers)
 
 
@@ -622,7 +613,7 @@ def test_loop_closed_with_pending_operations_leaves_no_lock(masters, through, lo
     async def main():
         await awarm(adlm, servers)
         for proxy in proxies:
-            proxy.delay = 0.4
+            proxy.mode = Mode.SWALLOW_REPLIES
         tasks = [asyncio.ensure_future(adlm.lock(f"r{number}", TTL)) for number in range(10)]
         await asyncio.sleep(0.05)
         wait_until(lambda: all(server.keys() for server in servers))

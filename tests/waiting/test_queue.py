@@ -71,11 +71,16 @@ def program(servers, source=WAITS):
 
 
 @pytest.mark.every_kind
-def test_waiters_are_served_in_the_order_in_which_they_came(servers):
-    lock, order = manager(servers).lock("r", TTL), []
-    waiters = []
+def test_waiters_are_served_in_the_order_in_which_they_came(servers, through):
+    """A waiter passes others if the one ahead is four round trips late, or if it has not learned its own place within
+    ``retry_delay``. Both are long here, so that a busy machine does not cause it.
+    """
+    lock, order, waiters, proxies = manager(servers).lock("r", TTL), [], [], [through(server) for server in servers]
+    proxies[QUEUE_MASTER].delay = 0.1
     for name in range(4):
-        waiters.append(Waiter(servers, name, order))
+        dlm = apart(proxies, name)
+        dlm.retry_delay = PROMPT
+        waiters.append(Waiter(proxies, name, order, dlm))
         wait_until(lambda count=name + 1: waiting(servers) == count)
     manager(servers).unlock(lock)
     [waiter.join(PROMPT) for waiter in waiters]
