@@ -349,13 +349,14 @@ def test_release_waits_for_an_extension_in_progress(servers, through, face, rene
 
 def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm):
     for turn in range(30):
-        lease = take(dlm, "r", ttl=3)
+        lease = take(dlm, "r", ttl=6)
+        lease._state.advance(1.85)  # the renewal is due at about the time of the release
         stop = threading.Event()
 
         def extend(lease=lease, stop=stop):
             while not stop.is_set():
                 try:
-                    lease.extend()
+                    lease.extend(7)  # an extension by the lease's own ttl would put the renewal off
                 except LockLost:
                     return
 

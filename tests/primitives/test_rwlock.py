@@ -479,6 +479,37 @@ def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
     run(main())
 
 
+@pytest.mark.parametrize("before", ["the read of its parent has ended", "it has handed another read on"])
+def test_a_task_that_reads_may_acquire_again(client, pool, before):
+    read = client(AsyncRedlock).rwlock("r").read
+
+    async def read_again():
+        writer = await asyncio.to_thread(waiting_writer, pool, client)
+        await (await read.acquire(timeout=1)).release()
+        return writer
+
+    async def release(lease):
+        await lease.release()
+
+    async def child():
+        lease = await read.acquire()
+        try:
+            return await read_again()
+        finally:
+            await lease.release()
+
+    async def main():
+        async with await read.acquire():
+            if "handed" in before:
+                await asyncio.create_task(release(await read.acquire()))
+                return await read_again()
+            task = asyncio.create_task(child())
+            await asyncio.sleep(0)
+        return await task
+
+    run(main()).result()
+
+
 def test_a_read_works_while_another_thread_imports_asyncio(client, monkeypatch):
     monkeypatch.setitem(sys.modules, "asyncio", SimpleNamespace())
     assert can_read(client())

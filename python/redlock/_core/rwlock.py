@@ -21,16 +21,22 @@ W = TypeVar("W")
 class _Reads(list["ref[Any]"]):
     """The read leases of one caller on one name. Each of them refers to this list, and keeps it alive."""
 
-    def __init__(self, runner: "ref[object]") -> None:
-        self._runner = runner
+    def __init__(self, caller: "Caller") -> None:
+        self._caller = caller
+
+    def record_block(self, lease: Any) -> None:
+        """Record that this thread or task begins a ``with`` block of one of the leases."""
+        if self._caller.is_running():
+            lease._is_of_block, lease._is_handed_on = True, False
 
     def record_release(self) -> None:
         """Record that this thread or task ends one of the leases.
 
-        If that is not the caller, the caller hands its leases to others. Then those that it has from ``acquire`` do not
-        make its next ``acquire`` nested. Otherwise they could overlap for ever, and writers would starve.
+        If that is not the caller, the caller hands its leases to others. Then those that are in no block of its own do
+        not make its next ``acquire`` nested. Otherwise they could overlap for ever, and writers would starve.
         """
-        if self._runner() is not _runner():
+        if not self._caller.is_running():
+            self._caller.hands_on = True
             for lease in filter(None, (each() for each in self)):
                 lease._is_handed_on = not lease._is_of_block
 
@@ -47,7 +53,10 @@ class Caller:
 
     Attributes:
         ancestors: the callers whose context it has inherited, if they had read leases then. They may be waiting for it.
+        hands_on: whether another thread or task has ever released one of its leases.
     """
+
+    hands_on = False
 
     def __init__(self, runner: object, parent: "Caller | None") -> None:
         self._runner = ref(runner)
@@ -58,14 +67,17 @@ class Caller:
     @staticmethod
     def current() -> "Caller":
         """Return the caller of this moment."""
-        runner = _runner()
-        if (caller := _CALLER.get()) is None or caller._runner() is not runner:
-            _CALLER.set(caller := Caller(runner, caller))
+        if (caller := _CALLER.get()) is None or not caller.is_running():
+            _CALLER.set(caller := Caller(_runner(), caller))
         return caller
+
+    def is_running(self) -> bool:
+        """Whether its thread or task calls this."""
+        return self._runner() is _runner()
 
     def add(self, place: object, lease: Any) -> None:
         """Record a read lease."""
-        lease._reads = reads = self._reads.setdefault(place, _Reads(self._runner))
+        lease._reads = reads = self._reads.setdefault(place, _Reads(self))
         reads[:] = [ref(each) for each in (*self.leases(place), lease)]
 
     def leases(self, place: object) -> list[Any]:
@@ -114,8 +126,9 @@ class BaseReader(Side[L]):
 
     def _record(self, lease: Any, caller: Any, role: Any, block: Block | None) -> None:
         # If the reads around this one were handed on while it was acquired, it counts as handed on, too.
-        is_handed_on = role == "nested reader" and self._role(lease._route, caller, math.inf, None) == "reader"
-        lease._is_of_block, lease._is_handed_on = bool(block), is_handed_on and not block
+        may_be_handed_on = caller.hands_on and role == "nested reader" and not block
+        lease._is_handed_on = may_be_handed_on and self._role(lease._route, caller, math.inf, None) == "reader"
+        lease._is_of_block = bool(block)
         caller.add(self._place(lease._route), lease)
 
     def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
