@@ -155,7 +155,7 @@ check-groups: | $(UV) # what `demo` and `test` install has wheels for each inter
 			|| { echo "no wheels for Python $$python on $$platform"; exit 1; }; \
 	done; done
 
-test-windows: .venv/.test # the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
+test-windows: .venv/.build .venv/.test # the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
 	.ci/windows
 
 test-musl: $(TESTABLE) # the engine, built for Linux with musl; installs system packages by apt-get
