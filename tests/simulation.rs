@@ -78,7 +78,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 88] = [
+const FAILED: [(u64, &str); 89] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -245,6 +245,7 @@ const FAILED: [(u64, &str); 88] = [
     (1_798_280_361_658_636_070, "a repair extended a lock while its lease was read before its release"),
     (1_798_280_400_000_082_959, "the simulator went on with a lost lease, after it had extended its lock by key"),
     (1_798_280_947_770_159_733, "a repair sent a lock to a master that still had it, and it arrived after the release"),
+    (1_798_291_495_350_503_580, "the simulator missed a check of the gate that arrived before its lock was sent"),
 ];
 
 #[test]

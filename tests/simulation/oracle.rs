@@ -239,6 +239,8 @@ struct Belief {
 
 /// What the simulator has seen, and which rules were broken.
 pub struct Oracle {
+    /// The masters at which the readers' gate has stopped a writer, and the key of that writer.
+    gated: Vec<(usize, Vec<u8>)>,
     pub violations: BTreeMap<Rule, String>,
     pub grants: u64,
     pub contended: u64,
@@ -273,6 +275,7 @@ pub struct Oracle {
 impl Oracle {
     pub fn new() -> Self {
         Self {
+            gated: Vec::new(),
             violations: BTreeMap::new(),
             grants: 0,
             losses: 0,
@@ -681,6 +684,7 @@ impl World {
                 (resource, key, |facts| facts.released = true)
             }
             Did::Released { resource, key, gone: false } => (resource, key, |facts| facts.absent = true),
+            Did::Gated { key } => return self.oracle.gated.push((master, key.clone())),
             Did::Got { value: None, .. } | Did::Refused | Did::Other => return,
         };
         let now = self.now();
@@ -1023,7 +1027,9 @@ impl World {
             let facts = self.facts_of(op, key, master);
             let is_true = match vote {
                 Ok(Grant::Granted) => facts.iter().all(|facts| facts.granted),
-                Ok(Grant::Refused) => facts.iter().any(|facts| facts.refused),
+                Ok(Grant::Refused) => {
+                    facts.iter().any(|facts| facts.refused) || self.oracle.gated.contains(&(master, key.to_vec()))
+                }
                 Err(error) => !is_foreign(error),
             };
             if !is_true {
