@@ -97,10 +97,21 @@ impl Call {
     }
 
     /// Waits and asks until the call holds the lock, or its time or its tries are used up.
+    /// If others still hold it then, this asks who they are.
     pub async fn wait(mut self, masters: &Masters, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
+        let result = self.retry(masters, request, &mut cancel).await;
+        let is_contended = |votes: &Vec<Vote>| failure_reason(votes, request.quorum) == AcquireFailure::Contended;
+        if result.as_ref().is_err_and(is_contended) && !request.holder.is_empty() && !cancel.is_terminated() {
+            let holders = Box::pin(inspect::holders(masters, request)).await;
+            *lock(&request.progress.holders) = holders;
+        }
+        result
+    }
+
+    async fn retry(&mut self, masters: &Masters, request: &Request, cancel: &mut Cancel) -> Result<Held, Vec<Vote>> {
         let mut waiting = Waiting::new(masters, request, self.start);
-        while let Some(next) = waiting.next_try(self.votes.as_deref(), &mut cancel).await {
-            if let Some(result) = self.ask(masters, request, next, 0, &mut cancel).await {
+        while let Some(next) = waiting.next_try(self.votes.as_deref(), cancel).await {
+            if let Some(result) = self.ask(masters, request, next, 0, cancel).await {
                 return result.inspect(|_| waiting.waiter.record_grant());
             }
         }
@@ -120,20 +131,14 @@ impl Call {
         let first_master = first_master.filter(|_| matches!(request.retry, Retry::Until(_)));
         if needs_last_try
             && !cancel.is_terminated()
-            && let Some(result) = self.ask_outside_queue(masters, request, first_master, &mut cancel).await
+            && let Some(result) = self.ask_outside_queue(masters, request, first_master, cancel).await
         {
             return result;
         }
         if let (Retry::Count(tries), false) = (request.retry, cancel.is_terminated()) {
-            masters.pause(after_pauses(tries), after_pauses(tries), &mut cancel).await;
+            masters.pause(after_pauses(tries), after_pauses(tries), cancel).await;
         }
-        let votes = self.votes.unwrap_or_else(|| masters.presumed());
-        let is_contended = failure_reason(&votes, request.quorum) == AcquireFailure::Contended;
-        if is_contended && !request.holder.is_empty() && !cancel.is_terminated() {
-            let holders = Box::pin(inspect::holders(masters, request)).await;
-            *lock(&request.progress.holders) = holders;
-        }
-        Err(votes)
+        Err(self.votes.take().unwrap_or_else(|| masters.presumed()))
     }
 
     /// Makes a try without a turn in the queue. Except for `lock()`, it is conclusive, as that of a local mutex is: it
