@@ -12,6 +12,7 @@ import gc
 import os
 import signal
 import sys
+import sysconfig
 import threading
 import time
 import tracemalloc
@@ -141,7 +142,8 @@ def test_renewed_lease_needs_little_memory(servers, dlm):
         tracemalloc.stop()
     for lease in [first, *leases]:
         lease.release()
-    assert (after - before) / len(leases) < 1800, "bytes of Python memory per lease"
+    limit = 2200 if sysconfig.get_config_var("Py_GIL_DISABLED") else 1800  # there, each object has a larger header
+    assert (after - before) / len(leases) < limit, "bytes of Python memory per lease"
     nothing_left(servers)
 
 
@@ -479,7 +481,7 @@ def test_exit_handler_can_hold_a_renewed_lease(servers):
 NO_THREADS = """
         import resource
         size = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
-        resource.setrlimit(resource.RLIMIT_AS, (size + (4 << 20), -1))
+        resource.setrlimit(resource.RLIMIT_AS, (size + (4 << 20), resource.RLIM_INFINITY))
         threading.stack_size(64 << 20)
 """
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import copy
 import gc
 import itertools
@@ -47,9 +48,16 @@ def process(places, kind=Redlock):
     return kind([f"{place.url}?client_name=process-{number}" for place in places], 3, 0.02)
 
 
+class Strangers(ThreadPoolExecutor):
+    """Its threads are callers of their own. Without the GIL, they would inherit the context of the test's reads."""
+
+    def submit(self, *arguments, **keywords):
+        return contextvars.Context().run(super().submit, *arguments, **keywords)
+
+
 @pytest.fixture
 def pool():
-    with ThreadPoolExecutor(32) as threads:
+    with Strangers(32) as threads:
         yield threads
 
 
@@ -388,6 +396,8 @@ def test_a_reader_that_polls_does_not_stop_writers_for_its_long_retry_delay(mast
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_a_wait_leaves_no_tracked_gate_on_the_server(masters, side):
     (server,) = masters(1)
+    if server.info("redis_version").startswith("6."):
+        pytest.skip("Redis 6.2 tracks all keys of a script that reads any of them")
     dlm = manager([server])
     for name in map(str, range(10)):
         server.admin.set(name, "another", px=100)

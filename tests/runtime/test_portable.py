@@ -35,6 +35,7 @@ def urls():
     if REAL_MASTERS:
         yield [f"redis://{address}" for address in REAL_MASTERS]
         return
+    pytest.importorskip("lupa", reason="fakeredis runs no scripts without it, and it has no wheel for Python 3.15")
     servers = [TcpFakeServer(("127.0.0.1", 0)) for _ in range(3)]
     for server in servers:
         server.daemon_threads, server.block_on_close = True, False
