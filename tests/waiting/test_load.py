@@ -225,7 +225,7 @@ def test_the_callers_of_a_large_semaphore_need_little_memory(servers, record_pro
     """Most of it is for the threads and their connections."""
     mebibytes = int(run(MANY_PERMITS, *(server.url for server in servers)))
     record_property("MiB", mebibytes)
-    assert mebibytes < 100  # a copy of all permits for each caller took 952
+    assert mebibytes < 100  # it is about 60 without the GIL; a copy of all permits for each caller took 952
 
 
 def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
