@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::select;
+use redis::Value;
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
@@ -85,7 +86,7 @@ impl Drop for Gate {
 
 /// Sends one command at a time, so the master always ends up in the last state.
 async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
-    loop {
+    for round in 0_u64.. {
         let (changed, state) = (pin!(gate.changed.notified()), *lock(&gate.state));
         let exchange = |connection: Connection| {
             let (action, waited) = match state {
@@ -96,10 +97,14 @@ async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
             let command = action.command(&gate.name, &gate.key, GATE_TTL_MS, Some(waited));
             async move { Ok(tolerate_error(script::read(connection.call(&command, None).await?, Ok))) }
         };
-        _ = master.call(Purpose::Ask, &gate.name, exchange, || true).await;
+        let response = master.call(Purpose::Ask, &gate.name, exchange, || true).await;
         if state == State::Ended {
             return;
         }
-        select(changed, handle.sleep(REFRESH_INTERVAL)).await;
+        // The first refusal may come from the last gate of this session, whose removal has been sent by now.
+        let is_refused = response.is_ok_and(|response| matches!(response.reply, Ok(Ok(Value::Nil))));
+        if round > 0 || !is_refused {
+            select(changed, handle.sleep(REFRESH_INTERVAL)).await;
+        }
     }
 }

@@ -1056,8 +1056,11 @@ impl World {
         }
         let late = self.late_for(entry);
         let took = (self.now() - entry.began).saturating_sub(late);
+        // Each piece of a command takes up to 10 µs, which counts only for the long script of a read-write lock.
+        let pieces = entry.role.map_or(0, |_| redlock::wire::shared::SCRIPT.len() / self.plan.piece) as u64;
+        let allowed = round_trips * 2 * longest + pieces * MS / 100;
         // If the driver was late, the time of the first try may have been over.
-        if !granted || (entry.keys.len() != 1 && late == 0) || took > round_trips * 2 * longest {
+        if !granted || (entry.keys.len() != 1 && late == 0) || took > allowed {
             let what = format!("op {op}: granted {granted}, {} tries, {} µs", entry.keys.len(), took / 1000);
             self.violation(Rule::NotAtOnce, &what);
         }
