@@ -548,6 +548,9 @@ class LeaseState:
     def reduce_min_hold(self, seconds: float) -> None:
         """Take this time off ``min_hold``."""
 
+    def stop_renewal(self) -> None:
+        """Renew it no more, so that it expires."""
+
     def advance(self, seconds: float) -> None:
         """Have the validity end earlier, since the clock of servers in memory was advanced."""
 

@@ -224,6 +224,11 @@ impl LeaseState {
         }
     }
 
+    /// Renews it no more, so that it expires.
+    fn stop_renewal(&self) {
+        self.read(Lease::stop_renewal);
+    }
+
     /// Has its validity end earlier, since the clock of masters in memory was advanced.
     fn advance(&self, seconds: f64) {
         self.lease.advance(BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or_default());
