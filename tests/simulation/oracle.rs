@@ -575,6 +575,12 @@ impl World {
             }
             return;
         }
+        // A full send buffer can hold a `SET` back until its attempt was released elsewhere, and the next has begun.
+        let is_released = |conn: &Conn| conn.released.iter().any(|(_, released)| released == key);
+        if self.is_held_back(conn) && !self.oracle.ops[op].keys.is_empty() && self.conns.iter().any(is_released) {
+            self.oracle.ops[op].keys.insert(0, key.to_vec());
+            return self.record_failed(key.to_vec());
+        }
         self.check_wait(op);
         self.oracle.ops[op].last_tried = self.now();
         if self.plan.is_semaphore {
