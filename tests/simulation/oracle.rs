@@ -575,9 +575,15 @@ impl World {
             }
             return;
         }
-        // A full send buffer can hold a `SET` back until its attempt was released elsewhere, and the next has begun.
-        let is_released = |conn: &Conn| conn.released.iter().any(|(_, released)| released == key);
-        if self.is_held_back(conn) && !self.oracle.ops[op].keys.is_empty() && self.conns.iter().any(is_released) {
+        // A full send buffer can hold an old `SET` back until a later attempt has begun on another connection.
+        let is_in_progress = |last: &Vec<u8>| {
+            self.oracle.attempts[last].conns.iter().any(|&other| {
+                let current = &self.conns[other];
+                let is_prompt = current.is_held && !open(&current.wire).is_over() && !self.is_held_back(other);
+                is_prompt && current.released.iter().all(|(_, released)| released != last)
+            })
+        };
+        if self.is_held_back(conn) && self.oracle.ops[op].keys.last().is_some_and(is_in_progress) {
             self.oracle.ops[op].keys.insert(0, key.to_vec());
             return self.record_failed(key.to_vec());
         }
