@@ -73,7 +73,7 @@ mod planted_bugs {
         (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_797_840_700_652_222_651),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_000_049),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_001_379),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_009),
         (Bug::NoGate, 1_798_280_400_000_000_239),
     ];
