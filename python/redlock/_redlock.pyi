@@ -548,7 +548,7 @@ class LeaseState:
     def reduce_min_hold(self, seconds: float) -> None:
         """Take this time off ``min_hold``."""
 
-    def stop_renewal(self) -> None:
+    def abandon(self) -> None:
         """Renew it no more, so that it expires."""
 
     def advance(self, seconds: float) -> None:

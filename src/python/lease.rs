@@ -224,9 +224,12 @@ impl LeaseState {
         }
     }
 
-    /// Renews it no more, so that it expires.
-    fn stop_renewal(&self) {
-        self.read(Lease::stop_renewal);
+    /// Leaves it to expire, and counts it as lost, unless it has ended.
+    fn abandon(&self) {
+        if self.read(|state| !state.has_ended()) == Some(true) {
+            self.read(Lease::stop_renewal);
+            self.notifier.count(&self.notifier.counts.lost);
+        }
     }
 
     /// Has its validity end earlier, since the clock of masters in memory was advanced.
@@ -298,10 +301,7 @@ impl LeaseState {
 /// A lease that is garbage expires. It is not released: its holder may still rely on it.
 impl Drop for LeaseState {
     fn drop(&mut self) {
-        if self.read(|state| !state.has_ended()) == Some(true) {
-            self.read(Lease::stop_renewal);
-            self.notifier.count(&self.notifier.counts.lost);
-        }
+        self.abandon();
     }
 }
 

@@ -107,7 +107,7 @@ class Registry:
         self.remove(entry.number)
         # The lease lets go of its state after this call. An exception may have kept it from removing its entry.
         if (state := entry.state()) and state.end_reason not in {"released", "forked"}:
-            state.stop_renewal()  # without the GIL, the state is freed only when the thread that has made it runs again
+            state.abandon()  # without the GIL, the state is freed only when the thread that has made it runs again
             text = "lock %.80r was dropped without a release, and is left to expire: use it in a with block"
             logger.warning(text, entry.name, extra={"redlock_event": "dropped"})
 
