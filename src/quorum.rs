@@ -81,9 +81,10 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A master that gets a lock this soon after the start of its round, or after a check, counts as if it had had the lock
-/// all the time. A forced release waits this long before it deletes a lock that some master does not have yet.
-pub const VOTE_GRACE: Duration = Duration::from_millis(250);
+/// For this long after the start of its round, a lock is safe from a forced release, which waits this long between
+/// finding a lock and deleting it. Until then, the holder trusts the masters without a check: a late vote counts as if it
+/// had come in time, and no read precedes the release. A read would slow down each hand-over after a short block.
+pub const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// What the votes so far decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

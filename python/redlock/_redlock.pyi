@@ -11,12 +11,12 @@ from redlock._core.types import Milliseconds, Reason, Seconds, Snapshot
 
 __all__ = [
     "EXTEND_SCRIPT",
+    "GRACE_PERIOD",
     "SHARED_MARKER",
     "SHARED_SCRIPT",
     "SHARED_SUFFIX",
     "SHORTEN_SCRIPT",
     "UNLOCK_SCRIPT",
-    "VOTE_GRACE",
     "ClientCall",
     "Counters",
     "Endpoint",
@@ -51,13 +51,13 @@ __all__ = [
 __version__: str
 
 EXTEND_SCRIPT: str
+GRACE_PERIOD: float
 SHARED_MARKER: bytes
 """The value of a lock that readers hold."""
 SHARED_SCRIPT: str
 SHARED_SUFFIX: bytes
 """The end of each reader's key."""
 SHORTEN_SCRIPT: str
-VOTE_GRACE: float
 UNLOCK_SCRIPT: str
 """The Lua script that releases a lock, the same as redlock-py's."""
 

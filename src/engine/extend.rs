@@ -258,7 +258,7 @@ impl ExtendAttempt {
             Err(_) => silent.push(index),
         }
         if having.len() >= self.quorum {
-            self.lock_state.record_check(having, silent, self.quorum, self.handle.now());
+            self.lock_state.record_check(having, silent, self.quorum);
         }
         answer
     }

@@ -51,11 +51,7 @@ const NEAR_FACTOR: u32 = 8;
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A lease that no quorum has confirmed for this long is read before its release. After a shorter block, the read would
-/// slow down each hand-over, and a restart or a failover takes longer.
-const READ_AFTER: Duration = Duration::from_millis(250);
-
-/// The pause before that read is repeated, if a proxy has given up on its server.
+/// The pause before the read that precedes a release is repeated, if a proxy has given up on its server.
 const READ_PAUSE: Duration = Duration::from_millis(50);
 
 /// Releases `lock_state` on every master. Returns when a quorum has confirmed it.
@@ -117,12 +113,12 @@ pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
 /// masters.
 ///
 /// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
-/// failover both loses the key and ends the connection. A read can be repeated, so it comes first.
+/// failover both loses the key and ends the connection. A read can be repeated, so it comes first, unless the lease is
+/// still in its [grace period](quorum::GRACE_PERIOD).
 pub(super) async fn read_before_release(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Instant {
     let (handle, end) = (masters.handle(), stall_end(masters, lock_state));
-    let is_fresh = handle.now().since(lock_state.status().confirmed_at) <= READ_AFTER;
     // A client with its own methods may repeat a release without saying so.
-    if is_fresh && !masters.iter().any(|master| master.is_delegated()) {
+    if lock_state.is_in_grace(handle.now()) && !masters.iter().any(|master| master.is_delegated()) {
         return end;
     }
     let needs_suspects = masters.needs_suspects(quorum);

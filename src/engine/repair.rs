@@ -246,7 +246,7 @@ async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
     let answers = join_all(others.map(|index| may_have(index).map(move |has_it| (index, has_it)))).await;
     let having = answers.iter().filter(|(_, has_it)| *has_it == Ok(true)).map(|(index, _)| *index);
     let having: Vec<_> = having.chain(had_it.then_some(repair.master)).collect();
-    lock_state.record_check(&having, &[], quorum::majority(masters.len()), masters.handle().now());
+    lock_state.record_check(&having, &[], quorum::majority(masters.len()));
     is_held_by(lock_state, &answers)
 }
 

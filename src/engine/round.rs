@@ -241,7 +241,7 @@ impl AcquireAttempt {
             key.extend(shared::SUFFIX);
         }
         let lock_state = LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
-        lock_state.apply(LockEvent::Proven(masters.handle().now()));
+        lock_state.apply(LockEvent::Asked(masters.handle().now()));
         if own_key.is_some() {
             masters.repair_queue.supersede(&lock_state);
         }

@@ -27,7 +27,7 @@ use crate::host::{System, blocking};
 use crate::lease::{Reason, Step};
 use crate::master::health::EventLog;
 use crate::os;
-use crate::quorum::{DEFAULT_TIMEOUT, VOTE_GRACE};
+use crate::quorum::{DEFAULT_TIMEOUT, GRACE_PERIOD};
 use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
@@ -117,10 +117,10 @@ pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     _ = current().post(Job { pool, task: Task::EnsureRelease(lease, due) }, due);
 }
 
-/// Reads the votes for a lease that arrive after its grant, soon enough to count: see [`VOTE_GRACE`]. The session of a
+/// Reads the votes for a lease that arrive after its grant, soon enough to count: see [`GRACE_PERIOD`]. The session of a
 /// thread would read them only in its next call.
 pub fn read_late_votes(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
-    let due = BootClock.now().after(VOTE_GRACE / 4);
+    let due = BootClock.now().after(GRACE_PERIOD / 4);
     _ = current().post(Job { pool, task: Task::ReadVotes(lease, due) }, due);
 }
 
@@ -603,7 +603,7 @@ impl Lane {
                     && masters.handle().now().since(due) < DEFAULT_TIMEOUT
                 {
                     masters.drain_idle_sessions();
-                    masters.handle().sleep(VOTE_GRACE / 4).await;
+                    masters.handle().sleep(GRACE_PERIOD / 4).await;
                 }
                 drop(background);
             }),

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
-use crate::quorum::VOTE_GRACE;
+use crate::quorum::GRACE_PERIOD;
 use crate::runtime::lock;
 use crate::wire::mode::Mode;
 use crate::wire::script::{CompareAndDelete, UnlockScript};
@@ -55,8 +55,8 @@ pub struct Status {
     pub until: Option<Instant>,
     /// When a quorum last said that it has the lock.
     pub confirmed_at: Instant,
-    /// Until when no other client can have held it: the start of its round, or the last check of its witnesses.
-    proven_at: Instant,
+    /// When the round began that asks for it, if that is known.
+    asked_at: Option<Instant>,
     /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
     pub min_hold_left_ms: u64,
 }
@@ -75,8 +75,8 @@ enum Phase {
 pub enum LockEvent {
     /// A quorum has the lock at the first instant. It is valid at least until the second.
     Confirmed(Instant, Instant),
-    /// No other client can have held it until then.
-    Proven(Instant),
+    /// The round that asks for it begins now.
+    Asked(Instant),
     /// It is valid at least until then.
     Extended(Instant),
     /// A quorum has lost it, perhaps because another process has released it.
@@ -235,7 +235,7 @@ impl Status {
         match event {
             LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
-            LockEvent::Proven(now) => self.proven_at = self.proven_at.max(now),
+            LockEvent::Asked(now) => self.asked_at = Some(now),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
             LockEvent::ReleaseBegun => {
@@ -460,26 +460,25 @@ impl LockState {
         self.release_progress.notify_waiters();
     }
 
-    /// Records that a master has got the lock. It is a witness if that is within [`VOTE_GRACE`] of the last proof.
+    /// Records that a master has got the lock. It is a witness if that is within the grace period.
     pub fn record_arrival(&self, master: usize, now: Instant) {
         if self.is_in_grace(now) {
             self.apply_at(master, MasterEvent::Witnessed);
         }
     }
 
-    /// Whether a master that gets the lock now becomes a witness.
+    /// Whether the lock is still in its [`GRACE_PERIOD`].
     #[must_use]
     pub fn is_in_grace(&self, now: Instant) -> bool {
-        now.since(self.status().proven_at) < VOTE_GRACE
+        self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
     }
 
-    /// Records which masters have the lock now, and which gave no answer. If a quorum of witnesses is among them, that
-    /// is a proof, and those that have the lock become witnesses.
-    pub fn record_check(&self, having: &[usize], silent: &[usize], quorum: usize, now: Instant) {
+    /// Records which masters have the lock now, and which gave no answer. If a quorum of witnesses is among them, no
+    /// other client can have held the lock, and those that have it become witnesses.
+    pub fn record_check(&self, having: &[usize], silent: &[usize], quorum: usize) {
         if having.iter().chain(silent).filter(|&&master| self.at(master).is_witness).count() >= quorum {
-            self.apply(LockEvent::Proven(now));
             for &master in having {
-                self.record_arrival(master, now);
+                self.apply_at(master, MasterEvent::Witnessed);
             }
         }
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 import time
@@ -265,6 +266,30 @@ def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, 
         proxy.forget()
         (rebooted := threading.Thread(target=reset_after, args=[proxy.sent])).start()
     rebooted.join()
+
+
+@pytest.mark.parametrize("is_extended", [False, True])
+def test_a_forced_release_is_noticed_although_the_connection_ends_with_the_release(face, masters, through, is_extended):
+    (server,) = masters(1)
+    proxy = through(server)
+    operator = manager([server])
+    warm(operator, [server])
+
+    def reset_after(sent):
+        wait_until(lambda: proxy.sent > sent)
+        proxy.reset()
+
+    with pytest.raises(LockLost), face([proxy]).mutex("r") as lease:
+        (forcing := threading.Thread(target=operator.force_release, args=["r"])).start()
+        with contextlib.suppress(LockLost):
+            if is_extended:
+                time.sleep(0.1)
+                lease.extend()
+        forcing.join()
+        occupy([server])
+        proxy.forget()
+        (cutter := threading.Thread(target=reset_after, args=[proxy.sent])).start()
+    cutter.join()
 
 
 @pytest.mark.parametrize("block", [0, 0.4])

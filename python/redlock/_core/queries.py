@@ -13,7 +13,7 @@ from redlock._core.exceptions import check_available
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
 from redlock._core.status import Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
 from redlock._core.types import Encodable
-from redlock._redlock import VOTE_GRACE, Operation, Outcome, encode
+from redlock._redlock import GRACE_PERIOD, Operation, Outcome, encode
 
 R = TypeVar("R")
 Query: TypeAlias = Generator[Operation | float, Outcome, R]
@@ -71,15 +71,12 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
     """:meth:`Redlock.force_release`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
-    keys: dict[tuple[bytes, bytes | None], int] = defaultdict(int)
     for stored_as, key, kind, ttl_ms in found.entries:
         if not is_lock(key, ttl_ms):
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
-        keys[stored_as, key] += 1
-    # If a server does not have the lock, its SET may still be on the way. The holder trusts a server that gets it
-    # within this time, and would not notice that the lock was free in between.
-    if any(count < len(found.names) for count in keys.values()):
-        yield VOTE_GRACE
+    keys = dict.fromkeys((stored_as, key) for stored_as, key, _, _ in found.entries)
+    if keys:  # the lock may be so new that its holder still trusts the servers, and could miss its loss
+        yield GRACE_PERIOD
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
     )
