@@ -462,6 +462,18 @@ def test_a_caller_that_overlaps_its_own_reads_never_waits_for_a_writer(face, ser
     writer.result()
 
 
+@pytest.mark.parametrize("timeout", [None, 5])
+def test_a_caller_that_keeps_one_read_and_hands_another_on_may_acquire_again(face, servers, pool, timeout):
+    read = face(servers).rwlock("r").read
+    kept = read.acquire()
+    pool.submit(read.acquire().release).result()
+    writer = waiting_writer(pool, lambda: process(servers))
+    read.acquire(timeout=timeout).release()
+    assert not writer.done()
+    kept.release()
+    writer.result()
+
+
 @pytest.mark.every_kind
 def test_a_read_is_renewed_at_maxmemory(spawn):
     server = spawn("--maxmemory-policy", "noeviction")

@@ -124,8 +124,13 @@ def refusal_reason(outcome: Outcome) -> NotObtained:
     return "timeout" if outcome.is_timeout else "contended"
 
 
-def refusal(name: Any, outcome: Outcome, message: str | None = None) -> CannotObtainLock:
-    """Return the exception for a call that has failed."""
+def refusal(
+    name: Any, outcome: Outcome, message: str | None = None, obstacles: Iterable[tuple[str, str]] = ()
+) -> CannotObtainLock:
+    """Return the exception for a call that has failed.
+
+    ``obstacles`` pairs a description of holders with what to say instead, if a caller that waits may be the cause.
+    """
     failed = failures(outcome)
     votes = list(zip(outcome.names, outcome.votes, strict=False))
     causes = (
@@ -135,7 +140,8 @@ def refusal(name: Any, outcome: Outcome, message: str | None = None) -> CannotOb
     if outcome.reason == "unfenced":
         kind, what = FencingUnavailable, f"no fencing token for lock {name!r:.80}: {causes}"
     elif outcome.reason == "contended":
-        kind, what = LockContended, f"lock {name!r:.80} is held by {describe_holders(outcome)}"
+        holders = describe_holders(outcome)
+        kind, what = LockContended, f"lock {name!r:.80} {dict(obstacles).get(holders, f'is held by {holders}')}"
         what += f"; {causes}" if failed else ""
     else:
         kind, what = QuorumUnavailable, f"cannot reach a majority of the Redis servers for lock {name!r:.80}: {causes}"

@@ -101,8 +101,6 @@ class BaseLease(Unpicklable):
         if not block.hold.take_over(self._state):
             self.ensure()
             raise RuntimeError(f"{self!r} is already in a with block, whose end releases it: acquire another one")
-        if self._reads:
-            self._reads.record_block(self)
 
     def _activate(self) -> None:
         """Register a lease that its caller is about to get, and have it renewed."""
@@ -115,7 +113,7 @@ class BaseLease(Unpicklable):
         self._registry.remove(self._number)
         reads, self._reads = self._reads, None
         if reads:
-            reads.record_release()
+            reads.record_release(self)
 
     def _start_renewal(self) -> None:
         """Have the engine renew the lease.

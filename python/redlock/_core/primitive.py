@@ -8,10 +8,10 @@ import math
 import threading
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, Literal, NoReturn, TypeAlias, TypeVar
 
 from redlock._core.block import Block
-from redlock._core.exceptions import CannotObtainLock, refusal
+from redlock._core.exceptions import refusal
 from redlock._core.lease import BaseLease
 from redlock._core.registry import Registry
 from redlock._core.types import Seconds, Unpicklable
@@ -20,6 +20,7 @@ from redlock._redlock import Hold, Operation, Options, Outcome, Slot, now, secon
 logger = logging.getLogger("redlock")
 
 L = TypeVar("L", bound=BaseLease)
+Role: TypeAlias = Literal["reader", "nested reader", "writer"] | None
 
 # The engine's longest timeout, in seconds. `threading` allows more.
 MAX_TIMEOUT = 1e9
@@ -40,6 +41,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
 
     _blocks: bool  # whether a wait blocks the thread
     _reads = False  # whether it shares the lock with other readers
+    _obstacles: Sequence[tuple[str, str]] = ()  # for `refusal`
     _lease_class: type[L]
     _names: Sequence[Any]
     _permits: Sequence[Any] = ()
@@ -73,13 +75,14 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def _current_caller() -> Any:
         """Return what a read-write lock has to know about the caller. A coroutine may later run in another task."""
 
-    def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Any:
-        """Return the side of a read-write lock that this caller takes."""
+    def _role(self, route: Any, caller: Any, timeout: float) -> tuple[Role, float]:  # noqa: ARG002
+        """Return the side of a read-write lock that a call takes, and when that has to be decided again."""
+        return None, math.inf
 
-    def _record(self, lease: L, caller: Any, role: Any, block: Block | None) -> None:
+    def _record(self, lease: L, caller: Any) -> None:
         """Record who has acquired a lease of a read-write lock."""
 
-    def _acquisition(self, route: Any, timeout: float, deadline: float, role: Any) -> Operation:
+    def _acquisition(self, route: Any, timeout: float, deadline: float, role: Role) -> Operation:
         """Return the operation that takes the lock. Log a warning if its caller would wait for itself."""
         self._check_supports(route)
         manager = self._manager
@@ -103,15 +106,12 @@ class BasePrimitive(Unpicklable, Generic[L]):
             CannotObtainLock: there is no grant.
         """
         if outcome.reason:
-            raise self._refusal(route, operation, outcome)
+            if outcome.reason == "contended" and self._is_self_held(route, operation):
+                raise refusal(self.name, outcome, f"cannot take lock {self.name!r:.80}: {_SELF_HELD}")
+            raise refusal(self.name, outcome, obstacles=self._obstacles)
         state = route.servers.engine.lease(operation, hold)
         name = state.resources[0] if self._permits else self.name
         return self._lease_class(route, state, name, outcome.token, self._options)
-
-    def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
-        if outcome.reason == "contended" and self._is_self_held(route, operation):
-            return refusal(self.name, outcome, f"cannot take lock {self.name!r:.80}: {_SELF_HELD}")
-        return refusal(self.name, outcome)
 
     def _must_wait(self, deadline: float, block: Block | None) -> bool:
         """Whether the caller has to pause before it may ask the servers."""

@@ -5,40 +5,36 @@ import sys
 import threading
 from collections.abc import Iterable
 from contextvars import ContextVar
-from typing import Any, Generic, Literal, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 from weakref import WeakValueDictionary, ref
 
-from redlock._core.block import Block
-from redlock._core.exceptions import CannotObtainLock, LockContended
-from redlock._core.primitive import BasePrimitive, L
+from redlock._core.primitive import BasePrimitive, L, Role
 from redlock._core.types import Unpicklable
-from redlock._redlock import Operation, Options, Outcome, encode
+from redlock._redlock import Options, encode, now
 
 R = TypeVar("R")
 W = TypeVar("W")
 
 
 class _Reads(list["ref[Any]"]):
-    """The read leases of one caller on one name. Each of them refers to this list, and keeps it alive."""
+    """The read leases of one caller on one name. Each of them refers to this list, and keeps it alive.
+
+    A writer waits for these leases. If the caller keeps them, its next read must pass the writer, or both would wait
+    for ever. If it hands them to workers, its next read must not, or the writer would starve. Only time tells which.
+
+    Attributes:
+        longest_handed_on: the seconds of the longest of these leases that another thread or task has released.
+    """
+
+    longest_handed_on = 0.0
 
     def __init__(self, caller: "Caller") -> None:
         self._caller = caller
 
-    def record_block(self, lease: Any) -> None:
-        """Record that this thread or task begins a ``with`` block of one of the leases."""
-        if self._caller.is_running():
-            lease._is_of_block, lease._is_handed_on = True, False
-
-    def record_release(self) -> None:
-        """Record that this thread or task ends one of the leases.
-
-        If that is not the caller, the caller hands its leases to others. Then those that are in no block of its own do
-        not make its next ``acquire`` nested. Otherwise they could overlap for ever, and writers would starve.
-        """
+    def record_release(self, lease: Any) -> None:
+        """Record that this thread or task ends one of the leases."""
         if not self._caller.is_running():
-            self._caller.hands_on = True
-            for lease in filter(None, (each() for each in self)):
-                lease._is_handed_on = not lease._is_of_block
+            self.longest_handed_on = max(self.longest_handed_on, now() - lease._granted_at)
 
 
 def _runner() -> object:
@@ -53,10 +49,7 @@ class Caller:
 
     Attributes:
         ancestors: the callers whose context it has inherited, if they had read leases then. They may be waiting for it.
-        hands_on: whether another thread or task has ever released one of its leases.
     """
-
-    hands_on = False
 
     def __init__(self, runner: object, parent: "Caller | None") -> None:
         self._runner = ref(runner)
@@ -77,8 +70,14 @@ class Caller:
 
     def add(self, place: object, lease: Any) -> None:
         """Record a read lease."""
+        lease._granted_at = now()
         lease._reads = reads = self._reads.setdefault(place, _Reads(self))
         reads[:] = [ref(each) for each in (*self.leases(place), lease)]
+
+    def keeps_from(self, place: object) -> float:
+        """Return from when its oldest read counts as kept, since a worker would have released it by then."""
+        reads, grants = self._reads.get(place), [lease._granted_at for lease in self.leases(place)]
+        return min(grants) + 2 * reads.longest_handed_on if reads and grants else -math.inf
 
     def leases(self, place: object) -> list[Any]:
         """Return its read leases on this name that have not ended."""
@@ -115,44 +114,32 @@ class BaseReader(Side[L]):
     """The readers' side. Each read has a lease of its own, also a nested one."""
 
     _reads = True
+    _obstacles = (("readers", "has a writer that waits"), ("others", "has a writer that holds it or waits"))
 
     def __repr__(self) -> str:
         return f"<redlock read lock {self.name!r:.80}>"
 
-    def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Literal["reader", "nested reader"]:
+    def _role(self, route: Any, caller: Any, timeout: float) -> tuple[Role, float]:
         """A nested read passes the writers that wait, since these wait for the read around it."""
-        reads = self._own_reads(route, (caller, *caller.ancestors), timeout)
-        return "nested reader" if any(block or not read._is_handed_on for read in reads) else "reader"
+        if not self._own_reads(route, (caller, *caller.ancestors), timeout):
+            return "reader", math.inf
+        until = caller.keeps_from(self._place(route))
+        return ("reader", until) if now() < until else ("nested reader", math.inf)
 
-    def _record(self, lease: Any, caller: Any, role: Any, block: Block | None) -> None:
-        # If the reads around this one were handed on while it was acquired, it counts as handed on, too.
-        may_be_handed_on = caller.hands_on and role == "nested reader" and not block
-        lease._is_handed_on = may_be_handed_on and self._role(lease._route, caller, math.inf, None) == "reader"
-        lease._is_of_block = bool(block)
+    def _record(self, lease: Any, caller: Any) -> None:
         caller.add(self._place(lease._route), lease)
-
-    def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
-        error = super()._refusal(route, operation, outcome)
-        if isinstance(error, LockContended):
-            text = str(error).replace("is held by readers", "has a writer that waits")
-            error.args = (text.replace("is held by others", "has a writer that holds it or waits"),)
-        return error
 
 
 class BaseWriter(Side[L]):
     """The writers' side."""
 
-    def _role(self, route: Any, caller: Any, timeout: float, block: Block | None) -> Literal["writer"]:  # noqa: ARG002
+    _obstacles = (("others", "is held by others or has readers that wait"),)
+
+    def _role(self, route: Any, caller: Any, timeout: float) -> tuple[Role, float]:
         if self._own_reads(route, (caller,), timeout):
             remedy = "release it first, or take the write lock from the start"
             raise RuntimeError(f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}")
-        return "writer"
-
-    def _refusal(self, route: Any, operation: Operation, outcome: Outcome) -> CannotObtainLock:
-        error = super()._refusal(route, operation, outcome)
-        if isinstance(error, LockContended):
-            error.args = (str(error).replace("is held by others", "is held by others or has readers that wait"),)
-        return error
+        return "writer", math.inf
 
 
 class BaseRWLock(Unpicklable, Generic[R, W]):

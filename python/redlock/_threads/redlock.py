@@ -123,9 +123,10 @@ class Redlock(BaseRedlock):
         A writer that waits stops the readers that come later, and the readers that have waited enter together. Readers
         also exclude :meth:`mutex` and :meth:`lock` with the same name, but those do not stop new readers.
 
-        A caller that holds a read may read again, and so may the tasks that it starts. It cannot write: that raises
-        ``RuntimeError``, since two such callers would wait for each other. Readers need scripts and sorted sets, and
-        raise :class:`QuorumUnavailable` at once without them.
+        A caller that holds a read may read again, and so may the tasks that it starts. If it has handed leases to
+        workers, it first gives way to a waiting writer, for at most twice as long as a worker has needed. It cannot
+        write: that raises ``RuntimeError``, since two such callers would wait for each other. Readers need scripts and
+        sorted sets, and raise :class:`QuorumUnavailable` at once without them.
 
         Args:
             name: the name of the lock, which is its key in Redis.
