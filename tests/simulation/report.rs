@@ -75,7 +75,7 @@ mod planted_bugs {
         (Bug::AwaitsAll, 1_797_840_700_652_222_651),
         (Bug::ShortReadCutsLong, 1_798_280_400_000_001_379),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_009),
-        (Bug::NoGate, 1_798_280_400_000_000_239),
+        (Bug::NoGate, 1_798_280_400_000_000_259),
     ];
 
     pub fn bug_from_environment() -> Option<Bug> {
