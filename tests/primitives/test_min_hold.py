@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,6 +33,23 @@ def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
     assert 99.91 >= left(servers) >= 99.99 - (time.monotonic() - start)
     assert dlm.force_release("r")
     assert not dlm.locked("r")
+
+
+def test_a_forced_release_ends_a_min_hold_that_begins_during_its_pause(servers, monkeypatch):
+    lease = take(manager(servers), "r", min_hold=100)
+    monkeypatch.setattr("redlock._threads.route.time", SimpleNamespace(sleep=lambda _: lease.release()))
+    assert manager(servers).force_release("r")
+    nothing_left(servers)
+
+
+def test_a_forced_release_spares_the_next_holder(servers, monkeypatch):
+    mutex = manager(servers).mutex("r")
+    mutex.acquire()
+    monkeypatch.setattr(
+        "redlock._threads.route.time", SimpleNamespace(sleep=lambda _: mutex.release() or mutex.acquire())
+    )
+    assert manager(servers).force_release("r")
+    mutex.release()
 
 
 def test_a_renewal_that_arrives_after_the_release_extends_nothing(servers):

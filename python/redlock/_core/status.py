@@ -159,6 +159,11 @@ def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
     return holder._replace(state="shared" if key == SHARED_MARKER else "held", digest=digest(key))
 
 
+def holder_of(key: bytes | None) -> bytes | None:
+    """Return the part of a key that stays the same when its holder releases it during ``min_hold``."""
+    return key and key.removesuffix(_RELEASED)
+
+
 def describe_holders(outcome: Outcome) -> str:
     """Return who held a lock on a majority when a call gave up waiting for it, and for how long."""
     quorum = majority(len(outcome.names))

@@ -234,8 +234,9 @@ class Redlock(BaseRedlock):
     def force_release(self, name: Encodable) -> bool:
         """Release ``name``, although another client holds it. Use this only if the holder is known to be dead.
 
-        It releases the holder that it finds a quarter of a second later, and wakes the clients that wait for the lock.
-        A holder that is still alive notices the loss at its next renewal or at its release.
+        It reads who holds the lock, waits for 0.25 seconds, and then releases that holder and no later one. Clients
+        that wait for the lock are woken. A holder that is still alive notices the loss at its next renewal or at its
+        release.
 
         Args:
             name: the name of a lock. All its readers are released, and all permits of a semaphore.
