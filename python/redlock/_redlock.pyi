@@ -530,6 +530,8 @@ class LeaseState:
     def is_held_by_caller(self, blocks: bool) -> bool:
         """Return whether it is valid, and the caller holds it, or a task does whose thread the caller ``blocks``."""
 
+    def take_unconfirmed(self) -> bool: ...
+    def own_read(self, seconds: float) -> OwnRead: ...
     def take_report(self) -> bool:
         """Return ``True`` once after a loss."""
 

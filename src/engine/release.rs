@@ -80,9 +80,8 @@ pub async fn release_and_verify(
     let states = || (0..masters.len()).map(|index| lock_state.at(index));
     let is_decided = || {
         let (resources, is_in_grace) = (lock_state.resources.len(), lock_state.is_in_grace(masters.handle().now()));
-        let kept = states().filter(|at| at.has_kept(resources));
         let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
-        kept.count() >= quorum || possible.count() < quorum
+        is_confirmed(lock_state, masters.len(), quorum) || possible.count() < quorum
     };
     let answers = release_until(masters, lock_state, end, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
@@ -255,6 +254,12 @@ pub fn failure_reason(answers: &[Answer], quorum: usize) -> Option<Reason> {
 #[must_use]
 pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
     (0..masters).filter(|&index| lock_state.at(index).may_have_kept(lock_state.resources.len())).count() >= quorum
+}
+
+/// Whether a quorum of the `masters` is known to have had the lock from its grant until its release.
+#[must_use]
+pub fn is_confirmed(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
+    (0..masters).filter(|&index| lock_state.at(index).has_kept(lock_state.resources.len())).count() >= quorum
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`

@@ -34,6 +34,9 @@ pub trait Listener: Send + Sync {
     /// The masters have answered the release, and the lease was held until then.
     fn released(&self) {}
 
+    /// The answers to the release show neither that the lease was held until then, nor that it was lost.
+    fn unconfirmed(&self) {}
+
     /// The lease is due for [`SharedLease::extend`], which needs a delegate.
     fn renew(&self, ttl: Ttl);
 
@@ -189,6 +192,9 @@ impl SharedLease {
         let end = prepare(Arc::clone(&known)).await;
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
+        if was_held && !release::is_confirmed(&known, masters.len(), self.quorum) {
+            self.listener.unconfirmed();
+        }
         self.with(|state| state.end_release(was_held));
         Some(answers)
     }

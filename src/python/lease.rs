@@ -38,10 +38,12 @@ struct Inbox {
 }
 
 /// Notifies the Python thread about one lease, from the thread of the driver.
+#[derive(Default)]
 struct Notifier {
     counts: Arc<Counts>,
     inbox: Mutex<Option<(Arc<Inbox>, u64)>>,
     is_counted: AtomicBool,
+    is_unconfirmed: AtomicBool,
 }
 
 impl Notifier {
@@ -71,6 +73,10 @@ impl Listener for Notifier {
 
     fn released(&self) {
         self.count(&self.counts.released);
+    }
+
+    fn unconfirmed(&self) {
+        self.is_unconfirmed.store(true, Ordering::Relaxed);
     }
 
     fn renew(&self, _: Ttl) {
@@ -186,6 +192,11 @@ impl LeaseState {
         self.read(|state| state.loss()).flatten().is_some() && !self.is_reported.swap(true, Ordering::Relaxed)
     }
 
+    /// Returns `true` once after a release whose answers do not show whether the lease was held until then.
+    fn take_unconfirmed(&self) -> bool {
+        self.notifier.is_unconfirmed.swap(false, Ordering::Relaxed)
+    }
+
     /// Renews the lease from now on. Its events go to `events`, with this number.
     fn renew(&self, events: &Events, number: u64) -> PyResult<()> {
         *lock(&self.notifier.inbox) = Some((Arc::clone(&events.inbox), number));
@@ -254,7 +265,7 @@ impl LeaseState {
             return Err(PyRuntimeError::new_err("the lock was given back, since the process ends"));
         };
         let state = Lease::new(Ttl { ms: request.ttl_ms, drift_ms: request.drift_ms }, expires_at).with_ttl(terms.ttl);
-        let notifier = Arc::new(Notifier { counts, inbox: Mutex::default(), is_counted: AtomicBool::new(false) });
+        let notifier = Arc::new(Notifier { counts, ..Notifier::default() });
         let has_late_votes = (0..pool.master_count()).any(|master| lock_state.at(master).unanswered > 0);
         let lease = Arc::new(SharedLease::new(lock_state, job.quorum, state, Arc::<Notifier>::clone(&notifier)));
         lease.set_min_hold(BootClock.now(), terms.min_hold);

@@ -79,6 +79,9 @@ class BaseLease(Unpicklable):
             self._registry.remove(self._number)
             self._tell_holder()
             logger.warning("%r is lost (ttl %g s)", self, self._state.ttl)  # last: a log handler may raise
+        elif reason == "released" and self._state.take_unconfirmed():
+            text = "no majority of the servers has confirmed that lock %.80r was still held at its release"
+            logger.warning(text, self.name)
         return reason
 
     def _loss_reason(self) -> Reason | None:
