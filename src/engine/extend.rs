@@ -20,7 +20,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
 use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, Extension};
 
@@ -156,7 +156,7 @@ fn close(
         move |master: usize, answer: &Answer| {
             let repair = (verdict == Verdict::Granted).then(|| repair(&request, &lock_state, master, answer))??;
             if list[master].is_delegated() && !repair.is_sent {
-                handle.spawn(backfill_delegated(handle.clone(), Arc::clone(&list[master]), repair));
+                handle.spawn(backfill_delegated(handle.clone(), list.clone(), repair));
                 return None;
             }
             Some(repair)
@@ -208,8 +208,7 @@ struct ExtendAttempt {
     releases: usize,
     has_failed: AtomicBool,
     quorum: usize,
-    /// The masters that have extended the lock so far, and those that have failed to answer.
-    checked: Mutex<(Vec<usize>, Vec<usize>)>,
+    check: Mutex<Check>,
 }
 
 impl ExtendAttempt {
@@ -224,7 +223,7 @@ impl ExtendAttempt {
             releases: lock_state.status().releases,
             has_failed: AtomicBool::new(false),
             quorum,
-            checked: Mutex::default(),
+            check: Mutex::new(Check::new(lock_state, masters.len())),
         }
     }
 
@@ -251,15 +250,8 @@ impl ExtendAttempt {
         } else if self.lock_state.status().is_over() || !self.lock_state.apply_at(index, MasterEvent::Extended) {
             return Err(Error::Withdrawn); // a release is on its way to this master, so it will lose the lock
         }
-        let (having, silent) = &mut *lock(&self.checked);
-        match answer {
-            Ok(Extension::Extended) => having.push(index),
-            Ok(Extension::Absent | Extension::Taken) => {}
-            Err(_) => silent.push(index),
-        }
-        if having.len() >= self.quorum {
-            self.lock_state.record_check(having, silent, self.quorum);
-        }
+        let has_it = answer.as_ref().ok().map(|answer| *answer == Extension::Extended);
+        lock(&self.check).record(&self.lock_state, index, has_it, self.quorum);
         answer
     }
 

@@ -2,12 +2,12 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt, TryFutureExt};
+use futures_util::{FutureExt, StreamExt};
 use redis::Value;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
@@ -18,8 +18,8 @@ use crate::error::Error;
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::quorum;
-use crate::runtime::Handle;
-use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::runtime::{Handle, lock};
+use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
 use crate::wire::script::{self, Extension, Grant};
 
 /// How many repairs for one master are worked on at the same time, at most.
@@ -143,13 +143,10 @@ async fn apply(masters: &Masters, mut repair: Repair, mut in_flight: InFlightGua
     }
     if is_applied {
         in_flight.mark_applied(); // a later extension is a new repair
+    }
+    make_witness(masters, &repair).await;
+    if is_applied {
         watch_late_grant(masters, &repair, gate).await;
-    } else if let at = repair.lock_state.at(repair.master)
-        && at.has_lock()
-        && !at.is_witness
-        && !repair.lock_state.status().is_over()
-    {
-        is_still_held(masters, &repair).await; // the check makes this master a witness
     }
     if repair.lock_state.status().is_over() {
         // The release left this master to us, since our connection may have carried the lock there.
@@ -239,15 +236,29 @@ async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
 /// Asks the other masters whether a lock is still held. Another process, or another event loop, may have released it,
 /// and only they know that.
 async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
-    let (lock_state, others) = (&repair.lock_state, (0..masters.len()).filter(|&index| index != repair.master));
-    let had_it = lock_state.at(repair.master).has_lock();
-    // A master whose answer does not tell whether it has the lock counts as having it.
-    let may_have = |index: usize| has(&masters[index], lock_state, Purpose::Ask).map_ok(|has_it| has_it != Some(false));
-    let answers = join_all(others.map(|index| may_have(index).map(move |has_it| (index, has_it)))).await;
-    let having = answers.iter().filter(|(_, has_it)| *has_it == Ok(true)).map(|(index, _)| *index);
-    let having: Vec<_> = having.chain(had_it.then_some(repair.master)).collect();
-    lock_state.record_check(&having, &[], quorum::majority(masters.len()));
-    is_held_by(lock_state, &answers)
+    is_held_by(&repair.lock_state, &check_others(masters, repair).await)
+}
+
+/// Makes a master that has got the lock late a witness, at once: the next master may lose the lock at any moment.
+async fn make_witness(masters: &[Arc<Master>], repair: &Repair) {
+    let at = repair.lock_state.at(repair.master);
+    if at.has_lock() && !at.is_witness && !repair.lock_state.status().is_over() {
+        check_others(masters, repair).await;
+    }
+}
+
+/// Runs a [`Check`] at the other masters, and returns whether each of them has the lock.
+async fn check_others(masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
+    let (lock_state, quorum) = (&repair.lock_state, quorum::majority(masters.len()));
+    let check = Mutex::new(Check::new(lock_state, masters.len()));
+    let record = |index, has_it| lock(&check).record(lock_state, index, Some(has_it), quorum);
+    record(repair.master, lock_state.at(repair.master).has_lock());
+    let ask = |index: usize| async move {
+        // A master whose answer does not tell whether it has the lock counts as having it.
+        let has_it = has(&masters[index], lock_state, Purpose::Ask).await.map(|has_it| has_it != Some(false));
+        (index, has_it.inspect(|&has_it| record(index, has_it)))
+    };
+    join_all((0..masters.len()).filter(|&index| index != repair.master).map(ask)).await
 }
 
 /// Whether a lock that one master has is still held, given which of the others have it.
@@ -294,12 +305,16 @@ async fn try_once(masters: &Masters, repair: &Repair) -> Result<(), Error> {
 }
 
 /// Gives a lease once to a delegated master that has lost it. The next extension tries again.
-pub(super) async fn backfill_delegated(handle: Handle, master: Arc<Master>, repair: Repair) {
-    _ = for_all_resources(&repair.lock_state.resources, |resource| backfill(&handle, &master, &repair, None, resource))
-        .await;
+pub(super) async fn backfill_delegated(handle: Handle, masters: Vec<Arc<Master>>, repair: Repair) {
+    let master = &masters[repair.master];
+    let backfill = |resource| backfill(&handle, master, &repair, None, resource);
+    if for_all_resources(&repair.lock_state.resources, backfill).await.is_ok_and(|has_it| !has_it.contains(&false)) {
+        repair.lock_state.apply_at(repair.master, MasterEvent::Found);
+        make_witness(&masters, &repair).await;
+    }
     if repair.lock_state.status().is_over() {
         // Another thread's release may have come first.
-        _ = release_unawaited(master, repair.lock_state, repair.master).await;
+        _ = release_unawaited(Arc::clone(master), repair.lock_state, repair.master).await;
     }
 }
 

@@ -332,6 +332,39 @@ impl MasterState {
     }
 }
 
+/// One round that asks all masters whether they have a lock. If a quorum of witnesses confirms it, no other client can
+/// have held it before that round. Then each master that had the lock already, and still has it, becomes a witness.
+#[derive(Debug)]
+pub struct Check {
+    had_lock: Vec<bool>,
+    having: Vec<usize>,
+    silent: Vec<usize>,
+}
+
+impl Check {
+    /// Begins a check, before anything is sent to the `masters`.
+    #[must_use]
+    pub fn new(lock_state: &LockState, masters: usize) -> Self {
+        let had_lock = (0..masters).map(|master| lock_state.at(master).has_lock()).collect();
+        Self { had_lock, having: Vec::new(), silent: Vec::new() }
+    }
+
+    /// Records whether a master has the lock. `None` stands for a failure, which is no sign of a loss.
+    pub fn record(&mut self, lock_state: &LockState, master: usize, has_it: Option<bool>, quorum: usize) {
+        match has_it {
+            Some(true) => self.having.push(master),
+            Some(false) => {}
+            None => self.silent.push(master),
+        }
+        let witnesses = self.having.iter().chain(&self.silent).filter(|&&master| lock_state.at(master).is_witness);
+        if self.having.len() >= quorum && witnesses.count() >= quorum {
+            for &master in self.having.iter().filter(|&&master| self.had_lock[master]) {
+                lock_state.apply_at(master, MasterEvent::Witnessed);
+            }
+        }
+    }
+}
+
 /// The first resource, for logs. The key is a secret.
 impl std::fmt::Display for LockState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -471,16 +504,6 @@ impl LockState {
     #[must_use]
     pub fn is_in_grace(&self, now: Instant) -> bool {
         self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
-    }
-
-    /// Records which masters have the lock now, and which gave no answer. If a quorum of witnesses is among them, no
-    /// other client can have held the lock, and those that have it become witnesses.
-    pub fn record_check(&self, having: &[usize], silent: &[usize], quorum: usize) {
-        if having.iter().chain(silent).filter(|&&master| self.at(master).is_witness).count() >= quorum {
-            for &master in having {
-                self.apply_at(master, MasterEvent::Witnessed);
-            }
-        }
     }
 
     /// Waits until any session sends a release or gets a confirmation of one.

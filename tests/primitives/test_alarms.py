@@ -452,6 +452,47 @@ def test_a_forced_release_is_noticed_although_a_set_and_a_delete_are_late(face, 
             lease.extend()
 
 
+def test_a_forced_release_is_noticed_although_a_set_arrives_late_with_an_earlier_extension(face, servers, through):
+    late, forcing = through(servers[2]), through(servers[1])
+    holder, operator = face([*servers[:2], late]), manager([servers[0], forcing, servers[2]])
+    warm(holder, servers)
+    warm(operator, servers)
+    late.delay_requests = 0.36  # longer than the operator's pause, and shorter than the holder's timeout
+    with pytest.raises(LockLost), holder.mutex("r") as lease:
+        (forced := threading.Thread(target=operator.force_release, args=["r"])).start()
+        time.sleep(0.05)
+        forcing.delay_requests = 0.8
+        lease.extend()
+        forced.join()
+        late.delay_requests = 0
+        time.sleep(0.25)
+        holder.locked("another")  # this reads the late answers
+
+
+@pytest.mark.parametrize("clients", ["replaced", "with their own methods"])
+def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
+    dlm = manager(servers) if clients == "replaced" else Redlock([Own(port=server.port) for server in servers])
+    with dlm.mutex("r") as lease:
+        time.sleep(0.3)
+        for server in servers:
+            server.admin.flushall()
+            lease.extend()
+            wait_until(lambda server=server: server.admin.exists("r"))
+            time.sleep(0.02)
+
+
+def test_a_block_logs_it_if_no_majority_has_confirmed_its_lock(face, servers, caplog):
+    dlm = face(servers)
+    warm(dlm, servers)
+    with dlm.mutex("r"):
+        wait_until(lambda: all(held(servers)))
+        servers[0].kill()
+    assert "has confirmed" not in caplog.text
+    with dlm.mutex("r"):
+        servers[1].kill()
+    assert caplog.text.count("no majority of the servers has confirmed that lock 'r' was still held") == 1
+
+
 @pytest.mark.parametrize("delay", [0, 0.02])
 @pytest.mark.parametrize("block", [0, 0.4])
 def test_one_server_that_forgets_is_no_loss_although_another_voted_late(face, servers, through, delay, block):
