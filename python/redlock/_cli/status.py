@@ -124,7 +124,8 @@ def _rows(found: LockStatus, count: int) -> Iterator[tuple[str, ...]]:
 
     name, waiting = printable(_name(found)), _count(found.waiting, "process", "processes") if found.waiting else ""
     if has_several(found):
-        yield name, _count(len(found.holders), "holder", "holders"), "", "", waiting, ""
+        kind = "reader" if found.holders[0].state == "shared" else "holder"
+        yield name, _count(len(found.holders), kind, f"{kind}s"), "", "", waiting, ""
         yield from (row(f"  {_place(each)}", each, "") for each in found.holders)
     else:
         yield row(name, found.holders[0], waiting)
