@@ -64,6 +64,7 @@ impl Client {
             script: Arc::default(),
             holder: Vec::new(),
             fencing: false,
+            own_reads: Vec::new(),
             progress: Arc::<Progress>::default(),
         });
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);

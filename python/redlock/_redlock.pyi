@@ -29,6 +29,7 @@ __all__ = [
     "Operation",
     "Options",
     "Outcome",
+    "OwnRead",
     "ReleaseMethod",
     "Slot",
     "Steps",
@@ -246,6 +247,10 @@ class LoopSession:
         """
 
 @final
+class OwnRead:
+    """A read lease of the caller of an operation."""
+
+@final
 class Operation:
     """One call of a manager or a lease. The constructors check the caller's arguments and the manager's attributes."""
 
@@ -259,7 +264,7 @@ class Operation:
         options: Options,
         timeout: float,
         records_holder: bool,
-        role: Literal["writer", "reader", "nested reader"] | None,
+        role: tuple[Literal["writer", "reader"], Sequence[OwnRead]] | None,
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...

@@ -83,30 +83,25 @@ impl<'a> Waiting<'a> {
         if !self.schedule.try_continue() {
             return None;
         }
-        if !is_refused || !masters.may_queue(request) {
-            self.waiter.record_outage();
-            self.waiter.leave();
-            if is_refused {
-                self.waiter.close_gate();
-            }
-            self.first_master = None;
-            self.schedule.pause(cancel).await;
-            let limit = self.schedule.timeout_at;
-            let is_in_time = !cancel.is_terminated() && masters.handle().now() < limit;
-            let waiting_since = self.waiter.waiting_since();
-            return is_in_time.then_some(Try { permit: None, first_master: None, waiting_since, limit });
+        if !is_refused || !masters.may_queue(request) || request.is_nested(masters.handle().now()) {
+            return self.pause_outside_queue(is_refused, cancel).await;
         }
         let round_trip = masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
         let pause = request.retry_delay.max(MIN_RETRY_DELAY).max(round_trip * READ_ROUND_TRIPS);
         let permit = loop {
             let is_counted = matches!(request.retry, Retry::Count(_));
             let end = if is_counted { self.schedule.pause_ends_at } else { self.schedule.timeout_at };
+            let end = request.nested_from().map_or(end, |nested_from| nested_from.min(end));
             let over = select(masters.handle().sleep_until(end), &mut *cancel);
             if let Either::Right((permit, _)) = select(over, pin!(self.waiter.turn(pause, pause))).await {
                 break permit;
             }
             if cancel.is_terminated() {
                 return None;
+            }
+            if request.is_nested(masters.handle().now()) {
+                self.waiter.leave();
+                break None;
             }
             // Like redlock-py, `lock()` asks after each pause, unless it knows that this would be in vain.
             if is_counted && let Some(permit) = self.waiter.turn(pause, Duration::ZERO).now_or_never() {
@@ -124,6 +119,21 @@ impl<'a> Waiting<'a> {
         self.first_master = first_master.filter(|_| may_split);
         let unhurried = Try::unhurried(masters.handle().now(), self.schedule.timeout_at);
         Some(Try { permit, first_master: self.first_master, waiting_since: self.waiter.waiting_since(), ..unhurried })
+    }
+
+    /// Leaves the queue, and waits for the end of the pause.
+    async fn pause_outside_queue(&mut self, is_refused: bool, cancel: &mut Cancel) -> Option<Try> {
+        self.waiter.record_outage();
+        self.waiter.leave();
+        if is_refused {
+            self.waiter.close_gate();
+        }
+        self.first_master = None;
+        self.schedule.pause(cancel).await;
+        let limit = self.schedule.timeout_at;
+        let is_in_time = !cancel.is_terminated() && self.schedule.masters.handle().now() < limit;
+        let waiting_since = self.waiter.waiting_since();
+        is_in_time.then_some(Try { permit: None, first_master: None, waiting_since, limit })
     }
 
     fn record_refusal(&mut self, votes: &[Vote]) {

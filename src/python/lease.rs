@@ -14,14 +14,14 @@ use tokio::sync::Notify;
 use crate::clock::{BootClock, Clock};
 use crate::engine::Masters;
 use crate::engine::renew::{Listener, SharedLease};
-use crate::engine::request::Cancel;
+use crate::engine::request::{self, Cancel};
 use crate::host::blocking::Completion;
 use crate::host::driver;
 use crate::host::pool::{Pool, ProcessPool};
 use crate::lease::{Lease, Reason, Ttl};
 use crate::python::arguments::{Object, Settings, duration, whole_ms};
 use crate::python::counters::{Counter, Counts};
-use crate::python::operation::{self, Kind, Operation};
+use crate::python::operation::{self, Kind, Operation, OwnRead};
 use crate::python::outcome::word;
 use crate::python::owner::Owner;
 use crate::python::waiting::{self, Caller};
@@ -225,6 +225,12 @@ impl LeaseState {
         if other.read(|state| state.asked_at()) > self.read(|state| state.asked_at()) {
             self.read(|state| state.lose(Reason::TakenOver));
         }
+    }
+
+    /// Describes it as a read that its caller keeps, unless it ends within this many seconds.
+    fn own_read(&self, seconds: f64) -> OwnRead {
+        let kept_from = BootClock.now().after(Duration::try_from_secs_f64(seconds).unwrap_or_default());
+        OwnRead(request::OwnRead { lock_state: Arc::clone(self.lease.lock_state()), kept_from })
     }
 
     /// Takes this many seconds off `min_hold`.

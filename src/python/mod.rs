@@ -33,7 +33,7 @@ mod _redlock {
     #[pymodule_export]
     use super::lease::{Events, ExitGuard, LeaseState, finish, prepare_fork, resume_driver};
     #[pymodule_export]
-    use super::operation::Operation;
+    use super::operation::{Operation, OwnRead};
     #[pymodule_export]
     use super::outcome::Outcome;
     use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, pyfunction, script};

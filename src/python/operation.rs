@@ -20,7 +20,7 @@ use crate::engine::extend::{self, extend};
 use crate::engine::inspect::inspect;
 use crate::engine::release::release;
 use crate::engine::renew::{ExtendError, SharedLease};
-use crate::engine::request::{Cancel, Request, Retry, Role, Target};
+use crate::engine::request::{self, Cancel, Request, Retry, Role, Target};
 use crate::engine::scan::{self, Scan};
 use crate::error::Error;
 use crate::host::driver;
@@ -58,6 +58,10 @@ pub(super) struct Operation {
     is_cleanup: bool,
     pub(super) job: Arc<Job>,
 }
+
+/// A read lease of the caller of an operation.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct OwnRead(pub(super) request::OwnRead);
 
 /// The part of an operation without Python objects.
 pub(super) struct Job {
@@ -129,7 +133,7 @@ impl Operation {
         options: &Options,
         timeout: f64,
         records_holder: bool,
-        role: Option<&str>,
+        role: Option<(String, Vec<Py<OwnRead>>)>,
     ) -> PyResult<Self> {
         let settings = Settings(manager);
         let mut ttl = settings.usable_ttl("ttl", whole_ms(options.ttl))?;
@@ -141,11 +145,13 @@ impl Operation {
             let least = settings.ttl(whole_ms(min_hold))?;
             ttl = settings.ttl(ttl.ms.max(least.ms + least.drift_ms))?;
         }
+        let (role, own_reads) = role.unzip();
+        let own_reads: Vec<_> = own_reads.iter().flatten().map(|read| read.get().0.clone()).collect();
         let side = |role| settings.names(&resources).map(|names| Target::Side(names.concat(), role));
-        let target = match (role, &permits[..]) {
+        let target = match (role.as_deref(), &permits[..]) {
             (Some("writer"), _) => side(Role::Writer)?,
-            (Some("reader"), _) => side(Role::Reader)?,
-            (Some(_), _) => side(Role::NestedReader)?,
+            (Some(_), _) if own_reads.iter().any(|read| read.kept_from <= BootClock.now()) => side(Role::NestedReader)?,
+            (Some(_), _) => side(Role::Reader)?,
             (None, []) => Target::All(settings.names(&resources)?),
             (None, permits) => Target::Any(settings.names(permits)?),
         };
@@ -159,7 +165,8 @@ impl Operation {
         } else {
             Vec::new()
         };
-        let mut request = Request { holder, fencing: options.fencing, ..request(manager, target, ttl, retry)? };
+        let mut request =
+            Request { holder, fencing: options.fencing, own_reads, ..request(manager, target, ttl, retry)? };
         if request.target.is_shared() {
             request.retry_delay = request.retry_delay.min(MAX_READER_PAUSE);
         }
@@ -540,6 +547,7 @@ fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> P
         script: settings.script()?,
         holder: Vec::new(),
         fencing: false,
+        own_reads: Vec::new(),
         progress: Arc::default(),
     })
 }

@@ -462,16 +462,56 @@ def test_a_caller_that_overlaps_its_own_reads_never_waits_for_a_writer(face, ser
     writer.result()
 
 
+def hand_on(read, pool, seconds):
+    lease = read.acquire()
+    return pool.submit(lambda: time.sleep(seconds) or lease.release())
+
+
 @pytest.mark.parametrize("timeout", [None, 5])
 def test_a_caller_that_keeps_one_read_and_hands_another_on_may_acquire_again(face, servers, pool, timeout):
-    read = face(servers).rwlock("r").read
+    dlm = face(servers)
+    read = dlm.rwlock("r").read
     kept = read.acquire()
-    pool.submit(read.acquire().release).result()
+    hand_on(read, pool, 0.5).result()
     writer = waiting_writer(pool, lambda: process(servers))
     read.acquire(timeout=timeout).release()
     assert not writer.done()
+    assert (dlm.stats().acquired, dlm.stats().contended) == (3, 0)
     kept.release()
     writer.result()
+
+
+@pytest.mark.parametrize("block", ["of the lock", "of a lease"])
+def test_a_caller_in_a_block_never_gives_way_although_it_has_handed_a_read_on(client, pool, block):
+    read = client().rwlock("r").read
+    worker = hand_on(read, pool, 1)
+    with read if block == "of the lock" else read.acquire():
+        worker.result()
+        writer = waiting_writer(pool, client)
+        read.acquire(blocking=False).release()
+    writer.result()
+
+
+def test_a_caller_that_hands_its_reads_on_keeps_its_place_between_two_writers(servers, pool):
+    read, order = manager(servers).rwlock("r").read, []
+
+    def write_slowly(name):
+        with process(servers).rwlock("r").write:
+            order.append(name)
+            time.sleep(2)  # until the caller's reads are older than any that it has handed on
+
+    def write_next():
+        wait_until(lambda: order)
+        write_slowly("second")
+
+    workers = [hand_on(read, pool, seconds) for seconds in (1, 1.5)]
+    writers = [pool.submit(write_slowly, "first"), pool.submit(write_next)]
+    workers[0].result()
+    with read:
+        order.append("reader")
+    for call in (*workers, *writers):
+        call.result()
+    assert order == ["first", "reader", "second"]
 
 
 @pytest.mark.every_kind

@@ -143,6 +143,7 @@ impl<'a> Harness<'a> {
             script: Arc::new(UnlockScript::default()),
             holder: Vec::new(),
             fencing: false,
+            own_reads: Vec::new(),
             progress: Arc::default(),
         }
     }

@@ -104,6 +104,8 @@ class BaseLease(Unpicklable):
         if not block.hold.take_over(self._state):
             self.ensure()
             raise RuntimeError(f"{self!r} is already in a with block, whose end releases it: acquire another one")
+        if self._reads:
+            self._reads.record_block(self)
 
     def _activate(self) -> None:
         """Register a lease that its caller is about to get, and have it renewed."""

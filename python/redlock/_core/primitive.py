@@ -15,12 +15,12 @@ from redlock._core.exceptions import refusal
 from redlock._core.lease import BaseLease
 from redlock._core.registry import Registry
 from redlock._core.types import Seconds, Unpicklable
-from redlock._redlock import Hold, Operation, Options, Outcome, Slot, now, seconds
+from redlock._redlock import Hold, Operation, Options, Outcome, OwnRead, Slot, now, seconds
 
 logger = logging.getLogger("redlock")
 
 L = TypeVar("L", bound=BaseLease)
-Role: TypeAlias = Literal["reader", "nested reader", "writer"] | None
+Role: TypeAlias = tuple[Literal["reader", "writer"], Sequence[OwnRead]] | None
 
 # The engine's longest timeout, in seconds. `threading` allows more.
 MAX_TIMEOUT = 1e9
@@ -75,11 +75,10 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def _current_caller() -> Any:
         """Return what a read-write lock has to know about the caller. A coroutine may later run in another task."""
 
-    def _role(self, route: Any, caller: Any, timeout: float) -> tuple[Role, float]:  # noqa: ARG002
-        """Return the side of a read-write lock that a call takes, and when that has to be decided again."""
-        return None, math.inf
+    def _role(self, route: Any, caller: Any, timeout: float) -> Role:
+        """Return the side of a read-write lock that this caller takes, and the reads that it has already."""
 
-    def _record(self, lease: L, caller: Any) -> None:
+    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
         """Record who has acquired a lease of a read-write lock."""
 
     def _acquisition(self, route: Any, timeout: float, deadline: float, role: Role) -> Operation:

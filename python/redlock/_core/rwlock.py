@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import Any, Generic, NoReturn, TypeVar
 from weakref import WeakValueDictionary, ref
 
+from redlock._core.block import Block
 from redlock._core.primitive import BasePrimitive, L, Role
 from redlock._core.types import Unpicklable
 from redlock._redlock import Options, encode, now
@@ -23,17 +24,22 @@ class _Reads(list["ref[Any]"]):
     for ever. If it hands them to workers, its next read must not, or the writer would starve. Only time tells which.
 
     Attributes:
+        caller: the caller.
         longest_handed_on: the seconds of the longest of these leases that another thread or task has released.
     """
 
     longest_handed_on = 0.0
 
     def __init__(self, caller: "Caller") -> None:
-        self._caller = caller
+        self.caller = caller
+
+    def record_block(self, lease: Any) -> None:
+        """Record that this thread or task begins a ``with`` block of one of the leases."""
+        lease._is_of_block = self.caller.is_running()
 
     def record_release(self, lease: Any) -> None:
         """Record that this thread or task ends one of the leases."""
-        if not self._caller.is_running():
+        if not self.caller.is_running():
             self.longest_handed_on = max(self.longest_handed_on, now() - lease._granted_at)
 
 
@@ -70,14 +76,15 @@ class Caller:
 
     def add(self, place: object, lease: Any) -> None:
         """Record a read lease."""
-        lease._granted_at = now()
         lease._reads = reads = self._reads.setdefault(place, _Reads(self))
         reads[:] = [ref(each) for each in (*self.leases(place), lease)]
 
-    def keeps_from(self, place: object) -> float:
-        """Return from when its oldest read counts as kept, since a worker would have released it by then."""
-        reads, grants = self._reads.get(place), [lease._granted_at for lease in self.leases(place)]
-        return min(grants) + 2 * reads.longest_handed_on if reads and grants else -math.inf
+    def time_until_kept(self, lease: Any) -> float:
+        """Return the seconds until a read counts as kept for it, since a worker would have released it by then."""
+        reads = lease._reads
+        if not reads or reads.caller is not self or lease._is_of_block:
+            return 0
+        return float(lease._granted_at + 2 * reads.longest_handed_on - now())
 
     def leases(self, place: object) -> list[Any]:
         """Return its read leases on this name that have not ended."""
@@ -119,14 +126,13 @@ class BaseReader(Side[L]):
     def __repr__(self) -> str:
         return f"<redlock read lock {self.name!r:.80}>"
 
-    def _role(self, route: Any, caller: Any, timeout: float) -> tuple[Role, float]:
+    def _role(self, route: Any, caller: Any, timeout: float) -> Role:
         """A nested read passes the writers that wait, since these wait for the read around it."""
-        if not self._own_reads(route, (caller, *caller.ancestors), timeout):
-            return "reader", math.inf
-        until = caller.keeps_from(self._place(route))
-        return ("reader", until) if now() < until else ("nested reader", math.inf)
+        reads = self._own_reads(route, (caller, *caller.ancestors), timeout)
+        return "reader", [read._state.own_read(caller.time_until_kept(read)) for read in reads]
 
-    def _record(self, lease: Any, caller: Any) -> None:
+    def _record(self, lease: Any, caller: Any, block: Block | None) -> None:
+        lease._granted_at, lease._is_of_block = now(), bool(block)
         caller.add(self._place(lease._route), lease)
 
 
@@ -135,11 +141,11 @@ class BaseWriter(Side[L]):
 
     _obstacles = (("others", "is held by others or has readers that wait"),)
 
-    def _role(self, route: Any, caller: Any, timeout: float) -> tuple[Role, float]:
+    def _role(self, route: Any, caller: Any, timeout: float) -> Role:
         if self._own_reads(route, (caller,), timeout):
             remedy = "release it first, or take the write lock from the start"
             raise RuntimeError(f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}")
-        return "writer", math.inf
+        return "writer", ()
 
 
 class BaseRWLock(Unpicklable, Generic[R, W]):

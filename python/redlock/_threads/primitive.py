@@ -79,13 +79,9 @@ class Primitive(BasePrimitive[Lease]):
             while True:
                 while self._must_wait(deadline, block):
                     time.sleep(POLL_INTERVAL)
-                role, until = self._role(route, caller, timeout)
-                operation = self._acquisition(route, timeout, min(until, deadline), role)
-                outcome = route.run(operation)
-                if outcome.reason and until <= now() < deadline:
-                    continue
-                lease = self._lease_of(route, operation, outcome, hold)
-                self._record(lease, caller)
+                operation = self._acquisition(route, timeout, deadline, self._role(route, caller, timeout))
+                lease = self._lease_of(route, operation, route.run(operation), hold)
+                self._record(lease, caller, block)
                 if self._claim(lease, block):
                     return self._hand_out(lease, block, is_new=True)
                 lease._send(hold.undo())

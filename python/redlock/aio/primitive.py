@@ -79,13 +79,9 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             while not lease:
                 while self._must_wait(deadline, block):  # noqa: ASYNC110 - the holder may be in another loop
                     await asyncio.sleep(POLL_INTERVAL)
-                role, until = self._role(route, caller, timeout)
-                operation = self._acquisition(route, timeout, min(until, deadline), role)
-                outcome = await route.run(operation)
-                if outcome.reason and until <= now() < deadline:
-                    continue
-                lease = self._lease_of(route, operation, outcome, hold)
-                self._record(lease, caller)
+                operation = self._acquisition(route, timeout, deadline, self._role(route, caller, timeout))
+                lease = self._lease_of(route, operation, await route.run(operation), hold)
+                self._record(lease, caller, block)
                 if not self._claim(lease, block):
                     await lease._send(hold.undo())
                     lease = None
