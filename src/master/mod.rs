@@ -394,7 +394,9 @@ impl Master {
             if redirection == Redirection::TryAgain {
                 self.handle.sleep(TRY_AGAIN_PAUSE).await;
             }
-            let is_in_time = self.handle.now().since(start) < self.answer_timeout().max(DEFAULT_TIMEOUT);
+            // A slow node that names the owner has not failed. Only the search for a node that serves the key is limited.
+            let is_in_time = matches!(redirection, Redirection::Moved(_) | Redirection::Ask(_))
+                || self.handle.now().since(start) < self.answer_timeout().max(DEFAULT_TIMEOUT);
             // A cluster is down because some node has failed. A command that went there would wait for its timeout.
             let needs_ping = redirection == Redirection::ClusterDown;
             if !(self.follow(&mut route, redirection, resource) && is_in_time)

@@ -236,6 +236,13 @@ def test_the_last_reader_frees_the_lock_while_its_slot_is_open(cluster):
         cluster.migrate(key, source)
 
 
+def test_a_redirection_is_followed_although_it_comes_late(cluster):
+    seed, owner, _ = cluster.nodes
+    dlm, key = manager([seed], retry_count=1), cluster.key_at(owner)
+    seed.admin.client_pause(700)
+    assert dlm.lock(key, TTL)
+
+
 def test_a_read_outlasts_the_move_of_its_slot(cluster):
     target, source, _ = cluster.nodes
     key, dlm = cluster.key_at(source), manager([cluster])
