@@ -35,10 +35,10 @@ def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
     assert not dlm.locked("r")
 
 
-def test_a_forced_release_ends_a_min_hold_that_begins_during_its_pause(servers, monkeypatch):
-    lease = take(manager(servers), "r", min_hold=100)
-    monkeypatch.setattr("redlock._threads.route.time", SimpleNamespace(sleep=lambda _: lease.release()))
-    assert manager(servers).force_release("r")
+def test_a_forced_release_ends_a_min_hold_that_begins_just_before_it(servers):
+    lease, operator = take(manager(servers), "r", min_hold=100), manager(servers)
+    operator.hooks = [lambda _: lease.release()]
+    assert operator.force_release("r")
     nothing_left(servers)
 
 

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from redlock._core.exceptions import check_available
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
-from redlock._core.status import Holder, LockStatus, holder_of, holders_by_name, is_lock, oldest_first, readers_by_name
+from redlock._core.status import RELEASED, Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
 from redlock._core.types import Encodable
 from redlock._redlock import GRACE_PERIOD, Operation, Outcome, encode
 
@@ -74,20 +74,19 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
     for stored_as, key, kind, ttl_ms in found.entries:
         if not is_lock(key, ttl_ms):
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
-    if not (holders := {(stored_as, holder_of(key)) for stored_as, key, _, _ in found.entries}):
-        check_available(name, found)
-        return False
-    yield GRACE_PERIOD  # the lock may be so new that its holder still trusts the servers, and could miss its loss
-    still = yield _inspect_permits(manager, name)
+    keys = dict.fromkeys((stored_as, key) for stored_as, key, _, _ in found.entries if key)
+    if keys:  # the lock may be so new that its holder still trusts the servers, and could miss its loss
+        yield GRACE_PERIOD
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
     )
     releases = []
-    for stored_as, key in dict.fromkeys(entry[:2] for entry in still.entries):
-        if (stored_as, holder_of(key)) in holders:
-            releases += [(yield Operation.release(manager, own[stored_as], key))]
-    check_available(name, found, still, *releases)
-    return True
+    for stored_as, key in keys:
+        releases += [(yield Operation.release(manager, own[stored_as], key))]
+        if "absent" in releases[-1].votes:  # the holder may have released it meanwhile, during its `min_hold`
+            releases += [(yield Operation.release(manager, own[stored_as], key + RELEASED))]
+    check_available(name, found, *releases)
+    return bool(keys)
 
 
 def _inspect_permits(manager: Any, name: Encodable) -> Operation:

@@ -20,7 +20,7 @@ A name that readers hold also has an entry of the type ``"reader"`` for each of 
 _LEASE_KEY = re.compile(rb"(?:([^\x00-\x1f]{1,256}?):)??redlock/([\w.-]*)/(\d{1,10})/(\d{1,13})/[\w.:@+=/-]{1,256}")
 _PLAIN_KEY = re.compile(rb"(?!(?:\D*\d){16})[A-Za-z0-9]{22}")
 # What the script SHORTEN adds.
-_RELEASED = b":released"
+RELEASED = b":released"
 
 
 class Holder(NamedTuple):
@@ -127,7 +127,7 @@ def readers_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, list[H
 def _copies(entries: Iterable[Entry]) -> "dict[tuple[bytes, bytes | None], list[_Copy]]":
     copies = defaultdict(list)
     for name, key, kind, ttl_ms in entries:
-        copies[name, key and key.removesuffix(_RELEASED)].append(_Copy(key, kind, ttl_ms))
+        copies[name, key and key.removesuffix(RELEASED)].append(_Copy(key, kind, ttl_ms))
     return copies
 
 
@@ -157,11 +157,6 @@ def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
             digest=digest(key),
         )
     return holder._replace(state="shared" if key == SHARED_MARKER else "held", digest=digest(key))
-
-
-def holder_of(key: bytes | None) -> bytes | None:
-    """Return the part of a key that stays the same when its holder releases it during ``min_hold``."""
-    return key and key.removesuffix(_RELEASED)
 
 
 def describe_holders(outcome: Outcome) -> str:
