@@ -259,7 +259,8 @@ pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
 /// Whether a quorum of the `masters` is known to have had the lock from its grant until its release.
 #[must_use]
 pub fn is_confirmed(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
-    (0..masters).filter(|&index| lock_state.at(index).has_kept(lock_state.resources.len())).count() >= quorum
+    let confirms = |at: &MasterState| at.has_kept(lock_state.resources.len()) && !at.is_presumed;
+    (0..masters).map(|index| lock_state.at(index)).filter(confirms).count() >= quorum
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`

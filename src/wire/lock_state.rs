@@ -113,6 +113,9 @@ pub struct MasterState {
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
     /// give a master the lock after another client has come and gone.
     pub is_witness: bool,
+    /// It is a witness only on the assumption that a silent one had kept the lock. That prevents a false alarm if the
+    /// silent one comes back empty, but it confirms nothing.
+    pub is_presumed: bool,
     /// It was a witness, and still had the lock after the holder had let go.
     is_kept: bool,
     presence: Presence,
@@ -149,6 +152,8 @@ pub enum MasterEvent {
     Granted,
     /// The master has become a [witness](MasterState::is_witness). Refused after `Withdrawn`.
     Witnessed,
+    /// The same, but it is only [presumed](MasterState::is_presumed), unless it is a witness already.
+    Presumed,
     /// The master has extended the lock, and the holder is to rely on that. Refused after `Withdrawn`.
     Extended,
     /// A release that the holder did not ask for is about to be sent. Refused after `Extended`.
@@ -302,8 +307,11 @@ impl MasterState {
             MasterEvent::Sent if !status.is_wanted() => return false,
             MasterEvent::Sent => (self.is_untouched, self.unanswered) = (false, self.unanswered + 1),
             MasterEvent::Answered => self.unanswered -= 1,
-            MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
-            MasterEvent::Witnessed => self.is_witness = true,
+            MasterEvent::Granted | MasterEvent::Witnessed | MasterEvent::Presumed if self.is_withdrawn() => {
+                return false;
+            }
+            MasterEvent::Witnessed => (self.is_witness, self.is_presumed) = (true, false),
+            MasterEvent::Presumed => self.is_presumed |= !std::mem::replace(&mut self.is_witness, true),
             MasterEvent::Kept => self.is_kept |= self.is_witness,
             MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
             MasterEvent::Extended => {
@@ -356,10 +364,13 @@ impl Check {
             Some(false) => {}
             None => self.silent.push(master),
         }
-        let witnesses = self.having.iter().chain(&self.silent).filter(|&&master| lock_state.at(master).is_witness);
-        if self.having.len() >= quorum && witnesses.count() >= quorum {
+        let state = |&master: &usize| lock_state.at(master);
+        let confirmed = self.having.iter().map(state).filter(|at| at.is_witness && !at.is_presumed).count();
+        let possible = self.having.iter().chain(&self.silent).map(state).filter(|at| at.is_witness).count();
+        if self.having.len() >= quorum && possible >= quorum {
+            let event = if confirmed >= quorum { MasterEvent::Witnessed } else { MasterEvent::Presumed };
             for &master in self.having.iter().filter(|&&master| self.had_lock[master]) {
-                lock_state.apply_at(master, MasterEvent::Witnessed);
+                lock_state.apply_at(master, event);
             }
         }
     }

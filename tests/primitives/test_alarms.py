@@ -14,7 +14,7 @@ import redis
 
 from redlock import LockLost, QuorumUnavailable, Redlock
 from support.drivers import Own
-from support.locks import amanager, held, manager, nothing_left, occupy, take, warm
+from support.locks import PROMPT, amanager, held, manager, nothing_left, occupy, patient, take, warm
 from support.loop import free_port
 from support.loops import run
 from support.programs import Program
@@ -436,7 +436,7 @@ def test_the_loss_of_one_name_is_found_although_the_release_of_another_fails(fac
 def test_a_forced_release_is_noticed_although_a_set_and_a_delete_are_late(face, servers, through, late_set):
     late, forcing = through(servers[2]), through(servers[1])
     # With the default timeout, the holder would give up on the connection and release what it has sent there.
-    holder = face([*servers[:2], SimpleNamespace(url=f"{late.url}?socket_timeout=5")])
+    holder = face([*servers[:2], patient(late)])
     operator = manager([servers[0], forcing, servers[2]])
     warm(holder, servers)
     warm(operator, servers)
@@ -479,6 +479,22 @@ def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
             lease.extend()
             wait_until(lambda server=server: server.admin.exists("r"))
             time.sleep(0.02)
+
+
+def test_a_silent_server_confirms_nothing_for_one_that_gets_the_lock_late(face, servers, through, caplog):
+    silent, late = through(servers[1]), through(servers[2])
+    late.refuse()
+    with face([servers[0], silent, late]).mutex("r") as lease:
+        silent.refuse()
+        silent.reset()
+        servers[1].admin.delete("r")  # now another client could take the lock on a majority
+        time.sleep(0.3)
+        late.accept()
+        wait_until(lambda: servers[2].get("r"), timeout=PROMPT)
+        time.sleep(0.1)
+        lease.extend()
+        time.sleep(0.1)
+    assert "no majority of the servers has confirmed" in caplog.text
 
 
 def test_a_block_logs_it_if_no_majority_has_confirmed_its_lock(face, servers, caplog):

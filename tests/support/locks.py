@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import pytest
@@ -38,6 +39,11 @@ def manager(places: Iterable[Place], retry_count: float = 3, retry_delay: float 
 def amanager(places: Iterable[Place], retry_count: float = 3, retry_delay: float = 0.02) -> redlock.AsyncRedlock:
     """An asyncio manager of these masters, with short pauses."""
     return redlock.AsyncRedlock([place.url for place in places], retry_count, retry_delay)
+
+
+def patient(place: Place) -> Place:
+    """The same server with more time for each answer, so that a pause of a busy machine does not cost its vote."""
+    return SimpleNamespace(url=f"{place.url}?socket_timeout=5")
 
 
 def is_native(dlm: Any) -> bool:
