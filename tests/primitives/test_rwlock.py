@@ -246,11 +246,13 @@ def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(
         call.result()
 
 
-def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
+@pytest.mark.parametrize("handle", ["lease", "exit stack"])
+def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool, handle):
     read, writer, end = client().rwlock("r").read, None, time.monotonic() + 5
     while not (writer and writer.done()):
-        lease = read.acquire()
-        pool.submit(lambda lease=lease: time.sleep(0.1) or lease.release())
+        stack = contextlib.ExitStack()
+        stack.callback(read.acquire().release) if handle == "lease" else stack.enter_context(read)
+        pool.submit(lambda stack=stack: time.sleep(0.1) or stack.close())
         writer = writer or pool.submit(write, client())
         time.sleep(0.02)
         assert time.monotonic() < end

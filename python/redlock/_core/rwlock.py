@@ -25,13 +25,12 @@ class _Reads(list["ref[Any]"]):
 
     Attributes:
         caller: the caller.
-        longest_handed_on: the seconds of the longest of these leases that another thread or task has released.
+        longest_handed_on: the seconds of the longest of these leases that another thread or task has released, by
+            whether the caller had begun a block with it. Most callers end their own blocks, so that stays 0 for them.
     """
 
-    longest_handed_on = 0.0
-
     def __init__(self, caller: "Caller") -> None:
-        self.caller = caller
+        self.caller, self.longest_handed_on = caller, {False: 0.0, True: 0.0}
 
     def record_block(self, lease: Any) -> None:
         """Record that this thread or task begins a ``with`` block of one of the leases."""
@@ -40,7 +39,8 @@ class _Reads(list["ref[Any]"]):
     def record_release(self, lease: Any) -> None:
         """Record that this thread or task ends one of the leases."""
         if not self.caller.is_running():
-            self.longest_handed_on = max(self.longest_handed_on, now() - lease._granted_at)
+            longest = self.longest_handed_on
+            longest[lease._is_of_block] = max(longest[lease._is_of_block], now() - lease._granted_at)
 
 
 def _runner() -> object:
@@ -82,9 +82,9 @@ class Caller:
     def time_until_kept(self, lease: Any) -> float:
         """Return the seconds until a read counts as kept for it, since a worker would have released it by then."""
         reads = lease._reads
-        if not reads or reads.caller is not self or lease._is_of_block:
+        if not reads or reads.caller is not self:
             return 0
-        return float(lease._granted_at + 2 * reads.longest_handed_on - now())
+        return float(lease._granted_at + 2 * reads.longest_handed_on[lease._is_of_block] - now())
 
     def leases(self, place: object) -> list[Any]:
         """Return its read leases on this name that have not ended."""
