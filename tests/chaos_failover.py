@@ -167,7 +167,7 @@ def main() -> int:
     if count < len(FAULTS):
         parser.error(f"--failovers: expected at least {len(FAULTS)}, not {count}")
     with contextlib.ExitStack() as stack:
-        group = Watched(ServerKind.VALKEY91)
+        group = Watched(ServerKind.VALKEY91, down_after=700)
         stack.callback(group.stop)
         results = {title: stack.enter_context(contending(name, group)) for title, name in CONTENDERS.items()}
         time.sleep(TTL + 2)

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WORDS, command, environment, redlock_, urls
-from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.locks import PROMPT, TTL, held, manager, nothing_left, patient
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -232,7 +232,8 @@ def test_command_does_not_start_without_the_requested_token(spawn):
 def test_run_exits_with_75_or_the_chosen_code_if_others_hold_the_lock(masters, options, code):
     servers = masters(3)
     redlock_(*urls(servers), "lock", "r", "60s")
-    assert redlock_(*urls(servers), "run", *options, "r", "--", "echo", "no") == (code, "", "r: others hold it\n")
+    words = [*urls(map(patient, servers)), "run", *options, "r", "--", "echo", "no"]
+    assert redlock_(*words) == (code, "", "r: others hold it\n")
 
 
 WAITING = "r: others hold it; waiting\n"
@@ -241,7 +242,7 @@ WAITING = "r: others hold it; waiting\n"
 def test_run_exits_with_75_if_its_wait_times_out(masters):
     servers = masters(3)
     redlock_(*urls(servers), "lock", "r", "60s")
-    words = [*urls(servers), "run", "--wait=100ms", "r", "--", "echo", "no"]
+    words = [*urls(map(patient, servers)), "run", "--wait=100ms", "r", "--", "echo", "no"]
     code, stdout, stderr = redlock_(*words)
     assert (code, stdout) == (75, "")
     assert stderr.startswith(f"{WAITING}r: held by a caller of lock() (")

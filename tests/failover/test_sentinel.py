@@ -161,7 +161,7 @@ def guarded(kind):
     master = Server(kind, password="canary-master")
     sentinel = None
     try:
-        sentinel = Sentinel(kind, master, 1, "canary-sentinel")
+        sentinel = Sentinel(kind, master, "canary-sentinel")
         yield master, sentinel
     finally:
         master.stop()
@@ -300,7 +300,7 @@ def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, 
 
 
 def test_locks_follow_a_failover_after_the_master_was_killed(kind):
-    watched = Watched(kind)
+    watched = Watched(kind, down_after=700)
     try:
         old, dlm = watched.master, Redlock([watched.url], **PATIENT)
         theirs = Redlock([RedisPySentinel(watched.places).master_for(SERVICE)], **PATIENT)

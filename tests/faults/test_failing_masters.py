@@ -14,7 +14,7 @@ import redis
 
 from redlock import Lock, QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_held, manager, nothing_left, take, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_held, manager, nothing_left, patient, take, warm
 from support.proxy import Mode, syn_black_hole
 from support.scripted import Late
 from support.servers import ServerKind, wait_until
@@ -263,13 +263,13 @@ def test_a_master_that_comes_back_is_used_again(masters):
 @pytest.mark.parametrize("when", ["before the first use", "later"])
 def test_hung_minority_does_not_delay_locks(masters, count, when):
     servers = masters(count)
-    dlm = manager(servers, retry_count=1)
+    dlm = manager(map(patient, servers), retry_count=1)
     if when == "later":
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers[: minority(count)]:
         server.freeze()
     with Stopwatch():
-        for _ in range(100):  # this would take 50 s if each iteration waited for one deadline
+        for _ in range(100):  # this would take minutes if each iteration waited for one deadline
             lock = dlm.lock("r", TTL)
             assert lock
             dlm.unlock(lock)

@@ -507,9 +507,10 @@ def test_hundreds_of_cancelled_tasks_leave_no_lock_and_do_not_affect_others(mast
         ended = await asyncio.gather(*tasks, return_exceptions=True)
         assert all(isinstance(each, (Lock, asyncio.CancelledError)) for each in ended)
         assert all(ended[::2])
+        # A server that has paused gets its releases only while the loop runs, and its tickets have to expire.
+        await asyncio.to_thread(nothing_left, servers, PROMPT)
 
     run(main(), loop)
-    nothing_left(servers)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs asyncio.timeout")

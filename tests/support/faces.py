@@ -99,6 +99,6 @@ def asyncio_face(kind: str) -> Iterator[Face]:
     loop.set_exception_handler(lambda _, context: errors.append(context))
     thread.new_loop = lambda: loop
     run = functools.partial(thread.run, timeout=LONGEST)
-    yield lambda places: Blocking(amanager(places), run)
+    yield lambda places, **options: Blocking(amanager(places, **options), run)
     thread.stop()
     assert errors == []

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SERVICE = "main"
-DOWN_AFTER_MS = 700  # a sentinel's timeout: short, but longer than a healthy server on a busy machine needs
+NEVER_MS = 60_000  # a timeout with which sentinels begin no failover by themselves during a test
 GOSSIP = 30.0  # seconds: the limit for sentinels or nodes to agree; they need two to five
 SLOTS = 16_384
 
@@ -31,8 +31,8 @@ def replicate(master: Server, replica: Server) -> None:
 class Sentinel(Server):
     """One sentinel. It saves its state in its configuration file."""
 
-    def __init__(self, kind: ServerKind, master: Server, quorum: int, password: str | None) -> None:
-        self._config_text = _sentinel_config(master, quorum, password)
+    def __init__(self, kind: ServerKind, master: Server, password: str | None, down_after: int = NEVER_MS) -> None:
+        self._config_text = _sentinel_config(master, down_after, password)
         super().__init__(kind, password=password)
 
     def _command(self) -> list[str]:
@@ -52,10 +52,10 @@ class Sentinel(Server):
         return known == (1, 2) and not (state["is_sdown"] or state["is_odown"])
 
 
-def _sentinel_config(master: Server, quorum: int, password: str | None) -> str:
+def _sentinel_config(master: Server, down_after: int, password: str | None) -> str:
     lines = [
-        f"sentinel monitor {SERVICE} {master.host} {master.port} {quorum}",
-        f"sentinel down-after-milliseconds {SERVICE} {DOWN_AFTER_MS}",
+        f"sentinel monitor {SERVICE} {master.host} {master.port} 2",
+        f"sentinel down-after-milliseconds {SERVICE} {down_after}",
         f"sentinel failover-timeout {SERVICE} 5000",
         *([f"sentinel auth-pass {SERVICE} {master.password}"] if master.password else []),
         *([f"requirepass {password}"] if password else []),
@@ -70,10 +70,18 @@ class Watched:
         kind: the kind of all five servers.
         password: the password of master and replica.
         sentinel_password: the password of the sentinels.
+        down_after: the milliseconds of silence after which they begin a failover. If that is short, a pause of a busy
+            machine causes one.
     """
 
-    def __init__(self, kind: ServerKind, password: str | None = None, sentinel_password: str | None = None) -> None:
-        self._sentinel_password = sentinel_password
+    def __init__(
+        self,
+        kind: ServerKind,
+        password: str | None = None,
+        sentinel_password: str | None = None,
+        down_after: int = NEVER_MS,
+    ) -> None:
+        self._sentinel_password, self._down_after = sentinel_password, down_after
         self.servers: list[Server] = []
         self.sentinels: list[Sentinel] = []
         with _stopped_if_it_fails(self):
@@ -86,7 +94,7 @@ class Watched:
         first, second = self.servers
         second.admin.replicaof(first.host, str(first.port))  # first, or the sentinels notice it ten seconds late
         for _ in range(3):
-            self.sentinels.append(Sentinel(kind, first, 2, self._sentinel_password))
+            self.sentinels.append(Sentinel(kind, first, self._sentinel_password, self._down_after))
         self.wait_for_calm()
 
     def demote(self) -> None:
