@@ -18,7 +18,7 @@ use crate::engine::request::{Cancel, Held, Request, Token, Vote};
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::{Connection, SentLock};
-use crate::master::{Master, Purpose, Response};
+use crate::master::{Master, Purpose, Response, TRY_AGAIN_PAUSE};
 use crate::quorum::{self, Deadlines, Verdict};
 use crate::runtime::{Handle, Sleep, lock};
 use crate::wire::fence::{self, Ballot, Reply};
@@ -303,7 +303,10 @@ impl AcquireAttempt {
             match master.call(Purpose::Take, resource, exchange, still_needed).await {
                 // A script with several keys cannot run while its slot moves. The round waits as for a silent master.
                 Ok(Response { reply: Err(BadReply::Refused(error)), .. })
-                    if has_several_keys && matches!(error.code(), "ASK" | "TRYAGAIN") => {}
+                    if has_several_keys && matches!(error.code(), "ASK" | "TRYAGAIN") =>
+                {
+                    self.handle.sleep(TRY_AGAIN_PAUSE).await;
+                }
                 response => break response,
             }
         };

@@ -39,7 +39,7 @@ use replication::Replication;
 const MAX_REDIRECTIONS: usize = 4;
 
 /// The pause after `TRYAGAIN`. A slot with few keys moves within milliseconds.
-const TRY_AGAIN_PAUSE: Duration = Duration::from_millis(10);
+pub const TRY_AGAIN_PAUSE: Duration = Duration::from_millis(10);
 
 /// One master in one session. It has at most one connection to each node, so that commands are carried out in the order
 /// in which they were sent.
