@@ -20,7 +20,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{Check, Finding, LockEvent, LockState, MasterEvent};
 use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, Extension};
 
@@ -250,8 +250,12 @@ impl ExtendAttempt {
         } else if self.lock_state.status().is_over() || !self.lock_state.apply_at(index, MasterEvent::Extended) {
             return Err(Error::Withdrawn); // a release is on its way to this master, so it will lose the lock
         }
-        let has_it = answer.as_ref().ok().map(|answer| *answer == Extension::Extended);
-        lock(&self.check).record(&self.lock_state, index, has_it, self.quorum);
+        let finding = match answer {
+            Ok(Extension::Extended) => Finding::Confirmed,
+            Ok(Extension::Absent | Extension::Taken) => return answer,
+            Err(_) => Finding::Silent,
+        };
+        lock(&self.check).record(&self.lock_state, index, finding, self.quorum);
         answer
     }
 

@@ -19,7 +19,7 @@ use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::quorum;
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{Check, Finding, LockEvent, LockState, MasterEvent};
 use crate::wire::script::{self, Extension, Grant};
 
 /// How many repairs for one master are worked on at the same time, at most.
@@ -247,16 +247,22 @@ async fn make_witness(masters: &[Arc<Master>], repair: &Repair) {
     }
 }
 
-/// Runs a [`Check`] at the other masters, and returns whether each of them has the lock.
+/// Runs a [`Check`] at the other masters, and returns whether each of them may have the lock.
 async fn check_others(masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
     let (lock_state, quorum) = (&repair.lock_state, quorum::majority(masters.len()));
     let check = Mutex::new(Check::new(lock_state, masters.len()));
-    let record = |index, has_it| lock(&check).record(lock_state, index, Some(has_it), quorum);
-    record(repair.master, lock_state.at(repair.master).has_lock());
+    let record = |index, finding| lock(&check).record(lock_state, index, finding, quorum);
+    if lock_state.at(repair.master).has_lock() {
+        record(repair.master, Finding::Assumed);
+    }
     let ask = |index: usize| async move {
-        // A master whose answer does not tell whether it has the lock counts as having it.
-        let has_it = has(&masters[index], lock_state, Purpose::Ask).await.map(|has_it| has_it != Some(false));
-        (index, has_it.inspect(|&has_it| record(index, has_it)))
+        let has_it = has(&masters[index], lock_state, Purpose::Ask).await;
+        match has_it {
+            Ok(Some(true)) => record(index, Finding::Confirmed),
+            Ok(None) => record(index, Finding::Assumed),
+            Ok(Some(false)) | Err(_) => {}
+        }
+        (index, has_it.map(|has_it| has_it != Some(false)))
     };
     join_all((0..masters.len()).filter(|&index| index != repair.master).map(ask)).await
 }

@@ -113,8 +113,8 @@ pub struct MasterState {
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
     /// give a master the lock after another client has come and gone.
     pub is_witness: bool,
-    /// It is a witness only on the assumption that a silent one had kept the lock. That prevents a false alarm if the
-    /// silent one comes back empty, but it confirms nothing.
+    /// It is a witness only on the assumption that another one had kept the lock. That prevents a false alarm if the
+    /// other one comes back empty, but it confirms nothing.
     pub is_presumed: bool,
     /// It was a witness, and still had the lock after the holder had let go.
     is_kept: bool,
@@ -345,32 +345,38 @@ impl MasterState {
 #[derive(Debug)]
 pub struct Check {
     had_lock: Vec<bool>,
-    having: Vec<usize>,
-    silent: Vec<usize>,
+    findings: Vec<(usize, Finding)>,
+}
+
+/// What a [`Check`] has found out about a master that has not denied having the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Finding {
+    /// It has failed to answer.
+    Silent,
+    /// It is thought to have the lock, but was not asked or may not say it.
+    Assumed,
+    /// It has said that it has the lock.
+    Confirmed,
 }
 
 impl Check {
     /// Begins a check, before anything is sent to the `masters`.
     #[must_use]
     pub fn new(lock_state: &LockState, masters: usize) -> Self {
-        let had_lock = (0..masters).map(|master| lock_state.at(master).has_lock()).collect();
-        Self { had_lock, having: Vec::new(), silent: Vec::new() }
+        Self { had_lock: (0..masters).map(|master| lock_state.at(master).has_lock()).collect(), findings: Vec::new() }
     }
 
-    /// Records whether a master has the lock. `None` stands for a failure, which is no sign of a loss.
-    pub fn record(&mut self, lock_state: &LockState, master: usize, has_it: Option<bool>, quorum: usize) {
-        match has_it {
-            Some(true) => self.having.push(master),
-            Some(false) => {}
-            None => self.silent.push(master),
-        }
-        let state = |&master: &usize| lock_state.at(master);
-        let confirmed = self.having.iter().map(state).filter(|at| at.is_witness && !at.is_presumed).count();
-        let possible = self.having.iter().chain(&self.silent).map(state).filter(|at| at.is_witness).count();
-        if self.having.len() >= quorum && possible >= quorum {
-            let event = if confirmed >= quorum { MasterEvent::Witnessed } else { MasterEvent::Presumed };
-            for &master in self.having.iter().filter(|&&master| self.had_lock[master]) {
-                lock_state.apply_at(master, event);
+    /// Records a finding. If a quorum of witnesses is reached only with some that have not confirmed the lock, the new
+    /// witnesses are only [presumed](MasterState::is_presumed).
+    pub fn record(&mut self, lock_state: &LockState, master: usize, finding: Finding, quorum: usize) {
+        self.findings.push((master, finding));
+        let at_least =
+            |least| self.findings.iter().filter(move |(_, found)| *found >= least).map(|&(master, _)| master);
+        let witnesses = |least| at_least(least).map(|master| lock_state.at(master)).filter(|at| at.is_witness);
+        if at_least(Finding::Assumed).count() >= quorum && witnesses(Finding::Silent).count() >= quorum {
+            let is_proven = witnesses(Finding::Confirmed).filter(|at| !at.is_presumed).count() >= quorum;
+            for master in at_least(Finding::Assumed).filter(|&master| self.had_lock[master]) {
+                lock_state.apply_at(master, if is_proven { MasterEvent::Witnessed } else { MasterEvent::Presumed });
             }
         }
     }
@@ -617,6 +623,31 @@ mod tests {
             lock_state.end_delete(0, b"a", Absent);
             result.inspect(|&result| lock_state.end_delete(0, resource, result));
             assert_eq!(lock_state.at(0).may_have_kept(2), !is_gone, "{resource:?} {result:?}");
+        }
+    }
+
+    #[test]
+    fn only_witnesses_that_confirm_the_lock_prove_another_one() {
+        use Finding::{Assumed, Confirmed, Silent};
+        for (second, had_it, is_witness, is_presumed) in [
+            (Confirmed, true, true, false),
+            (Assumed, true, true, true),
+            (Silent, true, true, true),
+            (Confirmed, false, false, false),
+        ] {
+            let lock_state = after(&[Witnessed]);
+            assert!(
+                lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, if had_it { Found } else { Unconfirmed })
+            );
+            let mut check = Check::new(&lock_state, 3);
+            for (master, finding) in [Confirmed, second, Confirmed].into_iter().enumerate() {
+                check.record(&lock_state, master, finding, 2);
+            }
+            assert_eq!(
+                (lock_state.at(2).is_witness, lock_state.at(2).is_presumed),
+                (is_witness, is_presumed),
+                "{second:?}"
+            );
         }
     }
 
