@@ -250,9 +250,7 @@ def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(
 def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool, handle):
     read, writer, end = client().rwlock("r").read, None, time.monotonic() + 5
     while not (writer and writer.done()):
-        stack = contextlib.ExitStack()
-        stack.callback(read.acquire().release) if handle == "lease" else stack.enter_context(read)
-        pool.submit(lambda stack=stack: time.sleep(0.1) or stack.close())
+        hand_on(read, pool, 0.1, handle)
         writer = writer or pool.submit(write, client())
         time.sleep(0.02)
         assert time.monotonic() < end
@@ -464,9 +462,10 @@ def test_a_caller_that_overlaps_its_own_reads_never_waits_for_a_writer(face, ser
     writer.result()
 
 
-def hand_on(read, pool, seconds):
-    lease = read.acquire()
-    return pool.submit(lambda: time.sleep(seconds) or lease.release())
+def hand_on(read, pool, seconds, handle="lease"):
+    stack = contextlib.ExitStack()
+    stack.callback(read.acquire().release) if handle == "lease" else stack.enter_context(read)
+    return pool.submit(lambda: time.sleep(seconds) or stack.close())
 
 
 @pytest.mark.parametrize("timeout", [None, 5])
@@ -484,9 +483,10 @@ def test_a_caller_that_keeps_one_read_and_hands_another_on_may_acquire_again(fac
 
 
 @pytest.mark.parametrize("block", ["of the lock", "of a lease"])
-def test_a_caller_in_a_block_never_gives_way_although_it_has_handed_a_read_on(client, pool, block):
+@pytest.mark.parametrize("handle", ["lease", "exit stack"])
+def test_a_caller_in_a_block_never_gives_way_although_it_has_handed_a_read_on(client, pool, block, handle):
     read = client().rwlock("r").read
-    worker = hand_on(read, pool, 1)
+    worker = hand_on(read, pool, 0.5, handle)
     with read if block == "of the lock" else read.acquire():
         worker.result()
         writer = waiting_writer(pool, client)

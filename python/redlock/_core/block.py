@@ -32,13 +32,14 @@ class Block:
         hold: its hold.
         lease: the lease of that hold, after the block has begun.
         is_paired: whether an ``__exit__`` knows this block.
+        is_statement: whether it is a real statement, and not a call by ``ExitStack`` or by other code.
     """
 
     lease: Any = None
     is_paired = False
     _owner: object = None
     _exit: "ref[partial[Any]] | None" = None
-    _is_statement = False
+    is_statement = False
     _code: object = None
     _guard: object = None
     _start: float | None = None
@@ -66,7 +67,7 @@ class Block:
             LockLost: the lease is not held any more.
         """
         self.lease, self._start = lease, now()
-        if self._is_statement and self._exit:
+        if self.is_statement and self._exit:
             # This calls `hold.end` from C, and runs Python code only if that has returned a release.
             end = partial(next, map(lease._release_unattended, iter(self.hold.end, None)))
             self._guard = ref(self._exit(), end)
@@ -127,7 +128,7 @@ class _ExitMethod:
         block, caller = Block(), sys._getframe().f_back
         bound = partial(self._method, block) if owner is None else partial(self._method, block, owner)
         # Only a `with` statement keeps the exit for as long as it relies on the lock. Other code may drop it earlier.
-        block._is_statement, block._code = bool(caller and _is_at_with(caller)), caller and caller.f_code
+        block.is_statement, block._code = bool(caller and _is_at_with(caller)), caller and caller.f_code
         block._exit, _THREAD.looked_up = ref(bound), block
         return bound
 

@@ -104,7 +104,7 @@ class BaseLease(Unpicklable):
         if not block.hold.take_over(self._state):
             self.ensure()
             raise RuntimeError(f"{self!r} is already in a with block, whose end releases it: acquire another one")
-        if self._reads:
+        if self._reads and block.is_statement:
             self._reads.record_block(self)
 
     def _activate(self) -> None:

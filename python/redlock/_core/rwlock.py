@@ -26,14 +26,14 @@ class _Reads(list["ref[Any]"]):
     Attributes:
         caller: the caller.
         longest_handed_on: the seconds of the longest of these leases that another thread or task has released, by
-            whether the caller had begun a block with it. Most callers end their own blocks, so that stays 0 for them.
+            whether the caller had begun a ``with`` statement with it. Only a generator can hand such a lease on.
     """
 
     def __init__(self, caller: "Caller") -> None:
         self.caller, self.longest_handed_on = caller, {False: 0.0, True: 0.0}
 
     def record_block(self, lease: Any) -> None:
-        """Record that this thread or task begins a ``with`` block of one of the leases."""
+        """Record that this thread or task begins a ``with`` statement of one of the leases."""
         lease._is_of_block = self.caller.is_running()
 
     def record_release(self, lease: Any) -> None:
@@ -132,7 +132,7 @@ class BaseReader(Side[L]):
         return "reader", [read._state.own_read(caller.time_until_kept(read)) for read in reads]
 
     def _record(self, lease: Any, caller: Any, block: Block | None) -> None:
-        lease._granted_at, lease._is_of_block = now(), bool(block)
+        lease._granted_at, lease._is_of_block = now(), bool(block and block.is_statement)
         caller.add(self._place(lease._route), lease)
 
 
