@@ -25,8 +25,8 @@ def ids(servers):
     return {(server.port, each["id"]) for server in servers for each in server.connections()}
 
 
-def disconnected(servers):
-    wait_until(lambda: not ids(servers), 4)  # after five seconds the driver would end anyway
+def disconnected(servers, timeout=4):
+    wait_until(lambda: not ids(servers), timeout)  # after five seconds the driver would end anyway
 
 
 def test_close_ends_the_connections_of_callers_waiters_and_renewals(face, servers):
@@ -111,10 +111,10 @@ def test_a_master_that_never_answers_loses_its_connection(face, servers, through
     dlm = face([silent, *servers[1:]], retry_count=1)
     warm(dlm, servers)
     silent.mode = Mode.SWALLOW_REPLIES
-    if not dlm.lock("r", 1000):
-        pytest.skip("a pause of the machine has made the try fail, so the silent master is owed a release for a while")
+    is_granted = dlm.lock("r", 1000)
     close(dlm)
-    disconnected(servers)
+    # If a pause of the machine has made the try fail, the silent master is owed its release for a while.
+    disconnected(servers, 4 if is_granted else 40)
 
 
 def test_async_with_closes(servers):
