@@ -255,7 +255,7 @@ impl ExtendAttempt {
             Ok(Extension::Absent | Extension::Taken) => return answer,
             Err(_) => Finding::Silent,
         };
-        lock(&self.check).record(&self.lock_state, index, finding, self.quorum);
+        lock(&self.check).record(&self.lock_state, index, finding, self.quorum, self.handle.now());
         answer
     }
 

@@ -57,6 +57,8 @@ pub struct Status {
     pub confirmed_at: Instant,
     /// When the round began that asks for it, if that is known.
     asked_at: Option<Instant>,
+    /// When a [`Check`] last found a quorum of witnesses.
+    checked_at: Option<Instant>,
     /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
     pub min_hold_left_ms: u64,
 }
@@ -77,6 +79,8 @@ pub enum LockEvent {
     Confirmed(Instant, Instant),
     /// The round that asks for it begins now.
     Asked(Instant),
+    /// A [`Check`] has found a quorum of witnesses.
+    Checked(Instant),
     /// It is valid at least until then.
     Extended(Instant),
     /// A quorum has lost it, perhaps because another process has released it.
@@ -113,11 +117,13 @@ pub struct MasterState {
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
     /// give a master the lock after another client has come and gone.
     pub is_witness: bool,
-    /// It is a witness only on the assumption that another one had kept the lock. That prevents a false alarm if the
-    /// other one comes back empty, but it confirms nothing.
+    /// It is a witness only on the assumption that the others had kept the lock until it got it. That prevents a false
+    /// alarm if one of them loses the lock later, but it confirms nothing.
     pub is_presumed: bool,
     /// It was a witness, and still had the lock after the holder had let go.
     is_kept: bool,
+    /// How often it was found to have lost the lock.
+    losses: usize,
     presence: Presence,
     decision: Option<Decision>,
     is_repair_queued: bool,
@@ -241,6 +247,7 @@ impl Status {
             LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
             LockEvent::Asked(now) => self.asked_at = Some(now),
+            LockEvent::Checked(now) => self.checked_at = Some(now),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
             LockEvent::ReleaseBegun => {
@@ -326,6 +333,7 @@ impl MasterState {
             MasterEvent::Unconfirmed => self.presence = Presence::Unknown,
             MasterEvent::Missing => {
                 self.is_witness = false;
+                self.losses += 1;
                 self.presence = Presence::Unknown;
                 self.decision.take_if(|decision| *decision == Decision::Counted);
             }
@@ -341,10 +349,10 @@ impl MasterState {
 }
 
 /// One round that asks all masters whether they have a lock. If a quorum of witnesses confirms it, no other client can
-/// have held it before that round. Then each master that had the lock already, and still has it, becomes a witness.
+/// have held it before that round. Then each master that had the lock already, and has kept it, becomes a witness.
 #[derive(Debug)]
 pub struct Check {
-    had_lock: Vec<bool>,
+    before: Vec<MasterState>,
     findings: Vec<(usize, Finding)>,
 }
 
@@ -363,20 +371,26 @@ impl Check {
     /// Begins a check, before anything is sent to the `masters`.
     #[must_use]
     pub fn new(lock_state: &LockState, masters: usize) -> Self {
-        Self { had_lock: (0..masters).map(|master| lock_state.at(master).has_lock()).collect(), findings: Vec::new() }
+        Self { before: (0..masters).map(|master| lock_state.at(master)).collect(), findings: Vec::new() }
     }
 
     /// Records a finding. If a quorum of witnesses is reached only with some that have not confirmed the lock, the new
     /// witnesses are only [presumed](MasterState::is_presumed).
-    pub fn record(&mut self, lock_state: &LockState, master: usize, finding: Finding, quorum: usize) {
+    pub fn record(&mut self, lock_state: &LockState, master: usize, finding: Finding, quorum: usize, now: Instant) {
         self.findings.push((master, finding));
         let at_least =
             |least| self.findings.iter().filter(move |(_, found)| *found >= least).map(|&(master, _)| master);
         let witnesses = |least| at_least(least).map(|master| lock_state.at(master)).filter(|at| at.is_witness);
         if at_least(Finding::Assumed).count() >= quorum && witnesses(Finding::Silent).count() >= quorum {
+            lock_state.apply(LockEvent::Checked(now));
             let is_proven = witnesses(Finding::Confirmed).filter(|at| !at.is_presumed).count() >= quorum;
-            for master in at_least(Finding::Assumed).filter(|&master| self.had_lock[master]) {
-                lock_state.apply_at(master, if is_proven { MasterEvent::Witnessed } else { MasterEvent::Presumed });
+            let event = if is_proven { MasterEvent::Witnessed } else { MasterEvent::Presumed };
+            let mut state = lock(&lock_state.state);
+            for master in at_least(Finding::Assumed) {
+                let (before, (at, status)) = (self.before[master], state.master(master));
+                if before.has_lock() && before.losses == at.losses {
+                    at.transition(event, status);
+                }
             }
         }
     }
@@ -517,6 +531,15 @@ impl LockState {
         }
     }
 
+    /// Records that a repair has given the lock to a master. Just after a check, it is presumed to be a witness until the
+    /// next check proves that. Otherwise the restart of the next master in between would raise a false alarm.
+    pub fn record_backfill(&self, master: usize, now: Instant) {
+        if self.status().checked_at.is_some_and(|checked_at| now.since(checked_at) < GRACE_PERIOD) {
+            self.apply_at(master, MasterEvent::Presumed);
+        }
+        self.record_arrival(master, now);
+    }
+
     /// Whether the lock is still in its [`GRACE_PERIOD`].
     #[must_use]
     pub fn is_in_grace(&self, now: Instant) -> bool {
@@ -641,7 +664,7 @@ mod tests {
             );
             let mut check = Check::new(&lock_state, 3);
             for (master, finding) in [Confirmed, second, Confirmed].into_iter().enumerate() {
-                check.record(&lock_state, master, finding, 2);
+                check.record(&lock_state, master, finding, 2, Instant::default());
             }
             assert_eq!(
                 (lock_state.at(2).is_witness, lock_state.at(2).is_presumed),
@@ -649,6 +672,19 @@ mod tests {
                 "{second:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_late_answer_to_a_check_proves_nothing_about_a_lock_that_was_put_back_meanwhile() {
+        let lock_state = after(&[Witnessed]);
+        assert!(lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, Found));
+        let mut check = Check::new(&lock_state, 3);
+        let mut confirm = |master| check.record(&lock_state, master, Finding::Confirmed, 2, Instant::default());
+        confirm(2);
+        confirm(0);
+        assert!(lock_state.apply_at(2, Missing) && lock_state.apply_at(2, Found));
+        confirm(1);
+        assert!(!lock_state.at(2).is_witness);
     }
 
     #[test]
