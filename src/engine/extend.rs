@@ -223,7 +223,7 @@ impl ExtendAttempt {
             releases: lock_state.status().releases,
             has_failed: AtomicBool::new(false),
             quorum,
-            check: Mutex::new(Check::new(lock_state, masters.len())),
+            check: Mutex::new(Check::new(lock_state, masters.len(), masters.handle().now())),
         }
     }
 
@@ -255,7 +255,7 @@ impl ExtendAttempt {
             Ok(Extension::Absent | Extension::Taken) => return answer,
             Err(_) => Finding::Silent,
         };
-        lock(&self.check).record(&self.lock_state, index, finding, self.quorum, self.handle.now());
+        lock(&self.check).record(&self.lock_state, index, finding, self.quorum);
         answer
     }
 

@@ -250,8 +250,8 @@ async fn make_witness(handle: &Handle, masters: &[Arc<Master>], repair: &Repair)
 /// Runs a [`Check`] at the other masters, and returns whether each of them may have the lock.
 async fn check_others(handle: &Handle, masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
     let (lock_state, quorum) = (&repair.lock_state, quorum::majority(masters.len()));
-    let check = Mutex::new(Check::new(lock_state, masters.len()));
-    let record = |index, finding| lock(&check).record(lock_state, index, finding, quorum, handle.now());
+    let check = Mutex::new(Check::new(lock_state, masters.len(), handle.now()));
+    let record = |index, finding| lock(&check).record(lock_state, index, finding, quorum);
     if lock_state.at(repair.master).has_lock() {
         record(repair.master, Finding::Assumed);
     }

@@ -57,7 +57,7 @@ pub struct Status {
     pub confirmed_at: Instant,
     /// When the round began that asks for it, if that is known.
     asked_at: Option<Instant>,
-    /// When a [`Check`] last found a quorum of witnesses.
+    /// When the last [`Check`] began that has found a quorum of witnesses.
     checked_at: Option<Instant>,
     /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
     pub min_hold_left_ms: u64,
@@ -79,7 +79,7 @@ pub enum LockEvent {
     Confirmed(Instant, Instant),
     /// The round that asks for it begins now.
     Asked(Instant),
-    /// A [`Check`] has found a quorum of witnesses.
+    /// A [`Check`] that began then has found a quorum of witnesses.
     Checked(Instant),
     /// It is valid at least until then.
     Extended(Instant),
@@ -122,8 +122,8 @@ pub struct MasterState {
     pub is_presumed: bool,
     /// It was a witness, and still had the lock after the holder had let go.
     is_kept: bool,
-    /// How often it was found to have lost the lock.
-    losses: usize,
+    /// How often it was found without the lock, or was sent the lock. While this stays the same, there is no gap.
+    gaps: usize,
     presence: Presence,
     decision: Option<Decision>,
     is_repair_queued: bool,
@@ -247,7 +247,7 @@ impl Status {
             LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
             LockEvent::Asked(now) => self.asked_at = Some(now),
-            LockEvent::Checked(now) => self.checked_at = Some(now),
+            LockEvent::Checked(start) => self.checked_at = self.checked_at.max(Some(start)),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
             LockEvent::ReleaseBegun => {
@@ -308,11 +308,19 @@ impl MasterState {
         }
     }
 
+    const fn record_gap(&mut self) {
+        self.is_witness = false;
+        self.gaps += 1;
+    }
+
     fn transition(&mut self, event: MasterEvent, status: &mut Status) -> bool {
         debug_assert!(self.is_legal(event, status), "{event:?} in {self:?}, {status:?}");
         match event {
             MasterEvent::Sent if !status.is_wanted() => return false,
-            MasterEvent::Sent => (self.is_untouched, self.unanswered) = (false, self.unanswered + 1),
+            MasterEvent::Sent => {
+                (self.is_untouched, self.unanswered) = (false, self.unanswered + 1);
+                self.record_gap();
+            }
             MasterEvent::Answered => self.unanswered -= 1,
             MasterEvent::Granted | MasterEvent::Witnessed | MasterEvent::Presumed if self.is_withdrawn() => {
                 return false;
@@ -332,8 +340,7 @@ impl MasterState {
             }
             MasterEvent::Unconfirmed => self.presence = Presence::Unknown,
             MasterEvent::Missing => {
-                self.is_witness = false;
-                self.losses += 1;
+                self.record_gap();
                 self.presence = Presence::Unknown;
                 self.decision.take_if(|decision| *decision == Decision::Counted);
             }
@@ -352,6 +359,7 @@ impl MasterState {
 /// have held it before that round. Then each master that had the lock already, and has kept it, becomes a witness.
 #[derive(Debug)]
 pub struct Check {
+    start: Instant,
     before: Vec<MasterState>,
     findings: Vec<(usize, Finding)>,
 }
@@ -370,25 +378,25 @@ pub enum Finding {
 impl Check {
     /// Begins a check, before anything is sent to the `masters`.
     #[must_use]
-    pub fn new(lock_state: &LockState, masters: usize) -> Self {
-        Self { before: (0..masters).map(|master| lock_state.at(master)).collect(), findings: Vec::new() }
+    pub fn new(lock_state: &LockState, masters: usize, start: Instant) -> Self {
+        Self { start, before: (0..masters).map(|master| lock_state.at(master)).collect(), findings: Vec::new() }
     }
 
     /// Records a finding. If a quorum of witnesses is reached only with some that have not confirmed the lock, the new
     /// witnesses are only [presumed](MasterState::is_presumed).
-    pub fn record(&mut self, lock_state: &LockState, master: usize, finding: Finding, quorum: usize, now: Instant) {
+    pub fn record(&mut self, lock_state: &LockState, master: usize, finding: Finding, quorum: usize) {
         self.findings.push((master, finding));
         let at_least =
             |least| self.findings.iter().filter(move |(_, found)| *found >= least).map(|&(master, _)| master);
         let witnesses = |least| at_least(least).map(|master| lock_state.at(master)).filter(|at| at.is_witness);
         if at_least(Finding::Assumed).count() >= quorum && witnesses(Finding::Silent).count() >= quorum {
-            lock_state.apply(LockEvent::Checked(now));
+            lock_state.apply(LockEvent::Checked(self.start));
             let is_proven = witnesses(Finding::Confirmed).filter(|at| !at.is_presumed).count() >= quorum;
             let event = if is_proven { MasterEvent::Witnessed } else { MasterEvent::Presumed };
             let mut state = lock(&lock_state.state);
             for master in at_least(Finding::Assumed) {
                 let (before, (at, status)) = (self.before[master], state.master(master));
-                if before.has_lock() && before.losses == at.losses {
+                if before.has_lock() && before.gaps == at.gaps {
                     at.transition(event, status);
                 }
             }
@@ -662,9 +670,9 @@ mod tests {
             assert!(
                 lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, if had_it { Found } else { Unconfirmed })
             );
-            let mut check = Check::new(&lock_state, 3);
+            let mut check = Check::new(&lock_state, 3, Instant::default());
             for (master, finding) in [Confirmed, second, Confirmed].into_iter().enumerate() {
-                check.record(&lock_state, master, finding, 2, Instant::default());
+                check.record(&lock_state, master, finding, 2);
             }
             assert_eq!(
                 (lock_state.at(2).is_witness, lock_state.at(2).is_presumed),
@@ -676,15 +684,17 @@ mod tests {
 
     #[test]
     fn a_late_answer_to_a_check_proves_nothing_about_a_lock_that_was_put_back_meanwhile() {
-        let lock_state = after(&[Witnessed]);
-        assert!(lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, Found));
-        let mut check = Check::new(&lock_state, 3);
-        let mut confirm = |master| check.record(&lock_state, master, Finding::Confirmed, 2, Instant::default());
-        confirm(2);
-        confirm(0);
-        assert!(lock_state.apply_at(2, Missing) && lock_state.apply_at(2, Found));
-        confirm(1);
-        assert!(!lock_state.at(2).is_witness);
+        for gap in [Missing, Sent] {
+            let lock_state = after(&[Witnessed]);
+            assert!(lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, Found));
+            let mut check = Check::new(&lock_state, 3, Instant::default());
+            let mut confirm = |master| check.record(&lock_state, master, Finding::Confirmed, 2);
+            confirm(2);
+            confirm(0);
+            assert!(lock_state.apply_at(2, gap) && lock_state.apply_at(2, Found));
+            confirm(1);
+            assert!(!lock_state.at(2).is_witness, "{gap:?}");
+        }
     }
 
     #[test]

@@ -406,10 +406,10 @@ fn inspect_shows_the_holder_and_the_waiters_of_each_master() {
 
 #[test]
 fn what_the_release_of_another_session_finds_decides_whether_a_lease_was_held() {
-    use MasterEvent::{ReleaseSent, Released, Sent};
+    use MasterEvent::{ReleaseSent, Released, Sent, Witnessed};
     for (is_sent_twice, is_found) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut dialog, held) = Dialog::held("OK");
-        assert!(is_sent_twice || held.lock_state.apply_at(2, Sent));
+        assert!(is_sent_twice || held.lock_state.apply_at(2, Sent) && held.lock_state.apply_at(2, Witnessed));
         let lock_state = Arc::clone(&held.lock_state);
         let mut answers = dialog.harness.session.start(|masters| async move {
             release_and_verify(&masters, &lock_state, 2, stall_end(&masters, &lock_state)).await
