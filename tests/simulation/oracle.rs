@@ -214,7 +214,7 @@ pub struct Facts {
     shown: bool,
     released: bool,
     absent: bool,
-    /// It granted the lock after a release that did not find it.
+    /// It granted the lock after it had run a release of it.
     granted_late: bool,
     pub extended: bool,
     pub taken: bool,
@@ -677,7 +677,7 @@ impl World {
         let (resource, key, note): (_, _, fn(&mut Facts)) = match did {
             Did::Set { resource, key, granted: true, ttl_ms } => {
                 self.record_kept(master, resource, key, *ttl_ms);
-                (resource, key, |facts| (facts.granted, facts.granted_late) = (true, facts.absent))
+                (resource, key, |facts| (facts.granted, facts.granted_late) = (true, facts.absent || facts.released))
             }
             Did::Set { resource, key, granted: false, .. } => (resource, key, |facts| facts.refused = true),
             Did::Got { resource, value: Some(key) } => (resource, key, |facts| facts.shown = true),
