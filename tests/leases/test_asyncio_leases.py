@@ -380,10 +380,11 @@ def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by
 
 def test_hundreds_of_tasks_with_renewed_leases_share_a_few_connections(servers, adlm, loop):
     async def main():
-        leases = await asyncio.gather(*(atake(adlm, f"r{number}", ttl=2) for number in range(300)))
-        await asyncio.sleep(2.5)
+        leases = await asyncio.gather(*(atake(adlm, f"r{number}", ttl=60) for number in range(300)))
         for lease in leases:
-            lease.ensure()
+            lease._state.advance(20)  # its renewal is due now, and its end is far away
+        await asyncio.to_thread(wait_until, lambda: all(lease.remaining > 40 for lease in leases), 15)
+
         # One for the loop, one for renewals, and one for what finished calls left undone.
         assert max(len(server.connections()) for server in servers) <= 3
         await asyncio.gather(*(lease.release() for lease in leases))
