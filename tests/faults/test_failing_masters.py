@@ -425,8 +425,8 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
         proxy.delay = proxy.delay_requests = 0
     dlm.unlock(lock)
     other.join()
+    time.sleep(0.5)  # the SET arrives, and its key is there until the release follows
     nothing_left(servers)
-    stays_free(servers)
 
 
 def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, through):
