@@ -30,7 +30,8 @@ class _Reads(list["ref[Any]"]):
     """
 
     def __init__(self, caller: "Caller") -> None:
-        self.caller, self.longest_handed_on = caller, {False: 0.0, True: 0.0}
+        self.caller = caller
+        self.longest_handed_on = {False: 0.0, True: 0.0}
 
     def record_block(self, lease: Any) -> None:
         """Record that this thread or task begins a ``with`` statement of one of the leases."""
