@@ -3,6 +3,7 @@
 //! A counter on each master would be no semaphore. With masters A, B and C and two permits, three clients could hold
 //! AB, BC and AC.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ use crate::runtime::Handle;
 /// grow with the size of a semaphore that has room.
 const SAMPLE_SIZE: usize = 64;
 
+/// After how long suspect masters are read as well. They may be back, while another master has just failed.
+const SUSPECT_DELAY: Duration = Duration::from_millis(100);
+
 /// Returns the index of the permit that is most likely to be granted, or `None` if all are held. Among equal ones it
 /// chooses at random, so that callers rarely collide. Those that were `tried` come last.
 pub(super) async fn choose(masters: &Masters, request: &Request, tried: &[usize]) -> Option<usize> {
@@ -42,9 +46,17 @@ pub(super) async fn choose(masters: &Masters, request: &Request, tried: &[usize]
 async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried: &[usize]) -> Option<usize> {
     let names: Arc<[_]> = permits.iter().map(|&permit| request.target.permits()[permit].clone()).collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
+    let read = |index: usize| held_at(Arc::clone(&masters[index]), Arc::clone(&names), masters.handle().clone());
     let asks_suspects = masters.needs_suspects(request.quorum);
-    for (index, master) in masters.iter().enumerate().filter(|(_, master)| asks_suspects || master.is_healthy()) {
-        fanout.ask(index, held_at(Arc::clone(master), Arc::clone(&names), masters.handle().clone()));
+    let (first, suspects): (Vec<_>, Vec<_>) =
+        (0..masters.len()).partition(|&index| asks_suspects || masters[index].is_healthy());
+    for index in first {
+        fanout.ask(index, read(index));
+    }
+    if !suspects.is_empty() && masters.handle().within(SUSPECT_DELAY, pin!(fanout.decide())).await.is_none() {
+        for index in suspects {
+            fanout.ask(index, read(index));
+        }
     }
     fanout.decide().await;
     let refusals = |place: usize| fanout.answers.iter().flatten().filter(|held| held[place]).count();
