@@ -151,7 +151,7 @@ fn renew(client: &Client) {
     assert_eq!(lease.with(|state| state.failure_reason(BootClock.now())), None);
     assert!(client.acquire("lease", TTL, None).is_err(), "it is held");
     let (key, shared) = (lease.lock_state().key.clone(), Arc::clone(&lease));
-    let work = |masters: Arc<Masters>, _: Cancel| async move { shared.release(&masters).await };
+    let work = |masters: Arc<Masters>, cancel: Cancel| async move { shared.release(&masters, cancel).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
     finished(client.pool.current().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
     let next = client.acquire("lease", TTL, None).expect("it is free again");

@@ -62,10 +62,21 @@ pub enum Reason {
     Expired,
     /// Another holder has the lock.
     TakenOver,
-    /// No quorum of masters has extended it in time.
+    /// No quorum of masters has extended it in time, or has confirmed it at its release.
     Unavailable,
     /// It was released.
     Released,
+}
+
+/// What the masters' answers to a release show about the time until then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Evidence {
+    /// A quorum had the lock all the time.
+    Held,
+    /// No quorum had.
+    Lost,
+    /// Too few masters have answered to tell.
+    Missing,
 }
 
 /// What to do next for a lease that is renewed.
@@ -93,6 +104,7 @@ pub struct Lease {
     end: Option<Reason>,
     is_released: bool,
     has_release_ended: bool,
+    needs_confirmation: bool,
 }
 
 /// When a lease is renewed, and until when it may be held.
@@ -116,6 +128,7 @@ impl Lease {
             end: None,
             is_released: false,
             has_release_ended: false,
+            needs_confirmation: true,
         }
     }
 
@@ -177,6 +190,19 @@ impl Lease {
     #[must_use]
     pub const fn ttl(&self) -> Ttl {
         self.ttl
+    }
+
+    /// Whether it is renewed.
+    #[must_use]
+    pub const fn is_renewed(&self) -> bool {
+        self.renewal.is_some()
+    }
+
+    /// The TTL of an extension that only asks whether the lock is still held. It lengthens no lease that is not renewed.
+    #[must_use]
+    pub fn ttl_of_confirmation(&self, now: Instant) -> Ttl {
+        let remaining = u64::try_from(self.remaining(now).as_millis()).unwrap_or(u64::MAX).max(1);
+        if self.is_renewed() { self.ttl } else { self.ttl.at_most(remaining) }
     }
 
     /// When its validity ends, unless it is extended.
@@ -312,16 +338,29 @@ impl Lease {
         !self.has_release_ended
     }
 
-    /// Records that the masters have answered the release. If no quorum still had the lock, it was lost before, or
-    /// its validity ended before the release arrived. The holder and the driver may both release it, and only one of
-    /// them may reach the masters that show a loss.
-    pub fn end_release(&mut self, was_held: bool) {
+    /// Lets the release end without a confirmation: no other client can have got the lock yet, or the holder has failed
+    /// and does not rely on its work.
+    pub const fn waive_confirmation(&mut self) {
+        self.needs_confirmation = false;
+    }
+
+    /// Whether its release still has to wait for a quorum that confirms the lock.
+    #[must_use]
+    pub fn awaits_confirmation(&self, now: Instant) -> bool {
+        self.needs_confirmation && !self.has_release_ended && self.loss().is_none() && now < self.expires_at
+    }
+
+    /// Records the end of a release. The holder and the driver may both release the lease, and only one of them may reach
+    /// the masters that show a loss.
+    pub fn end_release(&mut self, evidence: Evidence) {
         debug_assert!(self.is_released());
         self.has_release_ended = true;
-        if !was_held {
-            self.end = self.loss();
-            self.lose(Reason::Expired);
-        }
+        let loss = match evidence {
+            Evidence::Held => None,
+            Evidence::Lost => Some(Reason::Expired),
+            Evidence::Missing => self.needs_confirmation.then_some(Reason::Unavailable),
+        };
+        self.end = self.loss().or(loss).or(self.end);
     }
 }
 
@@ -456,28 +495,42 @@ mod tests {
 
     #[test]
     fn a_release_says_whether_it_was_in_time() {
-        let released = |now, was_held| {
+        let released = |now, evidence| {
             let mut lease = renewed(9000, None);
             assert!(!lease.has_ended() && !lease.is_released());
             assert!(lease.begin_release(at(now)));
             assert!(lease.has_ended() && lease.is_released() && !lease.has_release_ended());
-            lease.end_release(was_held);
+            lease.end_release(evidence);
             assert!(lease.has_release_ended());
             assert!(!lease.begin_release(at(now)));
             (lease.loss().is_none(), lease.failure_reason(at(now)).unwrap())
         };
-        assert_eq!(released(8999, true), (true, Reason::Released));
-        assert_eq!(released(8999, false), (false, Reason::Expired));
-        assert_eq!(released(9000, true), (false, Reason::Expired));
+        assert_eq!(released(8999, Evidence::Held), (true, Reason::Released));
+        assert_eq!(released(8999, Evidence::Lost), (false, Reason::Expired));
+        assert_eq!(released(8999, Evidence::Missing), (false, Reason::Unavailable));
+        assert_eq!(released(9000, Evidence::Held), (false, Reason::Expired));
+    }
+
+    #[test]
+    fn a_waiver_excuses_missing_answers_but_no_loss() {
+        for (evidence, loss) in [(Evidence::Missing, None), (Evidence::Lost, Some(Reason::Expired))] {
+            let mut lease = renewed(9000, None);
+            lease.begin_release(at(1000));
+            assert!(lease.awaits_confirmation(at(8999)) && !lease.awaits_confirmation(at(9000)));
+            lease.waive_confirmation();
+            assert!(!lease.awaits_confirmation(at(1000)));
+            lease.end_release(evidence);
+            assert_eq!(lease.loss(), loss);
+        }
     }
 
     #[test]
     fn a_loss_counts_whichever_release_finds_it() {
-        for verdicts in [[true, false], [false, true]] {
+        for verdicts in [[Evidence::Held, Evidence::Lost], [Evidence::Lost, Evidence::Held]] {
             let mut lease = renewed(9000, None);
             lease.begin_release(at(1000));
-            for was_held in verdicts {
-                lease.end_release(was_held);
+            for evidence in verdicts {
+                lease.end_release(evidence);
             }
             assert_eq!(lease.loss(), Some(Reason::Expired));
         }

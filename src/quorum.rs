@@ -81,10 +81,13 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For this long after the start of its round, a lock is safe from a forced release, which waits this long between
-/// finding a lock and deleting it. Until then, the holder trusts the masters without a check: a late vote counts as if it
-/// had come in time, and no read precedes the release. A read would slow down each hand-over after a short block.
+/// For this long after the start of a round that has granted or extended a lock, no other client can get it, even after a
+/// forced release. So a master that gets the lock within this time counts as if it had always had it. And a lease that
+/// ends this soon after its grant is not read before its release, which would slow down each hand-over.
 pub const GRACE_PERIOD: Duration = Duration::from_millis(250);
+
+/// For how many milliseconds a forced release leaves the name taken: the [`GRACE_PERIOD`], and an allowance for drift.
+pub const FORCED_RELEASE_DELAY_MS: u64 = 255;
 
 /// What the votes so far decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

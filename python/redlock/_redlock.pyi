@@ -11,7 +11,7 @@ from redlock._core.types import Milliseconds, Reason, Seconds, Snapshot
 
 __all__ = [
     "EXTEND_SCRIPT",
-    "GRACE_PERIOD",
+    "FORCED_RELEASE_DELAY",
     "SHARED_MARKER",
     "SHARED_SCRIPT",
     "SHARED_SUFFIX",
@@ -52,7 +52,7 @@ __all__ = [
 __version__: str
 
 EXTEND_SCRIPT: str
-GRACE_PERIOD: float
+FORCED_RELEASE_DELAY: float
 SHARED_MARKER: bytes
 """The value of a lock that readers hold."""
 SHARED_SCRIPT: str
@@ -268,6 +268,10 @@ class Operation:
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...
+    @staticmethod
+    def force_release(manager: object, resource: Any, key: Any) -> Operation:
+        """Return a release that leaves the name taken for ``FORCED_RELEASE_DELAY`` seconds."""
+
     @staticmethod
     def extend(manager: object, resource: Any, key: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod
@@ -535,7 +539,9 @@ class LeaseState:
     def is_held_by_caller(self, blocks: bool) -> bool:
         """Return whether it is valid, and the caller holds it, or a task does whose thread the caller ``blocks``."""
 
-    def take_unconfirmed(self) -> bool: ...
+    def waive_confirmation(self) -> None:
+        """Let its release end although no majority confirms the lock, since the block has raised an exception."""
+
     def own_read(self, seconds: float) -> OwnRead: ...
     def take_report(self) -> bool:
         """Return ``True`` once after a loss."""
@@ -545,6 +551,9 @@ class LeaseState:
 
     def extension(self, manager: object, seconds: Seconds | None = None) -> Operation:
         """Return the operation that extends it, by default for its TTL."""
+
+    def confirmation(self) -> Operation | None:
+        """Return the operation that makes it lost unless it was held until now, or ``None`` if that is known."""
 
     def let_go(self) -> Operation | None:
         """End it, and all holds but those of blocks. Return its release, unless one has ended."""
@@ -556,7 +565,7 @@ class LeaseState:
         """Take this time off ``min_hold``."""
 
     def abandon(self) -> None:
-        """Renew it no more, so that it expires."""
+        """Renew it no more, so that it expires, and count it as lost."""
 
     def advance(self, seconds: float) -> None:
         """Have the validity end earlier, since the clock of servers in memory was advanced."""

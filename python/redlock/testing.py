@@ -28,6 +28,7 @@ from redis.exceptions import RedisError, ResponseError
 from redlock._clients.delegate import Delegate
 from redlock._core.exceptions import LockLost
 from redlock._core.registry import Registry
+from redlock._core.status import RELEASED
 from redlock._core.types import Encodable, InMemory, Seconds
 from redlock._redlock import (
     EXTEND_SCRIPT,
@@ -173,7 +174,7 @@ class MemoryServer(InMemory):
         (name,), (key, *ttl) = keys_and_args[:numkeys], keys_and_args[numkeys:]
         with self._world.mutex:
             found = self._find(name)
-            released = encode("key", key) + b":released"
+            released = encode("key", key) + RELEASED
             if words == _SHORTEN and found and found[0] in {encode("key", key), released}:
                 self._put(name, released, min(int(ttl[0]), self.pttl(name)))
                 return 1
@@ -204,9 +205,10 @@ class MemoryServer(InMemory):
             return [item for each, end in readers.items() for item in (each, math.ceil((end - time) * 1000))]
         if action == b"read" or (not is_reader and (action == b"renew" or is_gated)):
             return key if is_reader else None
-        readers[key] = max(readers.get(key, 0), time + ttl / 1000)
-        if action == b"leave":
-            del readers[key]
+        if action != b"leave":
+            readers[key] = max(readers.get(key, 0), time + ttl / 1000)
+        elif (end := readers.pop(key, None)) and ttl:
+            readers[key + RELEASED] = min(end, time + ttl / 1000)
         self._put_readers(name, readers)
         return {b"leave": int(is_reader), b"join": True}.get(action, key)
 

@@ -14,13 +14,13 @@ use crate::engine::Masters;
 use crate::engine::fanout::Fanout;
 use crate::engine::repair::backfill_delegated;
 use crate::engine::repair_queue::{Repair, RepairKind};
-use crate::error::Error;
+use crate::error::{Error, mentions};
 use crate::lease::Reason;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{Check, Finding, LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
 use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, Extension};
 
@@ -129,6 +129,14 @@ pub fn needs_scripts(answers: &[Answer], quorum: usize) -> bool {
     !quorum::is_possible(answers.len(), refused, quorum)
 }
 
+/// Whether no quorum can extend a lock, because the user lacks a right. The error of a script has no code of its own.
+#[must_use]
+pub fn is_refused(answers: &[Answer], quorum: usize) -> bool {
+    let lacks_right = |error: &Error| error.is_denial() || mentions(&error.to_string(), &["acl", "the user executing"]);
+    let refused = answers.iter().filter(|answer| answer.as_ref().is_err_and(lacks_right)).count();
+    !quorum::is_possible(answers.len(), refused, quorum)
+}
+
 /// Whether the result is known. A quorum has extended the lock, or it no longer can. In the second case this is `false`
 /// until that is final or no awaited answer is left, since the caller must learn whether another try may succeed.
 fn is_over(fanout: &Fanout<Extension>) -> bool {
@@ -203,6 +211,7 @@ struct ExtendAttempt {
     ttl_ms: u64,
     fixed_ttl_ms: Option<u64>,
     handle: Handle,
+    start: Instant,
     deadline: Instant,
     /// How many releases had begun before this. Only a later one stops it: the answers show an earlier one.
     releases: usize,
@@ -219,11 +228,12 @@ impl ExtendAttempt {
             ttl_ms,
             fixed_ttl_ms,
             handle: masters.handle().clone(),
+            start: masters.handle().now(),
             deadline,
             releases: lock_state.status().releases,
             has_failed: AtomicBool::new(false),
             quorum,
-            check: Mutex::new(Check::new(lock_state, masters.len(), masters.handle().now())),
+            check: Mutex::new(Check::new(lock_state, masters.len())),
         }
     }
 
@@ -250,12 +260,9 @@ impl ExtendAttempt {
         } else if self.lock_state.status().is_over() || !self.lock_state.apply_at(index, MasterEvent::Extended) {
             return Err(Error::Withdrawn); // a release is on its way to this master, so it will lose the lock
         }
-        let finding = match answer {
-            Ok(Extension::Extended) => Finding::Confirmed,
-            Ok(Extension::Absent | Extension::Taken) => return answer,
-            Err(_) => Finding::Silent,
-        };
-        lock(&self.check).record(&self.lock_state, index, finding, self.quorum);
+        if answer == Ok(Extension::Extended) && lock(&self.check).confirm(&self.lock_state, index, self.quorum) {
+            self.lock_state.apply(LockEvent::Proven(self.start));
+        }
         answer
     }
 

@@ -200,12 +200,20 @@ impl Masters {
         if is_enough(fanout) || self.handle.now() >= end {
             return;
         }
-        for (master, answer) in self.iter().zip(&fanout.answers) {
-            if matches!(answer, Err(Error::NotAwaited)) {
-                master.health().warn_of_silence(format_args!("to {operation} lock {lock_state}"));
-            }
-        }
+        self.warn_of_failures(&fanout.answers, operation, lock_state);
         select(pin!(fanout.take_until(is_enough)), self.handle.sleep_until(end)).await;
+    }
+
+    /// Logs that the caller still waits to do this `operation`, for each master that was asked and has not answered.
+    pub(super) fn warn_of_failures<T>(&self, answers: &[Result<T, Error>], operation: &str, lock_state: &LockState) {
+        for (master, answer) in self.iter().zip(answers) {
+            let error = match answer {
+                Ok(_) | Err(Error::NotSent) => continue,
+                Err(Error::NotAwaited) => &Error::Timeout,
+                Err(error) => error,
+            };
+            master.health().warn_of_silence(error, format_args!("to {operation} lock {lock_state}"));
+        }
     }
 
     /// The longest TTL of any lock, as far as known.

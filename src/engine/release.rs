@@ -24,7 +24,7 @@ use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, MasterState};
 use crate::wire::mode::Mode;
-use crate::wire::script::{self, CompareAndDelete, Release, Reply};
+use crate::wire::script::{self, CompareAndDelete, Extension, Release, Reply};
 
 /// What one master answered to a release.
 pub type Answer = Result<Release, Error>;
@@ -50,9 +50,6 @@ const NEAR_FACTOR: u32 = 8;
 
 /// How long a caller waits at most until another session has sent a release. The process may end right after it.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// The pause before the read that precedes a release is repeated, if a proxy has given up on its server.
-const READ_PAUSE: Duration = Duration::from_millis(50);
 
 /// Releases `lock_state` on every master. Returns when a quorum has confirmed it.
 ///
@@ -108,23 +105,35 @@ pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
     now.after(quorum::STALL_TIMEOUT.min(left / 2))
 }
 
-/// Finds out which witnesses have kept a lease that has just ended. Returns until when its release waits for silent
-/// masters.
+/// How the read before a release has ended.
+pub(super) struct Read {
+    /// Until when the release waits for silent masters.
+    pub(super) stall_end: Instant,
+    /// Whether witnesses have failed to answer, and their answers could still confirm the lease.
+    pub(super) is_open: bool,
+}
+
+/// Finds out which witnesses have kept a lease that has just ended. A read that `is_repeated` also asks hung masters.
 ///
 /// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
 /// failover both loses the key and ends the connection. A read can be repeated, so it comes first, unless the lease is
 /// still in its [grace period](quorum::GRACE_PERIOD).
-pub(super) async fn read_before_release(masters: &Masters, lock_state: &Arc<LockState>, quorum: usize) -> Instant {
+pub(super) async fn read_before_release(
+    masters: &Masters,
+    lock_state: &Arc<LockState>,
+    quorum: usize,
+    is_repeated: bool,
+) -> Read {
     let (handle, end) = (masters.handle(), stall_end(masters, lock_state));
     // A client with its own methods may repeat a release without saying so.
     if lock_state.is_in_grace(handle.now()) && !masters.iter().any(|master| master.is_delegated()) {
-        return end;
+        return Read { stall_end: end, is_open: false };
     }
-    let needs_suspects = masters.needs_suspects(quorum);
+    let needs_suspects = is_repeated || masters.needs_suspects(quorum);
     let is_asked = |index: usize| lock_state.at(index).is_witness && (needs_suspects || !masters[index].is_hung());
     let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it);
     for index in (0..masters.len()).filter(|&index| is_asked(index)) {
-        fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index, handle.clone(), end));
+        fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index));
     }
     // The timeout of the read would close its connection. So this gives up just before that, and the release is written
     // behind the read. A stalled master then carries it out even if this process has ended.
@@ -137,25 +146,21 @@ pub(super) async fn read_before_release(masters: &Masters, lock_state: &Arc<Lock
         let answered = pin!(masters.await_silent(&mut fanout, is_decided, end, "release", lock_state));
         matches!(select(select(handle.sleep_until(limit), interrupted), answered).await, Either::Left(_))
     };
+    let may_confirm = |(index, answer): &(usize, &Result<bool, Error>)| {
+        lock_state.at(*index).is_witness && answer.as_ref().map_or_else(|error| !error.is_denial(), |&has_it| has_it)
+    };
+    let is_open =
+        fanout.verdict() != Verdict::Granted && fanout.answers.iter().enumerate().filter(may_confirm).count() >= quorum;
+    if is_open && is_repeated {
+        masters.warn_of_failures(&fanout.answers, "release", lock_state);
+    }
     handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
-    if has_given_up { handle.now() } else { end }
+    Read { stall_end: if has_given_up { handle.now() } else { end }, is_open }
 }
 
 /// Reads a lease that has ended at one master, and records what that shows. Returns `false` if the master has lost it.
-async fn read_at(
-    master: Arc<Master>,
-    lock_state: Arc<LockState>,
-    index: usize,
-    handle: Handle,
-    end: Instant,
-) -> Result<bool, Error> {
-    let mut purpose = Purpose::Verify;
-    let has_it = loop {
-        match has(&master, &lock_state, std::mem::replace(&mut purpose, Purpose::Ask)).await {
-            Err(error) if error.is_from_proxy() && handle.now() < end => handle.sleep(READ_PAUSE).await,
-            answer => break answer?,
-        }
-    };
+async fn read_at(master: Arc<Master>, lock_state: Arc<LockState>, index: usize) -> Result<bool, Error> {
+    let has_it = has(&master, &lock_state, Purpose::Verify).await?;
     let at = lock_state.at(index);
     if has_it == Some(true) {
         lock_state.apply_at(index, MasterEvent::Kept);
@@ -259,8 +264,7 @@ pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
 /// Whether a quorum of the `masters` is known to have had the lock from its grant until its release.
 #[must_use]
 pub fn is_confirmed(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
-    let confirms = |at: &MasterState| at.has_kept(lock_state.resources.len()) && !at.is_presumed;
-    (0..masters).map(|index| lock_state.at(index)).filter(confirms).count() >= quorum
+    (0..masters).filter(|&index| lock_state.at(index).has_kept(lock_state.resources.len())).count() >= quorum
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`
@@ -423,15 +427,19 @@ async fn ask_for(
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         record_sent();
-        if let Some(release) = lock_state.mode.release(resource, &lock_state.key, lock_state.status().min_hold_left_ms)
-        {
+        let (key, left_ms) = (&lock_state.key, lock_state.status().min_hold_left_ms);
+        if server.forbids_scripts && lock_state.mode == Mode::Exclusive && left_ms > 0 {
+            let count = |found| Ok(Value::Int((script::extension(found, key)? == Extension::Extended).into()));
+            return connection.ask(&script::overwrite_as_released(resource, key, left_ms), None, count).await;
+        }
+        if let Some(release) = lock_state.mode.release(resource, key, left_ms) {
             return connection.ask(&release, None, Ok).await;
         }
         let reply = compare_and(
             connection.clone(),
             compare_command,
             || true,
-            |compare_command| compare_command.release(&lock_state.script, resource, &lock_state.key),
+            |compare_command| compare_command.release(&lock_state.script, resource, key),
             |reply| lock_state.script.check(reply),
         )
         .await;

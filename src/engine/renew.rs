@@ -18,10 +18,15 @@ use futures_util::task::AtomicWaker;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::extend;
-use crate::engine::release::{self, read_before_release, release_and_verify, stall_end, was_held};
-use crate::lease::{Lease, Reason, Step, Ttl};
+use crate::engine::release::{self, is_confirmed, read_before_release, release_and_verify, stall_end, was_held};
+use crate::engine::request::Cancel;
+use crate::lease::{Evidence, Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterState};
+
+/// The first and the longest pause before the masters are asked again to confirm a lease.
+const FIRST_PAUSE: Duration = Duration::from_millis(25);
+const MAX_PAUSE: Duration = Duration::from_millis(400);
 
 /// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
 pub trait Listener: Send + Sync {
@@ -33,9 +38,6 @@ pub trait Listener: Send + Sync {
 
     /// The masters have answered the release, and the lease was held until then.
     fn released(&self) {}
-
-    /// The answers to the release show neither that the lease was held until then, nor that it was lost.
-    fn unconfirmed(&self) {}
 
     /// The lease is due for [`SharedLease::extend`], which needs a delegate.
     fn renew(&self, ttl: Ttl);
@@ -160,14 +162,35 @@ impl SharedLease {
             self.lose(Reason::Expired); // a release by key in this process has ended the lock
         }
         self.update_min_hold_left(now);
+        if self.lock_state.is_in_grace(now) {
+            self.with(Lease::waive_confirmation);
+        }
         self.with(|state| state.begin_release(now))
     }
 
     /// Releases the lease. Returns what each master answered, or `None` if they have answered an earlier release.
-    pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
+    ///
+    /// The lease is lost unless a quorum confirms that it was held until now. If too few masters answer, this asks them
+    /// again until the validity ends, or until `cancel` does.
+    pub async fn release(&self, masters: &Masters, cancel: Cancel) -> Option<Vec<release::Answer>> {
         // This future is boxed, because it would otherwise enlarge the future of each renewed lease.
-        let read = |known| async move { read_before_release(masters, &known, self.quorum).await }.boxed();
-        self.release_after(masters, read).await
+        self.release_after(masters, |known| self.read_until_confirmed(masters, known, cancel).boxed()).await
+    }
+
+    /// Reads the lease until a quorum has confirmed it, if that is needed and possible. Returns until when its release
+    /// waits for silent masters.
+    async fn read_until_confirmed(&self, masters: &Masters, known: Arc<LockState>, mut cancel: Cancel) -> Instant {
+        let (handle, mut pause) = (masters.handle(), FIRST_PAUSE);
+        let is_awaited = || {
+            self.with(|state| state.awaits_confirmation(handle.now()))
+                && !is_confirmed(&known, masters.len(), self.quorum)
+        };
+        let mut read = read_before_release(masters, &known, self.quorum, false).await;
+        while read.is_open && is_awaited() && handle.within(pause, &mut cancel).await.is_none() {
+            read = read_before_release(masters, &known, self.quorum, true).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
+        read.stall_end
     }
 
     /// Releases the lease when the process ends. No holder is left to be told of a loss, so the lock is not read first.
@@ -192,10 +215,12 @@ impl SharedLease {
         let end = prepare(Arc::clone(&known)).await;
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
-        if was_held && !release::is_confirmed(&known, masters.len(), self.quorum) {
-            self.listener.unconfirmed();
-        }
-        self.with(|state| state.end_release(was_held));
+        let evidence = match was_held {
+            false => Evidence::Lost,
+            true if is_confirmed(&known, masters.len(), self.quorum) => Evidence::Held,
+            true => Evidence::Missing,
+        };
+        self.with(|state| state.end_release(evidence));
         Some(answers)
     }
 
@@ -208,7 +233,7 @@ impl SharedLease {
         if masters.iter().any(|master| master.is_delegated()) {
             self.listener.release();
         } else {
-            self.release(masters).await;
+            self.release(masters, Cancel::terminated()).await;
         }
     }
 
@@ -232,6 +257,7 @@ impl SharedLease {
         let now = masters.handle().now();
         self.listener.asked(extended.is_ok(), now.since(start));
         let needs_scripts = extended.as_ref().is_err_and(|answers| extend::needs_scripts(answers, self.quorum));
+        let is_refused = extended.as_ref().is_err_and(|answers| extend::is_refused(answers, self.quorum));
         let answers = match extended {
             Ok(extended) => Ok(extended.expires_at),
             Err(answers) => match extend::failure_reason(&answers, self.quorum) {
@@ -241,8 +267,34 @@ impl SharedLease {
         };
         self.extension_ended(now, ttl, answers).map_err(|reason| match reason {
             Reason::Unavailable if needs_scripts => ExtendError::NeedsScripts(ttl),
+            Reason::Unavailable if is_refused => ExtendError::Refused,
             reason => ExtendError::Failed(reason),
         })
+    }
+
+    /// Makes sure that the lease was held until now, or else makes it lost, without releasing it. This is for a block that
+    /// ends within another hold of a reentrant mutex.
+    ///
+    /// It extends the lease until a quorum of witnesses has done so, or until `cancel` ends. That lengthens only a lease
+    /// that is renewed anyway. If a lease is not renewed and the masters refuse extensions, only its release can tell.
+    pub async fn confirm(&self, masters: &Masters, mut cancel: Cancel) {
+        let (handle, mut pause) = (masters.handle(), FIRST_PAUSE);
+        let (start, end) = (handle.now(), self.with(|state| state.expires_at()));
+        let known = masters.known(&self.lock_state);
+        while !known.is_proven_until(start) && self.with(|state| state.check(handle.now())).is_none() {
+            let (ttl, is_renewed) = self.with(|state| (state.ttl_of_confirmation(handle.now()), state.is_renewed()));
+            let result = self.extend(masters, ttl).await;
+            if known.is_proven_until(start) || !is_renewed && result.is_err_and(ExtendError::is_refusal) {
+                return;
+            } else if !was_held(&known, masters.len(), self.quorum) {
+                return self.lose(Reason::Expired);
+            } else if handle.now() >= end {
+                return self.lose(Reason::Unavailable);
+            } else if self.with(|state| state.has_ended()) || handle.within(pause, &mut cancel).await.is_some() {
+                return;
+            }
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
     }
 
     /// The end of the validity that `ttl` asked for, if another extension has reached it after `start`. An event
@@ -339,6 +391,14 @@ pub enum ExtendError {
     Failed(Reason),
     /// This is not its own TTL, and too many masters forbid scripts. The lease is still valid.
     NeedsScripts(Ttl),
+    /// Too many masters do not allow this client to extend a lock. The lease is still valid.
+    Refused,
+}
+
+impl ExtendError {
+    const fn is_refusal(self) -> bool {
+        !matches!(self, Self::Failed(_))
+    }
 }
 
 #[cfg(test)]

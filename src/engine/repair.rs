@@ -19,7 +19,7 @@ use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::quorum;
 use crate::runtime::{Handle, lock};
-use crate::wire::lock_state::{Check, Finding, LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
 use crate::wire::script::{self, Extension, Grant};
 
 /// How many repairs for one master are worked on at the same time, at most.
@@ -144,7 +144,7 @@ async fn apply(masters: &Masters, mut repair: Repair, mut in_flight: InFlightGua
     if is_applied {
         in_flight.mark_applied(); // a later extension is a new repair
     }
-    make_witness(handle, masters, &repair).await;
+    make_witness(masters, &repair).await;
     if is_applied {
         watch_late_grant(masters, &repair, gate).await;
     }
@@ -236,31 +236,25 @@ async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
 /// Asks the other masters whether a lock is still held. Another process, or another event loop, may have released it,
 /// and only they know that.
 async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
-    is_held_by(&repair.lock_state, &check_others(masters.handle(), masters, repair).await)
+    is_held_by(&repair.lock_state, &check_others(masters, repair).await)
 }
 
 /// Makes a master that has got the lock late a witness, at once: the next master may lose the lock at any moment.
-async fn make_witness(handle: &Handle, masters: &[Arc<Master>], repair: &Repair) {
+async fn make_witness(masters: &[Arc<Master>], repair: &Repair) {
     let at = repair.lock_state.at(repair.master);
-    if at.has_lock() && (!at.is_witness || at.is_presumed) && !repair.lock_state.status().is_over() {
-        check_others(handle, masters, repair).await;
+    if at.has_lock() && !at.is_witness && !repair.lock_state.status().is_over() {
+        check_others(masters, repair).await;
     }
 }
 
 /// Runs a [`Check`] at the other masters, and returns whether each of them may have the lock.
-async fn check_others(handle: &Handle, masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
+async fn check_others(masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
     let (lock_state, quorum) = (&repair.lock_state, quorum::majority(masters.len()));
-    let check = Mutex::new(Check::new(lock_state, masters.len(), handle.now()));
-    let record = |index, finding| lock(&check).record(lock_state, index, finding, quorum);
-    if lock_state.at(repair.master).has_lock() {
-        record(repair.master, Finding::Assumed);
-    }
+    let check = &Mutex::new(Check::new(lock_state, masters.len()));
     let ask = |index: usize| async move {
         let has_it = has(&masters[index], lock_state, Purpose::Ask).await;
-        match has_it {
-            Ok(Some(true)) => record(index, Finding::Confirmed),
-            Ok(None) => record(index, Finding::Assumed),
-            Ok(Some(false)) | Err(_) => {}
+        if has_it == Ok(Some(true)) && lock(check).confirm(lock_state, index, quorum) {
+            lock(check).make_witness(lock_state, repair.master);
         }
         (index, has_it.map(|has_it| has_it != Some(false)))
     };
@@ -316,7 +310,7 @@ pub(super) async fn backfill_delegated(handle: Handle, masters: Vec<Arc<Master>>
     let backfill = |resource| backfill(&handle, master, &repair, None, resource);
     if for_all_resources(&repair.lock_state.resources, backfill).await.is_ok_and(|has_it| !has_it.contains(&false)) {
         repair.lock_state.apply_at(repair.master, MasterEvent::Found);
-        make_witness(&handle, &masters, &repair).await;
+        make_witness(&masters, &repair).await;
     }
     if repair.lock_state.status().is_over() {
         // Another thread's release may have come first.
@@ -338,7 +332,7 @@ async fn backfill(
     let at = lock_state.at(repair.master);
     if at.is_counted() || at.is_witness {
         if prolong(handle, master, repair, resource).await? {
-            lock_state.record_backfill(repair.master, handle.now());
+            lock_state.record_arrival(repair.master, handle.now());
             return Ok(true);
         }
         if !lock_state.status().is_wanted() {
@@ -354,7 +348,7 @@ async fn backfill(
     let (grant, _) = reply.map_err(|reply| take_error(reply, lock_state.mode, token))?;
     let has_it = grant == Grant::Granted || prolong(handle, master, repair, resource).await?;
     if has_it {
-        lock_state.record_backfill(repair.master, handle.now());
+        lock_state.record_arrival(repair.master, handle.now());
     }
     Ok(has_it)
 }

@@ -298,9 +298,9 @@ impl Health {
 
     /// Logs that a caller still waits for it, and for what. This is logged once until it answers, since thousands of
     /// leases may wait for it.
-    pub fn warn_of_silence(&self, purpose: std::fmt::Arguments<'_>) {
+    pub fn warn_of_silence(&self, error: &Error, purpose: std::fmt::Arguments<'_>) {
         if !std::mem::replace(&mut lock(&self.record).is_silence_logged, true) {
-            self.warn_of_wait(format!("{}; still waiting {purpose}", self.describe(&Error::Timeout)));
+            self.warn_of_wait(format!("{}; still waiting {purpose}", self.describe(error)));
         }
     }
 

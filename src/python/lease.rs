@@ -38,12 +38,10 @@ struct Inbox {
 }
 
 /// Notifies the Python thread about one lease, from the thread of the driver.
-#[derive(Default)]
 struct Notifier {
     counts: Arc<Counts>,
     inbox: Mutex<Option<(Arc<Inbox>, u64)>>,
     is_counted: AtomicBool,
-    is_unconfirmed: AtomicBool,
 }
 
 impl Notifier {
@@ -73,10 +71,6 @@ impl Listener for Notifier {
 
     fn released(&self) {
         self.count(&self.counts.released);
-    }
-
-    fn unconfirmed(&self) {
-        self.is_unconfirmed.store(true, Ordering::Relaxed);
     }
 
     fn renew(&self, _: Ttl) {
@@ -192,9 +186,9 @@ impl LeaseState {
         self.read(|state| state.loss()).flatten().is_some() && !self.is_reported.swap(true, Ordering::Relaxed)
     }
 
-    /// Returns `true` once after a release whose answers do not show whether the lease was held until then.
-    fn take_unconfirmed(&self) -> bool {
-        self.notifier.is_unconfirmed.swap(false, Ordering::Relaxed)
+    /// Lets its release end without a confirmation, since the block has raised an exception.
+    fn waive_confirmation(&self) {
+        self.read(Lease::waive_confirmation);
     }
 
     /// Renews the lease from now on. Its events go to `events`, with this number.
@@ -212,6 +206,12 @@ impl LeaseState {
             None => self.lease.with(|state| state.ttl()),
         };
         Ok(self.operation(manager.py(), Kind::ExtendLease(Arc::clone(&self.lease), ttl)))
+    }
+
+    /// The operation that finds out whether it was held until now. `None` if that is known, or if it has ended.
+    fn confirmation(&self, py: Python<'_>) -> Option<Operation> {
+        let is_due = self.end_reason().is_none() && !self.lease.lock_state().is_proven_until(BootClock.now());
+        is_due.then(|| self.operation(py, Kind::ConfirmLease(Arc::clone(&self.lease))))
     }
 
     /// Ends the lease, and all holds but those of blocks. Returns its release, unless one has ended.
@@ -271,7 +271,7 @@ impl LeaseState {
             return Err(PyRuntimeError::new_err("the lock was given back, since the process ends"));
         };
         let state = Lease::new(Ttl { ms: request.ttl_ms, drift_ms: request.drift_ms }, expires_at).with_ttl(terms.ttl);
-        let notifier = Arc::new(Notifier { counts, ..Notifier::default() });
+        let notifier = Arc::new(Notifier { counts, inbox: Mutex::default(), is_counted: AtomicBool::new(false) });
         let has_late_votes = (0..pool.master_count()).any(|master| lock_state.at(master).unanswered > 0);
         let lease = Arc::new(SharedLease::new(lock_state, job.quorum, state, Arc::<Notifier>::clone(&notifier)));
         lease.set_min_hold(BootClock.now(), terms.min_hold);

@@ -32,6 +32,7 @@ use crate::python::arguments::{Object, Settings, duration, milliseconds, tries, 
 use crate::python::counters::Counts;
 use crate::python::options::Options;
 use crate::python::outcome::Outcome;
+use crate::quorum::FORCED_RELEASE_DELAY_MS;
 use crate::runtime::lock;
 use crate::wire::lock_state::{LockEvent, LockState};
 
@@ -109,6 +110,7 @@ pub(super) enum Kind {
     Extend(extend::ExtendRequest),
     ReleaseLease(Arc<SharedLease>),
     ExtendLease(Arc<SharedLease>, Ttl),
+    ConfirmLease(Arc<SharedLease>),
     /// Names, and the further permits of a semaphore.
     Inspect(Vec<Vec<u8>>, Vec<Vec<u8>>),
     /// A glob pattern, and how far the scan has got.
@@ -183,6 +185,13 @@ impl Operation {
     }
 
     #[staticmethod]
+    fn force_release(manager: Object<'_, '_>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
+        let release = Self::release(manager, resource, key)?;
+        release.job.lock_state().inspect(|state| state.apply(LockEvent::MinHoldLeft(FORCED_RELEASE_DELAY_MS)));
+        Ok(release)
+    }
+
+    #[staticmethod]
     fn extend(
         manager: Object<'_, '_>,
         resource: Py<PyAny>,
@@ -215,7 +224,7 @@ impl Operation {
         match self.job.kind {
             Kind::Acquire(_) => "acquire",
             Kind::Release(_) | Kind::ReleaseLease(_) => "release",
-            Kind::Extend(_) | Kind::ExtendLease(..) => "extend",
+            Kind::Extend(_) | Kind::ExtendLease(..) | Kind::ConfirmLease(_) => "extend",
             Kind::Inspect(..) => "inspect",
             Kind::Scan(..) => "scan",
         }
@@ -403,7 +412,9 @@ impl Job {
         match &self.kind {
             Kind::Release(lock_state) => Some(lock_state),
             Kind::Extend(request) => Some(&request.lock_state),
-            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, _) => Some(lease.lock_state()),
+            Kind::ReleaseLease(lease) | Kind::ExtendLease(lease, _) | Kind::ConfirmLease(lease) => {
+                Some(lease.lock_state())
+            }
             Kind::Acquire(_) | Kind::Inspect(..) | Kind::Scan(..) => None,
         }
     }
@@ -452,13 +463,18 @@ impl Job {
             (Kind::Scan(pattern, scans), _) => {
                 Outcome::scanned(Box::pin(scan::next_batch(&masters, pattern, scans)).await, quorum)
             }
-            (Kind::ReleaseLease(lease), _) => match lease.release(&masters).await {
+            (Kind::ReleaseLease(lease), _) => match lease.release(&masters, cancel).await {
                 Some(answers) => Outcome::released(answers, quorum),
                 None => Outcome::ended(Some(Reason::Released)),
             },
+            (Kind::ConfirmLease(lease), _) => {
+                Box::pin(lease.confirm(&masters, cancel)).await;
+                Outcome::ended(None)
+            }
             (Kind::ExtendLease(lease, ttl), _) => {
                 Outcome::ended(lease.extend(&masters, *ttl).await.err().map(|error| match error {
                     ExtendError::Failed(reason) => reason,
+                    ExtendError::Refused => Reason::Unavailable,
                     ExtendError::NeedsScripts(_) => {
                         lock(&self.state).needs_scripts = true;
                         Reason::Unavailable
@@ -516,7 +532,7 @@ impl Job {
                 counts.round_trip.record(elapsed);
             }
             (Kind::ReleaseLease(_), _) => counts.round_trip.record(elapsed),
-            (Kind::ExtendLease(..) | Kind::Inspect(..) | Kind::Scan(..), _) => {}
+            (Kind::ExtendLease(..) | Kind::ConfirmLease(_) | Kind::Inspect(..) | Kind::Scan(..), _) => {}
         }
     }
 }

@@ -57,9 +57,9 @@ pub struct Status {
     pub confirmed_at: Instant,
     /// When the round began that asks for it, if that is known.
     asked_at: Option<Instant>,
-    /// When the last [`Check`] began that has found a quorum of witnesses.
-    checked_at: Option<Instant>,
-    /// For how many milliseconds a release leaves the lock on the masters: the rest of `min_hold`.
+    /// When the last round began that asked for it, or in which a quorum of witnesses has extended it.
+    proven_at: Option<Instant>,
+    /// For how many milliseconds a release leaves the name taken: the rest of `min_hold`, or the delay of a forced release.
     pub min_hold_left_ms: u64,
 }
 
@@ -79,8 +79,8 @@ pub enum LockEvent {
     Confirmed(Instant, Instant),
     /// The round that asks for it begins now.
     Asked(Instant),
-    /// A [`Check`] that began then has found a quorum of witnesses.
-    Checked(Instant),
+    /// A quorum of witnesses has extended it in a round that began then.
+    Proven(Instant),
     /// It is valid at least until then.
     Extended(Instant),
     /// A quorum has lost it, perhaps because another process has released it.
@@ -117,9 +117,6 @@ pub struct MasterState {
     /// it. Only such masters show at the release that the lock was held all the time: a late `SET` or a backfill can
     /// give a master the lock after another client has come and gone.
     pub is_witness: bool,
-    /// It is a witness only on the assumption that the others had kept the lock until it got it. That prevents a false
-    /// alarm if one of them loses the lock later, but it confirms nothing.
-    pub is_presumed: bool,
     /// It was a witness, and still had the lock after the holder had let go.
     is_kept: bool,
     /// How often it was found without the lock, or was sent the lock. While this stays the same, there is no gap.
@@ -158,8 +155,6 @@ pub enum MasterEvent {
     Granted,
     /// The master has become a [witness](MasterState::is_witness). Refused after `Withdrawn`.
     Witnessed,
-    /// The same, but it is only [presumed](MasterState::is_presumed), unless it is a witness already.
-    Presumed,
     /// The master has extended the lock, and the holder is to rely on that. Refused after `Withdrawn`.
     Extended,
     /// A release that the holder did not ask for is about to be sent. Refused after `Extended`.
@@ -246,8 +241,8 @@ impl Status {
         match event {
             LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
-            LockEvent::Asked(now) => self.asked_at = Some(now),
-            LockEvent::Checked(start) => self.checked_at = self.checked_at.max(Some(start)),
+            LockEvent::Asked(now) => (self.asked_at, self.proven_at) = (Some(now), Some(now)),
+            LockEvent::Proven(start) => self.proven_at = self.proven_at.max(Some(start)),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
             LockEvent::ReleaseBegun => {
@@ -322,11 +317,8 @@ impl MasterState {
                 self.record_gap();
             }
             MasterEvent::Answered => self.unanswered -= 1,
-            MasterEvent::Granted | MasterEvent::Witnessed | MasterEvent::Presumed if self.is_withdrawn() => {
-                return false;
-            }
-            MasterEvent::Witnessed => (self.is_witness, self.is_presumed) = (true, false),
-            MasterEvent::Presumed => self.is_presumed |= !std::mem::replace(&mut self.is_witness, true),
+            MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
+            MasterEvent::Witnessed => self.is_witness = true,
             MasterEvent::Kept => self.is_kept |= self.is_witness,
             MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
             MasterEvent::Extended => {
@@ -359,47 +351,33 @@ impl MasterState {
 /// have held it before that round. Then each master that had the lock already, and has kept it, becomes a witness.
 #[derive(Debug)]
 pub struct Check {
-    start: Instant,
     before: Vec<MasterState>,
-    findings: Vec<(usize, Finding)>,
-}
-
-/// What a [`Check`] has found out about a master that has not denied having the lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Finding {
-    /// It has failed to answer.
-    Silent,
-    /// It is thought to have the lock, but was not asked or may not say it.
-    Assumed,
-    /// It has said that it has the lock.
-    Confirmed,
+    confirmed: Vec<usize>,
 }
 
 impl Check {
     /// Begins a check, before anything is sent to the `masters`.
     #[must_use]
-    pub fn new(lock_state: &LockState, masters: usize, start: Instant) -> Self {
-        Self { start, before: (0..masters).map(|master| lock_state.at(master)).collect(), findings: Vec::new() }
+    pub fn new(lock_state: &LockState, masters: usize) -> Self {
+        Self { before: (0..masters).map(|master| lock_state.at(master)).collect(), confirmed: Vec::new() }
     }
 
-    /// Records a finding. If a quorum of witnesses is reached only with some that have not confirmed the lock, the new
-    /// witnesses are only [presumed](MasterState::is_presumed).
-    pub fn record(&mut self, lock_state: &LockState, master: usize, finding: Finding, quorum: usize) {
-        self.findings.push((master, finding));
-        let at_least =
-            |least| self.findings.iter().filter(move |(_, found)| *found >= least).map(|&(master, _)| master);
-        let witnesses = |least| at_least(least).map(|master| lock_state.at(master)).filter(|at| at.is_witness);
-        if at_least(Finding::Assumed).count() >= quorum && witnesses(Finding::Silent).count() >= quorum {
-            lock_state.apply(LockEvent::Checked(self.start));
-            let is_proven = witnesses(Finding::Confirmed).filter(|at| !at.is_presumed).count() >= quorum;
-            let event = if is_proven { MasterEvent::Witnessed } else { MasterEvent::Presumed };
-            let mut state = lock(&lock_state.state);
-            for master in at_least(Finding::Assumed) {
-                let (before, (at, status)) = (self.before[master], state.master(master));
-                if before.has_lock() && before.gaps == at.gaps {
-                    at.transition(event, status);
-                }
-            }
+    /// Records that a master has said that it has the lock. Returns whether a quorum of witnesses has done so.
+    pub fn confirm(&mut self, lock_state: &LockState, master: usize, quorum: usize) -> bool {
+        self.confirmed.push(master);
+        let is_proven = self.confirmed.iter().filter(|&&master| lock_state.at(master).is_witness).count() >= quorum;
+        if is_proven {
+            self.confirmed.iter().for_each(|&master| self.make_witness(lock_state, master));
+        }
+        is_proven
+    }
+
+    /// Makes a master a witness, if it has had the lock since before the check. A quorum must have confirmed the lock.
+    pub fn make_witness(&self, lock_state: &LockState, master: usize) {
+        let mut state = lock(&lock_state.state);
+        let (before, (at, status)) = (self.before[master], state.master(master));
+        if before.has_lock() && before.gaps == at.gaps {
+            at.transition(MasterEvent::Witnessed, status);
         }
     }
 }
@@ -532,23 +510,20 @@ impl LockState {
         self.release_progress.notify_waiters();
     }
 
-    /// Records that a master has got the lock. It is a witness if that is within the grace period.
+    /// Whether no other client can have held the lock until `then`: see [`GRACE_PERIOD`].
+    #[must_use]
+    pub fn is_proven_until(&self, then: Instant) -> bool {
+        self.status().proven_at.is_some_and(|proven_at| then.since(proven_at) < GRACE_PERIOD)
+    }
+
+    /// Records that a master has got the lock. It is a witness if no other client can have held the lock until now.
     pub fn record_arrival(&self, master: usize, now: Instant) {
-        if self.is_in_grace(now) {
+        if self.is_proven_until(now) {
             self.apply_at(master, MasterEvent::Witnessed);
         }
     }
 
-    /// Records that a repair has given the lock to a master. Just after a check, it is presumed to be a witness until the
-    /// next check proves that. Otherwise the restart of the next master in between would raise a false alarm.
-    pub fn record_backfill(&self, master: usize, now: Instant) {
-        if self.status().checked_at.is_some_and(|checked_at| now.since(checked_at) < GRACE_PERIOD) {
-            self.apply_at(master, MasterEvent::Presumed);
-        }
-        self.record_arrival(master, now);
-    }
-
-    /// Whether the lock is still in its [`GRACE_PERIOD`].
+    /// Whether the lock is still in the [`GRACE_PERIOD`] after its grant.
     #[must_use]
     pub fn is_in_grace(&self, now: Instant) -> bool {
         self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
@@ -659,26 +634,30 @@ mod tests {
 
     #[test]
     fn only_witnesses_that_confirm_the_lock_prove_another_one() {
-        use Finding::{Assumed, Confirmed, Silent};
-        for (second, had_it, is_witness, is_presumed) in [
-            (Confirmed, true, true, false),
-            (Assumed, true, true, true),
-            (Silent, true, true, true),
-            (Confirmed, false, false, false),
-        ] {
+        for (confirming, had_it, is_witness) in
+            [(&[0, 1, 2][..], true, true), (&[0, 2], true, false), (&[0, 1, 2], false, false)]
+        {
             let lock_state = after(&[Witnessed]);
             assert!(
                 lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, if had_it { Found } else { Unconfirmed })
             );
-            let mut check = Check::new(&lock_state, 3, Instant::default());
-            for (master, finding) in [Confirmed, second, Confirmed].into_iter().enumerate() {
-                check.record(&lock_state, master, finding, 2);
+            let mut check = Check::new(&lock_state, 3);
+            for &master in confirming {
+                check.confirm(&lock_state, master, 2);
             }
-            assert_eq!(
-                (lock_state.at(2).is_witness, lock_state.at(2).is_presumed),
-                (is_witness, is_presumed),
-                "{second:?}"
-            );
+            assert_eq!(lock_state.at(2).is_witness, is_witness, "{confirming:?}");
+        }
+    }
+
+    #[test]
+    fn a_master_that_gets_the_lock_soon_after_a_proof_is_a_witness() {
+        let at = |ms| Instant::from_zero(Duration::from_millis(ms));
+        for (arrival, is_witness) in [(1249, true), (1250, false)] {
+            let lock_state = after(&[]);
+            lock_state.apply(LockEvent::Asked(at(0)));
+            lock_state.apply(LockEvent::Proven(at(1000)));
+            lock_state.record_arrival(1, at(arrival));
+            assert_eq!(lock_state.at(1).is_witness, is_witness);
         }
     }
 
@@ -687,8 +666,8 @@ mod tests {
         for gap in [Missing, Sent] {
             let lock_state = after(&[Witnessed]);
             assert!(lock_state.apply_at(0, Witnessed) && lock_state.apply_at(2, Found));
-            let mut check = Check::new(&lock_state, 3, Instant::default());
-            let mut confirm = |master| check.record(&lock_state, master, Finding::Confirmed, 2);
+            let mut check = Check::new(&lock_state, 3);
+            let mut confirm = |master| check.confirm(&lock_state, master, 2);
             confirm(2);
             confirm(0);
             assert!(lock_state.apply_at(2, gap) && lock_state.apply_at(2, Found));

@@ -59,7 +59,7 @@ impl Mode {
     pub fn release(self, resource: &[u8], key: &[u8], min_hold_left_ms: u64) -> Option<Cmd> {
         match self {
             Self::Exclusive => (min_hold_left_ms > 0).then(|| script::shorten(resource, key, min_hold_left_ms)),
-            Self::Shared => Some(Action::Leave.command(resource, key, 0, None)),
+            Self::Shared => Some(Action::Leave.command(resource, key, min_hold_left_ms, None)),
         }
     }
 }

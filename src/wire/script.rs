@@ -36,10 +36,11 @@ pub const EXTEND: &str = r#"
     end
     return found"#;
 
-/// The script that releases a lock before its `min_hold` is over. It never lengthens a TTL, so it may be repeated.
+/// The script that releases a lock, but leaves its name taken for a while: for the rest of `min_hold`, or after a forced
+/// release. It never lengthens a TTL, so it may be repeated.
 ///
-/// It adds `:released` to the key. So a renewal that arrives later over another connection extends nothing. A server
-/// whose memory is full may refuse that, which is no reason to fail.
+/// It adds `:released` to the key. So a renewal that arrives later extends nothing. The `PEXPIRE` is only for a server
+/// whose memory is full, which runs a script if its first write needs no memory.
 ///
 /// - `KEYS[1]`: the resource
 /// - `ARGV[1]`: the key that the caller believes to hold
@@ -49,11 +50,14 @@ pub const SHORTEN: &str = r#"
     local found, released = redis.call("get",KEYS[1]), ARGV[1]..":released"
     if found ~= ARGV[1] and found ~= released then
         return 0
-    elseif redis.call("pttl",KEYS[1]) > tonumber(ARGV[2]) then
-        redis.call("pexpire",KEYS[1],ARGV[2])
     end
-    redis.pcall("set",KEYS[1],released,"XX","KEEPTTL")
+    local left = math.max(1,math.min(redis.call("pttl",KEYS[1]),tonumber(ARGV[2])))
+    redis.pcall("pexpire",KEYS[1],left)
+    redis.call("set",KEYS[1],released,"PX",left)
     return 1"#;
+
+/// What [`SHORTEN`] adds to a key.
+const RELEASED: &[u8] = b":released";
 
 /// What a server replies to a command: its answer, or something else.
 pub type Reply<T> = Result<T, BadReply>;
@@ -175,7 +179,17 @@ pub fn shorten(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
 /// and it fails at `maxmemory`. [`extension`] reads the reply.
 #[must_use]
 pub fn overwrite_ttl(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
-    cmd("SET").arg(resource).arg(key).arg("IFEQ").arg(key).arg("GET").arg("PX").arg(ttl_ms).take()
+    replace(resource, key, key, ttl_ms)
+}
+
+/// Does [`shorten`] with `SET … IFEQ`, for masters that forbid scripts. [`extension`] reads the reply.
+#[must_use]
+pub fn overwrite_as_released(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
+    replace(resource, key, &[key, RELEASED].concat(), ttl_ms)
+}
+
+fn replace(resource: &[u8], key: &[u8], value: &[u8], ttl_ms: u64) -> Cmd {
+    cmd("SET").arg(resource).arg(value).arg("IFEQ").arg(key).arg("GET").arg("PX").arg(ttl_ms).take()
 }
 
 /// The script that releases: redlock-py's own, or the one that a caller uses instead.
@@ -340,7 +354,11 @@ pub fn expiry(reply: Value) -> Result<Option<Duration>, Error> {
 
 /// Reads a reply to an extension of `key`.
 pub fn extension(reply: Value, key: &[u8]) -> Result<Extension, Error> {
-    let held_by = |found: &[u8]| if found == key { Extension::Extended } else { Extension::Taken };
+    let held_by = |found: &[u8]| match found.strip_prefix(key) {
+        Some([]) => Extension::Extended,
+        Some(RELEASED) => Extension::Absent,
+        _ => Extension::Taken,
+    };
     match reply {
         Value::BulkString(found) => Ok(held_by(&found)),
         // The servers of fakeredis return text from scripts in this way.

@@ -11,15 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from redlock import LockLost, QuorumUnavailable, Redlock
+from redlock.testing import MemoryServers
 from support.drivers import Own
 from support.locks import PROMPT, amanager, held, manager, nothing_left, occupy, patient, take, warm
 from support.loop import free_port
 from support.loops import run
 from support.programs import Program
 from support.proxy import Mode, syn_black_hole
-from support.servers import wait_until
+from support.servers import ServerKind, wait_until
 
 pytestmark = pytest.mark.once
 
@@ -182,6 +185,60 @@ def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, m
     assert not lease.lost
 
 
+@pytest.mark.parametrize("outage", ["restart", "stall"])
+def test_an_outage_at_the_end_of_a_block_is_no_loss(face, spawn, caplog, outage):
+    server = spawn(aof=True)
+    with face([SimpleNamespace(url=f"{server.url}?socket_timeout=0.2")]).mutex("r", timeout=PROMPT):
+        time.sleep(0.3)
+        server.kill() if outage == "restart" else server.freeze()
+        (back := threading.Timer(1, server.start if outage == "restart" else server.thaw)).start()
+    back.join()
+    assert "still waiting to release lock" in caplog.text
+    nothing_left([server])
+
+
+def test_an_outage_is_no_loss_for_a_client_with_its_own_methods(masters, through):
+    proxy = through(*masters(1))
+    with Redlock([Own(port=proxy.port, retry=Retry(NoBackoff(), 0))]).mutex("r"):
+        time.sleep(0.3)
+        proxy.refuse()
+        proxy.reset()
+        (back := threading.Timer(0.5, proxy.accept)).start()
+    back.join()
+
+
+def test_a_block_that_has_raised_does_not_wait_out_an_outage(face, masters):
+    (server,) = masters(1)
+    with pytest.raises(KeyError), face([server]).mutex("r") as lease:
+        time.sleep(0.3)
+        server.kill()
+        valid_until = time.monotonic() + lease.remaining
+        raise KeyError
+    assert time.monotonic() < valid_until
+    assert not lease.lost
+
+
+def test_a_signal_ends_the_wait_for_a_confirmation(masters):
+    (server,) = masters(1)
+    source = """
+        logging.getLogger("redlock").addFilter(lambda record: "waiting" in record.msg and say("waiting"))
+        try:
+            with Redlock.from_url(sys.argv[1]).mutex("r", ttl=600):
+                time.sleep(0.3)
+                say("holding"), hear()
+        except KeyboardInterrupt:
+            say("interrupted")
+    """
+    with Program(source, server.url) as program:
+        program.hear()
+        server.kill()
+        program.say()
+        assert program.hear() == "waiting"
+        program.interrupt()
+        assert program.hear() == "interrupted"
+        assert program.finish()[0] == 0
+
+
 def test_a_lock_that_expires_between_its_read_and_its_release_was_held(face, masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -208,9 +265,11 @@ def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_
             if sys.argv[2] == "cancel":
                 asyncio.run(block())
             else:
-                with Redlock.from_url(sys.argv[1]).mutex("r"):
+                with contextlib.suppress(KeyError), Redlock.from_url(sys.argv[1]).mutex("r"):
                     time.sleep(0.3)
                     say("holding"), hear()
+                    if sys.argv[2] == "timeout":
+                        raise KeyError  # otherwise the block waits for its confirmation
     """
     with Program(source, server.url + ("?socket_timeout=0.3" if end == "timeout" else ""), end) as program:
         program.hear()
@@ -481,32 +540,131 @@ def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
             time.sleep(0.02)
 
 
-def test_a_silent_server_confirms_nothing_for_one_that_gets_the_lock_late(face, servers, through, caplog):
+def test_a_silent_server_confirms_nothing_for_one_that_gets_the_lock_late(face, servers, through):
     silent, late = through(servers[1]), through(servers[2])
     late.refuse()
-    with face([servers[0], silent, late]).mutex("r") as lease:
+    with pytest.raises(LockLost) as caught, face([servers[0], silent, late]).mutex("r", ttl=3) as lease:
         silent.refuse()
         silent.reset()
         servers[1].admin.delete("r")  # now another client could take the lock on a majority
         time.sleep(0.3)
         late.accept()
         wait_until(lambda: servers[2].get("r"), timeout=PROMPT)
-        time.sleep(0.1)
         lease.extend()
-        time.sleep(0.1)
-    assert "no majority of the servers has confirmed" in caplog.text
+        has_ended = True
+    assert has_ended
+    assert caught.value.reason == "unavailable"
 
 
-def test_a_block_logs_it_if_no_majority_has_confirmed_its_lock(face, servers, caplog):
-    dlm = face(servers)
-    warm(dlm, servers)
-    with dlm.mutex("r"):
-        wait_until(lambda: all(held(servers)))
-        servers[0].kill()
-    assert "has confirmed" not in caplog.text
-    with dlm.mutex("r"):
-        servers[1].kill()
-    assert caplog.text.count("no majority of the servers has confirmed that lock 'r' was still held") == 1
+@pytest.mark.parametrize("cut", ["refused", "silent"])
+@pytest.mark.parametrize("side", ["write", "read"])
+def test_a_holder_that_is_cut_off_cannot_miss_a_forced_release(face, masters, through, side, cut):
+    (server,) = masters(1)
+    proxy = through(server)
+    with (
+        pytest.raises(LockLost, match="no majority") as caught,
+        getattr(face([proxy]).rwlock("r", ttl=3), side) as lease,
+    ):
+        if cut == "refused":
+            proxy.stop()
+        proxy.mode = Mode.SWALLOW
+        assert manager([server]).force_release("r")
+        take(manager([server])).release()
+        valid_until = time.monotonic() + lease.remaining
+    assert caught.value.reason == "unavailable"
+    assert time.monotonic() >= valid_until
+
+
+@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
+@pytest.mark.parametrize("setup", ["usual", "full memory", "no scripts", "no right to PEXPIRE"])
+def test_a_forced_release_frees_the_name_only_after_the_grace_period(spawn, setup):
+    """A holder trusts a confirmation for that long."""
+    server = spawn(*(("--rename-command", "EVAL", "other") if setup == "no scripts" else ()))
+    lease, operator, taken = take(manager([server]), renew=False), manager([server]), []
+    if setup == "full memory":
+        server.admin.config_set("maxmemory", 1)
+    elif setup == "no right to PEXPIRE":
+        server.admin.execute_command("ACL", "SETUSER", "default", "-pexpire")
+
+    @contextlib.contextmanager
+    def look(_):
+        start = time.monotonic()
+        yield
+        value, left = server.get("r"), server.admin.pttl("r")
+        taken.append((value != lease.key, max(left, 0) / 1000 + time.monotonic() - start >= 0.25))
+
+    operator.hooks = [look]
+    assert operator.force_release("r")
+    assert taken == [(True, True)]
+    assert not server.admin.exists("r")
+
+
+@pytest.mark.parametrize("is_in_memory", [False, True])
+def test_a_forced_release_of_a_reader_keeps_writers_out_for_the_grace_period(servers, is_in_memory):
+    places = MemoryServers() if is_in_memory else [server.url for server in servers]
+    dlm, operator = Redlock(places), Redlock(places)
+    lease, forcing = dlm.rwlock("r").read.acquire(), threading.Thread(target=operator.force_release, args=["r"])
+    start = time.monotonic()
+    forcing.start()
+    with dlm.mutex("r", timeout=PROMPT):
+        assert time.monotonic() - start >= 0.25
+    forcing.join()
+    with pytest.raises(LockLost):
+        lease.release()
+
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_an_inner_block_of_a_reentrant_mutex_finds_a_loss(masters, renew):
+    places, ended = masters(1), []
+
+    def in_thread(mutex):
+        with mutex:
+            with mutex:
+                manager(places).force_release("r")
+            ended.append("the inner block")
+
+    async def in_task(mutex):
+        async with mutex:
+            async with mutex:
+                manager(places).force_release("r")
+            ended.append("the inner block")
+
+    with pytest.raises(LockLost):
+        in_thread(manager(places).mutex("r", reentrant=True, renew=renew))
+    with pytest.raises(LockLost):
+        run(in_task(amanager(places).mutex("r", reentrant=True, renew=renew)))
+    assert not ended
+
+
+def test_inner_blocks_ask_the_server_only_once_in_each_grace_period(masters):
+    dlm = manager(masters(1))
+    with (mutex := dlm.mutex("r", reentrant=True, renew=False)) as lease:
+        start = time.monotonic()
+        valid_until = start + lease.remaining
+        while time.monotonic() < start + 0.6:
+            with mutex:
+                pass
+        assert 1 <= dlm.stats().extended <= (time.monotonic() - start) / 0.25 + 1
+        assert start + lease.remaining <= valid_until - 0.6
+
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_an_inner_block_waits_out_an_outage(masters, through, renew):
+    proxy = through(*masters(1))
+    with (mutex := manager([proxy]).mutex("r", reentrant=True, renew=renew)), mutex:
+        time.sleep(0.3)
+        proxy.refuse()
+        proxy.reset()
+        (back := threading.Timer(0.6, proxy.accept)).start()
+    back.join()
+
+
+@pytest.mark.every_kind
+def test_an_inner_block_needs_no_right_to_extend_a_lease_that_is_not_renewed(spawn):
+    server = spawn()
+    server.admin.execute_command("ACL", "SETUSER", "default", "-pexpire")
+    with (mutex := manager([server]).mutex("r", ttl=3, reentrant=True, renew=False)), mutex:
+        time.sleep(0.3)
 
 
 @pytest.mark.parametrize("delay", [0, 0.02])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -42,13 +41,16 @@ def test_a_forced_release_ends_a_min_hold_that_begins_just_before_it(servers):
     nothing_left(servers)
 
 
-def test_a_forced_release_spares_the_next_holder(servers, monkeypatch):
-    mutex = manager(servers).mutex("r")
+def test_a_forced_release_spares_the_next_holder(servers):
+    mutex, operator = manager(servers).mutex("r"), manager(servers)
     mutex.acquire()
-    monkeypatch.setattr(
-        "redlock._threads.route.time", SimpleNamespace(sleep=lambda _: mutex.release() or mutex.acquire())
-    )
-    assert manager(servers).force_release("r")
+
+    def take_anew(_):
+        mutex.release()
+        mutex.acquire()
+
+    operator.hooks = [take_anew]
+    assert operator.force_release("r")
     mutex.release()
 
 
@@ -75,11 +77,11 @@ def test_the_end_of_the_process_does_not_free_the_name(servers, ttl, end):
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_masters_that_forbid_scripts_let_the_lock_expire(spawn):
+def test_masters_that_forbid_scripts_keep_the_name_for_min_hold(spawn):
     server = spawn("--rename-command", "EVAL", "other")
-    with manager([server]).mutex("r", min_hold=100, timeout=10):
+    with manager([server]).mutex("r", ttl=900, min_hold=100, timeout=10):
         pass
-    assert left([server]) > 80
+    assert 80 < left([server]) <= 100
 
 
 def test_the_release_still_finds_a_loss(masters):

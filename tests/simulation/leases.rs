@@ -12,9 +12,10 @@ use redlock::clock::Instant;
 use redlock::engine::release::Answer;
 use redlock::engine::renew::{Listener, SharedLease, keep};
 use redlock::engine::repair::run_repairs;
-use redlock::engine::request::Held;
+use redlock::engine::request::{Cancel, Held};
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
+use redlock::wire::lock_state::LockState;
 use redlock::wire::script::SHORTEN;
 use tokio::sync::oneshot;
 
@@ -26,7 +27,7 @@ use super::resp::Request;
 use super::time::{Clock, MS, Nanos, SECOND};
 use super::wire::open;
 use super::worker::Worker;
-use super::world::{Event, World};
+use super::world::{Event, Node, World};
 
 /// What a holder is told about its lease.
 enum LeaseEvent {
@@ -118,6 +119,8 @@ struct Book {
     released_at: Option<(Instant, Nanos)>,
     /// Whether the driver released it, but was not scheduled for a while. Some connections may have been made too late.
     is_released_late: bool,
+    /// Whether no quorum had the lock when its holder let go, after the grace period.
+    was_gone: bool,
 }
 
 /// A release by a driver.
@@ -200,6 +203,7 @@ impl World {
             abandoned_at: None,
             released_at: None,
             is_released_late: false,
+            was_gone: false,
         };
         self.leases.books.insert(op, book);
         self.leases.ops.insert(held.lock_state.key.clone(), op);
@@ -274,10 +278,11 @@ impl World {
         self.post(client, op, Task::Release, delay);
     }
 
-    /// The longest time that the release of a lease may take. It may have to wait for an extension.
+    /// The longest time that the release of a lease may take. It may have to wait for an extension. And until the
+    /// validity ends, it waits for a quorum that confirms the lease.
     pub fn lease_bound(&self) -> Nanos {
         let extension = (self.plan.longest_ttl_ms() * MS / 2).min(500 * MS) + self.release_bound();
-        extension + self.release_bound() + self.lateness()
+        extension + self.plan.longest_ttl_ms() * MS + self.release_bound() + self.lateness()
     }
 
     /// The longest time for which a driver's thread is not scheduled.
@@ -370,7 +375,9 @@ impl World {
             return Some(session);
         }
         let session = self.lend_to_driver(client, op);
-        let result = self.slots[session].session.start(move |masters| async move { lease.release(&masters).await });
+        let result = self.slots[session]
+            .session
+            .start(move |masters| async move { lease.release(&masters, Cancel::terminated()).await });
         let late_before = self.late_in_all(client);
         self.leases.releases.push(Release { op, session, late_before, result });
         Some(session)
@@ -479,10 +486,28 @@ impl World {
                 self.oracle.losses += 1;
                 self.log(|| format!("op {op}: LOST, {reason:?}"));
                 // A loss that only the release finds comes with its answers. The holder has stopped by then.
-                if !self.is_given_up(op) {
+                if self.is_given_up(op) {
+                    self.check_alarm(op, reason);
+                } else {
                     self.check_told(op);
                 }
             }
+        }
+    }
+
+    /// Checks that the release of a lease had a reason to report its loss.
+    fn check_alarm(&mut self, op: usize, reason: Reason) {
+        let Book { lease, worker, .. } = &self.leases.books[&op];
+        let left = lease.with(|state| state.expires_at()).since(self.shown(self.workers[*worker].client));
+        let was_deleted = self.was_deleted(&lease.lock_state().resources, &lease.lock_state().key);
+        // The client cannot tell whether such a master has granted the lock to another client after a forced release.
+        let is_unproven = |master: usize| {
+            let (at, LockState { resources, key, .. }) = (lease.lock_state().at(master), &**lease.lock_state());
+            !at.is_witness && (at.may_be_deleted || self.nodes[master].master.has(&resources[0], key))
+        };
+        let has_unproven = (0..self.nodes.len()).any(is_unproven);
+        if !left.is_zero() && !was_deleted && !has_unproven && self.plan.broken.is_none() {
+            self.violation(Rule::FalseAlarm, &format!("op {op}: {reason:?}, with {left:?} of validity left"));
         }
     }
 
@@ -574,8 +599,21 @@ impl World {
         }
     }
 
+    /// The holder of a lease lets go, and releases it.
+    pub fn record_let_go(&mut self, op: usize) {
+        let Book { lease, worker, .. } = &self.leases.books[&op];
+        let (lock_state, now) = (lease.lock_state(), self.shown(self.workers[*worker].client));
+        let has_it = |node: &&Node| lock_state.resources.iter().all(|name| node.master.has(name, &lock_state.key));
+        let is_gone = self.nodes.iter().filter(has_it).count() < quorum::majority(self.nodes.len());
+        self.leases.books.get_mut(&op).unwrap().was_gone = is_gone && !lock_state.is_in_grace(now);
+    }
+
     /// The release of a lease has ended.
     pub fn end_lease(&mut self, op: usize, key: &[u8], answers: &[Answer], late_before: Nanos) {
+        let book = &self.leases.books[&op];
+        if book.was_gone && book.lease.with(|state| state.loss()).is_none() {
+            self.violation(Rule::SilentLoss, &format!("op {op}: no quorum had the lock, and its release says nothing"));
+        }
         let late = self.late_in_all(self.oracle.ops[op].client) - late_before;
         self.oracle.allow(op, late);
         self.record_unlocked(op, key, answers);

@@ -79,7 +79,7 @@ enum Value {
 }
 
 /// What a release during `min_hold` adds to the key.
-const RELEASED: &[u8] = b":released";
+pub const RELEASED: &[u8] = b":released";
 
 /// When a key without a TTL expires.
 const NEVER: u64 = u64::MAX;

@@ -17,7 +17,7 @@ use redlock::wire::script::{Grant, Release};
 use redlock::wire::shared::MARKER;
 
 use super::leases::extending;
-use super::master::{Did, Kind};
+use super::master::{Did, Kind, RELEASED};
 use super::network::{Conn, Taken, taking};
 use super::plan::{Broken, Sharing};
 use super::readers;
@@ -99,11 +99,16 @@ pub enum Rule {
     FreedEarly,
     /// Without faults, no new reader gets the lock while a writer waits for it.
     WriterStarves,
+    /// The release of a lease reports a loss only if its key was deleted, if its validity has ended, or if a master has
+    /// got it late and is no witness yet.
+    FalseAlarm,
+    /// If no quorum has a lease when its holder lets go, after the grace period, the release reports the loss.
+    SilentLoss,
 }
 
 #[cfg(feature = "planted-bugs")]
 impl Rule {
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 34] = [
         Self::TwoHolders,
         Self::NoQuorum,
         Self::LeftBehind,
@@ -136,6 +141,8 @@ impl Rule {
         Self::LeftIdle,
         Self::FreedEarly,
         Self::WriterStarves,
+        Self::FalseAlarm,
+        Self::SilentLoss,
     ];
 }
 
@@ -685,8 +692,10 @@ impl World {
                 self.record_kept(master, resource, key, *ttl_ms);
                 (resource, key, |facts| facts.extended = true)
             }
-            Did::Extended { resource, key, found: Some(_), .. } => (resource, key, |facts| facts.taken = true),
-            Did::Extended { resource, key, found: None, .. } => (resource, key, |facts| facts.not_there = true),
+            Did::Extended { resource, key, found: Some(found), .. } if found.strip_suffix(RELEASED) != Some(key) => {
+                (resource, key, |facts| facts.taken = true)
+            }
+            Did::Extended { resource, key, .. } => (resource, key, |facts| facts.not_there = true),
             Did::Released { resource, key, gone: true } => {
                 self.record_busy(master, resource, key, self.now());
                 (resource, key, |facts| facts.released = true)
@@ -1094,7 +1103,8 @@ impl World {
         self.oracle.deleted.insert(resource, self.now());
     }
 
-    fn was_deleted(&self, resources: &[Vec<u8>], key: &[u8]) -> bool {
+    /// Whether an operator has deleted one of these resources since this key was first sent.
+    pub fn was_deleted(&self, resources: &[Vec<u8>], key: &[u8]) -> bool {
         let deleted = resources.iter().filter_map(|resource| self.oracle.deleted.get(resource)).max();
         let began = self.oracle.attempts.get(key).map(|attempt| attempt.began);
         deleted.is_some_and(|&deleted| began.is_none_or(|began| began <= deleted))

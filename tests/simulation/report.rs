@@ -66,16 +66,16 @@ mod planted_bugs {
     const SHOWN_BY: [(Bug, u64); 12] = [
         (Bug::AcceptEqual, 1_797_840_700_652_220_732),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
-        (Bug::TrustPushes, 1_797_840_700_652_220_149),
+        (Bug::TrustPushes, 1_798_280_400_000_000_399),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
         (Bug::LastTtlWins, 1_797_840_700_652_219_673),
         (Bug::ShunHung, 1_797_840_700_652_220_909),
         (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_797_840_700_652_222_651),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_001_379),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_002_999),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_009),
-        (Bug::NoGate, 1_798_280_400_000_000_259),
+        (Bug::NoGate, 1_798_280_400_000_000_439),
     ];
 
     pub fn bug_from_environment() -> Option<Bug> {

@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use redlock::engine::acquire::{Call, acquire};
 use redlock::engine::release::{Answer, release};
-use redlock::engine::request::{Held, Request, Retry, Role, Target, Vote};
+use redlock::engine::request::{Cancel, Held, Request, Retry, Role, Target, Vote};
 use redlock::host::pool::{self, Idle};
 use redlock::quorum;
 use redlock::wire::lock_state::LockState;
@@ -214,6 +214,8 @@ impl World {
         self.record_unlocking(op, session);
         if hold.is_plain {
             self.record_plain_release(op);
+        } else if !hands_over {
+            self.record_let_go(op);
         }
         // A plain lock is known only by its key.
         let released =
@@ -222,7 +224,7 @@ impl World {
         let result = if hold.is_plain || hands_over {
             slot.start(move |masters| async move { Some(release(&masters, &released).await) })
         } else {
-            slot.start(move |masters| async move { lease.release(&masters).await })
+            slot.start(move |masters| async move { lease.release(&masters, Cancel::terminated()).await })
         };
         let late_before = self.late_in_all(self.workers[worker].client);
         self.workers[worker].activity = Activity::Unlocking { op, session, lock_state, late_before, result };

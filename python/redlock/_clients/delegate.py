@@ -17,6 +17,7 @@ logger = logging.getLogger("redlock")
 
 # The base classes of the errors with which a server fails. Their packages need not be imported.
 _FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "ValkeyClusterException"})
+_OUTAGES = frozenset({"ConnectionError", "TimeoutError"})
 # A reply to `get` that says nothing about the lock, and does not count as a failure of the server.
 _NO_ANSWER = 0
 
@@ -24,6 +25,11 @@ _NO_ANSWER = 0
 def is_failure(error: BaseException) -> bool:
     """Whether this is the failure of a server, and not a mistake in the caller's code."""
     return any(base.__name__ in _FAILURES for base in type(error).__mro__)
+
+
+def _is_outage(error: BaseException) -> bool:
+    """Whether a server could not be reached, so that a later try may succeed."""
+    return is_failure(error) and any(base.__name__ in _OUTAGES for base in type(error).__mro__)
 
 
 class Delegate:
@@ -158,7 +164,7 @@ class Delegate:
 
     def _failure(self, call: ClientCall, error: Exception) -> object:
         if call.kind == "get" and self._operation.kind == "release":  # the release follows in any case
-            return _NO_ANSWER
+            return error if _is_outage(error) else _NO_ANSWER
         if call.kind == "peek" and isinstance(error, UnicodeDecodeError):  # binary data, with `decode_responses`
             return error.object
         if call.kind == "release":  # as in redlock-py, only an overridden method makes `unlock` raise

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any, TypeVar, cast
 from weakref import ref
 
-from redlock._redlock import Hold, ReleaseMethod, now
+from redlock._redlock import Hold, Operation, ReleaseMethod, now
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -92,6 +92,13 @@ class Block:
         block = Block(hold)
         block.lease = lease
         return block
+
+    def end(self, error: BaseException | None) -> Operation | None:
+        """End the hold, and return the release if one is due. After an ``error``, that does not wait out an outage."""
+        release = self.hold.end()
+        if release and error is not None:
+            self.lease._state.waive_confirmation()
+        return release
 
     def disarm(self) -> None:
         """Note that the release is in good hands, although it has not ended."""

@@ -67,8 +67,8 @@ class LockLost(Exception):
     Attributes:
         name: the name of the lock.
         reason: ``"expired"`` (its time is over, or the servers no longer have it), ``"taken over"`` (another client
-            holds it), ``"unavailable"`` (no majority answered in time to extend it), ``"forked"`` (it belongs
-            to the parent process) or ``"released"``.
+            holds it), ``"unavailable"`` (no majority answered in time to extend it, or to confirm it at its
+            release), ``"forked"`` (it belongs to the parent process) or ``"released"``.
     """
 
     __module__ = "redlock"
@@ -106,7 +106,7 @@ class MultipleRedlockException(Exception):
 _LOSSES: dict[Reason, str] = {
     "expired": "its time is over, or the servers no longer have it",
     "taken over": "another client holds it",
-    "unavailable": "no majority of the servers renewed or extended it in time",
+    "unavailable": "no majority of the servers confirmed it in time",
     "forked": "it belongs to the parent process",
     "released": "it has been released",
 }

@@ -79,9 +79,6 @@ class BaseLease(Unpicklable):
             self._registry.remove(self._number)
             self._tell_holder()
             logger.warning("%r is lost (ttl %g s)", self, self._state.ttl)  # last: a log handler may raise
-        elif reason == "released" and self._state.take_unconfirmed():
-            text = "no majority of the servers has confirmed that lock %.80r was still held at its release"
-            logger.warning(text, self.name)
         return reason
 
     def _loss_reason(self) -> Reason | None:
@@ -149,6 +146,10 @@ class BaseLease(Unpicklable):
         """
         self.ensure()
         return self._state.extension(self._route.manager, seconds)
+
+    def _confirmation(self) -> Operation | None:
+        """Return the operation that a block needs before it ends within another hold, if there is one."""
+        return None if "lock_instance" in self._route.overridden else self._state.confirmation()
 
     def _on_event(self, event: str) -> None:
         """Handle an event of the engine. This must not wait: the thread serves all leases."""

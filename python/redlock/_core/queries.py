@@ -11,12 +11,15 @@ from typing import Any, TypeAlias, TypeVar
 
 from redlock._core.exceptions import check_available
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
-from redlock._core.status import RELEASED, Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
+from redlock._core.status import Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
 from redlock._core.types import Encodable
-from redlock._redlock import GRACE_PERIOD, Operation, Outcome, encode
+from redlock._redlock import FORCED_RELEASE_DELAY, Operation, Outcome, encode
 
 R = TypeVar("R")
 Query: TypeAlias = Generator[Operation | float, Outcome, R]
+
+# Seconds by which a key may outlast its TTL, since Redis counts whole milliseconds.
+_EXPIRY_PRECISION = 0.005
 
 
 def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
@@ -75,16 +78,14 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
         if not is_lock(key, ttl_ms):
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
     keys = dict.fromkeys((stored_as, key) for stored_as, key, _, _ in found.entries if key)
-    if keys:  # the lock may be so new that its holder still trusts the servers, and could miss its loss
-        yield GRACE_PERIOD
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
     )
     releases = []
     for stored_as, key in keys:
-        releases += [(yield Operation.release(manager, own[stored_as], key))]
-        if "absent" in releases[-1].votes:  # the holder may have released it meanwhile, during its `min_hold`
-            releases += [(yield Operation.release(manager, own[stored_as], key + RELEASED))]
+        releases += [(yield Operation.force_release(manager, own[stored_as], key))]
+    if keys:
+        yield FORCED_RELEASE_DELAY + _EXPIRY_PRECISION
     check_available(name, found, *releases)
     return bool(keys)
 

@@ -106,7 +106,7 @@ def is_lock(key: bytes | None, ttl_ms: int | None) -> bool:
     """Whether a value looks like a lock of this library or of redlock-py. These always expire."""
     if key is None or ttl_ms is None:
         return False
-    return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key) or _LEASE_KEY.fullmatch(key))
+    return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key.removesuffix(RELEASED)) or _LEASE_KEY.fullmatch(key))
 
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:

@@ -82,10 +82,12 @@ class Lease(BaseLease):
     def release(self) -> None:
         """Release the lock on every server. A second call does nothing.
 
-        Failures of servers are logged. If a signal handler raises meanwhile, the lock is released all the same.
+        If no majority answers, this logs a warning and waits for one, until the lease would have expired. If a signal
+        handler raises meanwhile, the lock is released all the same.
 
         Raises:
-            LockLost: the lock was not held until now. What was left of it is released.
+            LockLost: the lock was not held until now, or no majority has confirmed that. What was left of it is
+                released.
         """
         self._finish_release(self._let_go())
 
@@ -141,7 +143,9 @@ def end_block(block: Block, error: BaseException | None) -> None:
     lease: Lease = block.lease
     reason = lease._state.end_reason
     try:
-        lease._send(block.hold.end())
+        lease._send(block.end(error))
+        if error is None and (confirmation := lease._confirmation()):
+            lease._route.run(confirmation, is_reported=False)
     except Exception:
         if error is None:
             raise

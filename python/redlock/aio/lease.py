@@ -226,7 +226,7 @@ def end_block(block: Block, error: BaseException | None) -> Coroutine[Any, Any, 
     the lock was not held until here, and the body raised nothing else.
     """
     lease: AsyncLease = block.lease
-    reason, release = lease._state.end_reason, block.hold.end()
+    reason, release = lease._state.end_reason, block.end(error)
     is_ours = lease._end_scope(error)
 
     async def finish() -> None:
@@ -236,6 +236,8 @@ def end_block(block: Block, error: BaseException | None) -> Coroutine[Any, Any, 
             return
         try:
             await lease._send(release)
+            if error is None and (confirmation := lease._confirmation()):
+                await lease._route.run(confirmation, is_reported=False)
         except Exception:
             if error is None:
                 raise
