@@ -105,6 +105,7 @@ enum Task {
 }
 
 /// What the simulator knows of a lease.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Book {
     lease: Arc<SharedLease>,
     worker: usize,
