@@ -405,6 +405,7 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
     """A lock is released while its SET is still on the way to one master and another thread uses that connection."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
+    servers[2].admin.config_resetstat()
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
     proxies[2].delay_requests = 0.3
@@ -425,7 +426,12 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
         proxy.delay = proxy.delay_requests = 0
     dlm.unlock(lock)
     other.join()
-    time.sleep(0.5)  # the SET arrives, and its key is there until the release follows
+
+    def have_all_sets_arrived() -> bool:
+        sent = sum(link.sent.count(b"$3\r\nSET\r\n") for link in proxies[2].links)
+        return servers[2].admin.info("commandstats")["cmdstat_set"]["calls"] == sent
+
+    wait_until(have_all_sets_arrived)
     nothing_left(servers)
 
 

@@ -511,6 +511,7 @@ def test_hundreds_of_cancelled_tasks_leave_no_lock_and_do_not_affect_others(mast
         await asyncio.to_thread(nothing_left, servers, PROMPT)
 
     run(main(), loop)
+    nothing_left(servers)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs asyncio.timeout")

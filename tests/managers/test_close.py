@@ -111,10 +111,11 @@ def test_a_master_that_never_answers_loses_its_connection(face, servers, through
     dlm = face([silent, *servers[1:]], retry_count=1)
     warm(dlm, servers)
     silent.mode = Mode.SWALLOW_REPLIES
-    is_granted = dlm.lock("r", 1000)
+    is_at_once = dlm.lock("r", 1000)
+    assert is_at_once or dlm.lock("another", 1000)
     close(dlm)
     # If a pause of the machine has made the try fail, the silent master is owed its release for a while.
-    disconnected(servers, 4 if is_granted else 40)
+    disconnected(servers, 4 if is_at_once else 40)
 
 
 def test_async_with_closes(servers):
