@@ -192,17 +192,11 @@ impl Lease {
         self.ttl
     }
 
-    /// Whether it is renewed.
-    #[must_use]
-    pub const fn is_renewed(&self) -> bool {
-        self.renewal.is_some()
-    }
-
     /// The TTL of an extension that only asks whether the lock is still held. It lengthens no lease that is not renewed.
     #[must_use]
     pub fn ttl_of_confirmation(&self, now: Instant) -> Ttl {
         let remaining = u64::try_from(self.remaining(now).as_millis()).unwrap_or(u64::MAX).max(1);
-        if self.is_renewed() { self.ttl } else { self.ttl.at_most(remaining) }
+        if self.renewal.is_some() { self.ttl } else { self.ttl.at_most(remaining) }
     }
 
     /// When its validity ends, unless it is extended.

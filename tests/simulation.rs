@@ -78,7 +78,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 95] = [
+const FAILED: [(u64, &str); 96] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -252,6 +252,10 @@ const FAILED: [(u64, &str); 95] = [
     (1_798_297_987_063_796_238, "the same"),
     (1_798_305_875_372_926_706, "the simulator missed a late backfill after a release that found one name"),
     (1_798_315_067_499_680_585, "a semaphore waited for a master that had just failed, and did not read a suspect one"),
+    (
+        1_798_315_912_401_987_372,
+        "the simulator missed that a late master had the lock while its release was unanswered",
+    ),
 ];
 
 #[test]

@@ -137,8 +137,8 @@ pub fn is_refused(answers: &[Answer], quorum: usize) -> bool {
     !quorum::is_possible(answers.len(), refused, quorum)
 }
 
-/// Whether the result is known. A quorum has extended the lock, or it no longer can. In the second case this is `false`
-/// until that is final or no awaited answer is left, since the caller must learn whether another try may succeed.
+/// Whether the round has ended: a quorum has extended the lock, or no longer can. After a failure, the round goes on until
+/// the loss is certain or all awaited answers have arrived, so that the caller learns whether to try again.
 fn is_over(fanout: &Fanout<Extension>) -> bool {
     let lost = fanout.answers.iter().flatten().filter(|answer| **answer != Extension::Extended).count();
     let is_lost = !quorum::is_possible(fanout.answers.len(), lost, fanout.quorum);

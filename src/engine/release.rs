@@ -1,6 +1,6 @@
 //! Releases a lock: compare and delete on every master.
 
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
@@ -105,20 +105,22 @@ pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
     now.after(quorum::STALL_TIMEOUT.min(left / 2))
 }
 
-/// How the read before a release has ended.
+/// How a read of a lease at its witnesses has ended.
 pub(super) struct Read {
-    /// Until when the release waits for silent masters.
-    pub(super) stall_end: Instant,
-    /// Whether witnesses have failed to answer, and their answers could still confirm the lease.
+    /// Whether a quorum of them has said that it has the lock.
+    pub(super) is_held: bool,
+    /// Whether some have failed to answer, and their answers could still confirm the lease.
     pub(super) is_open: bool,
+    /// Until when a release that follows waits for silent masters.
+    pub(super) stall_end: Instant,
 }
 
-/// Finds out which witnesses have kept a lease that has just ended. A read that `is_repeated` also asks hung masters.
+/// Finds out which witnesses have kept a lease. A read that `is_repeated` also asks hung masters.
 ///
 /// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
-/// failover both loses the key and ends the connection. A read can be repeated, so it comes first, unless the lease is
-/// still in its [grace period](quorum::GRACE_PERIOD).
-pub(super) async fn read_before_release(
+/// failover both loses the key and ends the connection. A read can be repeated, so it comes before the release, unless
+/// the lease is still in its [grace period](quorum::GRACE_PERIOD).
+pub(super) async fn read_witnesses(
     masters: &Masters,
     lock_state: &Arc<LockState>,
     quorum: usize,
@@ -127,48 +129,63 @@ pub(super) async fn read_before_release(
     let (handle, end) = (masters.handle(), stall_end(masters, lock_state));
     // A client with its own methods may repeat a release without saying so.
     if lock_state.is_in_grace(handle.now()) && !masters.iter().any(|master| master.is_delegated()) {
-        return Read { stall_end: end, is_open: false };
+        return Read { is_held: true, is_open: false, stall_end: end };
     }
     let needs_suspects = is_repeated || masters.needs_suspects(quorum);
+    let has_kept = |index: usize| lock_state.at(index).has_kept(lock_state.resources.len());
     let is_asked = |index: usize| lock_state.at(index).is_witness && (needs_suspects || !masters[index].is_hung());
-    let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it);
+    let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it != Some(false));
     for index in (0..masters.len()).filter(|&index| is_asked(index)) {
-        fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index));
+        if has_kept(index) {
+            fanout.ask(index, ready(Ok(Some(true))));
+        } else {
+            fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index));
+        }
     }
     // The timeout of the read would close its connection. So this gives up just before that, and the release is written
     // behind the read. A stalled master then carries it out even if this process has ended.
     let own_timeouts = masters.iter().filter(|master| !master.has_default_timeout());
     let limit = own_timeouts.map(|master| handle.now().after(master.answer_timeout())).fold(end, Instant::min);
-    let is_decided = |fanout: &Fanout<bool>| fanout.verdict() != Verdict::Open;
+    let is_decided = |fanout: &Fanout<Option<bool>>| fanout.verdict() != Verdict::Open;
     let has_given_up = {
         let _deferral = handle.deferrals().begin();
         let interrupted = pin!(handle.deferrals().ended());
         let answered = pin!(masters.await_silent(&mut fanout, is_decided, end, "release", lock_state));
         matches!(select(select(handle.sleep_until(limit), interrupted), answered).await, Either::Left(_))
     };
-    let may_confirm = |(index, answer): &(usize, &Result<bool, Error>)| {
-        lock_state.at(*index).is_witness && answer.as_ref().map_or_else(|error| !error.is_denial(), |&has_it| has_it)
+    let may_confirm = |(index, answer): &(usize, &Result<Option<bool>, Error>)| match answer {
+        Ok(has_it) => *has_it != Some(false),
+        Err(error) => lock_state.at(*index).is_witness && !error.is_denial(),
     };
+    let is_held = fanout.answers.iter().filter(|answer| **answer == Ok(Some(true))).count() >= quorum;
     let is_open =
         fanout.verdict() != Verdict::Granted && fanout.answers.iter().enumerate().filter(may_confirm).count() >= quorum;
     if is_open && is_repeated {
         masters.warn_of_failures(&fanout.answers, "release", lock_state);
     }
-    handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
-    Read { stall_end: if has_given_up { handle.now() } else { end }, is_open }
+    handle.spawn(fanout.rest.for_each(|_| ready(())));
+    Read { is_held, is_open, stall_end: if has_given_up { handle.now() } else { end } }
 }
 
-/// Reads a lease that has ended at one master, and records what that shows. Returns `false` if the master has lost it.
-async fn read_at(master: Arc<Master>, lock_state: Arc<LockState>, index: usize) -> Result<bool, Error> {
+/// Releases a lease at the masters whose answers are no longer needed, so that others need not wait for a silent one.
+pub(super) fn release_at_settled(masters: &Masters, lock_state: &Arc<LockState>) {
+    let is_settled = |at: MasterState| at.has_kept(lock_state.resources.len()) || !at.is_witness && at.has_lock();
+    let is_due = |&index: &usize| is_settled(lock_state.at(index)) && !lock_state.at(index).is_release_sent;
+    enqueue_releases(masters, lock_state, (0..masters.len()).filter(is_due), false);
+}
+
+/// Does [`has`] for a lease at one master, and records what that shows.
+async fn read_at(master: Arc<Master>, lock_state: Arc<LockState>, index: usize) -> Result<Option<bool>, Error> {
+    let has_let_go = !lock_state.status().is_wanted();
     let has_it = has(&master, &lock_state, Purpose::Verify).await?;
     let at = lock_state.at(index);
-    if has_it == Some(true) {
+    if has_it == Some(true) && has_let_go {
         lock_state.apply_at(index, MasterEvent::Kept);
     } else if has_it == Some(false) && at.open_releases == 0 && !at.may_be_deleted {
         // A client's `get` may look under another name than its `set`. Then its release still finds the lock.
         lock_state.apply_at(index, if master.is_delegated() { MasterEvent::Gone } else { MasterEvent::Missing });
     }
-    Ok(has_it != Some(false))
+    Ok(has_it)
 }
 
 async fn release_until(
@@ -360,7 +377,7 @@ pub(super) async fn release_where(
         fanout.take_until(|_| unsent.count() == 0).await;
     }
     if !fanout.rest.is_empty() {
-        handle.spawn(fanout.rest.for_each(|_| std::future::ready(())));
+        handle.spawn(fanout.rest.for_each(|_| ready(())));
     }
     for index in elsewhere {
         fanout.answers[index] = Err(Error::NotAwaited);

@@ -18,7 +18,9 @@ use futures_util::task::AtomicWaker;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::extend;
-use crate::engine::release::{self, is_confirmed, read_before_release, release_and_verify, stall_end, was_held};
+use crate::engine::release::{
+    self, is_confirmed, read_witnesses, release_and_verify, release_at_settled, stall_end, was_held,
+};
 use crate::engine::request::Cancel;
 use crate::lease::{Evidence, Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
@@ -185,9 +187,14 @@ impl SharedLease {
             self.with(|state| state.awaits_confirmation(handle.now()))
                 && !is_confirmed(&known, masters.len(), self.quorum)
         };
-        let mut read = read_before_release(masters, &known, self.quorum, false).await;
-        while read.is_open && is_awaited() && handle.within(pause, &mut cancel).await.is_none() {
-            read = read_before_release(masters, &known, self.quorum, true).await;
+        let mut read = read_witnesses(masters, &known, self.quorum, false).await;
+        while read.is_open && is_awaited() {
+            release_at_settled(masters, &known);
+            if handle.within(pause, &mut cancel).await.is_some() {
+                self.with(Lease::waive_confirmation); // the holder leaves with an exception
+                break;
+            }
+            read = read_witnesses(masters, &known, self.quorum, true).await;
             pause = (pause * 2).min(MAX_PAUSE);
         }
         read.stall_end
@@ -276,19 +283,25 @@ impl SharedLease {
     /// ends within another hold of a reentrant mutex.
     ///
     /// It extends the lease until a quorum of witnesses has done so, or until `cancel` ends. That lengthens only a lease
-    /// that is renewed anyway. If a lease is not renewed and the masters refuse extensions, only its release can tell.
+    /// that is renewed anyway. If the masters refuse extensions, it reads the lease instead.
     pub async fn confirm(&self, masters: &Masters, mut cancel: Cancel) {
         let (handle, mut pause) = (masters.handle(), FIRST_PAUSE);
         let (start, end) = (handle.now(), self.with(|state| state.expires_at()));
         let known = masters.known(&self.lock_state);
         while !known.is_proven_until(start) && self.with(|state| state.check(handle.now())).is_none() {
-            let (ttl, is_renewed) = self.with(|state| (state.ttl_of_confirmation(handle.now()), state.is_renewed()));
-            let result = self.extend(masters, ttl).await;
-            if known.is_proven_until(start) || !is_renewed && result.is_err_and(ExtendError::is_refusal) {
-                return;
-            } else if !was_held(&known, masters.len(), self.quorum) {
+            let ttl = self.with(|state| state.ttl_of_confirmation(handle.now()));
+            let (is_held, is_open) = if self.extend(masters, ttl).await.is_err_and(ExtendError::is_refusal) {
+                let read = read_witnesses(masters, &known, self.quorum, true).await;
+                (read.is_held, read.is_open)
+            } else {
+                (known.is_proven_until(start), true)
+            };
+            // A release by key in this process may have ended the lock.
+            if known.status().is_over() || !was_held(&known, masters.len(), self.quorum) {
                 return self.lose(Reason::Expired);
-            } else if handle.now() >= end {
+            } else if is_held {
+                return;
+            } else if !is_open || handle.now() >= end {
                 return self.lose(Reason::Unavailable);
             } else if self.with(|state| state.has_ended()) || handle.within(pause, &mut cancel).await.is_some() {
                 return;

@@ -527,6 +527,20 @@ def test_max_hold_ends_the_command(masters, longest):
     nothing_left(servers)
 
 
+@pytest.mark.parametrize("end, expected", [("expiry", 76), ("signal", -signal.SIGTERM), ("failure", 3)])
+def test_run_waits_for_a_confirmation_only_after_a_success_and_until_a_signal(masters, end, expected):
+    (server,) = masters(1)
+    with Run([server], "echo ready; read code; exit $code", "--ttl=3s" if end == "expiry" else "--ttl=1h") as run:
+        assert run.hear() == "ready"
+        time.sleep(0.3)
+        server.kill()
+        run.say("3" if end == "failure" else "0")
+        if end == "signal":
+            next(line for line in run.process.stderr if "still waiting to release" in line)
+            run.process.terminate()
+        assert run.finish()[0] == expected
+
+
 def test_run_exits_with_76_if_the_lock_was_gone_when_the_command_ended(masters):
     servers = masters(1)
     with Run(servers, "echo ready; read line; exit 3") as run:

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -218,16 +219,61 @@ def test_a_block_that_has_raised_does_not_wait_out_an_outage(face, masters):
     assert not lease.lost
 
 
+@pytest.mark.parametrize("error", [redis.ResponseError("BUSY Redis is busy"), redis.exceptions.MasterDownError("down")])
+def test_a_passing_error_is_no_loss_for_a_client_with_its_own_methods(masters, error):
+    (server,) = masters(1)
+    errors = []
+
+    class Busy(Own):
+        def execute_command(self, *words, **options):
+            if errors:
+                raise errors.pop()
+            return super().execute_command(*words, **options)
+
+    with Redlock([Busy(port=server.port)]).mutex("r"):
+        time.sleep(0.3)
+        errors += [error] * 3
+    nothing_left([server])
+
+
+def test_a_release_in_a_finally_does_not_replace_an_interrupt(masters):
+    places = masters(1)
+
+    def in_thread(mutex):
+        mutex.acquire()
+        try:
+            time.sleep(0.3)
+            places[0].kill()
+            raise KeyboardInterrupt
+        finally:
+            mutex.release()
+
+    async def in_task(mutex):
+        await mutex.acquire()
+        try:
+            await asyncio.sleep(0.3)
+            places[0].kill()
+            raise asyncio.CancelledError
+        finally:
+            await mutex.release()
+
+    with pytest.raises(KeyboardInterrupt):
+        in_thread(manager(places).mutex("r", ttl=3))
+    places[0].start()
+    with pytest.raises(asyncio.CancelledError):
+        run(in_task(amanager(places).mutex("s", ttl=3)))
+
+
 def test_a_signal_ends_the_wait_for_a_confirmation(masters):
     (server,) = masters(1)
     source = """
         logging.getLogger("redlock").addFilter(lambda record: "waiting" in record.msg and say("waiting"))
         try:
-            with Redlock.from_url(sys.argv[1]).mutex("r", ttl=600):
+            with Redlock.from_url(sys.argv[1]).mutex("r", ttl=600) as lease:
                 time.sleep(0.3)
                 say("holding"), hear()
         except KeyboardInterrupt:
-            say("interrupted")
+            say("lost" if lease.lost else "interrupted")
     """
     with Program(source, server.url) as program:
         program.hear()
@@ -660,11 +706,53 @@ def test_an_inner_block_waits_out_an_outage(masters, through, renew):
 
 
 @pytest.mark.every_kind
-def test_an_inner_block_needs_no_right_to_extend_a_lease_that_is_not_renewed(spawn):
-    server = spawn()
+@pytest.mark.parametrize("renew", [True, False])
+def test_an_inner_block_needs_no_right_to_extend(spawn, renew):
+    server, ended = spawn(), []
     server.admin.execute_command("ACL", "SETUSER", "default", "-pexpire")
-    with (mutex := manager([server]).mutex("r", ttl=3, reentrant=True, renew=False)), mutex:
-        time.sleep(0.3)
+    with pytest.raises(LockLost), (mutex := manager([server]).mutex("r", reentrant=True, renew=renew)):
+        for is_forced in (False, True):
+            with mutex:
+                manager([server]).force_release("r") if is_forced else time.sleep(0.3)
+            ended.append(is_forced)
+    assert ended == [False]
+
+
+def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):
+    dlm = type("Own", (Redlock,), {"lock_instance": lambda *_: True})([server.url for server in servers])
+    with pytest.raises(NotImplementedError, match="cannot make a mutex reentrant: lock_instance of Own is overridden"):
+        dlm.mutex("r", reentrant=True, renew=False)
+
+
+def test_others_need_not_wait_while_a_block_waits_for_a_dead_server(servers):
+    servers[2].admin.set("r", "another client", px=60_000)
+    lease = take(manager(servers))
+    servers[0].kill()
+    time.sleep(0.3)
+    servers[2].admin.delete("r")
+    wait_until(lambda: servers[2].get("r") == lease.key, timeout=PROMPT)
+    with ThreadPoolExecutor(1) as pool:
+        release = pool.submit(lease.release)
+        take(manager(servers), timeout=PROMPT).release()
+        assert not release.done()
+        servers[0].start()
+        assert isinstance(release.exception(), LockLost)
+
+
+def test_a_key_that_is_being_forced_is_still_a_lock(servers):
+    operator = manager(servers)
+    for server in servers:
+        server.admin.set("r", "k" * 22 + ":released", px=60_000)
+
+    @contextlib.contextmanager
+    def look(_):
+        yield
+        seen.update(held(servers))
+
+    operator.hooks, seen = [look], set()
+    assert operator.force_release("r")
+    assert seen <= {b"k" * 22 + b":released", None}
+    nothing_left(servers)
 
 
 @pytest.mark.parametrize("delay", [0, 0.02])

@@ -504,7 +504,9 @@ impl World {
         // The client cannot tell whether such a master has granted the lock to another client after a forced release.
         let is_unproven = |master: usize| {
             let (at, LockState { resources, key, .. }) = (lease.lock_state().at(master), &**lease.lock_state());
-            !at.is_witness && (at.may_be_deleted || self.nodes[master].master.has(&resources[0], key))
+            let has_had_it =
+                at.may_be_deleted || at.open_releases > 0 || self.nodes[master].master.has(&resources[0], key);
+            !at.is_witness && has_had_it
         };
         let has_unproven = (0..self.nodes.len()).any(is_unproven);
         if !left.is_zero() && !was_deleted && !has_unproven && self.plan.broken.is_none() {

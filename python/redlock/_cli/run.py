@@ -57,11 +57,16 @@ def run(options: argparse.Namespace) -> int:
         except CannotObtainLock as error:
             return _refused(out, manager, options, error)
         held_since = now()
+        code = None
         try:
             code = _run_under(out, lease, options, signals, guard)
         finally:
             with suppress(LockLost):  # the exit code reports the loss
-                lease.release()
+                if code == 0:
+                    signals.interrupting(lease.release)  # this waits during an outage
+                else:  # as after an exception in a block, nobody relies on the work
+                    lease._state.waive_confirmation()
+                    lease.release()
     return _verdict(out, lease, options, held_since, code)
 
 

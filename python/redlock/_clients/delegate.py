@@ -17,7 +17,7 @@ logger = logging.getLogger("redlock")
 
 # The base classes of the errors with which a server fails. Their packages need not be imported.
 _FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "ValkeyClusterException"})
-_OUTAGES = frozenset({"ConnectionError", "TimeoutError"})
+_OUTAGES = frozenset({"ConnectionError", "TimeoutError", "ClusterError", "TryAgainError"})
 # A reply to `get` that says nothing about the lock, and does not count as a failure of the server.
 _NO_ANSWER = 0
 
@@ -28,8 +28,9 @@ def is_failure(error: BaseException) -> bool:
 
 
 def _is_outage(error: BaseException) -> bool:
-    """Whether a server could not be reached, so that a later try may succeed."""
-    return is_failure(error) and any(base.__name__ in _OUTAGES for base in type(error).__mro__)
+    """Whether a server could not be reached or is busy, so that a later try may succeed."""
+    is_passing = any(base.__name__ in _OUTAGES for base in type(error).__mro__) or str(error).startswith("BUSY ")
+    return is_failure(error) and is_passing
 
 
 class Delegate:

@@ -43,6 +43,7 @@ class Block:
     _code: object = None
     _guard: object = None
     _start: float | None = None
+    _end = 0.0
 
     def __init__(self, hold: Hold | None = None) -> None:
         self.hold: Hold = hold or Hold(is_block=True)
@@ -95,7 +96,7 @@ class Block:
 
     def end(self, error: BaseException | None) -> Operation | None:
         """End the hold, and return the release if one is due. After an ``error``, that does not wait out an outage."""
-        release = self.hold.end()
+        release, self._end = self.hold.end(), now()
         if release and error is not None:
             self.lease._state.waive_confirmation()
         return release
@@ -107,7 +108,7 @@ class Block:
     def error(self, reason: Any) -> Exception:
         """Return the exception for a block that did not hold its lock to its end."""
         error: Exception = self.lease._error(
-            reason, f"; the block ran for {now() - self._start:.3f} s" if self._start else ""
+            reason, f"; the block ran for {self._end - self._start:.3f} s" if self._start else ""
         )
         return error
 

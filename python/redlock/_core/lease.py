@@ -1,7 +1,9 @@
 """What the leases of threads and of asyncio have in common. Their state is in the engine, in ``LeaseState``."""
 
 import logging
+import sys
 import threading
+from types import NoneType
 from typing import Any
 
 from redlock._core.block import Block
@@ -117,6 +119,11 @@ class BaseLease(Unpicklable):
         if reads:
             reads.record_release(self)
 
+    def _waive_if_interrupted(self, release: Operation | None) -> None:
+        """Keep a ``release`` in a ``finally`` from waiting out an outage after Ctrl-C, an exit or a cancellation."""
+        if release and not isinstance(sys.exc_info()[1], (Exception, NoneType)):
+            self._state.waive_confirmation()
+
     def _start_renewal(self) -> None:
         """Have the engine renew the lease.
 
@@ -146,10 +153,6 @@ class BaseLease(Unpicklable):
         """
         self.ensure()
         return self._state.extension(self._route.manager, seconds)
-
-    def _confirmation(self) -> Operation | None:
-        """Return the operation that a block needs before it ends within another hold, if there is one."""
-        return None if "lock_instance" in self._route.overridden else self._state.confirmation()
 
     def _on_event(self, event: str) -> None:
         """Handle an event of the engine. This must not wait: the thread serves all leases."""

@@ -93,6 +93,7 @@ class Lease(BaseLease):
 
     def _finish_release(self, release: Operation | None) -> None:
         if release:
+            self._waive_if_interrupted(release)
             self._send(release)
             self._raise_if_lost()
 
@@ -144,7 +145,7 @@ def end_block(block: Block, error: BaseException | None) -> None:
     reason = lease._state.end_reason
     try:
         lease._send(block.end(error))
-        if error is None and (confirmation := lease._confirmation()):
+        if error is None and (confirmation := lease._state.confirmation()):
             lease._route.run(confirmation, is_reported=False)
     except Exception:
         if error is None:

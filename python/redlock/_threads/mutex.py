@@ -42,9 +42,12 @@ class Mutex(BaseMutex[Lease], Primitive):
     def release(self) -> None:
         """End the hold that :meth:`acquire` has made. Any thread may do so, unless the mutex is reentrant.
 
+        During an outage it waits, as :meth:`Lease.release` does.
+
         Raises:
             RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
-            LockLost: the lock was not held until now. The hold has ended all the same.
+            LockLost: the lock was not held until now, or no majority has confirmed that. The hold has ended all the
+                same.
         """
         self._finish_release(self._let_go())
 
@@ -59,5 +62,6 @@ class Mutex(BaseMutex[Lease], Primitive):
     @staticmethod
     def _finish_release(ended: tuple[Lease, Operation | None]) -> None:
         lease, release = ended
+        lease._waive_if_interrupted(release)
         lease._send(release)
         lease._raise_if_lost()

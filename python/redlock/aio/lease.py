@@ -108,6 +108,7 @@ class AsyncLease(BaseLease):
             if release or reports_loss:
                 self._raise_if_lost()
 
+        self._waive_if_interrupted(release)
         if release:
             self._deactivate()
         if not asyncio._get_running_loop():
@@ -236,7 +237,7 @@ def end_block(block: Block, error: BaseException | None) -> Coroutine[Any, Any, 
             return
         try:
             await lease._send(release)
-            if error is None and (confirmation := lease._confirmation()):
+            if error is None and (confirmation := lease._state.confirmation()):
                 await lease._route.run(confirmation, is_reported=False)
         except Exception:
             if error is None:
