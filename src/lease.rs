@@ -104,7 +104,15 @@ pub struct Lease {
     end: Option<Reason>,
     is_released: bool,
     has_release_ended: bool,
-    needs_confirmation: bool,
+    confirmation: Confirmation,
+}
+
+/// Whether a lease is known to have been held until its release. It only moves down this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Confirmation {
+    Awaited,
+    Waived,
+    Given,
 }
 
 /// When a lease is renewed, and until when it may be held.
@@ -128,7 +136,7 @@ impl Lease {
             end: None,
             is_released: false,
             has_release_ended: false,
-            needs_confirmation: true,
+            confirmation: Confirmation::Awaited,
         }
     }
 
@@ -332,16 +340,31 @@ impl Lease {
         !self.has_release_ended
     }
 
-    /// Lets the release end without a confirmation: no other client can have got the lock yet, or the holder has failed
-    /// and does not rely on its work.
-    pub const fn waive_confirmation(&mut self) {
-        self.needs_confirmation = false;
+    /// Records that no other client can have held the lock until the holder let go.
+    pub const fn confirm(&mut self) {
+        self.confirmation = Confirmation::Given;
+    }
+
+    /// Lets the release end without a confirmation, since a holder has failed and does not rely on its work.
+    pub fn waive_confirmation(&mut self) {
+        self.confirmation = self.confirmation.max(Confirmation::Waived);
+    }
+
+    /// Makes it lost if its release has ended without a confirmation. A holder that relies on its work calls this, since
+    /// another thread or task that shares the lease may have waived the confirmation.
+    pub fn require_confirmation(&mut self) {
+        if self.has_release_ended && self.confirmation != Confirmation::Given {
+            self.end = self.loss().or(Some(Reason::Unavailable));
+        }
     }
 
     /// Whether its release still has to wait for a quorum that confirms the lock.
     #[must_use]
     pub fn awaits_confirmation(&self, now: Instant) -> bool {
-        self.needs_confirmation && !self.has_release_ended && self.loss().is_none() && now < self.expires_at
+        self.confirmation == Confirmation::Awaited
+            && !self.has_release_ended
+            && self.loss().is_none()
+            && now < self.expires_at
     }
 
     /// Records the end of a release. The holder and the driver may both release the lease, and only one of them may reach
@@ -349,12 +372,12 @@ impl Lease {
     pub fn end_release(&mut self, evidence: Evidence) {
         debug_assert!(self.is_released());
         self.has_release_ended = true;
-        let loss = match evidence {
-            Evidence::Held => None,
-            Evidence::Lost => Some(Reason::Expired),
-            Evidence::Missing => self.needs_confirmation.then_some(Reason::Unavailable),
-        };
-        self.end = self.loss().or(loss).or(self.end);
+        match evidence {
+            Evidence::Held => self.confirm(),
+            Evidence::Lost => self.end = self.loss().or(Some(Reason::Expired)),
+            Evidence::Missing if self.confirmation == Confirmation::Waived => {}
+            Evidence::Missing => self.require_confirmation(),
+        }
     }
 }
 
@@ -515,6 +538,8 @@ mod tests {
             assert!(!lease.awaits_confirmation(at(1000)));
             lease.end_release(evidence);
             assert_eq!(lease.loss(), loss);
+            lease.require_confirmation();
+            assert_eq!(lease.loss(), loss.or(Some(Reason::Unavailable)));
         }
     }
 

@@ -38,6 +38,7 @@ __all__ = [
     "encode",
     "finish",
     "forget_parents",
+    "is_transient",
     "is_unchanged",
     "majority",
     "milliseconds",
@@ -542,6 +543,9 @@ class LeaseState:
     def waive_confirmation(self) -> None:
         """Let its release end although no majority confirms the lock, since the block has raised an exception."""
 
+    def require_confirmation(self) -> None:
+        """Make it lost if its release has ended without a confirmation, which another caller may have waived."""
+
     def own_read(self, seconds: float) -> OwnRead: ...
     def take_report(self) -> bool:
         """Return ``True`` once after a loss."""
@@ -619,6 +623,9 @@ def resume_driver() -> None:
 
 def now() -> float:
     """Return the time in seconds on a clock that cannot be set, and that goes on while the machine is suspended."""
+
+def is_transient(error: str) -> bool:
+    """Return whether this error of a server or a proxy passes by itself."""
 
 def majority(masters: int) -> int:
     """Return how many of ``masters`` must agree: ``masters // 2 + 1``."""

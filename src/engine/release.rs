@@ -171,7 +171,10 @@ pub(super) async fn read_witnesses(
 pub(super) fn release_at_settled(masters: &Masters, lock_state: &Arc<LockState>) {
     let is_settled = |at: MasterState| at.has_kept(lock_state.resources.len()) || !at.is_witness && at.has_lock();
     let is_due = |&index: &usize| is_settled(lock_state.at(index)) && !lock_state.at(index).is_release_sent;
-    enqueue_releases(masters, lock_state, (0..masters.len()).filter(is_due), false);
+    // If only the key is known here, the release has not begun yet.
+    if lock_state.status().is_releasing() {
+        enqueue_releases(masters, lock_state, (0..masters.len()).filter(is_due), false);
+    }
 }
 
 /// Does [`has`] for a lease at one master, and records what that shows.

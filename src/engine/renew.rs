@@ -165,7 +165,7 @@ impl SharedLease {
         }
         self.update_min_hold_left(now);
         if self.lock_state.is_in_grace(now) {
-            self.with(Lease::waive_confirmation);
+            self.with(Lease::confirm);
         }
         self.with(|state| state.begin_release(now))
     }
@@ -217,9 +217,10 @@ impl SharedLease {
         // A lock that a release by key has deleted must not count as held.
         let known = masters.known(&self.lock_state);
         let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
-        known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
         known.apply(LockEvent::LetGo);
         let end = prepare(Arc::clone(&known)).await;
+        self.update_min_hold_left(masters.handle().now());
+        known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
         let evidence = match was_held {

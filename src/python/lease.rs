@@ -191,6 +191,11 @@ impl LeaseState {
         self.read(Lease::waive_confirmation);
     }
 
+    /// Makes it lost if its release has ended without a confirmation.
+    fn require_confirmation(&self) {
+        self.read(Lease::require_confirmation);
+    }
+
     /// Renews the lease from now on. Its events go to `events`, with this number.
     fn renew(&self, events: &Events, number: u64) -> PyResult<()> {
         *lock(&self.notifier.inbox) = Some((Arc::clone(&events.inbox), number));

@@ -60,6 +60,12 @@ mod _redlock {
         crate::quorum::majority(masters)
     }
 
+    /// Whether this error of a server or a proxy passes by itself.
+    #[pyfunction]
+    fn is_transient(error: &str) -> bool {
+        crate::error::Error::reply(&error).is_transient()
+    }
+
     /// A new random key, which proves who holds a lock.
     #[pyfunction]
     fn random_key() -> crate::key::Key {

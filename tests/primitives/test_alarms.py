@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -219,7 +220,14 @@ def test_a_block_that_has_raised_does_not_wait_out_an_outage(face, masters):
     assert not lease.lost
 
 
-@pytest.mark.parametrize("error", [redis.ResponseError("BUSY Redis is busy"), redis.exceptions.MasterDownError("down")])
+@pytest.mark.parametrize(
+    "error",
+    [
+        redis.ResponseError("BUSY Redis is busy"),
+        redis.ResponseError("Connection refused"),
+        redis.exceptions.MasterDownError("down"),
+    ],
+)
 def test_a_passing_error_is_no_loss_for_a_client_with_its_own_methods(masters, error):
     (server,) = masters(1)
     errors = []
@@ -716,6 +724,37 @@ def test_an_inner_block_needs_no_right_to_extend(spawn, renew):
                 manager([server]).force_release("r") if is_forced else time.sleep(0.3)
             ended.append(is_forced)
     assert ended == [False]
+
+
+def test_another_caller_cannot_waive_the_confirmation_of_a_block(masters, through, caplog):
+    (server,) = masters(1)
+    proxy = through(server)
+
+    def shut_down():
+        wait_until(lambda: "still waiting to release" in caplog.text)
+        with contextlib.suppress(SystemExit, LockLost):
+            try:
+                sys.exit()
+            finally:
+                lease.release()
+
+    with pytest.raises(LockLost), manager([proxy]).mutex("r") as lease:
+        proxy.stop()
+        manager([server]).force_release("r")
+        (other := threading.Thread(target=shut_down)).start()
+    other.join()
+
+
+def test_a_hold_within_the_handler_of_an_interrupt_needs_its_confirmation(masters, through):
+    proxy = through(*masters(1))
+    try:
+        sys.exit()
+    except SystemExit:
+        lease = take(manager([proxy]), ttl=2)
+        time.sleep(0.3)
+        proxy.stop()
+        with pytest.raises(LockLost):
+            lease.release()
 
 
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):

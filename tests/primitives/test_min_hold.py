@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
 import pytest
@@ -32,6 +33,19 @@ def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
     assert 99.91 >= left(servers) >= 99.99 - (time.monotonic() - start)
     assert dlm.force_release("r")
     assert not dlm.locked("r")
+
+
+def test_an_outage_at_the_release_does_not_lengthen_min_hold(masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    with manager([proxy]).mutex("r", min_hold=100):
+        end = time.monotonic() + 100
+        time.sleep(0.3)
+        proxy.refuse()
+        proxy.reset()
+        (back := threading.Timer(1.5, proxy.accept)).start()
+    back.join()
+    assert time.monotonic() + left([server]) < end + 1
 
 
 def test_a_forced_release_ends_a_min_hold_that_begins_just_before_it(servers):

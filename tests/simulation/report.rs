@@ -73,7 +73,7 @@ mod planted_bugs {
         (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_797_840_700_652_222_651),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_002_999),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_003_059),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_009),
         (Bug::NoGate, 1_798_280_400_000_000_439),
     ];

@@ -66,7 +66,7 @@ def run(options: argparse.Namespace) -> int:
                     signals.interrupting(lease.release)  # this waits during an outage
                 else:  # as after an exception in a block, nobody relies on the work
                     lease._state.waive_confirmation()
-                    lease.release()
+                    lease._send(lease._let_go())
     return _verdict(out, lease, options, held_since, code)
 
 

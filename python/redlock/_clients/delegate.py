@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any
 
 from redlock._core.checks import is_deferred, is_pipeline
-from redlock._redlock import SHARED_SUFFIX, ClientCall, Operation, Steps, now, sync_debug_log
+from redlock._redlock import SHARED_SUFFIX, ClientCall, Operation, Steps, is_transient, now, sync_debug_log
 
 logger = logging.getLogger("redlock")
 
@@ -29,7 +29,7 @@ def is_failure(error: BaseException) -> bool:
 
 def _is_outage(error: BaseException) -> bool:
     """Whether a server could not be reached or is busy, so that a later try may succeed."""
-    is_passing = any(base.__name__ in _OUTAGES for base in type(error).__mro__) or str(error).startswith("BUSY ")
+    is_passing = any(base.__name__ in _OUTAGES for base in type(error).__mro__) or is_transient(str(error))
     return is_failure(error) and is_passing
 
 

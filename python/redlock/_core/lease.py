@@ -34,6 +34,7 @@ class BaseLease(Unpicklable):
         self.name, self.token = name, token
         self._route, self._state, self._options, self._let_go = route, state, options, state.let_go
         self._registry = Registry.current()
+        self._handled_at_grant = id(sys.exc_info()[1])  # the exception itself would keep its frames alive
 
     def __repr__(self) -> str:
         """Show the name and the remaining time, but not the key."""
@@ -88,7 +89,9 @@ class BaseLease(Unpicklable):
         reason = self._check()
         return None if reason == "released" else reason
 
-    def _raise_if_lost(self) -> None:
+    def _raise_if_lost(self, *, is_relied_on: bool) -> None:
+        if is_relied_on:
+            self._state.require_confirmation()
         if reason := self._loss_reason():
             raise self._error(reason)
 
@@ -119,10 +122,17 @@ class BaseLease(Unpicklable):
         if reads:
             reads.record_release(self)
 
-    def _waive_if_interrupted(self, release: Operation | None) -> None:
-        """Keep a ``release`` in a ``finally`` from waiting out an outage after Ctrl-C, an exit or a cancellation."""
-        if release and not isinstance(sys.exc_info()[1], (Exception, NoneType)):
+    def _prepare_release(self, release: Operation | None) -> bool:
+        """Return whether the caller of ``release`` relies on the lock. If not, it need not wait out an outage.
+
+        It does not if it is in a ``finally``, after Ctrl-C, an exit or a cancellation has interrupted the hold.
+        """
+        error = sys.exc_info()[1]
+        if isinstance(error, (NoneType, Exception, GeneratorExit)) or id(error) == self._handled_at_grant:
+            return True
+        if release:
             self._state.waive_confirmation()
+        return False
 
     def _start_renewal(self) -> None:
         """Have the engine renew the lease.

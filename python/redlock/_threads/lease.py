@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from redlock._core.block import Block, exit_method, release_method
 from redlock._core.lease import BaseLease
 from redlock._core.registry import call_logged, start_thread
-from redlock._core.types import Seconds, Self
+from redlock._core.types import Reason, Seconds, Self
 from redlock._redlock import Operation
 from redlock._threads.latch import Latch
 from redlock._threads.loss import Loss
@@ -93,9 +93,9 @@ class Lease(BaseLease):
 
     def _finish_release(self, release: Operation | None) -> None:
         if release:
-            self._waive_if_interrupted(release)
+            is_relied_on = self._prepare_release(release)
             self._send(release)
-            self._raise_if_lost()
+            self._raise_if_lost(is_relied_on=is_relied_on)
 
     def _send(self, release: Operation | None) -> None:
         """Run the release of a lease that was let go, if there is one."""
@@ -103,6 +103,18 @@ class Lease(BaseLease):
             self._deactivate()
             self._ended.open()
             self._route.release(release)
+
+    def _confirm(self, release: Operation | None) -> Reason | None:
+        """Make the lease lost unless it was held until the end of a block, which has sent this ``release``.
+
+        A block within another hold has sent none, so this asks the servers, and returns why the lease has ended.
+        """
+        if release:
+            self._state.require_confirmation()
+            return None
+        if confirmation := self._state.confirmation():
+            self._route.run(confirmation, is_reported=False)
+        return self._state.end_reason
 
     def _release_unattended(self, release: Operation, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Run the release of a block whose exit was interrupted."""
@@ -144,9 +156,9 @@ def end_block(block: Block, error: BaseException | None) -> None:
     lease: Lease = block.lease
     reason = lease._state.end_reason
     try:
-        lease._send(block.end(error))
-        if error is None and (confirmation := lease._state.confirmation()):
-            lease._route.run(confirmation, is_reported=False)
+        lease._send(release := block.end(error))
+        if error is None and not reason:
+            reason = lease._confirm(release)
     except Exception:
         if error is None:
             raise

@@ -62,6 +62,6 @@ class Mutex(BaseMutex[Lease], Primitive):
     @staticmethod
     def _finish_release(ended: tuple[Lease, Operation | None]) -> None:
         lease, release = ended
-        lease._waive_if_interrupted(release)
+        is_relied_on = lease._prepare_release(release)
         lease._send(release)
-        lease._raise_if_lost()
+        lease._raise_if_lost(is_relied_on=is_relied_on)

@@ -12,7 +12,7 @@ from weakref import WeakMethod
 from redlock._core.block import Block, exit_method, release_method
 from redlock._core.lease import BaseLease
 from redlock._core.registry import MAX_WAIT
-from redlock._core.types import Seconds, Self
+from redlock._core.types import Reason, Seconds, Self
 from redlock._redlock import Hold, Operation
 from redlock.aio.cancel_scope import CancelScope
 from redlock.aio.loss import AsyncLoss
@@ -106,9 +106,9 @@ class AsyncLease(BaseLease):
         async def finish(started: Awaitable[None] | None) -> None:
             await self._send(release, started)
             if release or reports_loss:
-                self._raise_if_lost()
+                self._raise_if_lost(is_relied_on=is_relied_on)
 
-        self._waive_if_interrupted(release)
+        is_relied_on = self._prepare_release(release)
         if release:
             self._deactivate()
         if not asyncio._get_running_loop():
@@ -124,6 +124,15 @@ class AsyncLease(BaseLease):
             self._deactivate()
             self._end_waits()
             await self._route.release(release, started)
+
+    async def _confirm(self, release: Operation | None) -> Reason | None:
+        """:meth:`Lease._confirm` for asyncio."""
+        if release:
+            self._state.require_confirmation()
+            return None
+        if confirmation := self._state.confirmation():
+            await self._route.run(confirmation, is_reported=False)
+        return self._state.end_reason
 
     def _release_unattended(self, release: Operation) -> None:
         """Start the release of a block whose exit was interrupted."""
@@ -231,14 +240,15 @@ def end_block(block: Block, error: BaseException | None) -> Coroutine[Any, Any, 
     is_ours = lease._end_scope(error)
 
     async def finish() -> None:
+        nonlocal reason
         if isinstance(error, GeneratorExit) and lease._loop.is_closed():  # the task is destroyed, and cannot wait
             if release:
                 lease._release_unattended(release)
             return
         try:
             await lease._send(release)
-            if error is None and (confirmation := lease._state.confirmation()):
-                await lease._route.run(confirmation, is_reported=False)
+            if error is None and not reason:
+                reason = await lease._confirm(release)
         except Exception:
             if error is None:
                 raise
