@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::master::Master;
 use crate::runtime::lock;
-use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, Need};
 
 /// The shortest time between two reads of the answers in sessions that no caller uses. Each read goes through all of
 /// these sessions, so all repairs share it. A repair waits this long for what a read has found.
@@ -49,6 +49,15 @@ pub enum RepairKind {
 }
 
 impl Repair {
+    /// What the master needs, unless that is the release.
+    const fn need(&self) -> Option<Need> {
+        match self.kind {
+            RepairKind::Lock(_) => Some(Need::Lock),
+            RepairKind::Extension => Some(Need::Extension),
+            RepairKind::Release => None,
+        }
+    }
+
     /// Until when the repair exists. A lock is repaired for as long as its holder may rely on it.
     pub(super) fn until(&self) -> Instant {
         match self.kind {
@@ -129,8 +138,8 @@ pub(super) struct InFlightGuard {
     pub(super) since: Instant,
     /// The number of its repair in the repair queue, if it is one.
     number: Option<u64>,
-    /// The master that needs the lock or its extension, if this is such a repair.
-    gets: Option<usize>,
+    /// The master and what it needs, if this is a repair of the lock or of its extension.
+    gets: Option<(usize, Need)>,
 }
 
 impl QueueState {
@@ -149,8 +158,8 @@ impl QueueState {
 impl InFlightGuard {
     /// Records that the master has what it needed.
     pub(super) fn mark_applied(&mut self) {
-        if let Some(master) = self.gets.take() {
-            self.lock_state.apply_at(master, MasterEvent::RepairEnded);
+        if let Some((master, need)) = self.gets.take() {
+            self.lock_state.apply_at(master, MasterEvent::RepairEnded(need));
         }
     }
 }
@@ -234,7 +243,7 @@ impl RepairQueue {
         if state.locks.len() == state.locks.capacity() {
             state.prune(now);
         }
-        let gets = repair.filter(|repair| repair.kind != RepairKind::Release).map(|repair| repair.master);
+        let gets = repair.and_then(|repair| Some((repair.master, repair.need()?)));
         let number = repair.map(|repair| {
             let number = state.open.last_key_value().map_or(0, |(last, _)| last + 1);
             state.open.insert(number, repair.clone());
@@ -256,10 +265,10 @@ impl RepairQueue {
 
     /// Enqueues repairs. Returns whether the caller must start a task in this session that runs them.
     pub(super) fn add(self: &Arc<Self>, mut repairs: Vec<Repair>, now: Instant) -> bool {
-        // If a repair of this lock is already queued, it is enough: the master gets the lock for the time that is
+        // If such a repair of this lock is already queued, it is enough: the master gets the lock for the time that is
         // left then.
         repairs.retain(|repair| {
-            repair.kind == RepairKind::Release || repair.lock_state.apply_at(repair.master, MasterEvent::RepairQueued)
+            repair.need().is_none_or(|need| repair.lock_state.apply_at(repair.master, MasterEvent::RepairQueued(need)))
         });
         if repairs.is_empty() {
             return false;

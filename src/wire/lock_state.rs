@@ -123,7 +123,17 @@ pub struct MasterState {
     gaps: usize,
     presence: Presence,
     decision: Option<Decision>,
-    is_repair_queued: bool,
+    /// For each [`Need`], whether a repair is queued.
+    queued_repairs: [bool; 2],
+}
+
+/// What a repair gives to a master. An extension cannot stand in for the lock, since it sets no key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// The lock itself.
+    Lock,
+    /// An extension, if it has the lock.
+    Extension,
 }
 
 /// What a master's last answer says about a lock.
@@ -169,10 +179,10 @@ pub enum MasterEvent {
     Missing,
     /// A read has not found the lock there. It was lost, unless a release finds it all the same.
     Gone,
-    /// A repair is to make the master get or keep the lock. Refused if there is one already.
-    RepairQueued,
+    /// A repair is to make the master get or keep the lock. Refused if there is such a repair already.
+    RepairQueued(Need),
     /// That repair has ended.
-    RepairEnded,
+    RepairEnded(Need),
     /// The release is sent, perhaps for a caller in another session.
     ReleaseSent,
     /// The master has confirmed the release.
@@ -297,7 +307,7 @@ impl MasterState {
         match event {
             MasterEvent::Answered => self.unanswered > 0,
             MasterEvent::Granted => !self.is_untouched,
-            MasterEvent::RepairEnded => self.is_repair_queued,
+            MasterEvent::RepairEnded(need) => self.queued_repairs[need as usize],
             MasterEvent::ReleaseSent | MasterEvent::Released => status.is_over(),
             _ => true,
         }
@@ -337,9 +347,10 @@ impl MasterState {
                 self.decision.take_if(|decision| *decision == Decision::Counted);
             }
             MasterEvent::Gone => self.is_gone = true,
-            MasterEvent::RepairQueued if self.is_repair_queued => return false,
-            MasterEvent::RepairQueued => self.is_repair_queued = true,
-            MasterEvent::RepairEnded => self.is_repair_queued = false,
+            MasterEvent::RepairQueued(need) => {
+                return !std::mem::replace(&mut self.queued_repairs[need as usize], true);
+            }
+            MasterEvent::RepairEnded(need) => self.queued_repairs[need as usize] = false,
             MasterEvent::ReleaseSent => self.is_release_sent = true,
             MasterEvent::Released => self.presence = Presence::Released,
         }
@@ -560,8 +571,9 @@ mod tests {
             (&[Withdrawn], Extended, false),
             (&[Withdrawn, Missing], Extended, false),
             (&[Sent, Withdrawn], Granted, false),
-            (&[RepairQueued], RepairQueued, false),
-            (&[RepairQueued, RepairEnded], RepairQueued, true),
+            (&[RepairQueued(Need::Lock)], RepairQueued(Need::Lock), false),
+            (&[RepairQueued(Need::Extension)], RepairQueued(Need::Lock), true),
+            (&[RepairQueued(Need::Lock), RepairEnded(Need::Lock)], RepairQueued(Need::Lock), true),
         ] {
             let lock_state = after(before);
             assert_eq!(lock_state.apply_at(1, event), is_accepted, "{event:?} after {before:?}");
@@ -572,7 +584,7 @@ mod tests {
     #[test]
     fn an_answer_needs_a_command_and_a_release_needs_the_end_of_the_lock() {
         let lock_state = after(&[]);
-        for event in [Answered, Granted, RepairEnded, ReleaseSent, Released] {
+        for event in [Answered, Granted, RepairEnded(Need::Lock), ReleaseSent, Released] {
             assert!(!lock_state.at(1).is_legal(event, &lock_state.status()), "{event:?}");
         }
     }
