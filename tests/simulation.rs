@@ -78,7 +78,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 96] = [
+const FAILED: [(u64, &str); 98] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -256,6 +256,8 @@ const FAILED: [(u64, &str); 96] = [
         1_798_315_912_401_987_372,
         "the simulator missed that a late master had the lock while its release was unanswered",
     ),
+    (1_798_317_375_551_673_007, "a lease was lost because the driver was late to read the answers to its release"),
+    (1_798_317_375_551_691_296, "the queued repair of an extension kept a master from getting the lock"),
 ];
 
 #[test]

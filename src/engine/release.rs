@@ -97,6 +97,18 @@ pub async fn release_and_verify(
     states().zip(&answers).map(merge).collect()
 }
 
+/// Waits for the releases that other sessions have sent, while their answers may still confirm the lock, but no longer than
+/// `timeout`. Those releases may have deleted the key, and their thread may not be scheduled for a while.
+pub(super) async fn await_open_releases(masters: &Masters, lock_state: &LockState, quorum: usize, timeout: Duration) {
+    let is_known = || {
+        let may_confirm =
+            |at: &MasterState| at.has_kept(lock_state.resources.len()) || at.is_witness && at.open_releases > 0;
+        is_confirmed(lock_state, masters.len(), quorum)
+            || (0..masters.len()).map(|index| lock_state.at(index)).filter(may_confirm).count() < quorum
+    };
+    wait_for_others(lock_state, masters.handle(), timeout, is_known).await;
+}
+
 /// Until when a release that begins now waits for silent masters, if there is no quorum without them.
 #[must_use]
 pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {

@@ -222,6 +222,10 @@ impl SharedLease {
         self.update_min_hold_left(masters.handle().now());
         known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
+        let now = masters.handle().now();
+        if let Some(left) = self.with(|state| state.awaits_confirmation(now).then(|| state.expires_at().since(now))) {
+            release::await_open_releases(masters, &known, self.quorum, left).await;
+        }
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
         let evidence = match was_held {
             false => Evidence::Lost,
