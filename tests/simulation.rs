@@ -78,7 +78,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 98] = [
+const FAILED: [(u64, &str); 99] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -258,6 +258,10 @@ const FAILED: [(u64, &str); 98] = [
     ),
     (1_798_317_375_551_673_007, "a lease was lost because the driver was late to read the answers to its release"),
     (1_798_317_375_551_691_296, "the queued repair of an extension kept a master from getting the lock"),
+    (
+        1_798_318_739_174_966_676,
+        "the read before a release waited for a dead connection, and spared a master that was back",
+    ),
 ];
 
 #[test]

@@ -127,7 +127,7 @@ pub(super) struct Read {
     pub(super) stall_end: Instant,
 }
 
-/// Finds out which witnesses have kept a lease. A read that `is_repeated` also asks hung masters.
+/// Finds out which witnesses have kept a lease. A read that `is_repeated` logs that the caller still waits.
 ///
 /// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
 /// failover both loses the key and ends the connection. A read can be repeated, so it comes before the release, unless
@@ -145,13 +145,15 @@ pub(super) async fn read_witnesses(
     }
     let needs_suspects = is_repeated || masters.needs_suspects(quorum);
     let has_kept = |index: usize| lock_state.at(index).has_kept(lock_state.resources.len());
-    let is_asked = |index: usize| lock_state.at(index).is_witness && (needs_suspects || !masters[index].is_hung());
+    let is_asked = |index: usize| lock_state.at(index).is_witness;
     let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it != Some(false));
     for index in (0..masters.len()).filter(|&index| is_asked(index)) {
         if has_kept(index) {
             fanout.ask(index, ready(Ok(Some(true))));
         } else {
-            fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index));
+            // A hung master may be back, but it gets no further connections unless a quorum needs it.
+            let purpose = if masters[index].is_hung() && !needs_suspects { Purpose::Ask } else { Purpose::Verify };
+            fanout.ask(index, read_at(Arc::clone(&masters[index]), Arc::clone(lock_state), index, purpose));
         }
     }
     // The timeout of the read would close its connection. So this gives up just before that, and the release is written
@@ -190,9 +192,14 @@ pub(super) fn release_at_settled(masters: &Masters, lock_state: &Arc<LockState>)
 }
 
 /// Does [`has`] for a lease at one master, and records what that shows.
-async fn read_at(master: Arc<Master>, lock_state: Arc<LockState>, index: usize) -> Result<Option<bool>, Error> {
+async fn read_at(
+    master: Arc<Master>,
+    lock_state: Arc<LockState>,
+    index: usize,
+    purpose: Purpose,
+) -> Result<Option<bool>, Error> {
     let has_let_go = !lock_state.status().is_wanted();
-    let has_it = has(&master, &lock_state, Purpose::Verify).await?;
+    let has_it = has(&master, &lock_state, purpose).await?;
     let at = lock_state.at(index);
     if has_it == Some(true) && has_let_go {
         lock_state.apply_at(index, MasterEvent::Kept);
