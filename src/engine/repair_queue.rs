@@ -429,14 +429,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_queued_once_for_a_master() {
+    fn each_kind_of_repair_is_queued_once_for_a_master() {
         let (repair_queue, lock_state) = (Arc::new(RepairQueue::default()), lock_state("key"));
-        assert!(repair_queue.add(repair(&lock_state, RepairKind::Lock(None), false), START));
-        assert!(!repair_queue.add(repair(&lock_state, RepairKind::Extension, false), START));
+        let add = |kind| repair_queue.add(repair(&lock_state, kind, false), START);
+        assert!(add(RepairKind::Extension) && !add(RepairKind::Extension));
+        assert!(!add(RepairKind::Lock(None)) && !add(RepairKind::Lock(None)));
         let mut repairs = repair_queue.take();
-        assert_eq!(repairs.len(), 1);
+        assert_eq!(repairs.len(), 2);
         repairs[0].1.mark_applied();
-        repair_queue.add(repair(&lock_state, RepairKind::Extension, false), START);
+        add(RepairKind::Extension);
+        add(RepairKind::Lock(None));
         assert_eq!(repair_queue.take().len(), 1);
     }
 
