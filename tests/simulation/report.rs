@@ -64,9 +64,9 @@ mod planted_bugs {
 
     /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
     const SHOWN_BY: [(Bug, u64); 12] = [
-        (Bug::AcceptEqual, 1_797_840_700_652_220_732),
+        (Bug::AcceptEqual, 1_797_840_700_652_220_158),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
-        (Bug::TrustPushes, 1_798_280_400_000_000_399),
+        (Bug::TrustPushes, 1_797_840_700_652_220_954),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
         (Bug::LastTtlWins, 1_797_840_700_652_219_673),
         (Bug::ShunHung, 1_797_840_700_652_220_909),
