@@ -139,8 +139,17 @@ class Watched:
 
     def failover(self) -> None:
         """Promote the replica, and wait until all sentinels name it. The old master stays a master until `demote`."""
-        promoted = self.replica
-        self.sentinels[0].ask("FAILOVER", SERVICE)
+        promoted, leader = self.replica, self.sentinels[0]
+
+        def has_switched() -> bool:
+            """A sentinel gives up a failover that takes too long, or that another one has undone. Then ask it again."""
+            state: Any = leader.admin.sentinel_master(SERVICE)
+            if state["port"] != promoted.port and "failover_in_progress" not in state["flags"]:
+                with contextlib.suppress(redis.ResponseError):  # it may not have seen a good replica yet
+                    leader.ask("FAILOVER", SERVICE)
+            return self.named_by(leader) is promoted
+
+        wait_until(has_switched, GOSSIP, f"the failover to {promoted}")
         self.wait_for_master(promoted)
 
     def wait_for_master(self, server: Server) -> None:
