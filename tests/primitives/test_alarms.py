@@ -757,6 +757,22 @@ def test_a_hold_within_the_handler_of_an_interrupt_needs_its_confirmation(master
             lease.release()
 
 
+@pytest.mark.parametrize("key", [None, "another client"])
+def test_an_overridden_unlock_instance_does_not_hide_a_loss(masters, key):
+    (server,) = masters(1)
+
+    class Logging(Redlock):
+        def unlock_instance(self, server, resource, val):
+            super().unlock_instance(server, resource, val)
+
+    with Logging([server.url]).mutex("r"):
+        time.sleep(0.3)
+    with pytest.raises(LockLost), Logging([server.url]).mutex("r"):
+        manager([server]).force_release("r")
+        if key:
+            server.admin.set("r", key, px=60_000)
+
+
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):
     dlm = type("Own", (Redlock,), {"lock_instance": lambda *_: True})([server.url for server in servers])
     with pytest.raises(NotImplementedError, match="cannot make a mutex reentrant: lock_instance of Own is overridden"):

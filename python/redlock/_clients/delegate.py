@@ -64,6 +64,7 @@ class Delegate:
         )
         self._names = {} if manager.prefix else dict(names)
         self._keys = {} if operation.key is None else {self._encode("key", operation.key): operation.key}
+        self._gone: set[tuple[int, bytes]] = set()  # the servers and names at which a read has not found the key
         if operation.kind in {"extend", "inspect", "scan"}:
             check_not_overridden(manager, self._overridden, "extend" if operation.kind == "extend" else "read a lock")
         if operation.kind in {"inspect", "scan"}:
@@ -101,9 +102,13 @@ class Delegate:
             time.sleep(call.numbers[0] / 1e6)
             return max(0, math.ceil((end - now()) * 1e6))
         try:
-            return _reply(call, self._send(call))
+            reply = _reply(call, self._send(call))
         except Exception as error:  # noqa: BLE001 - `_failure` raises the others
             return self._failure(call, error)
+        is_read = call.kind == "get" and reply != _NO_ANSWER and "unlock_instance" in self._overridden
+        if is_read and (reply is None or self._encode("key", reply) not in self._keys):
+            self._gone.add((call.server, call.name))
+        return reply
 
     async def call(self, call: ClientCall) -> object:
         """Do the same in an event loop."""
@@ -125,7 +130,8 @@ class Delegate:
             case "take":
                 reply = client.set(name, key, nx=True, px=numbers[0])
             case "release" if not numbers and (own := self._overridden.get("unlock_instance")):
-                own(client, name, key)
+                own(client, name, key)  # it does not say whether it has found the key, so the read before it decides
+                reply = int((call.server, call.name) not in self._gone)
             case "release" | "extend":
                 reply = client.eval(call.script, 1, name, key, *numbers)
             case "fence":
