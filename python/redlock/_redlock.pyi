@@ -286,6 +286,10 @@ class Operation:
         """What it does."""
 
     @property
+    def ends_lease(self) -> bool:
+        """Whether it releases a lease, whose holder has to learn if the lock was held until then."""
+
+    @property
     def resources(self) -> list[Any]:
         """The resources, as the caller passed them."""
 

@@ -231,6 +231,11 @@ impl Operation {
     }
 
     #[getter]
+    fn ends_lease(&self) -> bool {
+        matches!(self.job.kind, Kind::ReleaseLease(_))
+    }
+
+    #[getter]
     fn names(&self) -> &[Vec<u8>] {
         match &self.job.kind {
             Kind::Acquire(request) => request.target.resources(),

@@ -757,20 +757,54 @@ def test_a_hold_within_the_handler_of_an_interrupt_needs_its_confirmation(master
             lease.release()
 
 
+def own_code(server, *, release, can_read):
+    """Return a manager that releases through the caller's code. Only the release "super" shows what it has found."""
+    admin = server.admin
+
+    def run_script(*arguments):
+        admin.eval(*arguments)
+
+    client = SimpleNamespace(set=admin.set, eval=run_script if release == "client" else admin.eval)
+    if can_read != "no get":
+        client.get = admin.get
+    dlm = Redlock([client])
+    if can_read == "own lock_instance":
+        dlm.lock_instance = lambda *arguments: Redlock.lock_instance(dlm, *arguments)
+    if release == "super":
+        dlm.unlock_instance = lambda *arguments: Redlock.unlock_instance(dlm, *arguments)
+    if release == "script":
+        dlm.unlock_instance = lambda _, name, key: run_script(dlm.unlock_script, 1, name, key)
+    return dlm
+
+
 @pytest.mark.parametrize("key", [None, "another client"])
-def test_an_overridden_unlock_instance_does_not_hide_a_loss(masters, key):
+@pytest.mark.parametrize(
+    "release, can_read",
+    [("super", "yes"), ("super", "no get"), ("super", "own lock_instance"), ("script", "yes"), ("client", "yes")],
+)
+def test_a_release_through_the_callers_code_does_not_hide_a_loss(masters, release, can_read, key):
     (server,) = masters(1)
-
-    class Logging(Redlock):
-        def unlock_instance(self, server, resource, val):
-            super().unlock_instance(server, resource, val)
-
-    with Logging([server.url]).mutex("r"):
+    mutex = own_code(server, release=release, can_read=can_read).mutex("r", renew=False)
+    with mutex:
         time.sleep(0.3)
-    with pytest.raises(LockLost), Logging([server.url]).mutex("r"):
+    with pytest.raises(LockLost, match="no longer have it"), mutex:
         manager([server]).force_release("r")
         if key:
             server.admin.set("r", key, px=60_000)
+
+
+@pytest.mark.parametrize("can_read", ["no get", "own lock_instance"])
+@pytest.mark.parametrize("release", ["script", "client"])
+def test_a_release_that_says_nothing_does_not_confirm_a_block(masters, caplog, release, can_read):
+    (server,) = masters(1)
+    dlm = own_code(server, release=release, can_read=can_read)
+    with pytest.raises(LockLost, match="no majority"), dlm.mutex("r", renew=False):
+        manager([server]).force_release("r")
+    assert "eval must return the script's reply" in caplog.text
+    caplog.clear()
+    dlm.unlock(dlm.lock("r", 10_000))  # redlock-py's own call asks for no reply
+    assert not caplog.text
+    assert not server.admin.exists("r")
 
 
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):

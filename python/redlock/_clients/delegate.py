@@ -7,7 +7,7 @@ import contextvars
 import logging
 import math
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from redlock._core.checks import is_deferred, is_pipeline
@@ -20,6 +20,13 @@ _FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "Va
 _OUTAGES = frozenset({"ConnectionError", "TimeoutError", "ClusterError", "TryAgainError"})
 # A reply to `get` that says nothing about the lock, and does not count as a failure of the server.
 _NO_ANSWER = 0
+_NO_RELEASE_REPLY = (
+    "the release did not say whether it found the lock, and the lock cannot be read: a client's eval must return the "
+    "script's reply, and an overridden unlock_instance must call that of Redlock"
+)
+
+# `unlock_instance` returns nothing, as in redlock-py. So it adds the server's reply to the list in this variable.
+release_replies: contextvars.ContextVar[list[object]] = contextvars.ContextVar("redlock_release_replies")
 
 
 def is_failure(error: BaseException) -> bool:
@@ -64,7 +71,7 @@ class Delegate:
         )
         self._names = {} if manager.prefix else dict(names)
         self._keys = {} if operation.key is None else {self._encode("key", operation.key): operation.key}
-        self._gone: set[tuple[int, bytes]] = set()  # the servers and names at which a read has not found the key
+        self._found: dict[tuple[int, bytes], bool] = {}  # whether a read has found the key, by server and name
         if operation.kind in {"extend", "inspect", "scan"}:
             check_not_overridden(manager, self._overridden, "extend" if operation.kind == "extend" else "read a lock")
         if operation.kind in {"inspect", "scan"}:
@@ -102,19 +109,15 @@ class Delegate:
             time.sleep(call.numbers[0] / 1e6)
             return max(0, math.ceil((end - now()) * 1e6))
         try:
-            reply = _reply(call, self._send(call))
+            return self._answer(call, self._send(call))
         except Exception as error:  # noqa: BLE001 - `_failure` raises the others
             return self._failure(call, error)
-        is_read = call.kind == "get" and reply != _NO_ANSWER and "unlock_instance" in self._overridden
-        if is_read and (reply is None or self._encode("key", reply) not in self._keys):
-            self._gone.add((call.server, call.name))
-        return reply
 
     async def call(self, call: ClientCall) -> object:
         """Do the same in an event loop."""
         try:
             reply = self._send(call)
-            return _reply(call, await reply if isinstance(reply, Awaitable) else reply)
+            return self._answer(call, await reply if isinstance(reply, Awaitable) else reply)
         except Exception as error:  # noqa: BLE001 - `_failure` raises the others
             return self._failure(call, error)
 
@@ -130,8 +133,7 @@ class Delegate:
             case "take":
                 reply = client.set(name, key, nx=True, px=numbers[0])
             case "release" if not numbers and (own := self._overridden.get("unlock_instance")):
-                own(client, name, key)  # it does not say whether it has found the key, so the read before it decides
-                reply = int((call.server, call.name) not in self._gone)
+                reply = _unlock_with(own, client, name, key)
             case "release" | "extend":
                 reply = client.eval(call.script, 1, name, key, *numbers)
             case "fence":
@@ -151,6 +153,17 @@ class Delegate:
                 reply = self._use_key(own())
             case "skip" if self._world:
                 reply = math.ceil(self._world.skip(numbers[0] / 1e6, numbers[1] / 1e6) * 1e6)
+        return reply
+
+    def _answer(self, call: ClientCall, reply: object) -> object:
+        """Return the answer for the engine. The release of a lease counts as a success only if a reply shows that."""
+        reply, place = _reply(call, reply), (call.server, call.name)
+        if not self._operation.ends_lease:
+            return 1 if call.kind == "release" and reply is None else reply
+        if call.kind == "get" and reply != _NO_ANSWER:
+            self._found[place] = reply is not None and self._encode("key", reply) in self._keys
+        if call.kind == "release" and reply is None:
+            return int(self._found[place]) if place in self._found else RuntimeError(_NO_RELEASE_REPLY)
         return reply
 
     def _can_read(self, client: object) -> bool:
@@ -201,6 +214,22 @@ def check_not_overridden(manager: object, overridden: Mapping[str, object], what
         raise NotImplementedError(f"cannot {what}: lock_instance of {name} is overridden, and only that knows how")
 
 
+def _unlock_with(unlock_instance: Callable[..., object], *arguments: object) -> bool | None:
+    """Call an overridden ``unlock_instance``. Return whether it has found the key, or ``None`` if that is not known."""
+    replies: list[object] = []
+    token = release_replies.set(replies)
+    try:
+        unlock_instance(*arguments)
+    finally:
+        release_replies.reset(token)
+    return None if not replies or None in replies else all(map(_has_found, replies))
+
+
+def _has_found(reply: object) -> bool:
+    """Whether this reply to the release script says that it has deleted the key."""
+    return reply not in (0, "0", b"0")
+
+
 def _has_matching_mget(client: object) -> bool:
     """Whether it has an ``mget`` that reads the same keys as its ``pttl``. A subclass may change the names."""
     found = (vars(each) for each in (client, *type(client).__mro__) if hasattr(each, "__dict__"))
@@ -224,7 +253,7 @@ def _reply(call: ClientCall, reply: object) -> object:
     if call.kind == "get" and not isinstance(reply, (bytes, str, type(None))):
         return _NO_ANSWER
     if call.kind != "take":
-        return int(reply != 0) if call.kind == "release" else reply
+        return int(_has_found(reply)) if call.kind == "release" and reply is not None else reply
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     if is_deferred(reply) or isinstance(reply, (Awaitable, BaseException)) or is_pipeline(reply) or text == "QUEUED":
         raise TypeError(f"set returned a {type(reply).__name__}, which is no answer of a server: expected True or None")

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, ParamSpec, TypeVar
 
-from redlock._clients.delegate import is_failure
+from redlock._clients.delegate import is_failure, release_replies
 from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
 from redlock._core.checks import check_finished, check_plain_function, suspending_kind
@@ -360,12 +360,14 @@ class Redlock(BaseRedlock):
 
     def unlock_instance(self, server: SupportsSetEval, resource: Encodable, val: Encodable) -> None:
         """Release the lock on one server through its client, and log errors. Subclasses may override this."""
+        reply = None
         try:
-            server.eval(self.unlock_script, 1, resource, val)
+            reply = server.eval(self.unlock_script, 1, resource, val)
             self._failing -= {id(server)}
         except Exception as error:  # noqa: BLE001 - redlock-py's contract: an unlock does not raise
             text, trace = str(error) or type(error).__name__, None if is_failure(error) else error
             self._log_failure(id(server), (resource,), redis_py().name_of(server), text, trace)
+        release_replies.get([]).append(reply)
 
     # -- the way to the servers ----------------------------------------------------------------------------------------
 
