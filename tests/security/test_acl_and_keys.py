@@ -127,31 +127,25 @@ def test_a_login_is_not_in_a_dump_of_all_threads(masters):
     """A crash writes such a dump to standard error. Here, a call is waiting for a server that hangs."""
     (server,) = masters(1)
     restrict(server)
+    server.freeze()  # before the program starts, or it may get the lock and end
     with Program(
         """
         import faulthandler
-        faulthandler.register(signal.SIGUSR1, all_threads=True)
-        dlm = Redlock([sys.argv[1]], 1000)
-        say("waiting")
-        dlm.lock("lock:a", 10_000)
+
+        def crash(_):
+            faulthandler.dump_traceback(all_threads=True)
+            os._exit(0)
+
+        logging.getLogger("redlock").addFilter(crash)  # the call warns that it is waiting
+        Redlock([sys.argv[1]], 1000).lock("lock:a", 10_000)
         """,
         url_of(server),
     ) as program:
-        server.freeze()
-        assert program.hear() == "waiting"
-        time.sleep(0.5)  # now the call is waiting
-        program.interrupt(faulthandler_signal())
-        program.interrupt()
         _, out, err = program.finish()
+    assert "most recent call first" in err
     assert "_threads/redlock.py" in err
     # The login is in the program's arguments, but only because this test put it there.
     assert_secret(out, err)
-
-
-def faulthandler_signal():
-    import signal  # noqa: PLC0415 - not on Windows
-
-    return signal.SIGUSR1
 
 
 @pytest.mark.linux("/proc")

@@ -285,16 +285,22 @@ class Server:
         return {str(name): str(value) for name, value in self.admin.config_get("*").items()}
 
     def reset(self) -> None:
-        """Restore the initial state for the next test. Restart the server if it does not answer."""
+        """Restore the initial state for the next test. Restart the server if it does not answer, or was a replica."""
         try:
             if not self.alive:
                 self.start()
             if self._frozen:
                 self.thaw()
             self._clean()
+            # A promoted server remembers its old master until it restarts, and `restart_guard` sees a failover in that.
+            if not str(self.admin.info("replication")["master_replid2"]).strip("0"):
+                return
         except (redis.RedisError, TimeoutError):
-            self.restart()
-            self._clean()
+            pass
+        self.kill()
+        (self.directory / "dump.rdb").unlink(missing_ok=True)  # a replica saves its master's keys and ID
+        self.start()
+        self._clean()
 
     def _clean(self) -> None:
         admin = self.admin

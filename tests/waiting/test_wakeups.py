@@ -110,12 +110,11 @@ def test_a_release_on_one_of_three_masters_does_not_wake_the_waiter(servers):
         server.admin.set("r", "another", px=TTL)
     waiter = Waiter(servers, timeout=0.6, dlm=dlm)
     wait_until(lambda: watched(servers, at=3))
-    before = servers[1].info("total_commands_processed")
+    before = calls(servers, "set")
     servers[0].admin.delete("r")
     waiter.join(PROMPT)
     assert waiter.outcome is False
-    # These are the test's own command, and the question for the holder. The waiter has not started a round.
-    assert servers[1].info("total_commands_processed") - before <= 1 + calls(servers, "getrange")[1]
+    assert calls(servers, "set") == before, "the waiter has started a round"
 
 
 def calls(servers, command):
