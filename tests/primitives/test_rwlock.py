@@ -614,7 +614,7 @@ def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
     lock = client().rwlock("r", timeout=0.1)
     with lock.read, lock.read:
         assert not caplog.records
-    with lock.write, pytest.raises(LockContended, match="holds it itself"), lock.read:
+    with lock.write, pytest.raises(LockContended, match=r"holds it itself \(a writer cannot"), lock.read:
         pass
 
 

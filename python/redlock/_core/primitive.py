@@ -27,7 +27,7 @@ MAX_TIMEOUT = 1e9
 # Seconds between two looks at a mutex whose holder has lost its lease, but has not released it yet.
 POLL_INTERVAL = 0.01
 
-_SELF_HELD = "this thread or task holds it itself (only one mutex object with reentrant=True can be entered again)"
+_SELF_HELD = "this thread or task holds it itself"
 
 
 class BasePrimitive(Unpicklable, Generic[L]):
@@ -42,6 +42,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
     _blocks: bool  # whether a wait blocks the thread
     _reads = False  # whether it shares the lock with other readers
     _obstacles: Sequence[tuple[str, str]] = ()  # for `refusal`
+    _reentry = "only one mutex object with reentrant=True can be entered again"  # for a caller that waits for itself
     _lease_class: type[L]
     _names: Sequence[Any]
     _permits: Sequence[Any] = ()
@@ -89,7 +90,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
         records_holder = manager._records_holder and "get_unique_id" not in route.overridden
         operation = Operation.acquire(manager, self._names, self._permits, self._options, timeout, records_holder, role)
         if timeout and self._is_self_held(route, operation):
-            logger.warning("waiting for lock %.80r, but %s", self.name, _SELF_HELD)
+            logger.warning("waiting for lock %.80r, but %s (%s)", self.name, _SELF_HELD, self._reentry)
         return operation
 
     def _is_self_held(self, route: Any, operation: Operation) -> bool:
@@ -106,7 +107,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
         """
         if outcome.reason:
             if outcome.reason == "contended" and self._is_self_held(route, operation):
-                raise refusal(self.name, outcome, f"cannot take lock {self.name!r:.80}: {_SELF_HELD}")
+                raise refusal(self.name, outcome, f"cannot take lock {self.name!r:.80}: {_SELF_HELD} ({self._reentry})")
             raise refusal(self.name, outcome, obstacles=self._obstacles)
         state = route.servers.engine.lease(operation, hold)
         name = state.resources[0] if self._permits else self.name

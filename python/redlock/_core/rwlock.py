@@ -100,6 +100,7 @@ class Side(BasePrimitive[L]):
     """The readers' or the writers' side of a read-write lock."""
 
     _current_caller = staticmethod(Caller.current)
+    _reentry = "a writer cannot take the lock again, not even for reading"
 
     def _place(self, route: Any) -> object:
         """Identify this lock among those of all managers."""
