@@ -12,7 +12,6 @@ import pickle
 import re
 import subprocess
 import sys
-import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
