@@ -89,9 +89,7 @@ class BaseLease(Unpicklable):
         reason = self._check()
         return None if reason == "released" else reason
 
-    def _raise_if_lost(self, *, is_relied_on: bool) -> None:
-        if is_relied_on:
-            self._state.require_confirmation()
+    def _raise_if_lost(self) -> None:
         if reason := self._loss_reason():
             raise self._error(reason)
 

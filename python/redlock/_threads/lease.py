@@ -91,11 +91,13 @@ class Lease(BaseLease):
         """
         self._finish_release(self._let_go())
 
-    def _finish_release(self, release: Operation | None) -> None:
-        if release:
+    def _finish_release(self, release: Operation | None, *, reports_loss: bool = False) -> None:
+        if release or reports_loss:
             is_relied_on = self._prepare_release(release)
             self._send(release)
-            self._raise_if_lost(is_relied_on=is_relied_on)
+            if is_relied_on:
+                self._confirm(release)
+            self._raise_if_lost()
 
     def _send(self, release: Operation | None) -> None:
         """Run the release of a lease that was let go, if there is one."""
@@ -105,9 +107,9 @@ class Lease(BaseLease):
             self._route.release(release)
 
     def _confirm(self, release: Operation | None) -> Reason | None:
-        """Make the lease lost unless it was held until the end of a block, which has sent this ``release``.
+        """Make the lease lost unless it was held until the end of a hold, which has sent this ``release``.
 
-        A block within another hold has sent none, so this asks the servers, and returns why the lease has ended.
+        A hold within another one has sent none, so this asks the servers, and returns why the lease has ended.
         """
         if release:
             self._state.require_confirmation()

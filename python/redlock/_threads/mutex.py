@@ -62,6 +62,4 @@ class Mutex(BaseMutex[Lease], Primitive):
     @staticmethod
     def _finish_release(ended: tuple[Lease, Operation | None]) -> None:
         lease, release = ended
-        is_relied_on = lease._prepare_release(release)
-        lease._send(release)
-        lease._raise_if_lost(is_relied_on=is_relied_on)
+        lease._finish_release(release, reports_loss=True)

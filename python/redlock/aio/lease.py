@@ -106,7 +106,9 @@ class AsyncLease(BaseLease):
         async def finish(started: Awaitable[None] | None) -> None:
             await self._send(release, started)
             if release or reports_loss:
-                self._raise_if_lost(is_relied_on=is_relied_on)
+                if is_relied_on:
+                    await self._confirm(release)
+                self._raise_if_lost()
 
         is_relied_on = self._prepare_release(release)
         if release:
