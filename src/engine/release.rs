@@ -101,8 +101,7 @@ pub async fn release_and_verify(
 /// `timeout`. Those releases may have deleted the key, and their thread may not be scheduled for a while.
 pub(super) async fn await_open_releases(masters: &Masters, lock_state: &LockState, quorum: usize, timeout: Duration) {
     let is_known = || {
-        let may_confirm =
-            |at: &MasterState| at.has_kept(lock_state.resources.len()) || at.is_witness && at.open_releases > 0;
+        let may_confirm = |at: &MasterState| confirms(lock_state, at) || at.is_witness && at.open_releases > 0;
         is_confirmed(lock_state, masters.len(), quorum)
             || (0..masters.len()).map(|index| lock_state.at(index)).filter(may_confirm).count() < quorum
     };
@@ -144,11 +143,10 @@ pub(super) async fn read_witnesses(
         return Read { is_held: true, is_open: false, stall_end: end };
     }
     let needs_suspects = is_repeated || masters.needs_suspects(quorum);
-    let has_kept = |index: usize| lock_state.at(index).has_kept(lock_state.resources.len());
     let is_asked = |index: usize| lock_state.at(index).is_witness;
     let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it != Some(false));
     for index in (0..masters.len()).filter(|&index| is_asked(index)) {
-        if has_kept(index) {
+        if confirms(lock_state, &lock_state.at(index)) {
             fanout.ask(index, ready(Ok(Some(true))));
         } else {
             // A hung master may be back, but it gets no further connections unless a quorum needs it.
@@ -183,7 +181,7 @@ pub(super) async fn read_witnesses(
 
 /// Releases a lease at the masters whose answers are no longer needed, so that others need not wait for a silent one.
 pub(super) fn release_at_settled(masters: &Masters, lock_state: &Arc<LockState>) {
-    let is_settled = |at: MasterState| at.has_kept(lock_state.resources.len()) || !at.is_witness && at.has_lock();
+    let is_settled = |at: MasterState| confirms(lock_state, &at) || !at.is_witness && at.has_lock();
     let is_due = |&index: &usize| is_settled(lock_state.at(index)) && !lock_state.at(index).is_release_sent;
     // If only the key is known here, the release has not begun yet.
     if lock_state.status().is_releasing() {
@@ -204,8 +202,7 @@ async fn read_at(
     if has_it == Some(true) && has_let_go {
         lock_state.apply_at(index, MasterEvent::Kept);
     } else if has_it == Some(false) && at.open_releases == 0 && !at.may_be_deleted {
-        // A client's `get` may look under another name than its `set`. Then its release still finds the lock.
-        lock_state.apply_at(index, if master.is_delegated() { MasterEvent::Gone } else { MasterEvent::Missing });
+        lock_state.apply_at(index, MasterEvent::Missing);
     }
     Ok(has_it)
 }
@@ -303,7 +300,13 @@ pub fn was_held(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
 /// Whether a quorum of the `masters` is known to have had the lock from its grant until its release.
 #[must_use]
 pub fn is_confirmed(lock_state: &LockState, masters: usize, quorum: usize) -> bool {
-    (0..masters).filter(|&index| lock_state.at(index).has_kept(lock_state.resources.len())).count() >= quorum
+    (0..masters).filter(|&index| confirms(lock_state, &lock_state.at(index))).count() >= quorum
+}
+
+/// Whether one master is known to have kept the lock. Only a read shows that if the caller has its own script for the
+/// release, since such a script may return anything.
+fn confirms(lock_state: &LockState, at: &MasterState) -> bool {
+    if lock_state.script.is_custom() { at.is_kept } else { at.has_kept(lock_state.resources.len()) }
 }
 
 /// Has another session send the release `to` these masters, until they have forgotten the lock by themselves. `is_sent`

@@ -118,7 +118,7 @@ pub struct MasterState {
     /// give a master the lock after another client has come and gone.
     pub is_witness: bool,
     /// It was a witness, and still had the lock after the holder had let go.
-    is_kept: bool,
+    pub is_kept: bool,
     /// How often it was found without the lock, or was sent the lock. While this stays the same, there is no gap.
     gaps: usize,
     presence: Presence,
@@ -177,8 +177,6 @@ pub enum MasterEvent {
     Kept,
     /// The master has lost the lock, so the holder no longer relies on it there.
     Missing,
-    /// A read has not found the lock there. It was lost, unless a release finds it all the same.
-    Gone,
     /// A repair is to make the master get or keep the lock. Refused if there is such a repair already.
     RepairQueued(Need),
     /// That repair has ended.
@@ -346,7 +344,6 @@ impl MasterState {
                 self.presence = Presence::Unknown;
                 self.decision.take_if(|decision| *decision == Decision::Counted);
             }
-            MasterEvent::Gone => self.is_gone = true,
             MasterEvent::RepairQueued(need) => {
                 return !std::mem::replace(&mut self.queued_repairs[need as usize], true);
             }

@@ -213,6 +213,11 @@ impl UnlockScript {
         Self { text: text.to_owned(), hash, is_custom: text != UNLOCK }
     }
 
+    /// Whether it is another script than redlock-py's.
+    pub(crate) const fn is_custom(&self) -> bool {
+        self.is_custom
+    }
+
     /// Returns `reply` if it can be an answer of this script. A caller's own script may return anything.
     pub(crate) fn check(&self, reply: Value) -> Result<Value, Error> {
         if self.is_custom || matches!(reply, Value::Int(_)) { Ok(reply) } else { Err(unexpected("release", &reply)) }

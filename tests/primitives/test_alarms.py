@@ -519,19 +519,25 @@ def test_a_loss_is_found_although_the_release_through_a_client_fails(masters, bl
     (server,) = masters(1)
 
     class Failing(Own):
-        def eval(self, *words):
-            raise redis.ConnectionError("reset by peer")
+        def eval(self, script, *words):
+            if script == Redlock.unlock_script:
+                raise redis.ConnectionError("reset by peer")
+            return super().eval(script, *words)
 
     with pytest.raises(LockLost), Redlock([Failing(port=server.port)]).mutex("r"):
         occupy([server])
         time.sleep(block)
 
 
-@pytest.mark.parametrize("get", [None, lambda *_: None, lambda *_: object(), lambda: "other arguments"])
-def test_a_client_that_cannot_read_the_lock_raises_no_alarm(masters, caplog, get):
+@pytest.mark.parametrize("read", [None, lambda *_: None, lambda *_: object(), lambda: "other arguments"])
+def test_a_client_that_cannot_read_the_lock_raises_no_alarm(masters, caplog, read):
     (server,) = masters(1)
-    with Redlock([type("Blind", (Own,), {"get": get})(port=server.port)]).mutex("r"):
-        pass
+
+    def run_script(script, *words):
+        return read(*words) if read and script != Redlock.unlock_script else server.admin.eval(script, *words)
+
+    with Redlock([SimpleNamespace(set=server.admin.set, get=read, eval=run_script)]).mutex("r"):
+        time.sleep(0.3)
     assert not caplog.records
 
 
@@ -757,34 +763,50 @@ def test_a_hold_within_the_handler_of_an_interrupt_needs_its_confirmation(master
             lease.release()
 
 
-def own_code(server, *, release, can_read):
-    """Return a manager that releases through the caller's code. Only the release "super" shows what it has found."""
-    admin = server.admin
+# redlock-py ignores the reply of its script, so callers have scripts whose replies say nothing.
+SCRIPTS = {
+    "redlock-py's": Redlock.unlock_script,
+    "always 1": 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end return 1',
+    "no reply": 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end',
+}
+
+
+def own_code(server, *overrides, script="redlock-py's"):
+    """Return a manager whose client is called. The client's `get` reads a replica that never learns of a change."""
+    admin, stale = server.admin, {}
+
+    def set_(name, key, **options):
+        return admin.set(name, key, **options) and stale.update({name: key}) is None
 
     def run_script(*arguments):
         admin.eval(*arguments)
 
-    client = SimpleNamespace(set=admin.set, eval=run_script if release == "client" else admin.eval)
-    if can_read != "no get":
-        client.get = admin.get
-    dlm = Redlock([client])
-    if can_read == "own lock_instance":
+    dlm = Redlock([SimpleNamespace(set=set_, get=stale.get, eval=run_script if "eval" in overrides else admin.eval)])
+    dlm.unlock_script = SCRIPTS[script]
+    if "lock" in overrides:
         dlm.lock_instance = lambda *arguments: Redlock.lock_instance(dlm, *arguments)
-    if release == "super":
+    if "unlock by super" in overrides:
         dlm.unlock_instance = lambda *arguments: Redlock.unlock_instance(dlm, *arguments)
-    if release == "script":
+    if "unlock" in overrides:
         dlm.unlock_instance = lambda _, name, key: run_script(dlm.unlock_script, 1, name, key)
     return dlm
 
 
 @pytest.mark.parametrize("key", [None, "another client"])
 @pytest.mark.parametrize(
-    "release, can_read",
-    [("super", "yes"), ("super", "no get"), ("super", "own lock_instance"), ("script", "yes"), ("client", "yes")],
+    "overrides, script",
+    [
+        ([], "redlock-py's"),
+        ([], "always 1"),
+        ([], "no reply"),
+        (["unlock"], "redlock-py's"),
+        (["unlock by super"], "always 1"),
+        (["lock", "unlock by super"], "redlock-py's"),
+    ],
 )
-def test_a_release_through_the_callers_code_does_not_hide_a_loss(masters, release, can_read, key):
+def test_a_release_through_the_callers_code_does_not_hide_a_loss(masters, overrides, script, key):
     (server,) = masters(1)
-    mutex = own_code(server, release=release, can_read=can_read).mutex("r", renew=False)
+    mutex = own_code(server, *overrides, script=script).mutex("r", renew=False)
     with mutex:
         time.sleep(0.3)
     with pytest.raises(LockLost, match="no longer have it"), mutex:
@@ -793,11 +815,12 @@ def test_a_release_through_the_callers_code_does_not_hide_a_loss(masters, releas
             server.admin.set("r", key, px=60_000)
 
 
-@pytest.mark.parametrize("can_read", ["no get", "own lock_instance"])
-@pytest.mark.parametrize("release", ["script", "client"])
-def test_a_release_that_says_nothing_does_not_confirm_a_block(masters, caplog, release, can_read):
+@pytest.mark.parametrize(
+    "overrides, script", [(["eval"], "redlock-py's"), (["lock", "unlock"], "redlock-py's"), (["lock"], "always 1")]
+)
+def test_a_release_that_says_nothing_does_not_confirm_a_block(masters, caplog, overrides, script):
     (server,) = masters(1)
-    dlm = own_code(server, release=release, can_read=can_read)
+    dlm = own_code(server, *overrides, script=script)
     with pytest.raises(LockLost, match="no majority"), dlm.mutex("r", renew=False):
         manager([server]).force_release("r")
     assert "eval must return the script's reply" in caplog.text
@@ -805,6 +828,53 @@ def test_a_release_that_says_nothing_does_not_confirm_a_block(masters, caplog, r
     dlm.unlock(dlm.lock("r", 10_000))  # redlock-py's own call asks for no reply
     assert not caplog.text
     assert not server.admin.exists("r")
+
+
+@pytest.mark.parametrize("script", ["always 1", "no reply"])
+def test_the_reply_of_a_callers_script_does_not_confirm_a_block(masters, script):
+    """The read before the release is refused, and the script does not say whether it has found the lock."""
+    (server,) = masters(1)
+    server.admin.acl_setuser("default", enabled=True, commands=["-get"])
+    dlm = manager([server])
+    dlm.unlock_script = SCRIPTS[script].replace('"get", KEYS[1]', '"getrange", KEYS[1], 0, -1')
+    with pytest.raises(LockLost), dlm.mutex("r", renew=False):
+        server.admin.delete("r")
+        time.sleep(0.3)
+
+
+def test_a_binary_key_is_no_loss_for_a_client_that_decodes_replies(masters):
+    (server,) = masters(1)
+    dlm = Redlock([Own(port=server.port, decode_responses=True)])
+    dlm.get_unique_id = lambda: b"\xff" * 16
+    with dlm.mutex("r") as lease:
+        lease.extend()
+        time.sleep(0.3)
+    dlm.servers[0].close()
+
+
+def test_an_inner_release_of_a_reentrant_mutex_finds_a_loss(masters):
+    places = masters(1)
+
+    async def in_task(mutex):
+        for _ in range(3):
+            await mutex.acquire()
+        await asyncio.sleep(0.3)
+        await mutex.release()
+        manager(places).force_release("r")
+        for _ in range(2):
+            with pytest.raises(LockLost):
+                await mutex.release()
+
+    mutex = manager(places).mutex("r", reentrant=True)
+    for _ in range(3):
+        mutex.acquire()
+    time.sleep(0.3)
+    mutex.release()
+    manager(places).force_release("r")
+    for _ in range(2):
+        with pytest.raises(LockLost):
+            mutex.release()
+    run(in_task(amanager(places).mutex("r", reentrant=True)))
 
 
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):

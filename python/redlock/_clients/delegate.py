@@ -11,7 +11,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from redlock._core.checks import is_deferred, is_pipeline
-from redlock._redlock import SHARED_SUFFIX, ClientCall, Operation, Steps, is_transient, now, sync_debug_log
+from redlock._redlock import (
+    SHARED_SUFFIX,
+    UNLOCK_SCRIPT,
+    ClientCall,
+    Operation,
+    Steps,
+    is_transient,
+    now,
+    sync_debug_log,
+)
 
 logger = logging.getLogger("redlock")
 
@@ -20,9 +29,13 @@ _FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "Va
 _OUTAGES = frozenset({"ConnectionError", "TimeoutError", "ClusterError", "TryAgainError"})
 # A reply to `get` that says nothing about the lock, and does not count as a failure of the server.
 _NO_ANSWER = 0
+# A holder reads its lock with a script, since a client may answer `get` from a replica or a cache.
+# The script never returns nil, so `None` shows a client that does not pass on replies.
+_READ_SCRIPT = 'return redis.call("get", KEYS[1]) or ""'
 _NO_RELEASE_REPLY = (
-    "the release did not say whether it found the lock, and the lock cannot be read: a client's eval must return the "
-    "script's reply, and an overridden unlock_instance must call that of Redlock"
+    "the lock cannot be read, and its release did not say whether it found it: a client's eval must return the "
+    "script's reply, and without get, or with an overridden lock_instance, unlock_script and unlock_instance "
+    "must be those of Redlock"
 )
 
 # `unlock_instance` returns nothing, as in redlock-py. So it adds the server's reply to the list in this variable.
@@ -71,6 +84,7 @@ class Delegate:
         )
         self._names = {} if manager.prefix else dict(names)
         self._keys = {} if operation.key is None else {self._encode("key", operation.key): operation.key}
+        self._has_custom_script = manager.unlock_script != UNLOCK_SCRIPT
         self._found: dict[tuple[int, bytes], bool] = {}  # whether a read has found the key, by server and name
         if operation.kind in {"extend", "inspect", "scan"}:
             check_not_overridden(manager, self._overridden, "extend" if operation.kind == "extend" else "read a lock")
@@ -138,8 +152,10 @@ class Delegate:
                 reply = client.eval(call.script, 1, name, key, *numbers)
             case "fence":
                 reply = client._fence(name, key, *numbers[:-1])
-            case "get" if self._operation.kind == "release" and not self._can_read(client):
+            case "get" if not self._can_read(client):
                 reply = _NO_ANSWER
+            case "get" if self._is_holders_read(call) and not self._world:
+                reply = client.eval(_READ_SCRIPT, 1, name)
             case "get" | "pttl":
                 reply = getattr(client, call.kind)(name)
             # A client's call cannot be cut short, so a call that gives up does not ask it for the holder.
@@ -158,17 +174,23 @@ class Delegate:
     def _answer(self, call: ClientCall, reply: object) -> object:
         """Return the answer for the engine. The release of a lease counts as a success only if a reply shows that."""
         reply, place = _reply(call, reply), (call.server, call.name)
+        if reply is None and self._is_holders_read(call) and not self._world:
+            return _NO_ANSWER
         if not self._operation.ends_lease:
             return 1 if call.kind == "release" and reply is None else reply
         if call.kind == "get" and reply != _NO_ANSWER:
             self._found[place] = reply is not None and self._encode("key", reply) in self._keys
-        if call.kind == "release" and reply is None:
+        if call.kind == "release" and (reply is None or (reply and self._has_custom_script)):
             return int(self._found[place]) if place in self._found else RuntimeError(_NO_RELEASE_REPLY)
         return reply
 
     def _can_read(self, client: object) -> bool:
-        """Whether ``get`` may show that a lease was held until its release. An override may keep it elsewhere."""
+        """An override may keep the key elsewhere, and a double without ``get`` may take each script for a release."""
         return "lock_instance" not in self._overridden and callable(getattr(client, "get", None))
+
+    def _is_holders_read(self, call: ClientCall) -> bool:
+        """Whether this call asks if a server still has the caller's own lock."""
+        return call.kind == "get" and self._operation.kind in {"extend", "release"}
 
     def _use_key(self, made: object) -> bytes:
         """Return the result of ``get_unique_id`` as bytes. If that is the whole key, clients get the object itself."""
@@ -183,10 +205,10 @@ class Delegate:
         return key
 
     def _failure(self, call: ClientCall, error: Exception) -> object:
-        if call.kind == "get" and self._operation.kind == "release":  # the release follows in any case
+        if isinstance(error, UnicodeDecodeError) and (call.kind in {"peek", "extend"} or self._is_holders_read(call)):
+            return self._answer(call, error.object)  # a binary key, and a client with `decode_responses`
+        if self._is_holders_read(call):  # a test double may know no other script than that of the release
             return error if _is_outage(error) else _NO_ANSWER
-        if call.kind == "peek" and isinstance(error, UnicodeDecodeError):  # binary data, with `decode_responses`
-            return error.object
         if call.kind == "release":  # as in redlock-py, only an overridden method makes `unlock` raise
             if (
                 "unlock_instance" in self._overridden
