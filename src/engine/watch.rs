@@ -23,6 +23,10 @@ use crate::error::Error;
 /// How long a waiter relies on notifications before it reads again, since a server may lose one.
 pub(super) const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A gate compares whole milliseconds of two clocks. A read understates its wait by one, so that a gate that it finds open
+/// is also open to the try that follows. Otherwise a caller as old as the gate's owner would ask in vain without a pause.
+const GATE_PRECISION: Duration = Duration::from_millis(1);
+
 /// What is known about one name at one master. The state of several names is the least of their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyState {
@@ -188,7 +192,7 @@ impl Watch {
             Target::Any(_) => read::together(master, &keys, self.tracking).await?,
         };
         let is_batch = batch.is_some();
-        let waited = || self.target.meets_gate().then(|| handle.now().since(self.since));
+        let waited = || self.target.meets_gate().then(|| handle.now().since(self.since).saturating_sub(GATE_PRECISION));
         let statuses = match (batch, self.target.role()) {
             (Some(statuses), _) => statuses,
             (None, None) => read::each(master, &keys, self.tracking, handle).await?,
