@@ -78,7 +78,7 @@ pub async fn release_and_verify(
     let is_decided = || {
         let (resources, is_in_grace) = (lock_state.resources.len(), lock_state.is_in_grace(masters.handle().now()));
         let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
-        is_confirmed(lock_state, masters.len(), quorum) || possible.count() < quorum
+        states().filter(|at| at.has_kept(resources)).count() >= quorum || possible.count() < quorum
     };
     let answers = release_until(masters, lock_state, end, is_decided).await;
     // Another session may have sent a release instead of this one, or just before it. Only the first finds the lock.
