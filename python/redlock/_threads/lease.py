@@ -83,7 +83,8 @@ class Lease(BaseLease):
         """Release the lock on every server. A second call does nothing.
 
         If no majority answers, this logs a warning and waits for one, until the lease would have expired. If a signal
-        handler raises meanwhile, the lock is released all the same.
+        handler raises meanwhile, the lock is released all the same. While the caller handles Ctrl-C, an exit or a
+        cancellation that has interrupted its work, this waits for no confirmation, like a block that has raised.
 
         Raises:
             LockLost: the lock was not held until now, or no majority has confirmed that. What was left of it is

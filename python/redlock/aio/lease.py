@@ -106,8 +106,8 @@ class AsyncLease(BaseLease):
         async def finish(started: Awaitable[None] | None) -> None:
             await self._send(release, started)
             if release or reports_loss:
-                if is_relied_on:
-                    await self._confirm(release)
+                if is_relied_on and await self._confirm(release) == "released":
+                    await self._await_outer_release()
                 self._raise_if_lost()
 
         is_relied_on = self._prepare_release(release)
@@ -119,6 +119,12 @@ class AsyncLease(BaseLease):
         result = asyncio.shield(task)
         result.add_done_callback(lambda _: result.cancelled() or result.exception())  # a loss is logged already
         return result
+
+    async def _await_outer_release(self) -> None:
+        """Let the release of the outer hold decide for an inner release that it has overtaken."""
+        if (outer := self._release_task) and outer is not asyncio.current_task():
+            await asyncio.wait((outer,))
+        self._state.require_confirmation()
 
     async def _send(self, release: Operation | None, started: Awaitable[None] | None = None) -> None:
         """Run the release of a lease that was let go, if there is one."""
