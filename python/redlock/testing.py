@@ -25,7 +25,7 @@ from weakref import WeakSet
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from redlock._clients.delegate import Delegate
+from redlock._clients.delegate import READ_SCRIPT, Delegate
 from redlock._core.exceptions import LockLost
 from redlock._core.registry import Registry
 from redlock._core.status import RELEASED
@@ -155,7 +155,7 @@ class MemoryServer(InMemory):
             return sum(self._values.pop(name, None) is not None for name in found)
 
     def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any:
-        """Do what a script of this package does: release or extend a lock, or share it among readers.
+        """Do what a script of this package does: read, release or extend a lock, or share it among readers.
 
         Returns:
             What the script returns.
@@ -168,6 +168,8 @@ class MemoryServer(InMemory):
             gate = keys_and_args[2] if numkeys > 2 else None  # noqa: PLR2004
             with self._world.mutex:
                 return self._share(keys_and_args[0], gate, *keys_and_args[numkeys:])
+        if script == READ_SCRIPT:
+            return int(self.get(keys_and_args[0]) == encode("key", keys_and_args[1]))
         words = script.split()  # a copy of a script may be indented in another way
         if words not in (_RELEASE, _EXTEND, _SHORTEN):
             raise NotImplementedError(f"servers in memory run only the scripts of redlock, not {script!r:.200}")

@@ -8,7 +8,7 @@ import logging
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -830,6 +830,42 @@ def test_a_release_that_says_nothing_does_not_confirm_a_block(masters, caplog, o
     assert not server.admin.exists("r")
 
 
+@pytest.mark.parametrize("promise", [Future, lambda: redis.Redis().pipeline(), lambda: b"QUEUED"])
+def test_a_reply_that_only_promises_a_release_does_not_confirm_a_block(masters, promise):
+    (server,) = masters(1)
+    dlm = Redlock([SimpleNamespace(set=server.admin.set, eval=lambda *_: promise())])
+    with pytest.raises(LockLost), dlm.mutex("r", renew=False):
+        manager([server]).force_release("r")
+
+
+def test_a_double_that_takes_each_script_for_a_release_raises_no_alarm(caplog):
+    keys = {}
+    double = SimpleNamespace(
+        set=lambda name, key, **_: keys.setdefault(name, key) == key,
+        get=keys.get,
+        eval=lambda _, __, name, *___: int(bool(keys.pop(name, None))),
+    )
+    with Redlock([double]).mutex("r"):
+        time.sleep(0.3)
+    assert not keys
+    assert "lost" not in caplog.text
+
+
+def test_a_short_block_with_a_callers_script_does_not_wait_for_a_hung_server(servers):
+    def ends_at_once():
+        dlm = manager(servers)
+        dlm.unlock_script = SCRIPTS["no reply"]
+        warm(dlm, servers)
+        with dlm.mutex("r"):
+            servers[0].freeze()
+            start = time.monotonic()
+        took = time.monotonic() - start
+        servers[0].thaw()
+        return took < 0.4  # the engine gives a server half a second
+
+    assert any(ends_at_once() for _ in range(3)), "a busy machine may delay one of them, but not all"
+
+
 @pytest.mark.parametrize("script", ["always 1", "no reply"])
 def test_the_reply_of_a_callers_script_does_not_confirm_a_block(masters, script):
     """The read before the release is refused, and the script does not say whether it has found the lock."""
@@ -875,6 +911,21 @@ def test_an_inner_release_of_a_reentrant_mutex_finds_a_loss(masters):
         with pytest.raises(LockLost):
             mutex.release()
     run(in_task(amanager(places).mutex("r", reentrant=True)))
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_an_inner_release_that_the_outer_one_overtakes_has_its_result(masters, is_lost):
+    places = masters(1)
+
+    async def main(mutex):
+        await mutex.acquire()
+        await mutex.acquire()
+        if is_lost:
+            manager(places).force_release("r")
+        return await asyncio.gather(mutex.release(), mutex.release(), return_exceptions=True)
+
+    results = run(main(amanager(places).mutex("r", reentrant=True)))
+    assert list(map(type, results)) == [LockLost if is_lost else type(None)] * 2
 
 
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):

@@ -29,9 +29,9 @@ _FAILURES = frozenset({"RedisError", "RedisClusterException", "ValkeyError", "Va
 _OUTAGES = frozenset({"ConnectionError", "TimeoutError", "ClusterError", "TryAgainError"})
 # A reply to `get` that says nothing about the lock, and does not count as a failure of the server.
 _NO_ANSWER = 0
-# A holder reads its lock with a script, since a client may answer `get` from a replica or a cache.
-# The script never returns nil, so `None` shows a client that does not pass on replies.
-_READ_SCRIPT = 'return redis.call("get", KEYS[1]) or ""'
+# A holder reads its lock with a script, since a client may answer `get` from a replica or a cache. The script has the
+# arguments and the replies of a release, which is the only script that many test doubles know.
+READ_SCRIPT = 'if redis.call("get", KEYS[1]) == ARGV[1] then return 1 else return 0 end'
 _NO_RELEASE_REPLY = (
     "the lock cannot be read, and its release did not say whether it found it: a client's eval must return the "
     "script's reply, and without get, or with an overridden lock_instance, unlock_script and unlock_instance "
@@ -152,10 +152,8 @@ class Delegate:
                 reply = client.eval(call.script, 1, name, key, *numbers)
             case "fence":
                 reply = client._fence(name, key, *numbers[:-1])
-            case "get" if not self._can_read(client):
-                reply = _NO_ANSWER
-            case "get" if self._is_holders_read(call) and not self._world:
-                reply = client.eval(_READ_SCRIPT, 1, name)
+            case "get" if self._is_holders_read(call):
+                reply = client.eval(READ_SCRIPT, 1, name, self._operation.key) if self._can_read(client) else None
             case "get" | "pttl":
                 reply = getattr(client, call.kind)(name)
             # A client's call cannot be cut short, so a call that gives up does not ask it for the holder.
@@ -173,24 +171,28 @@ class Delegate:
 
     def _answer(self, call: ClientCall, reply: object) -> object:
         """Return the answer for the engine. The release of a lease counts as a success only if a reply shows that."""
-        reply, place = _reply(call, reply), (call.server, call.name)
-        if reply is None and self._is_holders_read(call) and not self._world:
-            return _NO_ANSWER
+        place = call.server, call.name
+        if self._is_holders_read(call):
+            if not isinstance(reply, int):
+                return _NO_ANSWER
+            self._found[place] = bool(reply)
+            return self._encode("key", self._operation.key) if reply else None
+        if call.kind != "release":
+            return _reply(call, reply)
+        found = _has_found(reply)
         if not self._operation.ends_lease:
-            return 1 if call.kind == "release" and reply is None else reply
-        if call.kind == "get" and reply != _NO_ANSWER:
-            self._found[place] = reply is not None and self._encode("key", reply) in self._keys
-        if call.kind == "release" and (reply is None or (reply and self._has_custom_script)):
-            return int(self._found[place]) if place in self._found else RuntimeError(_NO_RELEASE_REPLY)
-        return reply
+            return int(found is not False)
+        if found is None or (found and self._has_custom_script):
+            found = self._found.get(place)
+        return RuntimeError(_NO_RELEASE_REPLY) if found is None else int(found)
 
     def _can_read(self, client: object) -> bool:
-        """An override may keep the key elsewhere, and a double without ``get`` may take each script for a release."""
+        """An override may keep the key elsewhere, and a double without ``get`` expects no script but the release."""
         return "lock_instance" not in self._overridden and callable(getattr(client, "get", None))
 
     def _is_holders_read(self, call: ClientCall) -> bool:
-        """Whether this call asks if a server still has the caller's own lock."""
-        return call.kind == "get" and self._operation.kind in {"extend", "release"}
+        """Whether this call asks if a server still has the caller's own exclusive lock."""
+        return call.kind == "get" and not call.action and self._operation.kind in {"extend", "release"}
 
     def _use_key(self, made: object) -> bytes:
         """Return the result of ``get_unique_id`` as bytes. If that is the whole key, clients get the object itself."""
@@ -205,9 +207,9 @@ class Delegate:
         return key
 
     def _failure(self, call: ClientCall, error: Exception) -> object:
-        if isinstance(error, UnicodeDecodeError) and (call.kind in {"peek", "extend"} or self._is_holders_read(call)):
-            return self._answer(call, error.object)  # a binary key, and a client with `decode_responses`
-        if self._is_holders_read(call):  # a test double may know no other script than that of the release
+        if call.kind in {"peek", "extend"} and isinstance(error, UnicodeDecodeError):
+            return error.object  # a binary key, and a client with `decode_responses`
+        if call.kind == "get" and self._operation.kind in {"extend", "release"}:  # a double may refuse the script
             return error if _is_outage(error) else _NO_ANSWER
         if call.kind == "release":  # as in redlock-py, only an overridden method makes `unlock` raise
             if (
@@ -244,12 +246,19 @@ def _unlock_with(unlock_instance: Callable[..., object], *arguments: object) -> 
         unlock_instance(*arguments)
     finally:
         release_replies.reset(token)
-    return None if not replies or None in replies else all(map(_has_found, replies))
+    found = [*map(_has_found, replies)]
+    return None if not found or None in found else all(found)
 
 
-def _has_found(reply: object) -> bool:
-    """Whether this reply to the release script says that it has deleted the key."""
-    return reply not in (0, "0", b"0")
+def _has_found(reply: object) -> bool | None:
+    """Whether this reply to a release says that it has deleted the key, or ``None`` if it does not say."""
+    return None if reply is None or _is_promise(reply) else reply not in (0, "0", b"0")
+
+
+def _is_promise(reply: object) -> bool:
+    """Whether this is no answer of a server, but for example a coroutine or a pipeline that promises one."""
+    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
+    return is_deferred(reply) or isinstance(reply, (Awaitable, BaseException)) or is_pipeline(reply) or text == "QUEUED"
 
 
 def _has_matching_mget(client: object) -> bool:
@@ -275,8 +284,7 @@ def _reply(call: ClientCall, reply: object) -> object:
     if call.kind == "get" and not isinstance(reply, (bytes, str, type(None))):
         return _NO_ANSWER
     if call.kind != "take":
-        return int(_has_found(reply)) if call.kind == "release" and reply is not None else reply
-    text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
-    if is_deferred(reply) or isinstance(reply, (Awaitable, BaseException)) or is_pipeline(reply) or text == "QUEUED":
+        return reply
+    if _is_promise(reply):
         raise TypeError(f"set returned a {type(reply).__name__}, which is no answer of a server: expected True or None")
     return bool(reply)
