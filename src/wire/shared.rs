@@ -35,6 +35,10 @@ pub const SUFFIX: &[u8] = b"::rlshared";
 /// The value of a lock that readers hold. It ends as their keys do, so no writer can have it as its key.
 pub const MARKER: &[u8] = b"redlock/readers::rlshared";
 
+/// How much longer than a writer the readers must have waited to stop it. The ages of callers are rounded, so without
+/// this margin, two that came at the same time could each stop the other.
+const WRITERS_MARGIN: Duration = Duration::from_millis(5);
+
 /// What the script does, and what it replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
@@ -91,7 +95,8 @@ impl Action {
             .arg(2 + u8::from(waited.is_some()))
             .arg(resource)
             .arg(name_beside(resource, b"::rlreaders"));
-        let waited_ms = u64::try_from(waited.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        let margin = if self == Self::CheckGate { WRITERS_MARGIN } else { Duration::ZERO };
+        let waited_ms = u64::try_from((waited.unwrap_or_default() + margin).as_millis()).unwrap_or(u64::MAX);
         command.arg(waited.map(|_| side.gate_of(resource))).arg(self.word()).arg(key).arg(ttl_ms).arg(waited_ms);
         command
     }

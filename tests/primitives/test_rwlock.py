@@ -181,6 +181,31 @@ def test_a_long_read_that_ends_does_not_leave_its_deadline_to_a_dead_one(client)
     assert dead.lost
 
 
+def test_a_reader_and_a_writer_that_come_together_do_not_stop_each_other(masters):
+    """Without a queue, both set a gate. If each were stopped by the other's, they would wait for half a second."""
+    (server,) = masters(1)
+    server.admin.acl_setuser("polling", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-@list", "-client"])
+    holder, reader, writer = (AsyncRedlock([server.url.replace("//", "//polling:any@")], 3, 0.02) for _ in range(3))
+
+    async def enter(lock):
+        async with lock:
+            pass
+
+    async def delay(name):
+        async with holder.rwlock(name).write:
+            both = asyncio.gather(enter(reader.rwlock(name).read), enter(writer.rwlock(name).write))
+            await asyncio.sleep(0.05)
+        start = time.monotonic()
+        await both
+        return time.monotonic() - start
+
+    async def main():
+        return [await delay(f"r{number}") for number in range(20)]
+
+    delays = run(main())
+    assert sum(each > 0.35 for each in delays) <= 2, "a busy machine may delay a few"
+
+
 def test_a_deadline_depends_on_no_clock(masters):
     """So it stays right on a server with another clock, to which a cluster moves the keys with their TTLs."""
     (server,) = masters(1)
