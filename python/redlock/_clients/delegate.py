@@ -173,10 +173,10 @@ class Delegate:
         """Return the answer for the engine. The release of a lease counts as a success only if a reply shows that."""
         place = call.server, call.name
         if self._is_holders_read(call):
-            if not isinstance(reply, int):
+            if reply not in (0, 1, "0", "1", b"0", b"1"):
                 return _NO_ANSWER
-            self._found[place] = bool(reply)
-            return self._encode("key", self._operation.key) if reply else None
+            self._found[place] = bool(_has_found(reply))
+            return self._encode("key", self._operation.key) if self._found[place] else None
         if call.kind != "release":
             return _reply(call, reply)
         found = _has_found(reply)
