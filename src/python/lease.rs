@@ -163,6 +163,11 @@ impl LeaseState {
     }
 
     #[getter]
+    fn has_release_ended(&self) -> bool {
+        self.read(|state| state.has_release_ended()).unwrap_or(true)
+    }
+
+    #[getter]
     fn ttl(&self) -> f64 {
         self.read(|state| state.ttl().duration().as_secs_f64()).unwrap_or_default()
     }

@@ -914,18 +914,26 @@ def test_an_inner_release_of_a_reentrant_mutex_finds_a_loss(masters):
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_an_inner_release_that_the_outer_one_overtakes_has_its_result(masters, is_lost):
+@pytest.mark.parametrize("outer", ["release", "block"])
+def test_an_inner_release_that_the_outer_one_overtakes_has_its_result(masters, outer, is_lost):
     places = masters(1)
 
     async def main(mutex):
-        await mutex.acquire()
-        await mutex.acquire()
-        if is_lost:
-            manager(places).force_release("r")
-        return await asyncio.gather(mutex.release(), mutex.release(), return_exceptions=True)
+        with pytest.raises(LockLost) if is_lost else contextlib.nullcontext():
+            async with contextlib.AsyncExitStack() as stack:
+                if outer == "block":
+                    await stack.enter_async_context(mutex)
+                else:
+                    await mutex.acquire()
+                    stack.push_async_callback(mutex.release)
+                await mutex.acquire()
+                if is_lost:
+                    manager(places).force_release("r")
+                inner = mutex.release()
+        with pytest.raises(LockLost) if is_lost else contextlib.nullcontext():
+            await inner
 
-    results = run(main(amanager(places).mutex("r", reentrant=True)))
-    assert list(map(type, results)) == [LockLost if is_lost else type(None)] * 2
+    run(main(amanager(places).mutex("r", reentrant=True)))
 
 
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):

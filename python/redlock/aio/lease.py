@@ -22,6 +22,8 @@ logger: logging.Logger = logging.getLogger("redlock")
 
 T = TypeVar("T")
 
+_POLL_INTERVAL = 0.002  # seconds
+
 
 class AsyncLease(BaseLease):
     """A lock while it is held: :class:`Lease` for asyncio.
@@ -122,8 +124,8 @@ class AsyncLease(BaseLease):
 
     async def _await_outer_release(self) -> None:
         """Let the release of the outer hold decide for an inner release that it has overtaken."""
-        if (outer := self._release_task) and outer is not asyncio.current_task():
-            await asyncio.wait((outer,))
+        while not self._state.has_release_ended:  # noqa: ASYNC110 - a task, a block or the driver may be sending it
+            await asyncio.sleep(_POLL_INTERVAL)
         self._state.require_confirmation()
 
     async def _send(self, release: Operation | None, started: Awaitable[None] | None = None) -> None:
