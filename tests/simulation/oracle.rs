@@ -178,6 +178,8 @@ pub struct Op {
     pub is_cancelled: bool,
     is_contended: bool,
     is_linked: bool,
+    /// When its release began, the bytes of earlier commands needed this long to arrive. The release is behind them.
+    backlog: Nanos,
     /// The masters that were no witnesses of its lease when its release began.
     late_masters: Vec<usize>,
     pub keys: Vec<Vec<u8>>,
@@ -416,6 +418,7 @@ impl World {
             is_cancelled: false,
             is_contended,
             is_linked,
+            backlog: 0,
             late_masters: Vec::new(),
             keys: Vec::new(),
             changes: 0,
@@ -453,6 +456,11 @@ impl World {
     /// The lock of `op` is about to be released in `session`.
     pub fn record_unlocking(&mut self, op: usize, session: usize) {
         self.oracle.ops[op].is_linked = self.is_ready(session);
+        let arrivals =
+            self.conns.iter().filter(|conn| conn.session == session && conn.is_held).map(|conn| conn.last_up);
+        let arrived_by = self.now() + self.plan.longest_delay();
+        let is_slow = self.plan.piece < usize::MAX; // only bytes that arrive in pieces queue up
+        self.oracle.ops[op].backlog = arrivals.max().filter(|_| is_slow).unwrap_or(0).saturating_sub(arrived_by);
     }
 
     /// The release of the lock of `op` begins.
@@ -955,7 +963,7 @@ impl World {
         }
         let near = (0..self.nodes.len()).filter(|&master| self.was_within_reach(entry.client, master, entry.began));
         let (near, took) = (near.count(), self.now() - entry.began);
-        if near >= quorum::majority(self.nodes.len()) && took > 16 * self.plan.longest_delay() {
+        if near >= quorum::majority(self.nodes.len()) && took > 16 * self.plan.longest_delay() + entry.backlog {
             self.violation(Rule::HeldUp, &format!("op {op}: a release took {} µs, and {near} are near", took / 1000));
         }
     }
