@@ -218,8 +218,12 @@ class Thread:
         self._pool.shutdown()
 
 
+class CallCancelledError(Exception):
+    """A task was cancelled during a call. The call is not repeated, since a cancelled release has ended its hold."""
+
+
 class Task:
-    """The same with a task. It outlives the cancellation that the loss of a block's lease causes."""
+    """A task that makes the calls that it is given. It outlives the cancellation that the loss of a block causes."""
 
     def __init__(self, loop):
         self._loop, self._calls = loop, asyncio.Queue()
@@ -231,13 +235,12 @@ class Task:
                 function, result = await self._calls.get()
                 if function is None:
                     return
-                while not result.done():
-                    try:
-                        result.set_result(await function())
-                    except asyncio.CancelledError:
-                        continue
-                    except Exception as error:  # noqa: BLE001 - the caller gets it
-                        result.set_exception(error)
+                try:
+                    result.set_result(await function())
+                except asyncio.CancelledError:
+                    result.set_exception(CallCancelledError())
+                except Exception as error:  # noqa: BLE001 - the caller gets it
+                    result.set_exception(error)
 
     def call(self, function):
         async def submit():
@@ -247,17 +250,12 @@ class Task:
         return self._loop.run(submit())
 
     def begin_block(self, lock):
-        steps = None
-
         async def block():
             async with lock as lease:
                 yield lease
 
-        def begin():
-            nonlocal steps
-            return anext(steps := block())
-
-        return self.call(begin), lambda: anext(steps, None)
+        steps = block()
+        return self.call(lambda: anext(steps)), lambda: anext(steps, None)
 
     def stop(self):
         self.call(None)
@@ -271,6 +269,7 @@ class Hold:
     caller: Any
     lease: Any
     end: Any
+    is_block: bool
 
 
 class Callers(RuleBasedStateMachine):
@@ -290,6 +289,9 @@ class Callers(RuleBasedStateMachine):
 
     def valid(self):
         return {hold.lease for hold in self.holds if hold.lease not in self.lost}
+
+    def is_in_a_lost_block(self, caller):
+        return any(hold.caller is caller and hold.is_block and hold.lease in self.lost for hold in self.holds)
 
     def acquire(self, caller):
         """Return the lease of a call of `acquire`, and the function that releases it."""
@@ -315,9 +317,11 @@ class Callers(RuleBasedStateMachine):
             assert len(valid if self.kind == "semaphore" else self.holds) >= self.permits, "a free lock was refused"
         except LockLost:
             assert outer[0] in self.lost, "a healthy lease could not be entered again"
+        except CallCancelledError:
+            assert self.is_in_a_lost_block(worker), "a task was cancelled without a loss"
         else:
             assert lease is outer[0] if outer else lease not in valid and len(valid) < self.permits, "too many holders"
-            self.holds.append(Hold(caller, lease, end))
+            self.holds.append(Hold(caller, lease, end, is_block=how == "block"))
 
     @rule(age=AGES)
     def end(self, age):
@@ -329,6 +333,8 @@ class Callers(RuleBasedStateMachine):
             hold.caller.call(hold.end)
         except LockLost:
             assert hold.lease in self.lost, "a holder was told of the loss of another"
+        except CallCancelledError:
+            assert self.is_in_a_lost_block(hold.caller), "a task was cancelled without a loss"
         else:
             assert hold.lease not in self.lost or not is_last, "a lost hold ended in silence"
         if is_last:
@@ -351,7 +357,7 @@ class Callers(RuleBasedStateMachine):
 
     def teardown(self):
         for hold in reversed(self.holds):
-            with contextlib.suppress(LockLost):
+            with contextlib.suppress(LockLost, CallCancelledError):
                 hold.caller.call(hold.end)
         for caller in self.callers:
             caller.stop()

@@ -913,6 +913,24 @@ def test_an_inner_release_of_a_reentrant_mutex_finds_a_loss(masters):
     run(in_task(amanager(places).mutex("r", reentrant=True)))
 
 
+def test_a_loss_that_an_inner_release_finds_ends_the_outer_block(masters):
+    places, ended = masters(1), []
+
+    async def main(mutex):
+        with pytest.raises(LockLost):
+            async with mutex:
+                await mutex.acquire()
+                manager(places).force_release("r")
+                await mutex.release()
+                ended.append("the inner release")
+        assert not mutex.locked()
+        async with mutex:  # no cancellation is left over
+            ended.append("the next block")
+
+    run(main(amanager(places).mutex("r", reentrant=True)))
+    assert ended == ["the next block"]
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("outer", ["release", "block"])
 def test_an_inner_release_that_the_outer_one_overtakes_has_its_result(masters, outer, is_lost):
