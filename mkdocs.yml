@@ -126,6 +126,7 @@ plugins:
           paths: [python]
           options:
             docstring_style: google
+            docstring_options: {returns_multiple_items: false}
             extensions: [docs/hooks.py]
             docstring_section_style: list
             filters: ["!^_"]

@@ -222,7 +222,7 @@ class Redlock(BaseRedlock):
             on_progress: called after each batch with the approximate number of keys so far, on all servers together.
 
         Returns:
-            The :meth:`status` of each lock, the oldest first. A semaphore is one item.
+            The status of each lock, the oldest first. A semaphore is one item.
 
         Raises:
             QuorumUnavailable: no majority of the servers answered, or allows ``SCAN``.
