@@ -56,7 +56,13 @@ class AsyncRedlock(BaseRedlock):
     __module__ = "redlock"
 
     def mutex(self, name: Names, *, reentrant: bool = False, **options: Unpack[AsyncLockOptions]) -> AsyncMutex:
-        """:meth:`Redlock.mutex` for asyncio, with the interface of :class:`asyncio.Lock`. ``on_lost`` may be async."""
+        """Make a lock with the interface of :class:`asyncio.Lock`. It is also a decorator. This asks no server yet.
+
+        Args:
+            name: the name of the lock, which is its key in Redis, or a list of names that are taken together.
+            reentrant: whether the task that holds this object may take it again. Its child tasks may not.
+            **options: those of :meth:`Redlock.mutex`. Here ``on_lost`` runs in the event loop, and may be async.
+        """
         return AsyncMutex(self, name, Options(**options), reentrant=reentrant)
 
     def semaphore(self, name: Encodable, permits: int, **options: Unpack[AsyncLockOptions]) -> AsyncSemaphore:
@@ -70,7 +76,10 @@ class AsyncRedlock(BaseRedlock):
     def skip_if_locked(
         self, name: Names, **options: Unpack[AsyncLockOptions]
     ) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], Callable[P, Coroutine[Any, Any, R | None]]]:
-        """:meth:`Redlock.skip_if_locked` for async functions."""
+        """Decorate an async function, so that a call runs it under the lock, or returns ``None`` if others hold it.
+
+        Without a ``timeout``, a call tries once. An outage raises :class:`QuorumUnavailable`.
+        """
         mutex = AsyncMutex(self, name, Options(**{**options, "timeout": options.get("timeout") or 0}))
 
         def decorate(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R | None]]:
