@@ -52,7 +52,7 @@ class Call:
 
 
 class Hook(Protocol):
-    """A function that is called before each operation."""
+    """A function that gets the :class:`Call`, and returns a context manager to enter around that operation."""
 
     def __call__(self, call: Call) -> AbstractContextManager[object] | None:
         """Look at the call.

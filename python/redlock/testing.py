@@ -79,7 +79,7 @@ class MemoryServer(InMemory):
         self._failure = error or RedisConnectionError("connection refused")
 
     def recover(self) -> None:
-        """Answer again."""
+        """End the failure that :meth:`fail` has started."""
         self._failure = None
 
     def set(self, name: Encodable, value: Encodable, *, px: int | None = None, nx: bool = False) -> bool | None:

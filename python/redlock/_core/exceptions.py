@@ -12,12 +12,12 @@ class CannotObtainLock(Exception):
     """No lease was granted, or no servers were given.
 
     Attributes:
-        name: what was asked for, the very object that was passed; ``None`` if no servers were given.
+        name: the name of the lock, as the caller passed it; ``None`` if no servers were given.
         reason: ``"contended"`` (others hold it), ``"timeout"`` (they still held it at the end of the timeout) or
             ``"unavailable"`` (no majority of the servers answered).
         servers: each server and what it answered in the last round: ``"granted"``, ``"refused"``, ``"not asked"``,
             ``"no answer"`` or the text of its error.
-        failed: the servers that gave no vote, and why.
+        failed: the servers that could not be used, each with its error.
     """
 
     __module__ = "redlock"  # where redlock-py has it: in tracebacks, logs and pickles
@@ -38,7 +38,7 @@ class CannotObtainLock(Exception):
 
 
 class LockContended(CannotObtainLock):
-    """Others hold it. ``reason`` is ``"timeout"`` if the call waited until its timeout, else ``"contended"``.
+    """Others hold the lock. ``reason`` is ``"timeout"`` if the call waited until its timeout, else ``"contended"``.
 
     After a wait, the message names the holder and its age, if the servers tell that within 0.1 seconds.
     """
@@ -83,7 +83,7 @@ class MultipleRedlockException(Exception):
     """Several servers failed.
 
     Attributes:
-        errors: what each of them raised, :class:`redis.exceptions.RedisError`.
+        errors: the :class:`redis.exceptions.RedisError` of each server that failed.
     """
 
     __module__ = "redlock"

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Histogram:
-    """How often something took how long, by buckets.
+    """Durations, counted in buckets.
 
     Attributes:
         bounds: upper bounds of the buckets in seconds, rising; the last bucket has none.
@@ -19,7 +19,7 @@ class Histogram:
 
     @property
     def count(self) -> int:
-        """How many there were."""
+        """The number of durations in all buckets."""
         return sum(self.counts)
 
 
@@ -28,7 +28,7 @@ class ServerStats:
     """One server, as seen by this manager and by others with the same servers in this process.
 
     Attributes:
-        name: as in the log.
+        name: its address, as the log shows it.
         failure: its last error, if it has not answered since; else ``None``.
         errors: how often it answered with an error, or a connection to it failed.
         timeouts: how often it gave no answer in time.
@@ -54,10 +54,10 @@ class Stats:
         held: leases held now.
         waiting: calls that wait for a lock now, of all managers of the process that have the same servers.
         fenced: leases granted with a fencing token.
-        fenced_at_once: how many of those needed no second round.
+        fenced_at_once: leases whose fencing token needed no second round trip.
         wait: seconds from the call for a mutex or a semaphore to its lease.
         round_trip: seconds in which the servers answered an extension, or the release of a lease.
-        servers: in the order of ``servers``.
+        servers: the state of each server, in the order of ``servers``.
     """
 
     acquired: int

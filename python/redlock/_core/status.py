@@ -32,7 +32,7 @@ class Holder(NamedTuple):
             library's lock or other data.
         permit: the number of its permit, from 1. A mutex has the one permit 1.
         owner: the ``owner`` that it has given; otherwise ``None``.
-        host: the name of its machine or container. This and the next two are ``None`` for a lock of
+        host: the name of its machine or container. ``host``, ``pid`` and ``since`` are ``None`` for a lock of
             :meth:`Redlock.lock`, whose key has redlock-py's form, and for a foreign key.
         pid: its process ID there.
         since: when it got the lock, in UTC, by the clock of its host.

@@ -47,7 +47,7 @@ class Redlock(BaseRedlock):
 
     Attributes:
         servers: for each server a redis-py client, or the client that was passed.
-        quorum: how many of them must grant a lock: ``N // 2 + 1``.
+        quorum: how many servers must grant a lock: ``N // 2 + 1``.
         retry_count: how often :meth:`lock` tries.
         retry_delay: the longest pause between two tries, in seconds.
         prefix: the beginning of each name in Redis.
