@@ -531,10 +531,11 @@ impl LockState {
         }
     }
 
-    /// Whether the lock is still in the [`GRACE_PERIOD`] after its grant.
+    /// Whether the lock is still in the [`GRACE_PERIOD`] after its grant, in which the reply to its release is the only
+    /// check. A lock with a caller's own script has no such period, since that script may reply anything.
     #[must_use]
     pub fn is_in_grace(&self, now: Instant) -> bool {
-        self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
+        !self.script.is_custom() && self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
     }
 
     /// Waits until any session sends a release or gets a confirmation of one.

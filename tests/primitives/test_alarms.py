@@ -767,6 +767,7 @@ def test_a_hold_within_the_handler_of_an_interrupt_needs_its_confirmation(master
 SCRIPTS = {
     "redlock-py's": Redlock.unlock_script,
     "always 1": 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end return 1',
+    "always 0": 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end return 0',
     "no reply": 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end',
 }
 
@@ -856,7 +857,9 @@ def test_a_short_block_with_a_callers_script_does_not_wait_for_a_hung_server(ser
         dlm = manager(servers)
         dlm.unlock_script = SCRIPTS["no reply"]
         warm(dlm, servers)
-        with dlm.mutex("r"):
+        with dlm.mutex("r") as lease:
+            wait_until(lambda: held(servers) == [lease.key] * 3)
+            lease.extend()  # this reads the last answer to the grant, so that the two other servers can confirm it
             servers[0].freeze()
             start = time.monotonic()
         took = time.monotonic() - start
@@ -866,8 +869,19 @@ def test_a_short_block_with_a_callers_script_does_not_wait_for_a_hung_server(ser
     assert any(ends_at_once() for _ in range(3)), "a busy machine may delay one of them, but not all"
 
 
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_callers_script_neither_hides_nor_invents_the_loss_of_a_short_block(servers, script):
+    dlm = manager(servers)
+    dlm.unlock_script = SCRIPTS[script]
+    with dlm.mutex("healthy"):
+        pass
+    with pytest.raises(LockLost), dlm.mutex("r"):
+        occupy(servers)
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
 @pytest.mark.parametrize("script", ["always 1", "no reply"])
-def test_the_reply_of_a_callers_script_does_not_confirm_a_block(masters, script):
+def test_the_reply_of_a_callers_script_does_not_confirm_a_block(masters, script, block):
     """The read before the release is refused, and the script does not say whether it has found the lock."""
     (server,) = masters(1)
     server.admin.acl_setuser("default", enabled=True, commands=["-get"])
@@ -875,7 +889,7 @@ def test_the_reply_of_a_callers_script_does_not_confirm_a_block(masters, script)
     dlm.unlock_script = SCRIPTS[script].replace('"get", KEYS[1]', '"getrange", KEYS[1], 0, -1')
     with pytest.raises(LockLost), dlm.mutex("r", renew=False):
         server.admin.delete("r")
-        time.sleep(0.3)
+        time.sleep(block)
 
 
 def test_a_binary_key_is_no_loss_for_a_client_that_decodes_replies(masters):
