@@ -968,6 +968,29 @@ def test_an_inner_release_that_the_outer_one_overtakes_has_its_result(masters, o
     run(main(amanager(places).mutex("r", reentrant=True)))
 
 
+def test_an_inner_release_is_not_confirmed_by_the_release_of_another_thread(masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    dlm = manager([proxy])
+    mutex = dlm.mutex("r", reentrant=True)
+    mutex.acquire()
+    mutex.acquire()
+    proxy.refuse()
+    proxy.reset()
+    manager([server]).force_release("r")
+
+    def release_meanwhile(lease):
+        wait_until(lambda: dlm.stats().servers[0].failure)
+        with contextlib.suppress(LockLost):
+            lease.release()
+
+    (other := threading.Thread(target=release_meanwhile, args=[mutex.lease])).start()
+    with pytest.raises(LockLost):
+        mutex.release()
+    proxy.accept()
+    other.join()
+
+
 def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):
     dlm = type("Own", (Redlock,), {"lock_instance": lambda *_: True})([server.url for server in servers])
     with pytest.raises(NotImplementedError, match="cannot make a mutex reentrant: lock_instance of Own is overridden"):

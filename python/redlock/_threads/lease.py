@@ -96,9 +96,10 @@ class Lease(BaseLease):
         if release or reports_loss:
             is_relied_on = self._prepare_release(release)
             self._send(release)
-            if is_relied_on:
-                self._confirm(release)
+            reason = self._confirm(release) if is_relied_on else None
             self._raise_if_lost()
+            if reason:  # another thread has released the lease before this inner hold was confirmed
+                raise self._error(reason)
 
     def _send(self, release: Operation | None) -> None:
         """Run the release of a lease that was let go, if there is one."""
