@@ -286,6 +286,10 @@ class Operation:
         """What it does."""
 
     @property
+    def is_running(self) -> bool:
+        """Whether it has begun, and its caller still waits for the result."""
+
+    @property
     def ends_lease(self) -> bool:
         """Whether it releases a lease, whose holder has to learn if the lock was held until then."""
 
@@ -545,6 +549,9 @@ class LeaseState:
     def resources(self) -> list[Any]: ...
     def is_held_by_caller(self, blocks: bool) -> bool:
         """Return whether it is valid, and the caller holds it, or a task does whose thread the caller ``blocks``."""
+
+    def is_held_by_ancestor(self) -> bool:
+        """Return whether it is the last lease that was acquired in the context that the caller has inherited."""
 
     def waive_confirmation(self) -> None:
         """Let its release end although no majority confirms the lock, since the block has raised an exception."""

@@ -186,6 +186,10 @@ impl LeaseState {
         Ok(self.end_reason().is_none() && self.owner.is_held_up(py, blocks)?)
     }
 
+    fn is_held_by_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
+        self.owner.is_ancestor(py)
+    }
+
     /// Returns `true` once after a loss.
     fn take_report(&self) -> bool {
         self.read(|state| state.loss()).flatten().is_some() && !self.is_reported.swap(true, Ordering::Relaxed)

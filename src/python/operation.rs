@@ -46,7 +46,7 @@ const ROUND_TIMEOUT_AT_EXIT: Duration = Duration::from_millis(100);
 static ACQUISITIONS: PerProcess<Mutex<Vec<Weak<Job>>>> = PerProcess::new();
 
 /// One call. It keeps its outcome, so that a grant can be undone whenever an exception comes.
-#[pyclass(frozen, module = "redlock._redlock")]
+#[pyclass(frozen, weakref, module = "redlock._redlock")]
 pub(super) struct Operation {
     /// The caller's own objects: hooks and clients get these.
     #[pyo3(get)]
@@ -228,6 +228,11 @@ impl Operation {
             Kind::Inspect(..) => "inspect",
             Kind::Scan(..) => "scan",
         }
+    }
+
+    #[getter]
+    fn is_running(&self) -> bool {
+        lock(&self.job.state).phase == Phase::Running
     }
 
     #[getter]

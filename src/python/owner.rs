@@ -75,6 +75,11 @@ impl Owner {
         Ok(Self { runner: Runner::current(py)?, thread: thread::current().id(), hold })
     }
 
+    /// Whether the current caller has inherited the context of this one, as a task that it has started does.
+    pub(super) fn is_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(last_hold(py)? == self.hold)
+    }
+
     /// Whether this caller seems unable to go on while the current one waits. `blocks` says whether that wait blocks
     /// the thread. This only decides about a warning.
     pub(super) fn is_held_up(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {

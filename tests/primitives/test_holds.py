@@ -231,6 +231,31 @@ def test_a_task_that_waits_for_itself_is_told_and_other_tasks_are_not(servers, c
     assert "holds it itself" in caplog.text
 
 
+def test_only_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(servers, caplog, monkeypatch):
+    monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 1)
+    dlm = amanager(servers)
+
+    async def take_in_task(name):
+        async with dlm.mutex(name):
+            pass
+
+    async def main():
+        async with contextlib.AsyncExitStack() as stack:
+            await stack.enter_async_context(dlm.mutex("given up"))
+            given_up = asyncio.create_task(dlm.mutex("given up", timeout=0.01).acquire())
+            await asyncio.wait([given_up])
+            assert isinstance(given_up.exception(), LockContended)
+            await stack.enter_async_context(dlm.mutex("of a stranger"))
+            tasks = [contextvars.Context().run(asyncio.create_task, take_in_task("of a stranger"))]
+            await stack.enter_async_context(dlm.mutex("of a child"))
+            tasks += [asyncio.create_task(take_in_task("of a child")) for _ in range(2)]
+            await asyncio.to_thread(wait_until, lambda: "deadlock" in caplog.text)
+        await asyncio.gather(*tasks)
+
+    run(main())
+    assert ["of a child" in message for message in caplog.messages if "deadlock" in message] == [True]
+
+
 # -- callers that cannot send the release ------------------------------------------------------------------------------
 
 

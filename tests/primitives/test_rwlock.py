@@ -634,6 +634,29 @@ def test_a_task_that_a_reader_starts_may_wait_to_write(client):
     assert run(main()) == "written"
 
 
+def test_a_reader_that_takes_the_mutex_is_told_although_another_read_has_ended(client, pool):
+    dlm = client()
+    with dlm.rwlock("r").read:
+        assert pool.submit(can_read, dlm).result()
+        with pytest.raises(LockContended, match="holds it itself"):
+            dlm.mutex("r", timeout=0).acquire()
+
+
+@pytest.mark.parametrize("side", ["read", "write"])
+def test_a_long_wait_for_a_read_of_the_same_process_is_logged(client, pool, caplog, monkeypatch, side):
+    """FastAPI runs a plain dependency and its handler as two callers, so the library cannot see the nesting."""
+    monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.1)
+    lock = client().rwlock("r", timeout=10)
+    with lock.read:
+        if side == "read":
+            with monkeypatch.context() as patch:  # as if the writer were in another process
+                patch.setattr("redlock._core.registry.Registry.watch_for_deadlock", lambda *_: None)
+                waiting_writer(pool, client)
+        handler = pool.submit(getattr(lock, side)(lambda: "done"))
+        wait_until(lambda: "deadlock" in caplog.text)
+    assert handler.result() == "done"
+
+
 def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
     """There is no downgrade, so no renewal can stop after one, as in Redisson 4217."""
     lock = client().rwlock("r", timeout=0.1)

@@ -27,6 +27,7 @@ class BaseLease(Unpicklable):
     token: int | None
 
     _has_waiter = False
+    _may_be_deadlocked = False
     _number = -1  # in the registry
     _reads: Any = None  # for a read lease, all those of its caller
 
@@ -99,6 +100,16 @@ class BaseLease(Unpicklable):
             self._has_waiter = True
             logger.warning("waiting for lock %.80r: its lease has ended, but its holder has not released it", self.name)
 
+    def _warn_of_deadlock(self) -> None:
+        """Log once that another caller of this process has waited long for this lease."""
+        if not self._may_be_deadlocked:
+            self._may_be_deadlocked = True
+            logger.warning(
+                "still waiting for lock %.80r, which another thread or task of this process holds; "
+                "if that holder waits for this call, they are in a deadlock, so take the lock in only one of them",
+                self.name,
+            )
+
     def _take_over(self, block: Block) -> None:
         """Give the hold that ``acquire`` has made to a block."""
         if not block.hold.take_over(self._state):
@@ -168,6 +179,8 @@ class BaseLease(Unpicklable):
             self._route.servers.engine.write_log()
         if event == "check":
             self._check_holder()
+        if event == "deadlock":
+            self._warn_of_deadlock()
         if event == "release" and (release := self._let_go()):
             self._release_by_delegate(release)
         if not self._check() and event == "renew":

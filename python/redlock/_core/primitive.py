@@ -91,6 +91,8 @@ class BasePrimitive(Unpicklable, Generic[L]):
         operation = Operation.acquire(manager, self._names, self._permits, self._options, timeout, records_holder, role)
         if timeout and self._is_self_held(route, operation):
             logger.warning("waiting for lock %.80r, but %s (%s)", self.name, _SELF_HELD, self._reentry)
+        elif timeout:
+            Registry.current().watch_for_deadlock(route.servers.scope, operation)
         return operation
 
     def _is_self_held(self, route: Any, operation: Operation) -> bool:

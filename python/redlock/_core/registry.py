@@ -9,8 +9,9 @@ import logging
 import os
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import ref
 
 from redlock._redlock import (
@@ -18,6 +19,7 @@ from redlock._redlock import (
     Counters,
     Events,
     ExitGuard,
+    Operation,
     close_unused,
     forget_parents,
     now,
@@ -30,6 +32,10 @@ logger = logging.getLogger("redlock")
 
 # Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
 MAX_WAIT = 1.0
+# Seconds after which a call is logged if it waits for a holder that may be waiting for this call.
+DEADLOCK_WARNING_DELAY = 5.0
+
+_Place = tuple[object, bytes]  # the servers, and a name in Redis
 
 
 class _Entry(ref[Any]):
@@ -40,8 +46,17 @@ class _Entry(ref[Any]):
     counters: Counters
     name: Any
     number: int
-    places: list[tuple[object, bytes]]
+    places: list[_Place]
     state: ref[Any]
+
+
+class _Wait(NamedTuple):
+    """A call that may be part of a deadlock with the leases that this process had on a name when the call began."""
+
+    operation: ref[Operation]
+    start: float
+    place: _Place
+    newest_lease: int
 
 
 class Registry:
@@ -54,7 +69,8 @@ class Registry:
     def __init__(self) -> None:
         self.events = Events()
         self._entries: dict[int, _Entry] = {}
-        self._by_place: dict[tuple[object, bytes], _Entry] = {}
+        self._by_place: dict[_Place, dict[int, _Entry]] = {}  # only for warnings, so a race may lose an entry
+        self._waits: deque[_Wait] = deque()
         self._renewed: set[int] = set()
         self._numbers = itertools.count()
         self._running = threading.Lock()  # only the thread takes it
@@ -75,7 +91,7 @@ class Registry:
         entry.places = [(scope, name) for name in lease._state.names]
         self._entries[entry.number] = entry
         for place in entry.places:
-            self._by_place[place] = entry
+            self._by_place.setdefault(place, {})[entry.number] = entry
         return entry.number
 
     def remove(self, number: int) -> None:
@@ -83,7 +99,9 @@ class Registry:
         self._renewed.discard(number)
         if entry := self._entries.pop(number, None):
             for place in entry.places:
-                if self._by_place.get(place) is entry:
+                entries = self._by_place.get(place, {})
+                entries.pop(number, None)
+                if not entries:
                     self._by_place.pop(place, None)
 
     def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool, reads: bool) -> bool:
@@ -91,10 +109,41 @@ class Registry:
 
         If the caller only ``reads``, the lease of another read is not in its way.
         """
-        lease = (entry := self._by_place.get((scope, name))) and entry()
-        if not lease or (reads and lease.key.endswith(SHARED_SUFFIX)):
-            return False
-        return bool(lease._state.is_held_by_caller(blocks))
+        for entry in reversed(self._entries_at((scope, name))):
+            if lease := entry():
+                if reads and lease.key.endswith(SHARED_SUFFIX):
+                    return False
+                if lease._state.is_held_by_caller(blocks):
+                    return True
+        return False
+
+    def watch_for_deadlock(self, scope: object, operation: Operation) -> None:
+        """Have a long wait logged if it is for a read of this process, or for the holder that has started the caller.
+
+        The library cannot see whether that holder waits for the caller in turn. A lease that is not renewed ends such a
+        wait by itself.
+        """
+        for name in operation.names:
+            entries = self._entries_at((scope, name))
+            lease = entries[-1]() if entries and self._renewed else None
+            if lease and (lease.key.endswith(SHARED_SUFFIX) or lease._state.is_held_by_ancestor()):
+                self._waits.append(_Wait(ref(operation), now(), (scope, name), lease._number))
+
+    def _entries_at(self, place: _Place) -> list[_Entry]:
+        """Return the leases on one name, the oldest first."""
+        entries = self._by_place.get(place)
+        return [*entries.copy().values()] if entries else []
+
+    def _take_deadlock_events(self) -> list[tuple[int, str]]:
+        """Return an event for each lease for which a watched call has waited all the time, and for too long."""
+        events = []
+        while self._waits and now() >= self._waits[0].start + DEADLOCK_WARNING_DELAY:
+            wait = self._waits.popleft()
+            operation = wait.operation()
+            entries = self._entries_at(wait.place) if operation and operation.is_running else []
+            if entries and entries[0].number <= wait.newest_lease:
+                events.append((entries[0].number, "deadlock"))
+        return events
 
     def held(self, counters: Counters) -> list[Any]:
         """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""
@@ -129,6 +178,7 @@ class Registry:
                 if now() >= checked_at + MAX_WAIT:
                     checked_at = now()
                     events += [(number, "check") for number in self._renewed.copy()]
+                    events += self._take_deadlock_events()
                 for event in events:
                     self._deliver(*event)
                 with contextlib.suppress(BaseException):  # a log handler may raise anything
