@@ -305,7 +305,8 @@ impl Lease {
         let time = time.min(self.lost_at().since_zero());
         self.expires_at = self.expires_at.before(time);
         if let Some(renewal) = &mut self.renewal {
-            (renewal.renew_at, renewal.lost_at) = (renewal.renew_at.before(time), renewal.lost_at.before(time));
+            renewal.renew_at = renewal.renew_at.before(time);
+            renewal.lost_at = renewal.lost_at.before(time);
         }
     }
 

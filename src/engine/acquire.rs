@@ -115,7 +115,8 @@ impl Call {
                 return result.inspect(|_| waiting.waiter.record_grant());
             }
         }
-        let (start, skipped) = (self.start, waiting.schedule.skipped);
+        let start = self.start;
+        let skipped = waiting.schedule.skipped;
         let after_pauses = |pauses| request.after_pauses(start, pauses).before(skipped);
         let needs_last_try = match request.retry {
             // The call may have skipped its last try because others were ahead in the queue. Those may have died.

@@ -128,7 +128,8 @@ impl ContentionTracker {
 
     /// Whether to ask for the queue of a resource that was just granted. A name that is used once costs no probe.
     pub(super) fn claim_queue_probe(&self, resource: &[u8], now: Instant) -> bool {
-        let (mut probes, next) = (lock(&self.probes), Probe::DueAt(now.after(PROBE_INTERVAL)));
+        let mut probes = lock(&self.probes);
+        let next = Probe::DueAt(now.after(PROBE_INTERVAL));
         let Some(probe) = probes.get_mut(resource) else {
             drop(probes);
             self.record_probe(resource.to_vec(), next);

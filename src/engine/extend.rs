@@ -78,7 +78,8 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     // A connection may be dead. So half of the validity is left for another try over a new one.
     let limit = request.valid_until.unwrap_or(start.after(Duration::MAX));
     let deadlines = masters.deadlines(&fanout, start, request.ttl_ms, limit.since(start) / 2, limit);
-    let (stalled_at, deadline) = (deadlines.silence(), deadlines.answers(start));
+    let stalled_at = deadlines.silence();
+    let deadline = deadlines.answers(start);
     let attempt = Arc::new(ExtendAttempt::new(masters, &lock_state, request, deadline.max(stalled_at)));
     for (index, master) in masters.iter().enumerate() {
         fanout.ask(index, Arc::clone(&attempt).ask(Arc::clone(master), index));
@@ -114,7 +115,8 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
 #[must_use]
 pub fn failure_reason(answers: &[Answer], quorum: usize) -> Reason {
     let count = |kind: Extension| answers.iter().filter(|answer| **answer == Ok(kind)).count();
-    let (taken, absent) = (count(Extension::Taken), count(Extension::Absent));
+    let taken = count(Extension::Taken);
+    let absent = count(Extension::Absent);
     match (taken, absent) {
         _ if quorum::is_possible(answers.len(), taken + absent, quorum) => Reason::Unavailable,
         (0, _) => Reason::Expired,
@@ -159,8 +161,10 @@ fn close(
     verdict: Verdict,
 ) -> Vec<Answer> {
     let repair_for = {
-        let (request, lock_state) = (request.clone(), Arc::clone(lock_state));
-        let (handle, list) = (masters.handle().clone(), masters.to_vec());
+        let request = request.clone();
+        let lock_state = Arc::clone(lock_state);
+        let handle = masters.handle().clone();
+        let list = masters.to_vec();
         move |master: usize, answer: &Answer| {
             let repair = (verdict == Verdict::Granted).then(|| repair(&request, &lock_state, master, answer))??;
             if list[master].is_delegated() && !repair.is_sent {
@@ -267,7 +271,9 @@ impl ExtendAttempt {
     }
 
     async fn ask_for(&self, resource: &[u8], master: &Master) -> Answer {
-        let (key, ttl_ms, still_needed) = (&self.lock_state.key, self.ttl_ms, || self.is_still_needed());
+        let key = &self.lock_state.key;
+        let ttl_ms = self.ttl_ms;
+        let still_needed = || self.is_still_needed();
         let lacks_script = &AtomicBool::new(false);
         let exchange = |connection: Connection| async move {
             if !still_needed() {

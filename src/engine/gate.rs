@@ -59,7 +59,8 @@ pub(super) enum State {
 impl Gate {
     /// Starts a task for each master that keeps the gate of one `side` of `name` in this `state`.
     pub(super) fn new(masters: &Masters, name: &[u8], side: Side, state: State) -> Self {
-        let (key, state) = (masters.fresh_key(), Mutex::new(state));
+        let key = masters.fresh_key();
+        let state = Mutex::new(state);
         let shared = Arc::new(Shared { name: name.to_vec(), side, key, state, changed: Notify::new() });
         for master in masters.iter() {
             masters.handle().spawn(keep(Arc::clone(&shared), Arc::clone(master), masters.handle().clone()));
@@ -87,7 +88,8 @@ impl Drop for Gate {
 /// Sends one command at a time, so the master always ends up in the last state.
 async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
     for round in 0_u64.. {
-        let (changed, state) = (pin!(gate.changed.notified()), *lock(&gate.state));
+        let changed = pin!(gate.changed.notified());
+        let state = *lock(&gate.state);
         let exchange = |connection: Connection| {
             let (action, waited) = match state {
                 State::Closed(since) | State::Pending(since) => (Action::Close(gate.side), handle.now().since(since)),

@@ -96,7 +96,8 @@ async fn held(master: &Master, permits: &[Vec<u8>], handle: &Handle) -> Result<(
         Some(statuses) => statuses.into_iter().map(Ok).collect(),
         None => each(master, permits, |name| read::one(master, name, Tracking::Off, handle)).await,
     };
-    let failure = statuses.iter().filter_map(|status| status.as_ref().err()).find(|error| !error.is_denial()).cloned();
+    let mut errors = statuses.iter().filter_map(|status| status.as_ref().err());
+    let failure = errors.find(|error| !error.is_denial()).cloned();
     let held = permits.iter().zip(statuses).filter(|(_, status)| status.as_ref().is_ok_and(|status| status.exists));
     Ok((entries(master, &held.map(|(name, _)| name.clone()).collect::<Vec<_>>()).await?, failure))
 }

@@ -159,7 +159,8 @@ impl<'a> Waiter<'a> {
             queue.asking -= 1;
             queue.wake_next();
         }
-        let (is_lock, is_shared) = (self.request.target.is_exclusive(), self.request.target.is_shared());
+        let is_lock = self.request.target.is_exclusive();
+        let is_shared = self.request.target.is_shared();
         let is_oldest = queue.waiting.first_key_value().is_some_and(|(&first, _)| first == self.number);
         if !is_oldest || queue.asking >= self.request.target.capacity() && !is_shared {
             return Poll::Pending;
@@ -192,7 +193,8 @@ impl<'a> Waiter<'a> {
         // The watch of a lock would take this call's own `SET` for a release. The next call starts another one.
         queue.watch.take_if(|_| is_lock);
         queue.waiting.remove(&self.number);
-        (queue.asking, self.is_asking) = (queue.asking + 1, true);
+        queue.asking += 1;
+        self.is_asking = true;
         queue.wake_next();
         Poll::Ready(permit)
     }
@@ -242,7 +244,9 @@ impl<'a> Waiter<'a> {
         }
         if queue.target.is_shared() {
             // All readers that waited have asked together. Later ones must not pass writers as if they had waited, too.
-            (queue.ticket, queue.watch, queue.gate) = (None, None, None);
+            queue.ticket = None;
+            queue.watch = None;
+            queue.gate = None;
             queue.wake_next();
         }
         if matches!(queue.rank(), None | Some(Rank::Joining | Rank::Behind)) {
@@ -251,7 +255,8 @@ impl<'a> Waiter<'a> {
         let cohort = queue.cohort.get_or_insert(Cohort { end: queue.next_number, grants: 0 });
         cohort.grants += 1;
         if cohort.grants >= MAX_COHORT || queue.waiting.range(..cohort.end).next().is_none() {
-            (queue.ticket, queue.cohort) = (None, None);
+            queue.ticket = None;
+            queue.cohort = None;
         }
     }
 
@@ -281,7 +286,8 @@ impl<'a> Waiter<'a> {
     pub(super) fn record_outage(&self) {
         let queue = &mut *lock(&self.queue);
         if self.is_asking {
-            (queue.ticket, queue.cohort) = (None, None);
+            queue.ticket = None;
+            queue.cohort = None;
         }
     }
 

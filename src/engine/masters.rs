@@ -178,7 +178,8 @@ impl Masters {
     /// Waits until a silence that begins now is worth a warning. The time in which the caller's event loop is blocked
     /// does not count, since the masters are not to blame for it.
     pub(super) async fn silence(&self) {
-        let (start, absent) = (self.handle.now(), self.handle.unattended());
+        let start = self.handle.now();
+        let absent = self.handle.unattended();
         let due = || start.after(SILENCE_WARNING).after(self.handle.unattended().saturating_sub(absent));
         while self.handle.now() < due() {
             self.handle.sleep_until(due()).await;
@@ -196,7 +197,9 @@ impl Masters {
         lock_state: &LockState,
     ) {
         let _deferral = self.handle.deferrals().begin();
-        select(pin!(fanout.take_until(&is_enough)), select(self.handle.sleep_until(end), pin!(self.silence()))).await;
+        let timeout = self.handle.sleep_until(end);
+        let warning_is_due = self.silence();
+        select(pin!(fanout.take_until(&is_enough)), select(timeout, pin!(warning_is_due))).await;
         if is_enough(fanout) || self.handle.now() >= end {
             return;
         }
@@ -234,7 +237,8 @@ impl Masters {
     /// Records whether the next rounds must expect a split of the votes. `votes` are those of a round that has failed,
     /// and empty after a grant.
     pub(super) fn record_votes(&self, request: &Request, votes: &[Vote]) {
-        let (name, needs_all) = (request.target.queue_name(), self.needs_all(request.quorum));
+        let name = request.target.queue_name();
+        let needs_all = self.needs_all(request.quorum);
         if votes.contains(&Ok(Grant::Refused)) && (needs_all || votes.contains(&Ok(Grant::Granted))) {
             self.contention.record_split(&name, self.handle.now());
         } else if !needs_all {

@@ -75,12 +75,14 @@ async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> 
     let read = |(index, key)| read::one(&master, key, Tracking::Off, &handle).map(move |status| (index, status));
     let mut statuses =
         stream::iter(keys.iter().copied().enumerate().map(read).collect::<Vec<_>>()).buffer_unordered(MAX_AT_ONCE);
-    let (mut held, mut end) = (vec![true; keys.len()], handle.sleep(Duration::MAX));
+    let mut held = vec![true; keys.len()];
+    let mut end = handle.sleep(Duration::MAX);
     while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut end).await {
         match status {
             Ok(status) if !status.exists && master.is_cluster() && !held.contains(&false) => {
                 // A free permit is known now. Wait for the other shards only for as long as this answer took.
-                (held[index], end) = (false, handle.sleep(handle.now().since(start)));
+                held[index] = false;
+                end = handle.sleep(handle.now().since(start));
             }
             Ok(status) => held[index] = status.exists,
             Err(error) => failure = Some(error),

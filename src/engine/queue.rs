@@ -117,7 +117,8 @@ pub(super) fn probe(masters: &Masters, request: &Request) {
         return;
     }
     let Some(queue) = WaitQueue::of(masters, &request.target, request.quorum) else { return };
-    let (name, contention) = (name.into_owned(), Arc::clone(&masters.contention));
+    let name = name.into_owned();
+    let contention = Arc::clone(&masters.contention);
     masters.handle().spawn(async move {
         // `PEXPIRE` shows whether the list exists. After a command that reads, the server would track the list, perhaps
         // for ever.
@@ -145,7 +146,8 @@ struct TicketGuard<'a>(&'a WaitQueue, Ticket);
 
 impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
-        let (queue, ticket) = (self.0.clone(), std::mem::take(&mut self.1));
+        let queue = self.0.clone();
+        let ticket = std::mem::take(&mut self.1);
         self.0.handle.spawn(async move { _ = queue.remove(&ticket).await });
     }
 }
@@ -286,7 +288,8 @@ impl WaitQueue {
     /// A server tracks each key that was read until it is written, even if it does not exist and the reader is gone.
     /// Nobody would write a ticket that has left, so this does. It runs as a task, since the waiter may leave first.
     async fn watch(&self, ticket: &[u8]) -> Result<(Ticket, KeyStatus), Error> {
-        let (queue, key) = (self.clone(), self.key_of(ticket));
+        let queue = self.clone();
+        let key = self.key_of(ticket);
         let (done, status) = oneshot::channel();
         self.handle.spawn(async move {
             let status = read::one(&queue.master, &key, Tracking::On, &queue.handle).await;

@@ -100,7 +100,8 @@ async fn status(
     let (expiry, changes) = master.call(Purpose::Ask, keys[0], exchange, || true).await?.reply?;
     let expiry = expiry?;
     let exists = expiry.is_none_or(|left| !left.is_zero());
-    Ok(KeyStatus { exists, expires_at: expiry.filter(|_| exists).map(|left| handle.now().after(left)), changes })
+    let expires_at = expiry.filter(|_| exists).map(|left| handle.now().after(left));
+    Ok(KeyStatus { exists, expires_at, changes })
 }
 
 /// Reads each key with a command of its own.

@@ -76,7 +76,8 @@ pub async fn release_and_verify(
     let lock_state = &to_release(masters, lock_state);
     let states = || (0..masters.len()).map(|index| lock_state.at(index));
     let is_decided = || {
-        let (resources, is_in_grace) = (lock_state.resources.len(), lock_state.is_in_grace(masters.handle().now()));
+        let resources = lock_state.resources.len();
+        let is_in_grace = lock_state.is_in_grace(masters.handle().now());
         let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
         states().filter(|at| at.has_kept(resources)).count() >= quorum || possible.count() < quorum
     };
@@ -137,7 +138,8 @@ pub(super) async fn read_witnesses(
     quorum: usize,
     is_repeated: bool,
 ) -> Read {
-    let (handle, end) = (masters.handle(), stall_end(masters, lock_state));
+    let handle = masters.handle();
+    let end = stall_end(masters, lock_state);
     // A client with its own methods may repeat a release without saying so.
     if lock_state.is_in_grace(handle.now()) && !masters.iter().any(|master| master.is_delegated()) {
         return Read { is_held: true, is_open: false, stall_end: end };
@@ -163,7 +165,8 @@ pub(super) async fn read_witnesses(
         let _deferral = handle.deferrals().begin();
         let interrupted = pin!(handle.deferrals().ended());
         let answered = pin!(masters.await_silent(&mut fanout, is_decided, end, "release", lock_state));
-        matches!(select(select(handle.sleep_until(limit), interrupted), answered).await, Either::Left(_))
+        let given_up = select(handle.sleep_until(limit), interrupted);
+        matches!(select(given_up, answered).await, Either::Left(_))
     };
     let may_confirm = |(index, answer): &(usize, &Result<Option<bool>, Error>)| match answer {
         Ok(has_it) => *has_it != Some(false),
@@ -216,7 +219,8 @@ async fn release_until(
     let lock_state = &to_release(masters, lock_state);
     lock_state.apply(LockEvent::ReleaseBegun);
     let quorum = quorum::majority(masters.len());
-    let (needs_suspects, awaited) = (masters.needs_suspects(quorum), masters.awaited(quorum));
+    let needs_suspects = masters.needs_suspects(quorum);
+    let awaited = masters.awaited(quorum);
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
     let elsewhere: Vec<_> = (0..masters.len())
         .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
@@ -317,7 +321,8 @@ pub(super) fn enqueue_releases(
     to: impl Iterator<Item = usize>,
     is_sent: bool,
 ) {
-    let (kind, until) = (RepairKind::Release, || masters.handle().now().after(masters.longest_ttl()));
+    let kind = RepairKind::Release;
+    let until = || masters.handle().now().after(masters.longest_ttl());
     let repair = |master| Repair {
         lock_state: Arc::clone(lock_state),
         master,
@@ -350,11 +355,14 @@ pub(super) async fn release_where(
     is_decided: impl Fn() -> bool,
     release_mode: impl Fn(usize, &Master) -> ReleaseMode,
 ) -> Vec<Answer> {
-    let (quorum, handle) = (quorum::majority(masters.len()), masters.handle());
+    let quorum = quorum::majority(masters.len());
+    let handle = masters.handle();
     let mut fanout = Fanout::new(quorum, vec![true; masters.len()], |_| true);
-    let (mut elsewhere, unsent) = (Vec::new(), Arc::new(Unsent::new(masters.len())));
+    let mut elsewhere = Vec::new();
+    let unsent = Arc::new(Unsent::new(masters.len()));
     for (index, master) in masters.iter().enumerate() {
-        let (master, lock_state) = (Arc::clone(master), Arc::clone(lock_state));
+        let master = Arc::clone(master);
+        let lock_state = Arc::clone(lock_state);
         match release_mode(index, &master) {
             ReleaseMode::Wait => {
                 unsent.set(index, lock_state.resources.len());
@@ -469,7 +477,8 @@ async fn ask_for(
         let is_unknown = compare_command == CompareAndDelete::Evalsha && !server.knows_script;
         let compare_command = if is_unknown { CompareAndDelete::Eval } else { compare_command };
         record_sent();
-        let (key, left_ms) = (&lock_state.key, lock_state.status().min_hold_left_ms);
+        let key = &lock_state.key;
+        let left_ms = lock_state.status().min_hold_left_ms;
         if server.forbids_scripts && lock_state.mode == Mode::Exclusive && left_ms > 0 {
             let count = |found| Ok(Value::Int((script::extension(found, key)? == Extension::Extended).into()));
             return connection.ask(&script::overwrite_as_released(resource, key, left_ms), None, count).await;

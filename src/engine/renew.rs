@@ -108,10 +108,12 @@ impl SharedLease {
     /// Reads or changes the state in one step. If that makes the lease lost, the listener is told.
     pub fn with<T>(&self, work: impl FnOnce(&mut Lease) -> T) -> T {
         let mut state = lock(&self.state);
-        let (was_lost, was_answered) = (state.loss().is_some(), state.has_release_ended());
+        let was_lost = state.loss().is_some();
+        let was_answered = state.has_release_ended();
         let end_before = (state.has_ended(), state.is_released());
         let result = work(&mut state);
-        let (loss, is_answered) = (state.loss(), state.has_release_ended());
+        let loss = state.loss();
+        let is_answered = state.has_release_ended();
         let has_just_ended = (state.has_ended(), state.is_released()) != end_before;
         drop(state);
         if has_just_ended {
@@ -182,7 +184,8 @@ impl SharedLease {
     /// Reads the lease until a quorum has confirmed it, if that is needed and possible. Returns until when its release
     /// waits for silent masters.
     async fn read_until_confirmed(&self, masters: &Masters, known: Arc<LockState>, mut cancel: Cancel) -> Instant {
-        let (handle, mut pause) = (masters.handle(), FIRST_PAUSE);
+        let handle = masters.handle();
+        let mut pause = FIRST_PAUSE;
         let is_awaited = || {
             self.with(|state| state.awaits_confirmation(handle.now()))
                 && !is_confirmed(&known, masters.len(), self.quorum)
@@ -223,8 +226,9 @@ impl SharedLease {
         known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
         let now = masters.handle().now();
-        if let Some(left) = self.with(|state| state.awaits_confirmation(now).then(|| state.expires_at().since(now))) {
-            release::await_open_releases(masters, &known, self.quorum, left).await;
+        let confirmation_deadline = self.with(|state| state.awaits_confirmation(now).then(|| state.expires_at()));
+        if let Some(deadline) = confirmation_deadline {
+            release::await_open_releases(masters, &known, self.quorum, deadline.since(now)).await;
         }
         let was_held = !is_forced && was_held(&known, masters.len(), self.quorum);
         let evidence = match was_held {
@@ -290,8 +294,10 @@ impl SharedLease {
     /// It extends the lease until a quorum of witnesses has done so, or until `cancel` ends. That lengthens only a lease
     /// that is renewed anyway. If the masters refuse extensions, it reads the lease instead.
     pub async fn confirm(&self, masters: &Masters, mut cancel: Cancel) {
-        let (handle, mut pause) = (masters.handle(), FIRST_PAUSE);
-        let (start, end) = (handle.now(), self.with(|state| state.expires_at()));
+        let handle = masters.handle();
+        let mut pause = FIRST_PAUSE;
+        let start = handle.now();
+        let end = self.with(|state| state.expires_at());
         let known = masters.known(&self.lock_state);
         while !known.is_proven_until(start) && self.with(|state| state.check(handle.now())).is_none() {
             let ttl = self.with(|state| state.ttl_of_confirmation(handle.now()));

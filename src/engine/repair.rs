@@ -69,7 +69,8 @@ impl Masters {
         if rest.is_empty() {
             return;
         }
-        let (me, in_flight) = (Weak::clone(&self.me), self.repair_queue.in_flight(lock_state, self.handle().now()));
+        let me = Weak::clone(&self.me);
+        let in_flight = self.repair_queue.in_flight(lock_state, self.handle().now());
         self.handle().spawn(async move {
             while let Some((index, answer)) = rest.next().await {
                 let repair = repair_for(index, answer).filter(|repair| !repair.lock_state.status().is_over());
@@ -158,7 +159,9 @@ async fn apply(masters: &Masters, mut repair: Repair, mut in_flight: InFlightGua
 
 /// Tries until the repair is done. Returns `false` if that was not by one of these tries.
 async fn try_until_applied(masters: &Masters, repair: &Repair, gate: &Gate) -> bool {
-    let (handle, master, lock_state) = (masters.handle(), &masters[repair.master], &repair.lock_state);
+    let handle = masters.handle();
+    let master = &masters[repair.master];
+    let lock_state = &repair.lock_state;
     let is_open = || {
         !gate.refuses.load(Ordering::Relaxed)
             && lock_state.resources.iter().all(|resource| master.is_connected(resource))
@@ -220,7 +223,9 @@ async fn may_be_sent(masters: &Masters, repair: &Repair) -> bool {
 
 /// Watches a lock that a master got late, until it is clear whether another process has released it meanwhile.
 async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
-    let (handle, lock_state, mut pause) = (masters.handle(), &repair.lock_state, CHECK_DELAY);
+    let handle = masters.handle();
+    let lock_state = &repair.lock_state;
+    let mut pause = CHECK_DELAY;
     while !lock_state.status().is_over() {
         handle.sleep(pause.min(repair.until().since(handle.now()))).await;
         let _permit = gate.tries.acquire().await;
@@ -249,7 +254,8 @@ async fn make_witness(masters: &[Arc<Master>], repair: &Repair) {
 
 /// Runs a [`Check`] at the other masters, and returns whether each of them may have the lock.
 async fn check_others(masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
-    let (lock_state, quorum) = (&repair.lock_state, quorum::majority(masters.len()));
+    let lock_state = &repair.lock_state;
+    let quorum = quorum::majority(masters.len());
     let check = &Mutex::new(Check::new(lock_state, masters.len()));
     let ask = |index: usize| async move {
         let has_it = has(&masters[index], lock_state, Purpose::Ask).await;
@@ -279,7 +285,9 @@ fn is_held_by(lock_state: &LockState, others: &[(usize, Result<bool, Error>)]) -
 
 /// Sends a master once what it needs.
 async fn try_once(masters: &Masters, repair: &Repair) -> Result<(), Error> {
-    let (lock_state, until, master) = (&repair.lock_state, repair.until(), &masters[repair.master]);
+    let lock_state = &repair.lock_state;
+    let until = repair.until();
+    let master = &masters[repair.master];
     let has_it = match repair.kind {
         RepairKind::Release => {
             return release_unawaited(Arc::clone(master), Arc::clone(lock_state), repair.master).await;
@@ -356,7 +364,8 @@ async fn backfill(
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
 /// an earlier command may have been carried out although its answer never arrived.
 async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
-    let (mode, key) = (repair.lock_state.mode, &repair.lock_state.key);
+    let mode = repair.lock_state.mode;
+    let key = &repair.lock_state.key;
     let exchange = |connection: Connection| async move {
         let mut reply = connection.call(&mode.extend(resource, key, repair.left(handle.now())), None).await?;
         // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the

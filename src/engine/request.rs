@@ -159,7 +159,8 @@ impl Request {
 
     /// From when a reader no longer gives way to writers, since they wait for one of its own reads.
     pub(super) fn nested_from(&self) -> Option<Instant> {
-        self.own_reads.iter().filter(|read| read.lock_state.status().is_wanted()).map(|read| read.kept_from).min()
+        let held = self.own_reads.iter().filter(|read| read.lock_state.status().is_wanted());
+        held.map(|read| read.kept_from).min()
     }
 
     /// Whether that is so `now`.

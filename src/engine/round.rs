@@ -104,7 +104,8 @@ impl<'a> Round<'a> {
     ///
     /// Under contention, this asks one master `first`. If that master refuses, it does not ask the others.
     async fn collect_votes(&mut self, first: Option<usize>, deadlines: Deadlines) {
-        let (masters, handle) = (self.masters, self.masters.handle());
+        let masters = self.masters;
+        let handle = self.masters.handle();
         let mut deferral = Some(handle.deferrals().begin());
         if let Some(first) = first {
             self.ask(first);
@@ -116,8 +117,10 @@ impl<'a> Round<'a> {
         }
         (0..masters.len()).filter(|&index| Some(index) != first).for_each(|index| self.ask(index));
         let asked_at = handle.now();
-        let (stalled_at, mut deadline) = (deadlines.silence(), deadlines.answers(asked_at));
-        select(pin!(self.fanout.take_until(|fanout| !fanout.is_stalled())), handle.sleep_until(stalled_at)).await;
+        let stalled_at = deadlines.silence();
+        let mut deadline = deadlines.answers(asked_at);
+        let answered = self.fanout.take_until(|fanout| !fanout.is_stalled());
+        select(pin!(answered), handle.sleep_until(stalled_at)).await;
         if self.fanout.verdict() == Verdict::Granted {
             deadline = deadline.max(stalled_at); // a fencing token may need the same masters again
         } else {
@@ -125,8 +128,8 @@ impl<'a> Round<'a> {
         }
         select(pin!(self.decide(asked_at)), handle.sleep_until(deadline)).await;
         if self.fanout.verdict() == Verdict::Granted {
-            select(pin!(masters.await_connecting(&mut self.fanout, self.attempt.ttl_ms)), handle.sleep_until(deadline))
-                .await;
+            let connected = masters.await_connecting(&mut self.fanout, self.attempt.ttl_ms);
+            select(pin!(connected), handle.sleep_until(deadline)).await;
         }
     }
 
@@ -157,7 +160,8 @@ impl<'a> Round<'a> {
     async fn negotiate_token(&mut self, timeout: Sleep) {
         let attempt = self.attempt;
         let is_open = |ballot: Ballot| ballot.verdict == Verdict::Open;
-        select(pin!(self.fanout.take_until(|fanout| !attempt.ballot(fanout).is_some_and(is_open))), timeout).await;
+        let decided = self.fanout.take_until(|fanout| !attempt.ballot(fanout).is_some_and(is_open));
+        select(pin!(decided), timeout).await;
         let Some(ballot) = attempt.ballot(&self.fanout) else { return };
         let at_once = ballot.verdict == Verdict::Granted;
         let number = ballot.token;
@@ -334,7 +338,9 @@ impl AcquireAttempt {
 
     /// Proposes another token to one master. Returns whether it accepts the token for all resources.
     async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
-        let (master, key, ttl_ms) = (&master, &self.lock_state.key, self.ttl_ms);
+        let master = &master;
+        let key = &self.lock_state.key;
+        let ttl_ms = self.ttl_ms;
         let propose_for = |resource| async move {
             let call = fence::Invocation::bump(resource, key, ttl_ms, token);
             let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);

@@ -148,7 +148,8 @@ impl Schedule<'_> {
     ///
     /// A try that begins early does not end the pause. So `lock()` takes the time that its tries allow.
     fn try_continue(&mut self) -> bool {
-        let (handle, delay) = (self.masters.handle(), self.request.retry_delay.max(MIN_RETRY_DELAY));
+        let handle = self.masters.handle();
+        let delay = self.request.retry_delay.max(MIN_RETRY_DELAY);
         let now = handle.now();
         if now >= self.pause_ends_at {
             self.pauses += 1;

@@ -95,7 +95,8 @@ pub(super) fn start(
     let handle = masters.handle().clone();
     let states = vec![vec![KeyState::Unknown; target.names().len()]; masters.len()];
     let view = View { target: Arc::clone(target), states, changed_at: handle.now(), tracking };
-    let (target, released) = (Arc::clone(target), released.notified_owned());
+    let target = Arc::clone(target);
+    let released = released.notified_owned();
     Monitor::spawn(&handle, view, |view| async move {
         let watch = Watch { masters, target, since, view, tracking, pause };
         // The next `SET` can follow the release at once. The notification would come a round trip later.
@@ -165,7 +166,8 @@ impl Watch {
 
     /// Sends one command after each pause, or when a key expires. If that cannot read all names, they take turns.
     async fn poll(&self, index: usize, mut reading: Reading) -> Result<(), Error> {
-        let (handle, count) = (self.masters.handle(), self.target.names().len());
+        let handle = self.masters.handle();
+        let count = self.target.names().len();
         let mut last = 0;
         loop {
             let end = handle.now().after(handle.with_random(|random| jittered(self.pause, random)));
@@ -184,7 +186,8 @@ impl Watch {
 
     /// Reads some names, and publishes their states.
     async fn read(&self, index: usize, names: &[usize]) -> Result<Reading, Error> {
-        let (master, handle) = (&self.masters[index], self.masters.handle());
+        let master = &self.masters[index];
+        let handle = self.masters.handle();
         let keys: Vec<&[u8]> = names.iter().map(|&name| &self.target.names()[name][..]).collect();
         // To `MGET`, a key of another type looks free. A lock with such a name would be asked for without a pause.
         let batch = match *self.target {

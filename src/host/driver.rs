@@ -412,8 +412,8 @@ struct Lane {
 impl Lanes {
     fn new(driver: &Arc<Driver>) -> io::Result<Self> {
         let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
-        let (socket_waker, sleeper) =
-            (wake_session.handle().effects().host_waker(wake_session.handle())?, Arc::clone(driver));
+        let socket_waker = wake_session.handle().effects().host_waker(wake_session.handle())?;
+        let sleeper = Arc::clone(driver);
         wake_session.turn(); // otherwise the first wait would miss the wake-up
         let host_waker: HostWaker = Arc::new(move || {
             if sleeper.is_asleep.swap(false, Ordering::SeqCst) {
@@ -437,7 +437,8 @@ impl Lanes {
             if mailbox.jobs.is_empty() && (mailbox.pauses || self.list.is_empty()) {
                 // Do not start a thread for idle connections after the fork: the interpreter would warn of it.
                 self.list.retain(|lane| lane.idle_since.is_none());
-                (mailbox.host_waker, mailbox.pauses) = (None, false);
+                mailbox.host_waker = None;
+                mailbox.pauses = false;
                 mailbox.left = (!self.list.is_empty()).then_some(self);
                 break;
             }
@@ -557,7 +558,8 @@ impl Lane {
         // A session keeps its waker. If it is lent, other threads drive it later, so it gets one of its own.
         session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
         let (leases, workers, background, cancel_all) = Default::default();
-        let (idle_timeout, idle_since) = (Duration::ZERO, None);
+        let idle_timeout = Duration::ZERO;
+        let idle_since = None;
         Self {
             pool,
             session,

@@ -40,7 +40,8 @@ impl ProcessPool {
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<(), E> {
         let ask = {
-            let (request, on_end) = (Arc::clone(request), on_end.clone());
+            let request = Arc::clone(request);
+            let on_end = on_end.clone();
             move |masters, cancel| begin(masters, request, cancel).map_ok(on_end)
         };
         let call = match self.perform(None, Duration::ZERO, host_waker, ask, &mut wait) {
@@ -73,7 +74,8 @@ impl ProcessPool {
     {
         let mut interruption = None;
         if self.contention.has_waiters(&lock_state.resources) {
-            let (operation, resource) = (operation.clone(), lock_state.resources[0].clone());
+            let operation = operation.clone();
+            let resource = lock_state.resources[0].clone();
             let if_connected = |masters: Arc<Masters>, cancel| async move {
                 let is_connected = masters.iter().all(|master| master.is_connected(&resource));
                 if is_connected { Some(operation(masters, cancel).await) } else { None }

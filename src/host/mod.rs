@@ -70,7 +70,9 @@ impl Effects for System {
         keepalive: &Keepalive,
         handle: &Handle,
     ) -> BoxFuture<'static, io::Result<Stream>> {
-        let (address, keepalive, handle) = (address.clone(), keepalive.clone(), handle.clone());
+        let address = address.clone();
+        let keepalive = keepalive.clone();
+        let handle = handle.clone();
         let unreached = Arc::clone(&self.unreached);
         async move {
             let socket = match address {

@@ -49,7 +49,8 @@ impl Poller {
     pub fn new() -> io::Result<Self> {
         let (end, other) = os::socket_pair()?;
         let watched = Arc::default();
-        let (theirs, other) = (Arc::clone(&watched), TcpStream::from(other));
+        let theirs = Arc::clone(&watched);
+        let other = TcpStream::from(other);
         let builder = thread::Builder::new().name("redlock-loop".into());
         os::without_signals(|| builder.spawn(move || while wait(&theirs, &other) {}))??;
         Ok(Self { end: end.into(), sources: Vec::new(), watched, is_notified: false })

@@ -206,7 +206,8 @@ impl Sessions {
     fn take_old(&mut self, now: Instant) -> Option<Session> {
         let parked_at = self.idle.first().filter(|_| self.idle.len() > 1)?.parked_at();
         let is_old = parked_at.is_some_and(|parked_at| now.since(parked_at) > IDLE_TIMEOUT);
-        ((is_old || self.idle.len() > MAX_IDLE_SESSIONS) && is_free(&mut self.idle, 0)).then(|| self.idle.remove(0))
+        let is_surplus = is_old || self.idle.len() > MAX_IDLE_SESSIONS;
+        (is_surplus && is_free(&mut self.idle, 0)).then(|| self.idle.remove(0))
     }
 }
 
@@ -255,9 +256,12 @@ impl ProcessPool {
             Arc::new(health.with_limit(limit_of(endpoint)))
         };
         let masters = endpoints.iter().map(|endpoint| (Arc::clone(endpoint), health(endpoint))).collect();
-        let (contention, system, sessions) = (Arc::default(), System::default(), Mutex::default());
+        let contention = Arc::default();
+        let system = System::default();
+        let sessions = Mutex::default();
         let workers = TaskCounter::default();
-        let (back, child) = (Condvar::new(), OnceLock::new());
+        let back = Condvar::new();
+        let child = OnceLock::new();
         Arc::new_cyclic(|me: &Weak<Self>| {
             let repair_queue = Arc::new(RepairQueue::new(Box::new(WeakPool(Weak::clone(me)))));
             Self {
@@ -471,7 +475,8 @@ impl ProcessPool {
     #[must_use]
     pub fn loop_session(&self) -> Session {
         let own = self.reserve_connections().map(|permits| self.session(Arc::default()).with_permits(permits));
-        let (session, closed) = (own.unwrap_or_else(|| self.wake_session()), Arc::clone(&self.closed));
+        let session = own.unwrap_or_else(|| self.wake_session());
+        let closed = Arc::clone(&self.closed);
         session.spawn(|masters| async move {
             masters.handle().enable_remote_wake(None);
             closed.wait().await;

@@ -32,7 +32,8 @@ impl Nodes {
             return Arc::clone(&self.list[0]);
         }
         if self.version != topology.version() {
-            let (seed, mut is_done) = (Arc::clone(&self.list[0]), true);
+            let seed = Arc::clone(&self.list[0]);
+            let mut is_done = true;
             self.list.retain(|node| {
                 let is_needless = !topology.is_in_use(&node.endpoint().address);
                 let is_closed = is_needless && node.close_if_idle();

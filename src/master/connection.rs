@@ -61,7 +61,9 @@ impl Transport {
         match self {
             Self::Socket(connection) if is_asking => {
                 // Both are queued in the same poll, so no other command gets between them.
-                let (mut first, mut second, asking) = (connection.clone(), connection.clone(), redis::cmd("ASKING"));
+                let mut first = connection.clone();
+                let mut second = connection.clone();
+                let asking = redis::cmd("ASKING");
                 Ok(join(first.send_packed_command(&asking), second.send_packed_command(command)).boxed().await.1?)
             }
             Self::Socket(connection) => Ok(connection.clone().send_packed_command(command).await?),
@@ -219,8 +221,9 @@ impl Connection {
             Outstanding::default(),
         );
         this.learn(|server| {
-            (server.compare_command, server.fencing_form, server.is_minimal) =
-                (CompareAndDelete::Eval, Form::EVAL_ONLY, true);
+            server.compare_command = CompareAndDelete::Eval;
+            server.fencing_form = Form::EVAL_ONLY;
+            server.is_minimal = true;
         });
         this
     }
@@ -403,7 +406,8 @@ impl Connection {
         };
         let _expected = self.0.outstanding.expect();
         self.0.commands_sent.fetch_add(1, Ordering::Relaxed);
-        let (sent, absent) = (self.0.handle.now(), self.0.handle.unattended());
+        let sent = self.0.handle.now();
+        let absent = self.0.handle.unattended();
         let reply = std::pin::pin!(self.0.transport.send(command, self.1));
         let timeout = std::pin::pin!(async {
             self.0.handle.sleep_until(sent.after(self.0.timeout)).await;

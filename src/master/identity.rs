@@ -54,7 +54,9 @@ pub(super) async fn identify_after<T>(
     health: &Health,
     handle: &Handle,
 ) -> Result<Reply<T>, Error> {
-    let (mut exchange, mut checks, mut checked) = (pin!(exchange), FuturesUnordered::new(), Vec::new());
+    let mut exchange = pin!(exchange);
+    let mut checks = FuturesUnordered::new();
+    let mut checked = Vec::new();
     let reply = poll_fn(|cx| {
         let before = connection.commands_sent();
         let poll = exchange.as_mut().poll(cx);
@@ -152,7 +154,8 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
         return None;
     }
     let id = replication.get("master_replid")?.clone();
-    let (get, pttl) = (cmd("GET").arg(MARKER).take(), cmd("PTTL").arg(MARKER).take());
+    let get = cmd("GET").arg(MARKER).take();
+    let pttl = cmd("PTTL").arg(MARKER).take();
     let marker = join(connection.call(&get, None), connection.call(&pttl, None)).await;
     let age_ms = match marker {
         (Ok(Value::BulkString(value)), Ok(Value::Int(left @ 0..))) if value == id.as_bytes() => {

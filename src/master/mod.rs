@@ -214,7 +214,9 @@ impl Master {
     /// Compares its clock with ours now and then. The question is sent together with other commands.
     pub fn watch_clock(&self, connection: &Connection) {
         if !connection.capabilities().is_minimal && self.health.claim_clock_check(self.handle.now()) {
-            let (connection, health, handle) = (connection.clone(), Arc::clone(&self.health), self.handle.clone());
+            let connection = connection.clone();
+            let health = Arc::clone(&self.health);
+            let handle = self.handle.clone();
             self.handle.spawn(async move { identity::ask_time(&connection, &health, &handle).await });
         }
     }
@@ -354,7 +356,8 @@ impl Master {
     }
 
     fn node_for(&self, resource: &[u8], purpose: Purpose) -> Arc<Node> {
-        let (mut nodes, topology) = (lock(&self.nodes), self.health.topology());
+        let mut nodes = lock(&self.nodes);
+        let topology = self.health.topology();
         match purpose {
             Purpose::Release | Purpose::ReleaseLater => nodes.for_release(resource, &topology),
             Purpose::Ask | Purpose::Verify | Purpose::Take => nodes.for_key(resource, &topology),
@@ -421,7 +424,8 @@ impl Master {
     /// Records what a redirection says about the cluster, and changes `route` to the node that is to be asked next.
     /// Returns `false` if there is none.
     fn follow(&self, route: &mut Route, redirection: Redirection, resource: &[u8]) -> bool {
-        let (mut nodes, mut topology) = (lock(&self.nodes), self.health.topology());
+        let mut nodes = lock(&self.nodes);
+        let mut topology = self.health.topology();
         let asked = route.node.endpoint().address.clone();
         route.asked.push(asked.clone());
         route.is_asking = matches!(redirection, Redirection::Ask(_));
@@ -462,7 +466,8 @@ impl Master {
         F: Future<Output = Result<Reply<T>, Error>> + Send,
         T: Send,
     {
-        let (now, is_awaited) = (self.handle.now(), request.purpose != Purpose::ReleaseLater);
+        let now = self.handle.now();
+        let is_awaited = request.purpose != Purpose::ReleaseLater;
         let asks_first = matches!(request.purpose, Purpose::Ask | Purpose::Verify | Purpose::Take);
         let result = async {
             let connection = node.connection(is_awaited.then(|| node.endpoint().connection_wait())).await?;
@@ -514,7 +519,8 @@ impl Master {
     fn refresh_topology(&self, connection: &Connection) {
         let now = self.handle.now();
         if self.health.topology().begin_refresh(now) {
-            let (connection, health) = (connection.clone(), Arc::clone(&self.health));
+            let connection = connection.clone();
+            let health = Arc::clone(&self.health);
             self.handle.spawn(async move { _ = identity::ask_topology(&connection, &health, now).await });
         }
     }

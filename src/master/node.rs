@@ -184,9 +184,12 @@ impl Node {
         }
         let Some(permit) = self.health.reserve_connection(0) else { return old.forget() };
         self.is_replacing.store(true, Ordering::Relaxed);
-        let (node, old, last_reply_at) = (Arc::clone(self), old.clone(), old.last_reply_at());
+        let node = Arc::clone(self);
+        let old = old.clone();
+        let last_reply_at = old.last_reply_at();
         self.handle.spawn(async move {
-            let (_permit, made) = (permit, node.connect_in_time().await);
+            let _permit = permit;
+            let made = node.connect_in_time().await;
             // An answer on the old connection may have arrived together with the end of the handshake. It is read
             // before this timer fires, so that it counts. Otherwise a grant would be released, and asked for again.
             node.handle.sleep(Duration::ZERO).await;

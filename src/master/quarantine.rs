@@ -207,7 +207,8 @@ impl Reading {
     #[must_use]
     pub fn moved_since(&self, before: &Self) -> Option<i64> {
         let went = ms(self.shown) - ms(before.shown);
-        let (least, most) = (self.sent.since(before.received), self.received.since(before.sent));
+        let least = self.sent.since(before.received);
+        let most = self.received.since(before.sent);
         let ahead = went.saturating_sub(ms(most.saturating_add(allowance(most))));
         let behind = went.saturating_sub(ms(least.saturating_sub(allowance(least))));
         if ahead > 0 { Some(ahead) } else { Some(behind).filter(|&behind| behind < 0) }

@@ -121,7 +121,9 @@ impl Sentinels {
     }
 
     async fn ask(&self, sentinel: Connection, is_subscribed: bool) -> Result<Answer, Error> {
-        let (service, asked_at, messages) = (&self.service, self.handle.now(), sentinel.messages());
+        let service = &self.service;
+        let asked_at = self.handle.now();
+        let messages = sentinel.messages();
         let (host, port) =
             match sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
                 Value::ServerError(error) => Err(Error::Setup(format!("it does not name a master: {error}").into())),

@@ -210,7 +210,8 @@ pub(super) fn parse_slots(reply: Value, asked: &Address) -> Vec<SlotRange> {
     };
     let range = |range: Value| {
         let fields = &mut range.into_sequence().ok()?.into_iter();
-        let (first, last) = (next(fields)?, next(fields)?);
+        let first = next(fields)?;
+        let last = next(fields)?;
         let (owner, owner_id) = node(fields.next()?)?;
         let replicas = fields.filter_map(node).map(|(replica, _)| replica);
         Some(SlotRange { first, last, nodes: std::iter::once(owner).chain(replicas).collect(), owner_id })

@@ -114,7 +114,9 @@ pub(super) fn is_unchanged(snapshot: &Bound<'_, PyTuple>) -> PyResult<bool> {
     for entry in snapshot.iter_borrowed() {
         let entry = entry.cast_exact::<PyTuple>()?;
         let item = |index| entry.get_borrowed_item(index);
-        let (owner, name, old) = (item(0)?, item(1)?.cast_exact::<PyString>()?, item(2)?);
+        let owner = item(0)?;
+        let name = item(1)?.cast_exact::<PyString>()?;
+        let old = item(2)?;
         let now = match owner.cast_exact::<PyDict>() {
             Ok(items) => items.get_item(name)?,
             Err(_) => Some(owner.getattr(name)?),

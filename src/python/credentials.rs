@@ -95,7 +95,8 @@ impl Question {
     }
 
     fn start_thread(&self, py: Python<'_>) -> PyResult<()> {
-        let (answer, done) = (Arc::clone(&self.answer), Arc::clone(&self.done));
+        let answer = Arc::clone(&self.answer);
+        let done = Arc::clone(&self.done);
         // This runs no bytecode in this thread, and so no signal handler.
         let callback = PyCFunction::new_closure(py, None, None, move |arguments, _| -> PyResult<()> {
             let (username, password, failure): (_, _, Option<String>) = arguments.extract()?;

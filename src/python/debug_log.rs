@@ -76,7 +76,8 @@ pub(super) fn install(py: Python<'_>) -> PyResult<()> {
 /// if a log handler ran below a Rust frame.
 #[pyfunction]
 fn close(py: Python<'_>) -> PyResult<()> {
-    let (result, end) = (flush(py), BootClock.now().after(CLOSE_TIMEOUT));
+    let result = flush(py);
+    let end = BootClock.now().after(CLOSE_TIMEOUT);
     _ = CLOSER.set(thread::current().id());
     log::set_max_level(LevelFilter::Off);
     while BUFFER.current().writers.fetch_add(0, Ordering::AcqRel) > 0 && BootClock.now() < end {
@@ -135,7 +136,8 @@ pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
 /// Writes the records that wait. An error of a log handler is raised only if it is to end the program.
 fn flush(py: Python<'_>) -> PyResult<()> {
     let Some(logger) = LOGGER.get().filter(|_| is_enabled()) else { return Ok(()) };
-    let (buffer, logger) = (BUFFER.current(), logger.bind(py));
+    let buffer = BUFFER.current();
+    let logger = logger.bind(py);
     if buffer.is_flushing.swap(true, Ordering::Acquire) {
         return Ok(());
     }

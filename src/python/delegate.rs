@@ -128,7 +128,10 @@ impl ClientCall {
 impl ClientCall {
     fn new(kind: &'static str, name: &[u8], key: &[u8], numbers: Vec<u64>) -> Self {
         let mut call = Self::default();
-        (call.kind, call.name, call.key, call.numbers) = (kind, name.to_vec(), key.to_vec(), numbers);
+        call.kind = kind;
+        call.name = name.to_vec();
+        call.key = key.to_vec();
+        call.numbers = numbers;
         call
     }
 
@@ -157,7 +160,8 @@ impl ClientCall {
                     _ => "extend",
                 };
                 let mut call = Self::new(kind, names.first()?, key, numbers(&[ttl, waited])?);
-                (call.names, call.action) = (names.iter().map(|name| name.to_vec()).collect(), action.to_vec());
+                call.names = names.iter().map(|name| name.to_vec()).collect();
+                call.action = action.to_vec();
                 call
             }
             [b"EVAL", _, b"2", name, _, key, ref rest @ ..] => Self::new("fence", name, key, numbers(rest)?),
@@ -227,7 +231,9 @@ impl PyDelegate {
 
     fn post(&self, master: usize, mut call: ClientCall) -> BoxFuture<'static, Result<Value, Error>> {
         let (reply, replied) = oneshot::channel();
-        (call.server, call.delegate, call.reply) = (master, Some(Arc::clone(&self.object)), Some(reply));
+        call.server = master;
+        call.delegate = Some(Arc::clone(&self.object));
+        call.reply = Some(reply);
         self.outbox.push(call);
         replied.map(|reply| reply.unwrap_or(Err(Error::NotAwaited))).boxed()
     }

@@ -59,7 +59,8 @@ impl Engine {
 
     /// Performs an operation in this thread, and logs what was noticed about the masters.
     fn perform(&self, py: Python<'_>, operation: &Operation) -> PyResult<()> {
-        let (pool, job) = (self.pool.current(), &operation.job);
+        let pool = self.pool.current();
+        let job = &operation.job;
         let caller = Caller::current(py, pool)?;
         // A signal handler may raise in the logger. That must not prevent a release.
         let mut error = debug_log::sync(py).err();

@@ -179,7 +179,8 @@ impl Slot {
     fn let_go(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
         let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
         let occupant = self.occupant(py).ok_or_else(|| refusal("it is not held"))?;
-        let (occupant, state) = (occupant.get(), occupant.get().state.get());
+        let occupant = occupant.get();
+        let state = occupant.state.get();
         if self.is_reentrant && !occupant.is_owned_by_caller(py)? {
             return Err(refusal(
                 "it is reentrant, and another thread, task or context holds it; a with block may end anywhere",

@@ -249,7 +249,8 @@ impl LeaseState {
 
     /// Takes this many seconds off `min_hold`.
     pub(super) fn reduce_min_hold(&self, seconds: f64) {
-        let (now, time) = (BootClock.now(), Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX));
+        let now = BootClock.now();
+        let time = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
         if let Some(rest) = self.read(|state| state.rest_of_min_hold(now)) {
             self.lease.set_min_hold(now, rest.saturating_sub(time));
         }
@@ -278,8 +279,10 @@ impl LeaseState {
         pool: Arc<ProcessPool>,
         counts: Arc<Counts>,
     ) -> PyResult<Self> {
-        let (job, owner) = (&operation.job, Owner::current(py, hold.number)?);
-        let (resources, key) = (operation.granted_resources(py), operation.key(py));
+        let job = &operation.job;
+        let owner = Owner::current(py, hold.number)?;
+        let resources = operation.granted_resources(py);
+        let key = operation.key(py);
         let (Some(request), Some(terms), Some((lock_state, expires_at))) = (job.request(), job.terms, job.grant())
         else {
             return Err(PyRuntimeError::new_err("the lock was given back, since the process ends"));
@@ -292,7 +295,8 @@ impl LeaseState {
         if has_late_votes {
             driver::read_late_votes(pool.clone(), Arc::clone(&lease));
         }
-        let (holds, is_reported) = (Mutex::new(vec![hold]), AtomicBool::new(false));
+        let holds = Mutex::new(vec![hold]);
+        let is_reported = AtomicBool::new(false);
         Ok(Self { lease, notifier, pool, max_hold: terms.max_hold, holds, owner, is_reported, resources, key })
     }
 

@@ -122,7 +122,8 @@ impl Operation {
     #[staticmethod]
     fn lock(manager: Object<'_, '_>, resource: Py<PyAny>, ttl: Object<'_, '_>) -> PyResult<Self> {
         let tries = tries(&manager.getattr(intern!(manager.py(), "retry_count"))?)?;
-        let (ttl, resources) = (Settings(manager).ttl(milliseconds(ttl)?)?, vec![resource]);
+        let ttl = Settings(manager).ttl(milliseconds(ttl)?)?;
+        let resources = vec![resource];
         let request = request(manager, Target::All(Settings(manager).names(&resources)?), ttl, Retry::Count(tries))?;
         Ok(Self::new(request.quorum, Kind::Acquire(Arc::new(request)), resources, None))
     }
@@ -199,7 +200,8 @@ impl Operation {
         ttl: Object<'_, '_>,
     ) -> PyResult<Self> {
         let Ttl { ms: ttl_ms, drift_ms } = Settings(manager).usable_ttl("ttl", milliseconds(ttl)?)?;
-        let (resources, quorum) = (vec![resource], Settings(manager).quorum()?);
+        let resources = vec![resource];
+        let quorum = Settings(manager).quorum()?;
         let lock_state = lock_state(manager, &resources, &key)?;
         let request =
             extend::ExtendRequest { lock_state, ttl_ms, drift_ms, quorum, valid_until: None, fixed_ttl_ms: None };
@@ -315,11 +317,13 @@ impl Operation {
     /// What is left to perform if the caller does not get the result: the release of a grant, or this operation if it is
     /// a release that has not begun. A forked child leaves both to its parent.
     fn cleanup(this: &Bound<'_, Self>) -> PyResult<Option<Py<Self>>> {
-        let (py, operation) = (this.py(), this.get());
+        let py = this.py();
+        let operation = this.get();
         if operation.kind() == "release" {
             return Ok((lock(&operation.job.state).phase == Phase::Due).then(|| this.clone().unbind()));
         }
-        let (resources, key) = (operation.granted_resources(py), operation.key(py));
+        let resources = operation.granted_resources(py);
+        let key = operation.key(py);
         let Some(lock_state) = operation.job.take_grant() else { return Ok(None) };
         let release = Self::new(operation.job.quorum, Kind::Release(lock_state), resources, key);
         Py::new(py, Self { is_cleanup: true, ..release }).map(Some)
@@ -378,7 +382,8 @@ impl Job {
     pub(super) fn begin(self: &Arc<Self>, pool: &Arc<ProcessPool>) {
         let mut state = lock(&self.state);
         state.start.get_or_insert_with(|| BootClock.now());
-        (state.phase, state.pool) = (Phase::Running, Some(Arc::clone(pool)));
+        state.phase = Phase::Running;
+        state.pool = Some(Arc::clone(pool));
         drop(state);
         if self.terms.is_some() {
             let mut all = lock(ACQUISITIONS.current());
@@ -443,7 +448,8 @@ impl Job {
 
     /// The request with the tries and the time that are left. `None` if it allows no round.
     pub(super) fn rest(&self) -> Option<Arc<Request>> {
-        let (mut request, elapsed) = (Arc::clone(self.request()?), self.elapsed());
+        let mut request = Arc::clone(self.request()?);
+        let elapsed = self.elapsed();
         let late_grants = lock(&self.state).late_grants;
         if late_grants > 0 {
             Arc::make_mut(&mut request).retry = match request.retry {
@@ -559,7 +565,8 @@ impl State {
 
 /// A request without a holder and without fencing.
 fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> PyResult<Request> {
-    let (py, settings) = (manager.py(), Settings(manager));
+    let py = manager.py();
+    let settings = Settings(manager);
     if manager.getattr(intern!(py, "_is_closed"))?.is_truthy()? {
         return Err(PyRuntimeError::new_err(format!("{manager:?} is closed: make a new manager to take a lock")));
     }

@@ -54,7 +54,8 @@ impl Options {
         };
         let mut plain_ttl = None;
         for (name, value) in options.into_iter().flatten() {
-            let (name, value) = (name.cast::<PyString>()?.to_str()?, &value);
+            let name = name.cast::<PyString>()?.to_str()?;
+            let value = &value;
             let seconds = || match value.cast::<PyBool>() {
                 Ok(_) => Err(wrong_type(name, "a number of seconds or a timedelta", value)),
                 Err(_) => duration(name, value),

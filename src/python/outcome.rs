@@ -142,7 +142,8 @@ impl Outcome {
     }
 
     pub(super) fn inspected(answers: Vec<Result<Known, Error>>, quorum: usize) -> Self {
-        let (mut entries, mut waiting) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut waiting = Vec::new();
         for known in answers.iter().flatten() {
             entries.extend_from_slice(&known.entries);
             waiting.resize(known.waiting.len(), 0_u64);

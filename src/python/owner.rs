@@ -104,7 +104,8 @@ impl ContextToken {
 
     /// Only the runner that has made this token may ask, since each question replaces it.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let (number, token) = (last_hold(py)?, lock(&self.0).clone_ref(py));
+        let number = last_hold(py)?;
+        let token = lock(&self.0).clone_ref(py);
         match tools(py)?.1.call_method1(py, intern!(py, "reset"), (&token,)) {
             Ok(_) => set_last_hold(py, number).map(|fresh| *lock(&self.0) = fresh).map(|()| true),
             Err(error) if error.is_instance_of::<PyValueError>(py) => Ok(false),

@@ -33,7 +33,9 @@ pub(super) struct Steps {
 impl Steps {
     #[new]
     fn new(py: Python<'_>, engine: &Engine, operation: &Operation) -> Self {
-        let (pool, job, outbox) = (Arc::clone(engine.pool.current()), Arc::clone(&operation.job), Arc::default());
+        let pool = Arc::clone(engine.pool.current());
+        let job = Arc::clone(&operation.job);
+        let outbox = Arc::default();
         job.begin(&pool);
         let own = pool.lend(job.lock_state().map(|lock_state| &lock_state.key[..]));
         let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
@@ -54,10 +56,12 @@ impl Steps {
     }
 
     fn next(&self, py: Python<'_>) -> PyResult<Vec<ClientCall>> {
-        let (caller, select) = (Caller::current(py, &self.pool)?, waiting::patched_select(py)?);
+        let caller = Caller::current(py, &self.pool)?;
+        let select = waiting::patched_select(py)?;
         caller.check_not_forked()?;
         debug_log::write_overdue(py, self.pool.event_log())?;
-        let (mut slot, mut poll) = (lock(&self.session), caller.detached());
+        let mut slot = lock(&self.session);
+        let mut poll = caller.detached();
         while let Some(session) = slot.as_mut() {
             blocking::drain(session);
             let mut calls = self.outbox.take();

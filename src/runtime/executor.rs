@@ -104,7 +104,8 @@ impl Handle {
     /// Returns the result of `work`, or `None` if it takes longer than `allowed`. The time in which the executor was
     /// not driven does not count, since a handshake cannot go on then.
     pub async fn within<T>(&self, allowed: Duration, work: impl Future<Output = T> + Unpin) -> Option<T> {
-        let (start, absent) = (self.now(), self.unattended());
+        let start = self.now();
+        let absent = self.unattended();
         let mut work = work;
         loop {
             let deadline = start.after(allowed.saturating_add(self.unattended().saturating_sub(absent)));

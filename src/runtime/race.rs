@@ -18,7 +18,9 @@ pub(crate) async fn race<T, E, F>(
 where
     F: Future<Output = Result<T, E>>,
 {
-    let (mut attempts, mut begun, mut last) = (attempts.into_iter().fuse(), FuturesUnordered::new(), None);
+    let mut attempts = attempts.into_iter().fuse();
+    let mut begun = FuturesUnordered::new();
+    let mut last = None;
     loop {
         let next = attempts.next();
         let is_last = next.is_none();

@@ -254,7 +254,8 @@ impl Status {
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
             LockEvent::ReleaseBegun => {
-                (self.phase, self.has_withdrawal) = (Phase::Releasing, false);
+                self.phase = Phase::Releasing;
+                self.has_withdrawal = false;
                 self.releases += 1;
             }
             LockEvent::MinHoldLeft(ms) => self.min_hold_left_ms = ms,
@@ -321,7 +322,8 @@ impl MasterState {
         match event {
             MasterEvent::Sent if !status.is_wanted() => return false,
             MasterEvent::Sent => {
-                (self.is_untouched, self.unanswered) = (false, self.unanswered + 1);
+                self.is_untouched = false;
+                self.unanswered += 1;
                 self.record_gap();
             }
             MasterEvent::Answered => self.unanswered -= 1,

@@ -47,7 +47,9 @@ impl Chain<'_> {
         }
         let shown = EndEntityCert::try_from(self.leaf).map_err(|error| self.explain(error))?;
         let mut intermediates: Vec<_> = self.sent.iter().map(|sent| CertificateDer::from(sent.as_ref())).collect();
-        let (mut anchors, mut roots, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
+        let mut anchors = Vec::new();
+        let mut roots = Vec::new();
+        let mut rejected = Vec::new();
         for trusted in trusted() {
             // Only the system's store can have a certificate that is unreadable: in the settings it was an error.
             let Some(root) = Certificate::read(&trusted.certificate) else { continue };

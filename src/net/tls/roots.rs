@@ -146,7 +146,8 @@ static CACHED: Mutex<Option<Cached>> = Mutex::new(None);
 impl SystemStore {
     /// Takes the places that `SSL_CERT_FILE` and `SSL_CERT_DIR` name or, if neither is set, those of this system.
     pub(super) fn find() -> Self {
-        let (file, directories) = (env::var_os("SSL_CERT_FILE"), env::var_os("SSL_CERT_DIR"));
+        let file = env::var_os("SSL_CERT_FILE");
+        let directories = env::var_os("SSL_CERT_DIR");
         if file.is_none() && directories.is_none() {
             if cfg!(any(target_vendor = "apple", windows)) {
                 return Self { file: None, directories: Vec::new(), elsewhere: true };

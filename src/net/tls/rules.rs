@@ -80,7 +80,8 @@ impl Rules {
 }
 
 fn is_valid_at(certificate: &Certificate, now: UnixTime) -> Result<(), &'static str> {
-    let (now, validity) = (now.as_secs(), certificate.validity());
+    let now = now.as_secs();
+    let validity = certificate.validity();
     if now < validity.not_before.to_unix_duration().as_secs() {
         return Err("it is not valid yet");
     }
