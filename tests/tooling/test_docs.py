@@ -162,11 +162,11 @@ def test_each_entry_of_the_reference_explains_itself(reference):
 
 def test_the_reference_defines_each_type_that_it_shows(reference):
     signatures = re.findall(r'<div class="doc-signature.*?</div>', reference, re.DOTALL)
-    shown = {name for html in signatures for name in re.findall(r'class="n">([A-Z]\w*)<', html)}
+    shown = {name for html in signatures for name in re.findall(r'class="n">(_?[A-Z]\w*)<', html)}
     defined = re.findall(r'<h\d id="redlock[\w.]*\.(\w+)"', reference) + re.findall(
         r"`(\w+)`", PAGES["reference/types.md"].read_text()
     )
-    standard = {*dir(builtins), *dir(typing), *dir(contextlib), "Self", "Unpack", "RedisError"}
+    standard = {*dir(builtins), *dir(typing), *dir(contextlib), "Self", "Unpack"}
     assert "Seconds" in shown
     assert shown - set(defined) - standard == set()
 

@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import Any
 
 from redlock._core.checks import NO_GUARDS, Guards
-from redlock._core.types import InMemory, Item, Snapshot
+from redlock._core.types import Item, Snapshot, world_of
 from redlock._redlock import Counters, Endpoint, Engine
 
 logger = logging.getLogger("redlock")
@@ -92,7 +92,7 @@ class Servers:
     def __init__(self, found: Sequence[Endpoint | str], clients: Any, counters: Counters, guards: Guards) -> None:
         self.clients, self._counters = copy.copy(clients), counters
         self.delegated = [index for index, each in enumerate(found) if isinstance(each, str)]
-        self.world = InMemory.world_of(clients or ())
+        self.world = world_of(clients or ())
         self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart, and have one clock
         if self.delegated and self._guards != NO_GUARDS:
             raise Warning(

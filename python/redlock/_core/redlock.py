@@ -176,6 +176,7 @@ class BaseRedlock(Unpicklable):
 
     @property
     def _counters(self) -> Counters:
+        """The counters of this manager. They are made at their first use, since a subclass may skip ``__init__``."""
         counters: Counters = vars(self).get("_counters") or vars(self).setdefault("_counters", Counters())
         return counters
 

@@ -117,11 +117,11 @@ class InMemory:
         self.name: str = name
         self._world = world
 
-    @staticmethod
-    def world_of(clients: Iterable[object]) -> Any:
-        """Return the :class:`redlock.testing._World` of these clients, or ``None`` if any of them is from elsewhere."""
-        worlds = {client._world if isinstance(client, InMemory) else None for client in clients}
-        return worlds.pop() if len(worlds) == 1 else None
+
+def world_of(clients: Iterable[object]) -> Any:
+    """Return the :class:`redlock.testing._World` of these clients, or ``None`` if any of them is from elsewhere."""
+    worlds = {client._world if isinstance(client, InMemory) else None for client in clients}
+    return worlds.pop() if len(worlds) == 1 else None
 
 
 NotObtained: TypeAlias = Literal["contended", "timeout", "unavailable"]
