@@ -550,8 +550,8 @@ class LeaseState:
     def is_held_by_caller(self, blocks: bool) -> bool:
         """Return whether it is valid, and the caller holds it, or a task does whose thread the caller ``blocks``."""
 
-    def is_held_by_ancestor(self) -> bool:
-        """Return whether it is the last lease that was acquired in the context that the caller has inherited."""
+    def may_be_held_by_ancestor(self) -> bool:
+        """Return whether it, or a later lease, was acquired in the context of the caller or of its ancestors."""
 
     def waive_confirmation(self) -> None:
         """Let its release end although no majority confirms the lock, since the block has raised an exception."""

@@ -186,8 +186,8 @@ impl LeaseState {
         Ok(self.end_reason().is_none() && self.owner.is_held_up(py, blocks)?)
     }
 
-    fn is_held_by_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
-        self.owner.is_ancestor(py)
+    fn may_be_held_by_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
+        self.owner.may_be_ancestor(py)
     }
 
     /// Returns `true` once after a loss.

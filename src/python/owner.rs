@@ -75,9 +75,10 @@ impl Owner {
         Ok(Self { runner: Runner::current(py)?, thread: thread::current().id(), hold })
     }
 
-    /// Whether the current caller has inherited the context of this one, as a task that it has started does.
-    pub(super) fn is_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
-        Ok(last_hold(py)? == self.hold)
+    /// Whether the current caller may have inherited the context of this one, as a task that it has started does. A
+    /// caller that has acquired any later lease looks the same, so this only decides about warnings.
+    pub(super) fn may_be_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(last_hold(py)? >= self.hold)
     }
 
     /// Whether this caller seems unable to go on while the current one waits. `blocks` says whether that wait blocks
@@ -86,7 +87,7 @@ impl Owner {
         let is_same_thread = self.thread == thread::current().id();
         Ok(match (self.runner, Runner::current(py)?) {
             // It is the current caller, or has called it in a copy of its context.
-            (own, current) if own == current => last_hold(py)? >= self.hold,
+            (own, current) if own == current => self.may_be_ancestor(py)?,
             (Runner::Thread(_), Runner::Task(_)) => is_same_thread, // it runs the event loop
             (Runner::Task(_), _) => is_same_thread && blocks,
             _ => false,

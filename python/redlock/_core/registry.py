@@ -70,7 +70,7 @@ class Registry:
         self.events = Events()
         self._entries: dict[int, _Entry] = {}
         self._by_place: dict[_Place, dict[int, _Entry]] = {}  # only for warnings, so a race may lose an entry
-        self._waits: deque[_Wait] = deque()
+        self._waits: deque[_Wait] = deque(maxlen=10_000)  # bounded, since some processes cannot start the thread
         self._renewed: set[int] = set()
         self._numbers = itertools.count()
         self._running = threading.Lock()  # only the thread takes it
@@ -97,12 +97,13 @@ class Registry:
     def remove(self, number: int) -> None:
         """Remove a lease that has ended."""
         self._renewed.discard(number)
-        if entry := self._entries.pop(number, None):
+        if entry := self._entries.get(number):
             for place in entry.places:
                 entries = self._by_place.get(place, {})
                 entries.pop(number, None)
                 if not entries:
                     self._by_place.pop(place, None)
+            self._entries.pop(number, None)  # last, so that another call completes one that a signal has interrupted
 
     def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool, reads: bool) -> bool:
         """Whether the caller has a lease on this name in Redis, or a task has one whose thread it ``blocks``.
@@ -126,7 +127,7 @@ class Registry:
         for name in operation.names:
             entries = self._entries_at((scope, name))
             lease = entries[-1]() if entries and self._renewed else None
-            if lease and (lease.key.endswith(SHARED_SUFFIX) or lease._state.is_held_by_ancestor()):
+            if lease and (lease.key.endswith(SHARED_SUFFIX) or lease._state.may_be_held_by_ancestor()):
                 self._waits.append(_Wait(ref(operation), now(), (scope, name), lease._number))
 
     def _entries_at(self, place: _Place) -> list[_Entry]:
