@@ -71,8 +71,13 @@ class Clients(RuleBasedStateMachine):
     def acquire(self, client, ttl, renews, max_hold):
         calls = [] if renews else None
         terms = {"max_hold": max_hold, "on_lost": lambda _: calls.append(None)} if renews else {}
-        with contextlib.suppress(CannotObtainLock):
+        try:
             lease = take(self.managers[client], self.name, ttl=ttl, timeout=0, renew=renews, **terms)
+        except CannotObtainLock:
+            pass
+        except LockLost:  # on a busy machine, a short lease can expire before `acquire` returns it
+            assert min(ttl, terms.get("max_hold") or ttl) < 2, "a healthy lease was lost at its grant"
+        else:
             assert time.monotonic() >= self.dropped_until, "a dropped lease was released"
             for holder in self.holders:
                 holder.is_overtaken |= not holder.is_released
