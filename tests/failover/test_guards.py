@@ -31,9 +31,9 @@ def age(servers):
 @pytest.mark.every_kind
 def test_recently_started_masters_have_no_vote_with_restart_guard(masters):
     servers = masters(3)
-    holder = guarded(servers, 600)
+    holder = guarded(servers, 86_400)
     first = [server.info("run_id") for server in servers]
-    # All three were started less than ten minutes ago.
+    # Earlier tests have used these servers, but all three were started less than a day ago.
     assert holder.lock("r", TTL) is False
     unguarded = Redlock([server.url for server in servers], 1)
     assert unguarded.lock("r", TTL)

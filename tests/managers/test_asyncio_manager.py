@@ -350,7 +350,7 @@ def test_unsupported_masters_raise_a_warning(item):
 
 def test_restart_guard_excludes_recently_started_masters(masters, loop):
     servers = masters(3)
-    adlm = AsyncRedlock([server.url for server in servers], 1, restart_guard=600)
+    adlm = AsyncRedlock([server.url for server in servers], 1, restart_guard=86_400)
 
     async def main():
         assert await adlm.lock("r", TTL) is False  # all three were started less than ten minutes ago

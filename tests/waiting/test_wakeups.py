@@ -254,7 +254,7 @@ def test_a_call_without_pauses_lets_other_tasks_run(servers):
             ticks += 1
 
     async def scenario():
-        adlm = AsyncRedlock([server.url for server in servers], restart_guard=600)
+        adlm = AsyncRedlock([server.url for server in servers], restart_guard=86_400)
         adlm.retry_delay = 0
         other = asyncio.create_task(tick())
         with pytest.raises(QuorumUnavailable):
