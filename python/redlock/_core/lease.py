@@ -23,6 +23,9 @@ class BaseLease(Unpicklable):
         token: the fencing token, an int greater than all before it; ``None`` without ``fencing=True``.
     """
 
+    # Without slots, each lease on Python 3.10 needs more memory as soon as one of them has got a rare attribute.
+    __slots__ = ("_handled_at_grant", "_let_go", "_options", "_registry", "_route", "_state", "name", "token")
+
     name: Any
     token: int | None
 

@@ -46,7 +46,7 @@ class _Entry(ref[Any]):
     counters: Counters
     name: Any
     number: int
-    places: list[_Place]
+    places: tuple[_Place, ...]
     state: ref[Any]
 
 
@@ -69,7 +69,7 @@ class Registry:
     def __init__(self) -> None:
         self.events = Events()
         self._entries: dict[int, _Entry] = {}
-        self._by_place: dict[_Place, dict[int, _Entry]] = {}  # only for warnings, so a race may lose an entry
+        self._by_place: dict[_Place, list[_Entry]] = {}  # only for warnings, so a race may lose an entry
         self._waits: deque[_Wait] = deque(maxlen=10_000)  # bounded, since some processes cannot start the thread
         self._renewed: set[int] = set()
         self._numbers = itertools.count()
@@ -88,10 +88,10 @@ class Registry:
         entry = _Entry(lease, self._on_garbage)
         entry.number, entry.name, entry.counters = next(self._numbers), lease.name, counters
         entry.state = ref(lease._state)
-        entry.places = [(scope, name) for name in lease._state.names]
+        entry.places = tuple(itertools.product([scope], lease._state.names))
         self._entries[entry.number] = entry
         for place in entry.places:
-            self._by_place.setdefault(place, {})[entry.number] = entry
+            self._by_place.setdefault(place, []).append(entry)
         return entry.number
 
     def remove(self, number: int) -> None:
@@ -99,8 +99,9 @@ class Registry:
         self._renewed.discard(number)
         if entry := self._entries.get(number):
             for place in entry.places:
-                entries = self._by_place.get(place, {})
-                entries.pop(number, None)
+                entries = self._by_place.get(place, [])
+                with contextlib.suppress(ValueError):
+                    entries.remove(entry)
                 if not entries:
                     self._by_place.pop(place, None)
             self._entries.pop(number, None)  # last, so that another call completes one that a signal has interrupted
@@ -132,8 +133,7 @@ class Registry:
 
     def _entries_at(self, place: _Place) -> list[_Entry]:
         """Return the leases on one name, the oldest first."""
-        entries = self._by_place.get(place)
-        return [*entries.copy().values()] if entries else []
+        return list(self._by_place.get(place, ()))
 
     def _take_deadlock_events(self) -> list[tuple[int, str]]:
         """Return an event for each lease for which a watched call has waited all the time, and for too long."""
