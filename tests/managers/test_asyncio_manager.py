@@ -353,7 +353,7 @@ def test_restart_guard_excludes_recently_started_masters(masters, loop):
     adlm = AsyncRedlock([server.url for server in servers], 1, restart_guard=86_400)
 
     async def main():
-        assert await adlm.lock("r", TTL) is False  # all three were started less than ten minutes ago
+        assert await adlm.lock("r", TTL) is False  # all three were started less than a day ago
 
     run(main(), loop)
     assert manager(servers).lock("r", TTL)
