@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support.locks import amanager, awarm, held, manager, nothing_left
 from support.loops import run
@@ -231,7 +231,7 @@ def test_a_task_that_waits_for_itself_is_told_and_other_tasks_are_not(servers, c
     assert "holds it itself" in caplog.text
 
 
-def test_only_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(servers, caplog, monkeypatch):
+def test_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(servers, caplog, monkeypatch):
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 1)
     dlm = amanager(servers)
 
@@ -244,7 +244,7 @@ def test_only_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(se
             await stack.enter_async_context(dlm.mutex("given up"))
             given_up = asyncio.create_task(dlm.mutex("given up", timeout=0.01).acquire())
             await asyncio.wait([given_up])
-            assert given_up.exception()
+            assert isinstance(given_up.exception(), CannotObtainLock)
             await stack.enter_async_context(dlm.mutex("of a stranger"))
             tasks = [contextvars.Context().run(asyncio.create_task, take_in_task("of a stranger"))]
             await stack.enter_async_context(dlm.mutex("of a child"))

@@ -97,14 +97,13 @@ class Registry:
     def remove(self, number: int) -> None:
         """Remove a lease that has ended."""
         self._renewed.discard(number)
-        if entry := self._entries.get(number):
+        if entry := self._entries.pop(number, None):
             for place in entry.places:
                 entries = self._by_place.get(place, [])
-                with contextlib.suppress(ValueError):
-                    entries.remove(entry)
+                # This also drops the entries that an interrupted call has left.
+                entries[:] = [each for each in entries if each.number in self._entries]
                 if not entries:
                     self._by_place.pop(place, None)
-            self._entries.pop(number, None)  # last, so that another call completes one that a signal has interrupted
 
     def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool, reads: bool) -> bool:
         """Whether the caller has a lease on this name in Redis, or a task has one whose thread it ``blocks``.
@@ -120,7 +119,7 @@ class Registry:
         return False
 
     def watch_for_deadlock(self, scope: object, operation: Operation) -> None:
-        """Have a long wait logged if it is for a read of this process, or for the holder that has started the caller.
+        """Have a long wait logged if it is for a read of this process, or for a holder that may be the caller's parent.
 
         The library cannot see whether that holder waits for the caller in turn. A lease that is not renewed ends such a
         wait by itself.
