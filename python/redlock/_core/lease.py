@@ -23,21 +23,31 @@ class BaseLease(Unpicklable):
         token: the fencing token, an int greater than all before it; ``None`` without ``fencing=True``.
     """
 
-    # Without slots, each lease on Python 3.10 needs more memory as soon as one of them has got a rare attribute.
-    __slots__ = ("_handled_at_grant", "_let_go", "_options", "_registry", "_route", "_state", "name", "token")
+    # There may be thousands of leases. With these slots, a lease gets a dict only when it needs a rare attribute.
+    __slots__ = (
+        "_handled_at_grant",
+        "_let_go",
+        "_number",
+        "_options",
+        "_registry",
+        "_route",
+        "_state",
+        "name",
+        "token",
+    )
 
     name: Any
     token: int | None
 
     _has_waiter = False
     _may_be_deadlocked = False
-    _number = -1  # in the registry
     _reads: Any = None  # for a read lease, all those of its caller
 
     def __init__(self, route: Any, state: LeaseState, name: Any, token: int | None, options: Options) -> None:
         self.name, self.token = name, token
         self._route, self._state, self._options, self._let_go = route, state, options, state.let_go
         self._registry = Registry.current()
+        self._number = -1  # in the registry
         self._handled_at_grant = id(sys.exc_info()[1])  # the exception itself would keep its frames alive
 
     def __repr__(self) -> str:

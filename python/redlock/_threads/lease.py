@@ -25,6 +25,7 @@ class Lease(BaseLease):
     """
 
     __module__ = "redlock"  # where it is imported from: in tracebacks and logs
+    __slots__ = ("_ended", "_told")
 
     def __init__(self, *arguments: Any) -> None:
         self._ended = Latch()

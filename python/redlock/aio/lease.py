@@ -33,6 +33,7 @@ class AsyncLease(BaseLease):
     """
 
     __module__ = "redlock"  # where it is imported from: in tracebacks and logs
+    __slots__ = ("_loop",)
 
     # There may be thousands of leases, so rare attributes are made late.
     _context: Context | None = None  # that of `acquire`, if there is an `on_lost`
