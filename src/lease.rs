@@ -341,11 +341,6 @@ impl Lease {
         !self.has_release_ended
     }
 
-    /// Records that no other client can have held the lock until the holder let go.
-    pub const fn confirm(&mut self) {
-        self.confirmation = Confirmation::Given;
-    }
-
     /// Lets the release end without a confirmation, since a holder has failed and does not rely on its work.
     pub fn waive_confirmation(&mut self) {
         self.confirmation = self.confirmation.max(Confirmation::Waived);
@@ -374,7 +369,7 @@ impl Lease {
         debug_assert!(self.is_released());
         self.has_release_ended = true;
         match evidence {
-            Evidence::Held => self.confirm(),
+            Evidence::Held => self.confirmation = Confirmation::Given,
             Evidence::Lost => self.end = self.loss().or(Some(Reason::Expired)),
             Evidence::Missing if self.confirmation == Confirmation::Waived => {}
             Evidence::Missing => self.require_confirmation(),

@@ -18,6 +18,7 @@ mod simulation {
     pub mod plan;
     pub mod queue;
     pub mod readers;
+    pub mod receipts;
     pub mod report;
     pub mod resp;
     pub mod runner;

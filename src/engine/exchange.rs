@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use redis::{Cmd, Value};
 
+use crate::engine::receipt;
 use crate::error::{Error, is_redirection};
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
@@ -54,14 +55,18 @@ pub(super) fn tolerate_error<T>(reply: Reply<T>) -> Reply<Reply<T>> {
     }
 }
 
-/// Asks whether a master has one resource of a lock.
+/// Asks whether a master has one resource of a lock, or the receipt of its release.
 pub(super) async fn ask_has(
     connection: Connection,
     lock_state: &LockState,
     resource: &[u8],
 ) -> Result<Reply<bool>, Error> {
     let reply = connection.call(&lock_state.mode.read(resource, &lock_state.key), None).await?;
-    Ok(script::read(reply, script::holder).map(|holder| holder.as_ref() == Some(&lock_state.key)))
+    let has_it = script::read(reply, script::holder).map(|holder| holder.as_ref() == Some(&lock_state.key));
+    // A release may arrive between the two reads, so the receipt is read last.
+    let (Ok(false), Some(receipt)) = (&has_it, lock_state.status().receipt) else { return Ok(has_it) };
+    let reply = connection.call(&receipt.read(resource), None).await?;
+    Ok(script::read(reply, script::release).map(|found| found == Release::Released))
 }
 
 /// Whether a master has all resources of a lock. `None` if it does not say: a user may be allowed only to take and
@@ -189,11 +194,18 @@ pub(super) async fn release_unawaited(
     lock_state: Arc<LockState>,
     index: usize,
 ) -> Result<(), Error> {
+    let receipt = lock_state.status().receipt;
     let answers =
         for_all_resources(&lock_state.resources, |resource| release_resource(resource, &master, &lock_state, index))
             .await;
     master.log_answer("release", &lock_state, answers.as_ref().map(|_| format_args!("done")));
-    record_releases(&lock_state, index, answers).map(drop)
+    record_releases(&lock_state, index, answers)?;
+    // The holder deletes the receipts too, but on another connection, where it may have overtaken this release.
+    let has_found_all = lock_state.at(index).deleted >= lock_state.resources.len();
+    if has_found_all && let Some(receipt) = receipt {
+        receipt::delete_at(master, lock_state, receipt).boxed().await;
+    }
+    Ok(())
 }
 
 /// Runs `send`, which releases one resource, and records whether its effect is known. It is not known without an
@@ -245,7 +257,14 @@ async fn release_resource(
         connection.record_release(lock_state);
         lock_state.apply_at(index, MasterEvent::ReleaseSent);
         let release = lock_state.release_command(connection.capabilities().compare_command, resource);
-        let send = async move { Ok(script::read(connection.call(&release, None).await?, script::release)) };
+        let send = async move {
+            let left_ms = lock_state.status().min_hold_left_ms;
+            let reply = match receipt::release(&connection, lock_state, resource, left_ms).boxed().await? {
+                Some(reply) => reply,
+                None => Ok(connection.call(&release, None).await?),
+            };
+            Ok(reply.and_then(|reply| script::read(reply, script::release)))
+        };
         track_delete(lock_state, index, resource, send)
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)

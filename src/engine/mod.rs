@@ -21,6 +21,7 @@ mod monitor;
 mod permits;
 mod queue;
 mod read;
+mod receipt;
 pub mod release;
 pub mod renew;
 pub mod repair;

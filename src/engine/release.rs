@@ -14,6 +14,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::exchange::{compare_and, for_all_resources, has, record_releases, release_unawaited, track_delete};
 use crate::engine::fanout::Fanout;
+use crate::engine::receipt;
 use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::engine::request::queue_name;
 use crate::error::Error;
@@ -131,7 +132,7 @@ pub(super) struct Read {
 ///
 /// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
 /// failover both loses the key and ends the connection. A read can be repeated, so it comes before the release, unless
-/// the lease is still in its [grace period](quorum::GRACE_PERIOD).
+/// that [writes a receipt](receipt::replaces_read).
 pub(super) async fn read_witnesses(
     masters: &Masters,
     lock_state: &Arc<LockState>,
@@ -140,10 +141,6 @@ pub(super) async fn read_witnesses(
 ) -> Read {
     let handle = masters.handle();
     let end = stall_end(masters, lock_state);
-    // A client with its own methods may repeat a release without saying so.
-    if lock_state.is_in_grace(handle.now()) && !masters.iter().any(|master| master.is_delegated()) {
-        return Read { is_held: true, is_open: false, stall_end: end };
-    }
     let needs_suspects = is_repeated || masters.needs_suspects(quorum);
     let is_asked = |index: usize| lock_state.at(index).is_witness;
     let mut fanout = Fanout::new(quorum, (0..masters.len()).map(is_asked).collect(), |&has_it| has_it != Some(false));
@@ -482,6 +479,9 @@ async fn ask_for(
         if server.forbids_scripts && lock_state.mode == Mode::Exclusive && left_ms > 0 {
             let count = |found| Ok(Value::Int((script::extension(found, key)? == Extension::Extended).into()));
             return connection.ask(&script::overwrite_as_released(resource, key, left_ms), None, count).await;
+        }
+        if let Some(reply) = receipt::release(&connection, lock_state, resource, left_ms).await? {
+            return Ok(reply);
         }
         if let Some(release) = lock_state.mode.release(resource, key, left_ms) {
             return connection.ask(&release, None, Ok).await;

@@ -4,7 +4,6 @@
 //! shortens a lock nor sets a key.
 
 use std::future::poll_fn;
-use std::future::ready;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,11 +16,11 @@ use futures_util::task::AtomicWaker;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::extend;
 use crate::engine::release::{
     self, is_confirmed, read_witnesses, release_and_verify, release_at_settled, stall_end, was_held,
 };
 use crate::engine::request::Cancel;
+use crate::engine::{extend, receipt};
 use crate::lease::{Evidence, Lease, Reason, Step, Ttl};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterState};
@@ -166,9 +165,6 @@ impl SharedLease {
             self.lose(Reason::Expired); // a release by key in this process has ended the lock
         }
         self.update_min_hold_left(now);
-        if self.lock_state.is_in_grace(now) {
-            self.with(Lease::confirm);
-        }
         self.with(|state| state.begin_release(now))
     }
 
@@ -177,43 +173,39 @@ impl SharedLease {
     /// The lease is lost unless a quorum confirms that it was held until now. If too few masters answer, this asks them
     /// again until the validity ends, or until `cancel` does.
     pub async fn release(&self, masters: &Masters, cancel: Cancel) -> Option<Vec<release::Answer>> {
-        // This future is boxed, because it would otherwise enlarge the future of each renewed lease.
-        self.release_after(masters, |known| self.read_until_confirmed(masters, known, cancel).boxed()).await
+        self.release_for(masters, Some(cancel)).await
+    }
+
+    /// Releases the lease when the process ends. No holder is left to be told of a loss, so the lock is not read.
+    pub async fn release_at_exit(&self, masters: &Masters) {
+        self.release_for(masters, None).await;
+    }
+
+    /// Whether the holder still waits for a quorum that confirms the lease.
+    fn is_unconfirmed(&self, masters: &Masters, known: &LockState) -> bool {
+        self.with(|state| state.awaits_confirmation(masters.handle().now()))
+            && !is_confirmed(known, masters.len(), self.quorum)
     }
 
     /// Reads the lease until a quorum has confirmed it, if that is needed and possible. Returns until when its release
     /// waits for silent masters.
-    async fn read_until_confirmed(&self, masters: &Masters, known: Arc<LockState>, mut cancel: Cancel) -> Instant {
-        let handle = masters.handle();
+    async fn read_until_confirmed(&self, masters: &Masters, known: &Arc<LockState>, mut cancel: Cancel) -> Instant {
         let mut pause = FIRST_PAUSE;
-        let is_awaited = || {
-            self.with(|state| state.awaits_confirmation(handle.now()))
-                && !is_confirmed(&known, masters.len(), self.quorum)
-        };
-        let mut read = read_witnesses(masters, &known, self.quorum, false).await;
-        while read.is_open && is_awaited() {
-            release_at_settled(masters, &known);
-            if handle.within(pause, &mut cancel).await.is_some() {
+        let mut read = read_witnesses(masters, known, self.quorum, false).await;
+        while read.is_open && self.is_unconfirmed(masters, known) {
+            release_at_settled(masters, known);
+            if masters.handle().within(pause, &mut cancel).await.is_some() {
                 self.with(Lease::waive_confirmation); // the holder leaves with an exception
                 break;
             }
-            read = read_witnesses(masters, &known, self.quorum, true).await;
+            read = read_witnesses(masters, known, self.quorum, true).await;
             pause = (pause * 2).min(MAX_PAUSE);
         }
         read.stall_end
     }
 
-    /// Releases the lease when the process ends. No holder is left to be told of a loss, so the lock is not read first.
-    pub async fn release_at_exit(&self, masters: &Masters) {
-        self.release_after(masters, |known| ready(stall_end(masters, &known))).await;
-    }
-
-    /// Releases the lease after `prepare`, which returns until when to wait for silent masters.
-    async fn release_after<F: Future<Output = Instant>>(
-        &self,
-        masters: &Masters,
-        prepare: impl FnOnce(Arc<LockState>) -> F,
-    ) -> Option<Vec<release::Answer>> {
+    /// Releases the lease. `holder` ends the wait for a confirmation, and is `None` if no holder is left.
+    async fn release_for(&self, masters: &Masters, mut holder: Option<Cancel>) -> Option<Vec<release::Answer>> {
         if !self.begin_release(masters.handle().now()) {
             return None;
         }
@@ -221,10 +213,26 @@ impl SharedLease {
         let known = masters.known(&self.lock_state);
         let is_forced = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
         known.apply(LockEvent::LetGo);
-        let end = prepare(Arc::clone(&known)).await;
+        // This future is boxed, because it would otherwise enlarge the future of each renewed lease.
+        let read = |cancel| self.read_until_confirmed(masters, &known, cancel).boxed();
+        let end = match holder.take_if(|_| !receipt::replaces_read(masters, &known)) {
+            Some(cancel) => read(cancel).await,
+            None => stall_end(masters, &known),
+        };
+        if holder.is_some() && self.is_unconfirmed(masters, &known) {
+            receipt::request(masters.handle(), &known, self.with(|state| state.expires_at()));
+        }
+        let receipt = known.status().receipt;
         self.update_min_hold_left(masters.handle().now());
         known.apply(LockEvent::MinHoldLeft(self.lock_state.status().min_hold_left_ms));
         let answers = release_and_verify(masters, &known, self.quorum, end).await;
+        let is_in_doubt = self.is_unconfirmed(masters, &known) && was_held(&known, masters.len(), self.quorum);
+        if is_in_doubt && let Some(mut cancel) = holder {
+            match (&mut cancel).now_or_never() {
+                Some(_) => self.with(Lease::waive_confirmation),
+                None => _ = read(cancel).await,
+            }
+        }
         let now = masters.handle().now();
         let confirmation_deadline = self.with(|state| state.awaits_confirmation(now).then(|| state.expires_at()));
         if let Some(deadline) = confirmation_deadline {
@@ -237,6 +245,9 @@ impl SharedLease {
             true => Evidence::Missing,
         };
         self.with(|state| state.end_release(evidence));
+        if let Some(receipt) = receipt {
+            receipt::discard(masters, &known, receipt);
+        }
         Some(answers)
     }
 
@@ -244,12 +255,22 @@ impl SharedLease {
     pub async fn ensure_release(&self, masters: &Masters) {
         let is_sent = |at: MasterState| at.is_released() || at.open_releases > 0;
         if (0..masters.len()).filter(|&index| is_sent(self.lock_state.at(index))).count() >= self.quorum {
-            return; // the holder only waits for the answers
+            return self.collect_receipts(masters).await; // the holder only waits for the answers
         }
         if masters.iter().any(|master| master.is_delegated()) {
             self.listener.release();
         } else {
             self.release(masters, Cancel::terminated()).await;
+        }
+    }
+
+    /// Reads and deletes the receipts for a holder whose event loop may have stopped.
+    async fn collect_receipts(&self, masters: &Masters) {
+        if let Some(receipt) = self.lock_state.status().receipt {
+            read_witnesses(masters, &self.lock_state, self.quorum, false).boxed().await;
+            if is_confirmed(&self.lock_state, masters.len(), self.quorum) {
+                receipt::discard(masters, &self.lock_state, receipt);
+            }
         }
     }
 
@@ -299,7 +320,7 @@ impl SharedLease {
         let start = handle.now();
         let end = self.with(|state| state.expires_at());
         let known = masters.known(&self.lock_state);
-        while !known.is_proven_until(start) && self.with(|state| state.check(handle.now())).is_none() {
+        while self.with(|state| state.check(handle.now())).is_none() {
             let ttl = self.with(|state| state.ttl_of_confirmation(handle.now()));
             let (is_held, is_open) = if self.extend(masters, ttl).await.is_err_and(ExtendError::is_refusal) {
                 let read = read_witnesses(masters, &known, self.quorum, true).await;

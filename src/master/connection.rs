@@ -103,6 +103,8 @@ pub struct Capabilities {
     pub is_cluster: bool,
     /// Whether it refuses `EVAL`.
     pub forbids_scripts: bool,
+    /// Whether it has refused to write the receipt of a release, for example because of an ACL for exact names.
+    pub refuses_receipts: bool,
     /// Whether it refuses `MGET`, for example because it is a node of a cluster.
     pub refuses_mget: bool,
     /// Whether it has run the release script, so that it knows the hash.
@@ -112,6 +114,14 @@ pub struct Capabilities {
     /// Whether it closes the connection if it is asked more than a lock needs.
     pub is_minimal: bool,
     tracking: Tracking,
+}
+
+impl Capabilities {
+    /// Whether a release can write a receipt there, as far as is known.
+    #[must_use]
+    pub const fn allows_receipts(self) -> bool {
+        !self.forbids_scripts && !self.refuses_receipts
+    }
 }
 
 /// Whether the server pushes the changes of keys, by its answer.
@@ -260,6 +270,12 @@ impl Connection {
     #[must_use]
     pub fn asking(&self, is_asking: bool) -> Self {
         Self(Arc::clone(&self.0), is_asking)
+    }
+
+    /// Whether it sends `ASKING` before each command.
+    #[must_use]
+    pub const fn is_asking(&self) -> bool {
+        self.1
     }
 
     /// Whether commands can still be sent.

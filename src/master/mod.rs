@@ -257,6 +257,12 @@ impl Master {
         lock(&self.nodes).round_trip_time()
     }
 
+    /// Whether one of its present connections has found that it refuses the receipt of a release.
+    #[must_use]
+    pub fn refuses_receipts(&self) -> bool {
+        lock(&self.nodes).refuses_receipts()
+    }
+
     /// Whether a connection to it is being made.
     #[must_use]
     pub fn is_connecting(&self) -> bool {

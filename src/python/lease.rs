@@ -222,10 +222,9 @@ impl LeaseState {
         Ok(self.operation(manager.py(), Kind::ExtendLease(Arc::clone(&self.lease), ttl)))
     }
 
-    /// The operation that finds out whether it was held until now. `None` if that is known, or if it has ended.
+    /// The operation that finds out whether it was held until now. `None` if it has ended.
     fn confirmation(&self, py: Python<'_>) -> Option<Operation> {
-        let is_due = self.end_reason().is_none() && !self.lease.lock_state().is_proven_until(BootClock.now());
-        is_due.then(|| self.operation(py, Kind::ConfirmLease(Arc::clone(&self.lease))))
+        self.end_reason().is_none().then(|| self.operation(py, Kind::ConfirmLease(Arc::clone(&self.lease))))
     }
 
     /// Ends the lease, and all holds but those of blocks. Returns its release, unless one has ended.

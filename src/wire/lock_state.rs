@@ -10,6 +10,7 @@ use crate::clock::Instant;
 use crate::quorum::GRACE_PERIOD;
 use crate::runtime::lock;
 use crate::wire::mode::Mode;
+use crate::wire::receipt::Receipt;
 use crate::wire::script::{CompareAndDelete, UnlockScript};
 
 /// The lock that one attempt asks for, and what is needed to release it. All sessions that work on this lock share it.
@@ -61,6 +62,8 @@ pub struct Status {
     proven_at: Option<Instant>,
     /// For how many milliseconds a release leaves the name taken: the rest of `min_hold`, or the delay of a forced release.
     pub min_hold_left_ms: u64,
+    /// The receipt that a release writes, as long as its holder waits for the result.
+    pub receipt: Option<Receipt>,
 }
 
 /// A lock only moves down this list.
@@ -89,6 +92,10 @@ pub enum LockEvent {
     MinHoldLeft(u64),
     /// Its holder has let go, and will release it after a read. No extension that has begun is sent any more.
     LetGo,
+    /// Its releases write this receipt from now on, unless they have one already.
+    ReceiptWanted(Receipt),
+    /// The holder knows the result, so its releases write no receipt any more.
+    ReceiptDiscarded,
     /// Its release begins.
     ReleaseBegun,
     /// Its key is about to be used for another lock: no release of this one may be sent any more.
@@ -253,6 +260,8 @@ impl Status {
             LockEvent::Proven(start) => self.proven_at = self.proven_at.max(Some(start)),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
+            LockEvent::ReceiptWanted(receipt) => self.receipt = self.receipt.or(Some(receipt)),
+            LockEvent::ReceiptDiscarded => self.receipt = None,
             LockEvent::ReleaseBegun => {
                 self.phase = Phase::Releasing;
                 self.has_withdrawal = false;
@@ -520,24 +529,23 @@ impl LockState {
         self.release_progress.notify_waiters();
     }
 
-    /// Whether no other client can have held the lock until `then`: see [`GRACE_PERIOD`].
+    /// Whether a quorum of witnesses has extended the lock in a round that began `then` or later.
     #[must_use]
     pub fn is_proven_until(&self, then: Instant) -> bool {
-        self.status().proven_at.is_some_and(|proven_at| then.since(proven_at) < GRACE_PERIOD)
+        self.status().proven_at.is_some_and(|proven_at| proven_at >= then)
     }
 
-    /// Records that a master has got the lock. It is a witness if no other client can have held the lock until now.
+    /// Records that a master has got the lock. It is a witness if that was within the [`GRACE_PERIOD`].
     pub fn record_arrival(&self, master: usize, now: Instant) {
-        if self.is_proven_until(now) {
+        if self.status().proven_at.is_some_and(|proven_at| now.since(proven_at) < GRACE_PERIOD) {
             self.apply_at(master, MasterEvent::Witnessed);
         }
     }
 
-    /// Whether the lock is still in the [`GRACE_PERIOD`] after its grant, in which the reply to its release is the only
-    /// check. A lock with a caller's own script has no such period, since that script may reply anything.
+    /// Whether the lock is still in the [`GRACE_PERIOD`] after its grant.
     #[must_use]
     pub fn is_in_grace(&self, now: Instant) -> bool {
-        !self.script.is_custom() && self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
+        self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
     }
 
     /// Waits until any session sends a release or gets a confirmation of one.

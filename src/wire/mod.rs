@@ -3,5 +3,6 @@
 pub mod fence;
 pub mod lock_state;
 pub mod mode;
+pub mod receipt;
 pub mod script;
 pub mod shared;

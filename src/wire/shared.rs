@@ -118,7 +118,7 @@ impl Action {
 
 /// A name that begins with that of the lock, so that a user's right to a prefix includes both. A name without a hash
 /// tag becomes the hash tag, so that both are in one slot of a cluster.
-fn name_beside(resource: &[u8], suffix: &[u8]) -> Vec<u8> {
+pub(super) fn name_beside(resource: &[u8], suffix: &[u8]) -> Vec<u8> {
     if resource.contains(&b'{') {
         [resource, suffix].concat()
     } else {

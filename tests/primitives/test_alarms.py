@@ -170,8 +170,17 @@ def test_a_late_answer_to_the_release_is_no_loss(face, masters, through, block, 
     nothing_left([server])
 
 
+LOCKS = {
+    "mutex": lambda dlm: dlm.mutex("r"),
+    "two names": lambda dlm: dlm.mutex(["q", "r"]),
+    "permit": lambda dlm: dlm.semaphore("r", 1),
+    "read": lambda dlm: dlm.rwlock("r").read,
+}
+
+
+@pytest.mark.parametrize("lock", LOCKS)
 @pytest.mark.parametrize("then", ["reset", "close"])
-def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, masters, through, then):
+def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, masters, through, then, lock):
     (server,) = masters(1)
     proxy = through(server)
 
@@ -180,18 +189,64 @@ def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, m
         proxy.mode = Mode.PASS
         getattr(proxy, then)()
 
-    with face([proxy]).mutex("r") as lease:
+    with LOCKS[lock](face([proxy])) as lease:
         proxy.mode = Mode.SWALLOW_REPLIES
         (cutter := threading.Thread(target=cut)).start()
     cutter.join()
     assert not lease.lost
+    nothing_left([server])
 
 
+def lose_next_reply(proxy):
+    """Let the next command reach the server, and end its connection in place of the reply. Returns a thread to join."""
+
+    def reset_after(sent):
+        wait_until(lambda: proxy.sent > sent)
+        time.sleep(0.02)
+        proxy.mode = Mode.PASS
+        proxy.reset()
+
+    proxy.mode = Mode.SWALLOW_REPLIES
+    (cutter := threading.Thread(target=reset_after, args=[proxy.sent])).start()
+    return cutter
+
+
+def test_a_lost_answer_is_no_loss_for_a_user_that_may_write_no_receipt(face, spawn, through):
+    server = spawn()
+    server.admin.execute_command("ACL", "SETUSER", "default", "resetkeys", "~r")
+    proxy = through(server)
+    mutex = face([proxy]).mutex("r")
+    with mutex:
+        pass
+    with mutex:
+        cutter = lose_next_reply(proxy)
+    cutter.join()
+    nothing_left([server])
+
+
+def test_a_lost_answer_is_no_loss_if_the_release_has_waited_for_its_server(masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+
+    def come_back_briefly():
+        proxy.delay = 0.02
+        proxy.accept()
+        wait_until(lambda: not server.get("r"))
+        proxy.reset()
+
+    with manager([proxy]).mutex("r"):
+        proxy.refuse()
+        proxy.reset()
+        (back := threading.Timer(0.45, come_back_briefly)).start()
+    back.join()
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
 @pytest.mark.parametrize("outage", ["restart", "stall"])
-def test_an_outage_at_the_end_of_a_block_is_no_loss(face, spawn, caplog, outage):
+def test_an_outage_at_the_end_of_a_block_is_no_loss(face, spawn, caplog, outage, block):
     server = spawn(aof=True)
     with face([SimpleNamespace(url=f"{server.url}?socket_timeout=0.2")]).mutex("r", timeout=PROMPT):
-        time.sleep(0.3)
+        time.sleep(block)
         server.kill() if outage == "restart" else server.freeze()
         (back := threading.Timer(1, server.start if outage == "restart" else server.thaw)).start()
     back.join()
@@ -362,7 +417,33 @@ def test_a_loss_is_found_although_no_connection_may_be_made_beside_the_dead_one(
         proxy.forget()
 
 
-@pytest.mark.parametrize("block", [0.4, 1.1])
+@pytest.mark.parametrize("lock", LOCKS)
+def test_the_loss_of_a_short_block_is_found_although_the_answer_to_its_release_is_lost(face, masters, through, lock):
+    (server,) = masters(1)
+    proxy = through(server)
+    with pytest.raises(LockLost), LOCKS[lock](face([proxy])):
+        server.admin.delete("r")
+        cutter = lose_next_reply(proxy)
+    cutter.join()
+
+
+def test_a_server_that_never_answers_again_confirms_no_short_block(face, masters):
+    (server,) = masters(1)
+    with pytest.raises(LockLost, match="no majority"), face([server]).mutex("r", ttl=1, timeout=PROMPT):
+        server.kill()
+
+
+def test_a_short_inner_block_finds_a_loss(masters):
+    (server,) = masters(1)
+    mutex = manager([server]).mutex("r", reentrant=True)
+    mutex.acquire()
+    with pytest.raises(LockLost), mutex:
+        server.admin.delete("r")
+    with pytest.raises(LockLost):
+        mutex.release()
+
+
+@pytest.mark.parametrize("block", [0, 0.4, 1.1])
 def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, masters, through, block):
     (server,) = masters(1)
     proxy = through(server)
@@ -696,7 +777,7 @@ def test_an_inner_block_of_a_reentrant_mutex_finds_a_loss(masters, renew):
     assert not ended
 
 
-def test_inner_blocks_ask_the_server_only_once_in_each_grace_period(masters):
+def test_inner_blocks_do_not_lengthen_a_lease_that_is_not_renewed(masters):
     dlm = manager(masters(1))
     with (mutex := dlm.mutex("r", reentrant=True, renew=False)) as lease:
         start = time.monotonic()
@@ -704,7 +785,6 @@ def test_inner_blocks_ask_the_server_only_once_in_each_grace_period(masters):
         while time.monotonic() < start + 0.6:
             with mutex:
                 pass
-        assert 1 <= dlm.stats().extended <= (time.monotonic() - start) / 0.25 + 1
         assert start + lease.remaining <= valid_until - 0.6
 
 

@@ -120,7 +120,7 @@ struct Book {
     released_at: Option<(Instant, Nanos)>,
     /// Whether the driver released it, but was not scheduled for a while. Some connections may have been made too late.
     is_released_late: bool,
-    /// Whether no quorum had the lock when its holder let go, after the grace period.
+    /// Whether no quorum had the lock when its holder let go.
     was_gone: bool,
 }
 
@@ -604,11 +604,10 @@ impl World {
 
     /// The holder of a lease lets go, and releases it.
     pub fn record_let_go(&mut self, op: usize) {
-        let Book { lease, worker, .. } = &self.leases.books[&op];
-        let (lock_state, now) = (lease.lock_state(), self.shown(self.workers[*worker].client));
+        let lock_state = self.leases.books[&op].lease.lock_state();
         let has_it = |node: &&Node| lock_state.resources.iter().all(|name| node.master.has(name, &lock_state.key));
         let is_gone = self.nodes.iter().filter(has_it).count() < quorum::majority(self.nodes.len());
-        self.leases.books.get_mut(&op).unwrap().was_gone = is_gone && !lock_state.is_in_grace(now);
+        self.leases.books.get_mut(&op).unwrap().was_gone = is_gone;
     }
 
     /// The release of a lease has ended.

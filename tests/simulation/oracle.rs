@@ -102,7 +102,7 @@ pub enum Rule {
     /// The release of a lease reports a loss only if its key was deleted, if its validity has ended, or if a master has
     /// got it late and is no witness yet.
     FalseAlarm,
-    /// If no quorum has a lease when its holder lets go, after the grace period, the release reports the loss.
+    /// If no quorum has a lease when its holder lets go, the release reports the loss.
     SilentLoss,
 }
 

@@ -64,7 +64,7 @@ mod planted_bugs {
 
     /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
     const SHOWN_BY: [(Bug, u64); 12] = [
-        (Bug::AcceptEqual, 1_797_840_700_652_220_158),
+        (Bug::AcceptEqual, 1_797_840_700_652_219_982),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
         (Bug::TrustPushes, 1_797_840_700_652_220_954),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
@@ -72,10 +72,10 @@ mod planted_bugs {
         (Bug::ShunHung, 1_797_840_700_652_220_909),
         (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
-        (Bug::AwaitsAll, 1_797_840_700_652_222_651),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_003_059),
-        (Bug::AnyReaderFrees, 1_798_280_400_000_000_009),
-        (Bug::NoGate, 1_798_280_400_000_000_439),
+        (Bug::AwaitsAll, 1_798_280_400_000_005_889),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_000_179),
+        (Bug::AnyReaderFrees, 1_798_280_400_000_000_011),
+        (Bug::NoGate, 1_798_280_400_000_000_179),
     ];
 
     pub fn bug_from_environment() -> Option<Bug> {

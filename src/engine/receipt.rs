@@ -1,0 +1,86 @@
+//! When the release of a lease writes a [`Receipt`], and when that is deleted.
+
+use std::sync::Arc;
+
+use rand::Rng;
+use redis::Value;
+
+use crate::clock::Instant;
+use crate::engine::Masters;
+use crate::engine::exchange::{for_each_resource, tolerate_error};
+use crate::error::{Error, is_redirection};
+use crate::master::connection::Connection;
+use crate::master::{Master, Purpose};
+use crate::runtime::Handle;
+use crate::wire::lock_state::{LockEvent, LockState};
+use crate::wire::receipt::{NOT_WRITTEN, Receipt};
+use crate::wire::script::{BadReply, CompareAndDelete, Reply};
+
+/// Whether a lease is released at once and with a receipt, instead of being read first. That saves a short block a
+/// round trip, but it needs a script of our own on each master.
+pub(super) fn replaces_read(masters: &Masters, lock_state: &LockState) -> bool {
+    lock_state.is_in_grace(masters.handle().now())
+        && !lock_state.script.is_custom()
+        && !masters.iter().any(|master| master.is_delegated() || master.refuses_receipts())
+}
+
+/// Has each release of the lock write a receipt, which lasts `until` the holder stops waiting for it.
+pub(super) fn request(handle: &Handle, lock_state: &LockState, until: Instant) {
+    let id = handle.with_random(Rng::next_u64);
+    let ttl_ms = u64::try_from(until.since(handle.now()).as_millis()).unwrap_or(u64::MAX).max(1);
+    lock_state.apply(LockEvent::ReceiptWanted(Receipt { id, ttl_ms }));
+}
+
+/// Releases one resource with a receipt. Returns `None` if a plain release has to be sent instead, because no receipt is
+/// wanted or the master refuses the script.
+pub(super) async fn release(
+    connection: &Connection,
+    lock_state: &LockState,
+    resource: &[u8],
+    min_hold_left_ms: u64,
+) -> Result<Option<Reply<Value>>, Error> {
+    // No caller waits for the deletion, so it could not follow a redirection to a slot that is moving.
+    let is_possible = |_: &Receipt| connection.capabilities().allows_receipts() && !connection.is_asking();
+    let Some(receipt) = lock_state.status().receipt.filter(is_possible) else {
+        return Ok(None);
+    };
+    let LockState { mode, key, script, .. } = lock_state;
+    let plain = || CompareAndDelete::Eval.release(script, resource, key);
+    let command = receipt.add_to(&mode.release(resource, key, min_hold_left_ms).unwrap_or_else(plain), resource);
+    let reply = connection.ask(&command, None, |reply| script.check(reply)).await?;
+    let is_refused = reply.as_ref().is_err_and(refuses_script);
+    if is_refused || reply.as_ref().is_ok_and(|reply| *reply == NOT_WRITTEN) {
+        connection.learn(|server| server.refuses_receipts = true);
+    }
+    Ok((!is_refused).then_some(reply))
+}
+
+/// Whether a master has refused a script for good. It may still accept a release in another form.
+fn refuses_script(reply: &BadReply) -> bool {
+    let BadReply::Refused(refusal) = reply else { return false };
+    let error = Error::from(refusal.clone());
+    !(is_redirection(refusal) || error.is_transient() || error.is_wrong_type())
+}
+
+/// Deletes the receipts at all masters, behind their releases and without waiting. Later releases write none.
+pub(super) fn discard(masters: &Masters, lock_state: &Arc<LockState>, receipt: Receipt) {
+    lock_state.apply(LockEvent::ReceiptDiscarded);
+    for index in (0..masters.len()).filter(|&index| !lock_state.at(index).is_untouched) {
+        masters.handle().spawn(delete_at(Arc::clone(&masters[index]), Arc::clone(lock_state), receipt));
+    }
+}
+
+/// Deletes the receipts at one master. If it is down, they expire.
+pub(super) async fn delete_at(master: Arc<Master>, lock_state: Arc<LockState>, receipt: Receipt) {
+    let master = &master;
+    let delete = |resource| async move {
+        let exchange = |connection: Connection| async move {
+            Ok(tolerate_error(connection.ask(&receipt.delete(resource), None, Ok).await?))
+        };
+        if master.is_healthy() || master.is_connected(resource) {
+            _ = master.call(Purpose::Release, resource, exchange, || true).await;
+        }
+    };
+    // All are written at once, since the caller may not drive its session again.
+    for_each_resource(&lock_state.resources, usize::MAX, delete).await;
+}
