@@ -199,6 +199,9 @@ async fn read_at(
     let has_let_go = !lock_state.status().is_wanted();
     let has_it = has(&master, &lock_state, purpose).await?;
     let at = lock_state.at(index);
+    if confirms(&lock_state, &at) {
+        return Ok(Some(true)); // a release has found the lock meanwhile, and may have deleted its receipt
+    }
     if has_it == Some(true) && has_let_go {
         lock_state.apply_at(index, MasterEvent::Kept);
     } else if has_it == Some(false) && at.open_releases == 0 && !at.may_be_deleted {
