@@ -79,7 +79,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 101] = [
+const FAILED: [(u64, &str); 103] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -265,6 +265,8 @@ const FAILED: [(u64, &str); 101] = [
     ),
     (1_798_328_891_010_791_240, "a reader as old as a writer read an open gate, and was refused at it again and again"),
     (1_798_329_752_981_777_210, "the oracle did not count the scripts that arrived byte by byte ahead of a release"),
+    (1_798_364_156_906_493_443, "a master that got the lock during the check for another one seemed to have lost it"),
+    (1_798_364_156_906_526_210, "a repair deleted the receipt of its release while the holder was reading it"),
 ];
 
 #[test]

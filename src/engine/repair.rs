@@ -241,7 +241,15 @@ async fn watch_late_grant(masters: &Masters, repair: &Repair, gate: &Gate) {
 /// Asks the other masters whether a lock is still held. Another process, or another event loop, may have released it,
 /// and only they know that.
 async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
-    is_held_by(&repair.lock_state, &check_others(masters, repair).await)
+    let presence = || (0..masters.len()).map(|index| repair.lock_state.at(index).has_lock()).collect::<Vec<_>>();
+    loop {
+        let before = presence();
+        let is_held = is_held_by(&repair.lock_state, &check_others(masters, repair).await);
+        // A master that has got the lock after it answered would look as if it had lost it.
+        if is_held || presence() == before || repair.lock_state.status().is_over() {
+            return is_held;
+        }
+    }
 }
 
 /// Makes a master that has got the lock late a witness, at once: the next master may lose the lock at any moment.
