@@ -13,6 +13,7 @@ use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose};
 use crate::wire::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::wire::mode::Mode;
+use crate::wire::receipt::Receipt;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Grant, Release, Reply};
 use crate::wire::{fence, shared};
 
@@ -203,7 +204,7 @@ pub(super) async fn release_unawaited(
     // The holder deletes the receipts too, but on another connection, where it may have overtaken this release.
     let has_found_all = lock_state.at(index).deleted >= lock_state.resources.len();
     if has_found_all && let Some(receipt) = receipt {
-        receipt::delete_at(master, lock_state, receipt).boxed().await;
+        delete_receipts(master, lock_state, receipt).boxed().await;
     }
     Ok(())
 }
@@ -268,6 +269,21 @@ async fn release_resource(
         track_delete(lock_state, index, resource, send)
     };
     Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
+}
+
+/// Deletes the receipts at one master. If it is down, they expire.
+pub(super) async fn delete_receipts(master: Arc<Master>, lock_state: Arc<LockState>, receipt: Receipt) {
+    let master = &master;
+    let delete = |resource| async move {
+        let exchange = |connection: Connection| async move {
+            Ok(tolerate_error(connection.ask(&receipt.delete(resource), None, Ok).await?))
+        };
+        if master.is_healthy() || master.is_connected(resource) {
+            _ = master.call(Purpose::Release, resource, exchange, || true).await;
+        }
+    };
+    // All are written at once, since the caller may not drive its session again.
+    for_each_resource(&lock_state.resources, usize::MAX, delete).await;
 }
 
 #[cfg(test)]

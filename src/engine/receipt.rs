@@ -1,16 +1,12 @@
-//! When the release of a lease writes a [`Receipt`], and when that is deleted.
-
-use std::sync::Arc;
+//! When and how the release of a lease writes a [`Receipt`].
 
 use rand::Rng;
 use redis::Value;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::{for_each_resource, tolerate_error};
 use crate::error::{Error, is_redirection};
 use crate::master::connection::Connection;
-use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::wire::lock_state::{LockEvent, LockState};
 use crate::wire::receipt::{NOT_WRITTEN, Receipt};
@@ -60,27 +56,4 @@ fn refuses_script(reply: &BadReply) -> bool {
     let BadReply::Refused(refusal) = reply else { return false };
     let error = Error::from(refusal.clone());
     !(is_redirection(refusal) || error.is_transient() || error.is_wrong_type())
-}
-
-/// Deletes the receipts at all masters, behind their releases and without waiting. Later releases write none.
-pub(super) fn discard(masters: &Masters, lock_state: &Arc<LockState>, receipt: Receipt) {
-    lock_state.apply(LockEvent::ReceiptDiscarded);
-    for index in (0..masters.len()).filter(|&index| !lock_state.at(index).is_untouched) {
-        masters.handle().spawn(delete_at(Arc::clone(&masters[index]), Arc::clone(lock_state), receipt));
-    }
-}
-
-/// Deletes the receipts at one master. If it is down, they expire.
-pub(super) async fn delete_at(master: Arc<Master>, lock_state: Arc<LockState>, receipt: Receipt) {
-    let master = &master;
-    let delete = |resource| async move {
-        let exchange = |connection: Connection| async move {
-            Ok(tolerate_error(connection.ask(&receipt.delete(resource), None, Ok).await?))
-        };
-        if master.is_healthy() || master.is_connected(resource) {
-            _ = master.call(Purpose::Release, resource, exchange, || true).await;
-        }
-    };
-    // All are written at once, since the caller may not drive its session again.
-    for_each_resource(&lock_state.resources, usize::MAX, delete).await;
 }

@@ -12,7 +12,9 @@ use redis::Value;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::{compare_and, for_all_resources, has, record_releases, release_unawaited, track_delete};
+use crate::engine::exchange::{
+    compare_and, delete_receipts, for_all_resources, has, record_releases, release_unawaited, track_delete,
+};
 use crate::engine::fanout::Fanout;
 use crate::engine::receipt;
 use crate::engine::repair_queue::{Repair, RepairKind};
@@ -25,6 +27,7 @@ use crate::quorum::{self, Verdict};
 use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, MasterState};
 use crate::wire::mode::Mode;
+use crate::wire::receipt::Receipt;
 use crate::wire::script::{self, CompareAndDelete, Extension, Release, Reply};
 
 /// What one master answered to a release.
@@ -116,6 +119,14 @@ pub fn stall_end(masters: &Masters, lock_state: &LockState) -> Instant {
     let now = masters.handle().now();
     let left = lock_state.status().until.map_or(Duration::MAX, |until| until.since(now));
     now.after(quorum::STALL_TIMEOUT.min(left / 2))
+}
+
+/// Deletes the receipts at all masters, behind their releases and without waiting. Later releases write none.
+pub(super) fn discard_receipts(masters: &Masters, lock_state: &Arc<LockState>, receipt: Receipt) {
+    lock_state.apply(LockEvent::ReceiptDiscarded);
+    for index in (0..masters.len()).filter(|&index| !lock_state.at(index).is_untouched) {
+        masters.handle().spawn(delete_receipts(Arc::clone(&masters[index]), Arc::clone(lock_state), receipt));
+    }
 }
 
 /// How a read of a lease at its witnesses has ended.

@@ -246,7 +246,7 @@ impl SharedLease {
         };
         self.with(|state| state.end_release(evidence));
         if let Some(receipt) = receipt {
-            receipt::discard(masters, &known, receipt);
+            release::discard_receipts(masters, &known, receipt);
         }
         Some(answers)
     }
@@ -269,7 +269,7 @@ impl SharedLease {
         if let Some(receipt) = self.lock_state.status().receipt {
             read_witnesses(masters, &self.lock_state, self.quorum, false).boxed().await;
             if is_confirmed(&self.lock_state, masters.len(), self.quorum) {
-                receipt::discard(masters, &self.lock_state, receipt);
+                release::discard_receipts(masters, &self.lock_state, receipt);
             }
         }
     }
