@@ -63,6 +63,7 @@ impl Client {
             retry_delay: Duration::from_millis(200),
             script: Arc::default(),
             holder: Vec::new(),
+            is_lease: true,
             fencing: false,
             own_reads: Vec::new(),
             progress: Arc::<Progress>::default(),

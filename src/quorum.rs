@@ -81,14 +81,6 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For this long after the start of a round that has granted or extended a lock, no other client can get it, even after a
-/// forced release. So a master that gets the lock within this time counts as if it had always had it. And a lease that
-/// ends this soon after its grant is released with a receipt, since a read would slow down each hand-over.
-pub const GRACE_PERIOD: Duration = Duration::from_millis(250);
-
-/// For how many milliseconds a forced release leaves the name taken: the [`GRACE_PERIOD`], and an allowance for drift.
-pub const FORCED_RELEASE_DELAY_MS: u64 = 255;
-
 /// What the votes so far decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {

@@ -11,7 +11,6 @@ from redlock._core.types import Milliseconds, Reason, Seconds, Snapshot
 
 __all__ = [
     "EXTEND_SCRIPT",
-    "FORCED_RELEASE_DELAY",
     "SHARED_MARKER",
     "SHARED_SCRIPT",
     "SHARED_SUFFIX",
@@ -53,7 +52,6 @@ __all__ = [
 __version__: str
 
 EXTEND_SCRIPT: str
-FORCED_RELEASE_DELAY: float
 SHARED_MARKER: bytes
 """The value of a lock that readers hold."""
 SHARED_SCRIPT: str
@@ -269,10 +267,6 @@ class Operation:
     ) -> Operation: ...
     @staticmethod
     def release(manager: object, resource: Any, key: Any) -> Operation: ...
-    @staticmethod
-    def force_release(manager: object, resource: Any, key: Any) -> Operation:
-        """Return a release that leaves the name taken for ``FORCED_RELEASE_DELAY`` seconds."""
-
     @staticmethod
     def extend(manager: object, resource: Any, key: Any, ttl: Milliseconds) -> Operation: ...
     @staticmethod

@@ -209,8 +209,8 @@ class MemoryServer(InMemory):
             return key if is_reader else None
         if action != b"leave":
             readers[key] = max(readers.get(key, 0), time + ttl / 1000)
-        elif (end := readers.pop(key, None)) and ttl:
-            readers[key + RELEASED] = min(end, time + ttl / 1000)
+        else:
+            readers.pop(key, None)
         self._put_readers(name, readers)
         return {b"leave": int(is_reader), b"join": True}.get(action, key)
 

@@ -257,12 +257,11 @@ async fn release_resource(
     let exchange = |connection: Connection| {
         connection.record_release(lock_state);
         lock_state.apply_at(index, MasterEvent::ReleaseSent);
-        let release = lock_state.release_command(connection.capabilities().compare_command, resource);
         let send = async move {
-            let left_ms = lock_state.status().min_hold_left_ms;
-            let reply = match receipt::release(&connection, lock_state, resource, left_ms).boxed().await? {
+            let plain = || lock_state.release_command(connection.capabilities().compare_command, resource);
+            let reply = match receipt::release(&connection, lock_state, resource).boxed().await? {
                 Some(reply) => reply,
-                None => Ok(connection.call(&release, None).await?),
+                None => Ok(connection.call(&plain(), None).await?),
             };
             Ok(reply.and_then(|reply| script::read(reply, script::release)))
         };

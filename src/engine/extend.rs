@@ -57,6 +57,8 @@ pub struct Extended {
     pub lock_state: Arc<LockState>,
     /// What each master had answered when a quorum had extended the lock.
     pub answers: Vec<Answer>,
+    /// Whether a quorum of witnesses was among them, so that the lock was held all the time until this round.
+    pub is_proven: bool,
 }
 
 /// Extends the lock on the masters that still have it. Succeeds if a quorum still had it, in time.
@@ -107,7 +109,8 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     };
     debug!("extend {lock_state}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
     lock_state.apply(LockEvent::Confirmed(now, expires_at));
-    Ok(Extended { validity_ms, expires_at, lock_state, answers })
+    let is_proven = lock(&attempt.check).is_proven(&lock_state, request.quorum);
+    Ok(Extended { validity_ms, expires_at, lock_state, answers, is_proven })
 }
 
 /// Why the masters did not extend a lock. [`Reason::TakenOver`] and [`Reason::Expired`] are final: fewer masters than a
@@ -215,7 +218,6 @@ struct ExtendAttempt {
     ttl_ms: u64,
     fixed_ttl_ms: Option<u64>,
     handle: Handle,
-    start: Instant,
     deadline: Instant,
     /// How many releases had begun before this. Only a later one stops it: the answers show an earlier one.
     releases: usize,
@@ -232,7 +234,6 @@ impl ExtendAttempt {
             ttl_ms,
             fixed_ttl_ms,
             handle: masters.handle().clone(),
-            start: masters.handle().now(),
             deadline,
             releases: lock_state.status().releases,
             has_failed: AtomicBool::new(false),
@@ -264,8 +265,8 @@ impl ExtendAttempt {
         } else if self.lock_state.status().is_over() || !self.lock_state.apply_at(index, MasterEvent::Extended) {
             return Err(Error::Withdrawn); // a release is on its way to this master, so it will lose the lock
         }
-        if answer == Ok(Extension::Extended) && lock(&self.check).confirm(&self.lock_state, index, self.quorum) {
-            self.lock_state.apply(LockEvent::Proven(self.start));
+        if answer == Ok(Extension::Extended) {
+            lock(&self.check).confirm(&self.lock_state, index, self.quorum);
         }
         answer
     }

@@ -1,5 +1,7 @@
 //! When and how the release of a lease writes a [`Receipt`].
 
+use std::time::Duration;
+
 use rand::Rng;
 use redis::Value;
 
@@ -12,10 +14,13 @@ use crate::wire::lock_state::{LockEvent, LockState};
 use crate::wire::receipt::{NOT_WRITTEN, Receipt};
 use crate::wire::script::{BadReply, CompareAndDelete, Reply};
 
+/// A lease that ends this soon after its grant gets a receipt. After a longer time, one more round trip matters little.
+const SHORT_BLOCK: Duration = Duration::from_millis(250);
+
 /// Whether a lease is released at once and with a receipt, instead of being read first. That saves a short block a
 /// round trip, but it needs a script of our own on each master.
 pub(super) fn replaces_read(masters: &Masters, lock_state: &LockState) -> bool {
-    lock_state.is_in_grace(masters.handle().now())
+    lock_state.status().leased_at.is_some_and(|start| masters.handle().now().since(start) < SHORT_BLOCK)
         && !lock_state.script.is_custom()
         && !masters.iter().any(|master| master.is_delegated() || master.refuses_receipts())
 }
@@ -33,17 +38,14 @@ pub(super) async fn release(
     connection: &Connection,
     lock_state: &LockState,
     resource: &[u8],
-    min_hold_left_ms: u64,
 ) -> Result<Option<Reply<Value>>, Error> {
     // No caller waits for the deletion, so it could not follow a redirection to a slot that is moving.
     let is_possible = |_: &Receipt| connection.capabilities().allows_receipts() && !connection.is_asking();
     let Some(receipt) = lock_state.status().receipt.filter(is_possible) else {
         return Ok(None);
     };
-    let LockState { mode, key, script, .. } = lock_state;
-    let plain = || CompareAndDelete::Eval.release(script, resource, key);
-    let command = receipt.add_to(&mode.release(resource, key, min_hold_left_ms).unwrap_or_else(plain), resource);
-    let reply = connection.ask(&command, None, |reply| script.check(reply)).await?;
+    let command = receipt.add_to(&lock_state.release_command(CompareAndDelete::Eval, resource), resource);
+    let reply = connection.ask(&command, None, |reply| lock_state.script.check(reply)).await?;
     let is_refused = reply.as_ref().is_err_and(refuses_script);
     if is_refused || reply.as_ref().is_ok_and(|reply| *reply == NOT_WRITTEN) {
         connection.learn(|server| server.refuses_receipts = true);

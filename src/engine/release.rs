@@ -81,8 +81,7 @@ pub async fn release_and_verify(
     let states = || (0..masters.len()).map(|index| lock_state.at(index));
     let is_decided = || {
         let resources = lock_state.resources.len();
-        let is_in_grace = lock_state.is_in_grace(masters.handle().now());
-        let possible = states().filter(|at| at.may_have_kept(resources) || is_in_grace && at.unanswered > 0);
+        let possible = states().filter(|at| at.may_have_kept(resources));
         states().filter(|at| at.has_kept(resources)).count() >= quorum || possible.count() < quorum
     };
     let answers = release_until(masters, lock_state, end, is_decided).await;
@@ -494,7 +493,7 @@ async fn ask_for(
             let count = |found| Ok(Value::Int((script::extension(found, key)? == Extension::Extended).into()));
             return connection.ask(&script::overwrite_as_released(resource, key, left_ms), None, count).await;
         }
-        if let Some(reply) = receipt::release(&connection, lock_state, resource, left_ms).await? {
+        if let Some(reply) = receipt::release(&connection, lock_state, resource).await? {
             return Ok(reply);
         }
         if let Some(release) = lock_state.mode.release(resource, key, left_ms) {

@@ -276,6 +276,11 @@ impl SharedLease {
 
     /// Asks the masters once to keep the lease for `ttl` at least, but not beyond `max_hold`.
     pub async fn extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), ExtendError> {
+        self.extend_and_prove(masters, ttl).await.map(drop)
+    }
+
+    /// Does [`Self::extend`], and returns whether a quorum of witnesses has extended the lease in this very round.
+    async fn extend_and_prove(&self, masters: &Masters, ttl: Ttl) -> Result<bool, ExtendError> {
         let start = masters.handle().now();
         let state = self.with(|state| state.clone());
         if let Some(reason) = state.failure_reason(start) {
@@ -293,6 +298,7 @@ impl SharedLease {
         let extended = extend::extend(masters, &request).await;
         let now = masters.handle().now();
         self.listener.asked(extended.is_ok(), now.since(start));
+        let is_proven = extended.as_ref().is_ok_and(|extended| extended.is_proven);
         let needs_scripts = extended.as_ref().is_err_and(|answers| extend::needs_scripts(answers, self.quorum));
         let is_refused = extended.as_ref().is_err_and(|answers| extend::is_refused(answers, self.quorum));
         let answers = match extended {
@@ -302,7 +308,7 @@ impl SharedLease {
                 reason => Err(reason),
             },
         };
-        self.extension_ended(now, ttl, answers).map_err(|reason| match reason {
+        self.extension_ended(now, ttl, answers).map(|()| is_proven).map_err(|reason| match reason {
             Reason::Unavailable if needs_scripts => ExtendError::NeedsScripts(ttl),
             Reason::Unavailable if is_refused => ExtendError::Refused,
             reason => ExtendError::Failed(reason),
@@ -317,16 +323,16 @@ impl SharedLease {
     pub async fn confirm(&self, masters: &Masters, mut cancel: Cancel) {
         let handle = masters.handle();
         let mut pause = FIRST_PAUSE;
-        let start = handle.now();
         let end = self.with(|state| state.expires_at());
         let known = masters.known(&self.lock_state);
         while self.with(|state| state.check(handle.now())).is_none() {
             let ttl = self.with(|state| state.ttl_of_confirmation(handle.now()));
-            let (is_held, is_open) = if self.extend(masters, ttl).await.is_err_and(ExtendError::is_refusal) {
+            let is_proven = self.extend_and_prove(masters, ttl).await;
+            let (is_held, is_open) = if is_proven.is_err_and(ExtendError::is_refusal) {
                 let read = read_witnesses(masters, &known, self.quorum, true).await;
                 (read.is_held, read.is_open)
             } else {
-                (known.is_proven_until(start), true)
+                (is_proven == Ok(true), true)
             };
             // A release by key in this process may have ended the lock.
             if known.status().is_over() || !was_held(&known, masters.len(), self.quorum) {

@@ -254,8 +254,7 @@ async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
 
 /// Makes a master that has got the lock late a witness, at once: the next master may lose the lock at any moment.
 async fn make_witness(masters: &[Arc<Master>], repair: &Repair) {
-    let at = repair.lock_state.at(repair.master);
-    if at.has_lock() && !at.is_witness && !repair.lock_state.status().is_over() {
+    if repair.lock_state.needs_check(repair.master) && !repair.lock_state.status().is_over() {
         check_others(masters, repair).await;
     }
 }
@@ -348,7 +347,6 @@ async fn backfill(
     let at = lock_state.at(repair.master);
     if at.is_counted() || at.is_witness {
         if prolong(handle, master, repair, resource).await? {
-            lock_state.record_arrival(repair.master, handle.now());
             return Ok(true);
         }
         if !lock_state.status().is_wanted() {
@@ -362,11 +360,7 @@ async fn backfill(
     let exchange = |connection| take(connection, resource, sent_lock(), ttl_ms, token, None, still_needed);
     let reply = master.call(Purpose::Take, resource, exchange, still_needed).await?.reply;
     let (grant, _) = reply.map_err(|reply| take_error(reply, lock_state.mode, token))?;
-    let has_it = grant == Grant::Granted || prolong(handle, master, repair, resource).await?;
-    if has_it {
-        lock_state.record_arrival(repair.master, handle.now());
-    }
-    Ok(has_it)
+    Ok(grant == Grant::Granted || prolong(handle, master, repair, resource).await?)
 }
 
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:

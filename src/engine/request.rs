@@ -142,6 +142,8 @@ pub struct Request {
     pub script: Arc<UnlockScript>,
     /// Who asks, as [`crate::key::holder`] writes it. If this is empty, the keys have the form of redlock-py's.
     pub holder: Vec<u8>,
+    /// Whether the lock becomes a lease, whose release has to show that it was held all the time.
+    pub is_lease: bool,
     /// Whether to get a fencing token with the lock.
     pub fencing: bool,
     /// The reads that the caller already has, if it is a reader.

@@ -27,6 +27,9 @@ use crate::wire::mode::Mode;
 use crate::wire::script::{BadReply, Grant};
 use crate::wire::shared;
 
+/// How long a lease waits for further votes after a quorum has granted it, at most.
+const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(50);
+
 /// What differs between the rounds of one request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RoundPlan<'a> {
@@ -128,8 +131,30 @@ impl<'a> Round<'a> {
         }
         select(pin!(self.decide(asked_at)), handle.sleep_until(deadline)).await;
         if self.fanout.verdict() == Verdict::Granted {
+            let took = handle.now().since(asked_at);
             let connected = masters.await_connecting(&mut self.fanout, self.attempt.ttl_ms);
             select(pin!(connected), handle.sleep_until(deadline)).await;
+            if self.attempt.lock_state.status().leased_at.is_some() {
+                self.await_stragglers(took, deadline).await;
+            }
+        }
+    }
+
+    /// Waits briefly for the votes that are still on their way, after the quorum `took` this long. Only a vote that
+    /// arrives before the block begins makes a witness at once, and a bare quorum of witnesses survives no failure.
+    async fn await_stragglers(&mut self, took: Duration, deadline: Instant) {
+        let handle = self.masters.handle();
+        let start = handle.now();
+        let timeout = MAX_STRAGGLER_WAIT.min(Duration::from_millis(self.attempt.ttl_ms) / 20);
+        let deadline = deadline.min(start.after(timeout));
+        for (index, master) in self.masters.iter().enumerate() {
+            let is_near = || master.round_trip_time() < took + timeout;
+            if self.fanout.awaits(index) && is_near() && master.health().is_prompt(start) {
+                let since = handle.now();
+                let answered = self.fanout.take_until(|fanout| !fanout.awaits(index));
+                select(pin!(answered), handle.sleep_until(deadline)).await;
+                master.health().record_lag(handle.now().since(since), handle.now());
+            }
         }
     }
 
@@ -202,8 +227,8 @@ impl<'a> Round<'a> {
         let late = Arc::clone(attempt);
         masters.read_remaining(&attempt.lock_state, fanout.rest, move |master, answer| {
             // A master that has granted the lock too late to be a witness needs only the check of a repair.
-            let is_missing = !matches!(answer, Err(Error::Unfenced(_))) && !late.lock_state.at(master).is_witness;
-            let until = late.lock_state.status().until.filter(|_| is_missing)?;
+            let is_missing = !matches!(answer, Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)));
+            let until = late.lock_state.status().until.filter(|_| is_missing || late.lock_state.needs_check(master))?;
             Some(late.repair(master, until, token))
         });
         let votes = fanout.answers.into_iter().map(|answer| answer.map(|(grant, _)| grant)).collect();
@@ -245,7 +270,9 @@ impl AcquireAttempt {
             key.extend(shared::SUFFIX);
         }
         let lock_state = LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
-        lock_state.apply(LockEvent::Asked(masters.handle().now()));
+        if request.is_lease {
+            lock_state.apply(LockEvent::Leased(masters.handle().now()));
+        }
         if own_key.is_some() {
             masters.repair_queue.supersede(&lock_state);
         }
@@ -277,9 +304,8 @@ impl AcquireAttempt {
         if is_granted && !self.lock_state.apply_at(index, MasterEvent::Granted) {
             return Err(Error::Withdrawn);
         }
-        if is_granted && lock(&self.state).is_decided {
-            self.lock_state.record_arrival(index, self.handle.now());
-        } else if is_granted {
+        if is_granted && self.lock_state.status().until.is_none() {
+            // The caller does not have the lock yet, so this master has had it since before the block.
             self.lock_state.apply_at(index, MasterEvent::Witnessed);
         }
         Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))

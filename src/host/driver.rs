@@ -27,7 +27,7 @@ use crate::host::{System, blocking};
 use crate::lease::{Reason, Step};
 use crate::master::health::EventLog;
 use crate::os;
-use crate::quorum::{DEFAULT_TIMEOUT, GRACE_PERIOD};
+use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
@@ -40,6 +40,9 @@ const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Du
 
 /// How long a holder has for its own release, before the driver sends it as well.
 const RELEASE_GRACE: Duration = Duration::from_millis(200);
+
+/// How often the driver looks for the votes that arrive after the grant of a lease.
+const LATE_VOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How soon the thread looks for jobs again after it has found some. So a busy caller need not wake it for each job.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
@@ -117,10 +120,10 @@ pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     _ = current().post(Job { pool, task: Task::EnsureRelease(lease, due) }, due);
 }
 
-/// Reads the votes for a lease that arrive after its grant, soon enough to count: see [`GRACE_PERIOD`]. The session of a
+/// Reads the votes for a lease that arrive after its grant, so that their masters soon become witnesses. The session of a
 /// thread would read them only in its next call.
 pub fn read_late_votes(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
-    let due = BootClock.now().after(GRACE_PERIOD / 4);
+    let due = BootClock.now().after(LATE_VOTE_INTERVAL);
     _ = current().post(Job { pool, task: Task::ReadVotes(lease, due) }, due);
 }
 
@@ -605,7 +608,7 @@ impl Lane {
                     && masters.handle().now().since(due) < DEFAULT_TIMEOUT
                 {
                     masters.drain_idle_sessions();
-                    masters.handle().sleep(GRACE_PERIOD / 4).await;
+                    masters.handle().sleep(LATE_VOTE_INTERVAL).await;
                 }
                 drop(background);
             }),

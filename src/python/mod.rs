@@ -83,10 +83,6 @@ mod _redlock {
         module.add("SHARED_SCRIPT", crate::wire::shared::SCRIPT)?;
         module.add("SHARED_SUFFIX", crate::wire::shared::SUFFIX)?;
         module.add("SHARED_MARKER", crate::wire::shared::MARKER)?;
-        module.add(
-            "FORCED_RELEASE_DELAY",
-            std::time::Duration::from_millis(crate::quorum::FORCED_RELEASE_DELAY_MS).as_secs_f64(),
-        )?;
         // Cargo's 1.0.0-rc.1 is 1.0.0rc1 in Python (PEP 440).
         module.add("__version__", env!("CARGO_PKG_VERSION").replace("-rc.", "rc"))
     }

@@ -32,7 +32,6 @@ use crate::python::arguments::{Object, Settings, duration, milliseconds, tries, 
 use crate::python::counters::Counts;
 use crate::python::options::Options;
 use crate::python::outcome::Outcome;
-use crate::quorum::FORCED_RELEASE_DELAY_MS;
 use crate::runtime::lock;
 use crate::wire::lock_state::{LockEvent, LockState};
 
@@ -168,8 +167,13 @@ impl Operation {
         } else {
             Vec::new()
         };
-        let mut request =
-            Request { holder, fencing: options.fencing, own_reads, ..request(manager, target, ttl, retry)? };
+        let mut request = Request {
+            holder,
+            is_lease: true,
+            fencing: options.fencing,
+            own_reads,
+            ..request(manager, target, ttl, retry)?
+        };
         if request.target.is_shared() {
             request.retry_delay = request.retry_delay.min(MAX_READER_PAUSE);
         }
@@ -183,13 +187,6 @@ impl Operation {
         let resources = vec![resource];
         let kind = Kind::Release(lock_state(manager, &resources, &key)?);
         Ok(Self::new(Settings(manager).quorum()?, kind, resources, Some(key.unbind())))
-    }
-
-    #[staticmethod]
-    fn force_release(manager: Object<'_, '_>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
-        let release = Self::release(manager, resource, key)?;
-        release.job.lock_state().inspect(|state| state.apply(LockEvent::MinHoldLeft(FORCED_RELEASE_DELAY_MS)));
-        Ok(release)
     }
 
     #[staticmethod]
@@ -579,6 +576,7 @@ fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> P
         retry_delay: duration("retry_delay", &manager.getattr(intern!(py, "retry_delay"))?)?,
         script: settings.script()?,
         holder: Vec::new(),
+        is_lease: false,
         fencing: false,
         own_reads: Vec::new(),
         progress: Arc::default(),

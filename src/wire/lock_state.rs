@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 use crate::clock::Instant;
-use crate::quorum::GRACE_PERIOD;
 use crate::runtime::lock;
 use crate::wire::mode::Mode;
 use crate::wire::receipt::Receipt;
@@ -56,11 +55,9 @@ pub struct Status {
     pub until: Option<Instant>,
     /// When a quorum last said that it has the lock.
     pub confirmed_at: Instant,
-    /// When the round began that asks for it, if that is known.
-    asked_at: Option<Instant>,
-    /// When the last round began that asked for it, or in which a quorum of witnesses has extended it.
-    proven_at: Option<Instant>,
-    /// For how many milliseconds a release leaves the name taken: the rest of `min_hold`, or the delay of a forced release.
+    /// When the round began that asks for it, if it is a lease. Other locks need no [witnesses](MasterState::is_witness).
+    pub leased_at: Option<Instant>,
+    /// For how many milliseconds a release leaves the name taken, which is the rest of `min_hold`.
     pub min_hold_left_ms: u64,
     /// The receipt that a release writes, as long as its holder waits for the result.
     pub receipt: Option<Receipt>,
@@ -80,10 +77,8 @@ enum Phase {
 pub enum LockEvent {
     /// A quorum has the lock at the first instant. It is valid at least until the second.
     Confirmed(Instant, Instant),
-    /// The round that asks for it begins now.
-    Asked(Instant),
-    /// A quorum of witnesses has extended it in a round that began then.
-    Proven(Instant),
+    /// The round that asks for it as a lease begins now.
+    Leased(Instant),
     /// It is valid at least until then.
     Extended(Instant),
     /// A quorum has lost it, perhaps because another process has released it.
@@ -256,8 +251,7 @@ impl Status {
         match event {
             LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
             LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
-            LockEvent::Asked(now) => (self.asked_at, self.proven_at) = (Some(now), Some(now)),
-            LockEvent::Proven(start) => self.proven_at = self.proven_at.max(Some(start)),
+            LockEvent::Leased(now) => self.leased_at = Some(now),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::LetGo => self.releases += 1,
             LockEvent::ReceiptWanted(receipt) => self.receipt = self.receipt.or(Some(receipt)),
@@ -384,11 +378,17 @@ impl Check {
     /// Records that a master has said that it has the lock. Returns whether a quorum of witnesses has done so.
     pub fn confirm(&mut self, lock_state: &LockState, master: usize, quorum: usize) -> bool {
         self.confirmed.push(master);
-        let is_proven = self.confirmed.iter().filter(|&&master| lock_state.at(master).is_witness).count() >= quorum;
+        let is_proven = self.is_proven(lock_state, quorum);
         if is_proven {
             self.confirmed.iter().for_each(|&master| self.make_witness(lock_state, master));
         }
         is_proven
+    }
+
+    /// Whether a quorum of witnesses has said that it has the lock.
+    #[must_use]
+    pub fn is_proven(&self, lock_state: &LockState, quorum: usize) -> bool {
+        self.confirmed.iter().filter(|&&master| lock_state.at(master).is_witness).count() >= quorum
     }
 
     /// Makes a master a witness, if it has had the lock since before the check. A quorum must have confirmed the lock.
@@ -529,23 +529,11 @@ impl LockState {
         self.release_progress.notify_waiters();
     }
 
-    /// Whether a quorum of witnesses has extended the lock in a round that began `then` or later.
+    /// Whether a master has a lease, but needs a [`Check`] to become its witness.
     #[must_use]
-    pub fn is_proven_until(&self, then: Instant) -> bool {
-        self.status().proven_at.is_some_and(|proven_at| proven_at >= then)
-    }
-
-    /// Records that a master has got the lock. It is a witness if that was within the [`GRACE_PERIOD`].
-    pub fn record_arrival(&self, master: usize, now: Instant) {
-        if self.status().proven_at.is_some_and(|proven_at| now.since(proven_at) < GRACE_PERIOD) {
-            self.apply_at(master, MasterEvent::Witnessed);
-        }
-    }
-
-    /// Whether the lock is still in the [`GRACE_PERIOD`] after its grant.
-    #[must_use]
-    pub fn is_in_grace(&self, now: Instant) -> bool {
-        self.status().asked_at.is_some_and(|asked_at| now.since(asked_at) < GRACE_PERIOD)
+    pub fn needs_check(&self, master: usize) -> bool {
+        let at = self.at(master);
+        self.status().leased_at.is_some() && at.has_lock() && !at.is_witness
     }
 
     /// Waits until any session sends a release or gets a confirmation of one.
@@ -670,14 +658,12 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_gets_the_lock_soon_after_a_proof_is_a_witness() {
-        let at = |ms| Instant::from_zero(Duration::from_millis(ms));
-        for (arrival, is_witness) in [(1249, true), (1250, false)] {
-            let lock_state = after(&[]);
-            lock_state.apply(LockEvent::Asked(at(0)));
-            lock_state.apply(LockEvent::Proven(at(1000)));
-            lock_state.record_arrival(1, at(arrival));
-            assert_eq!(lock_state.at(1).is_witness, is_witness);
+    fn only_a_lease_needs_a_check_of_a_master_that_has_got_it_late() {
+        for (events, is_late) in [(&[Found][..], true), (&[Found, Witnessed], false), (&[Sent], false)] {
+            let lock_state = after(events);
+            assert!(!lock_state.needs_check(1));
+            lock_state.apply(LockEvent::Leased(Instant::default()));
+            assert_eq!(lock_state.needs_check(1), is_late, "{events:?}");
         }
     }
 

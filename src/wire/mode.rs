@@ -52,14 +52,14 @@ impl Mode {
         }
     }
 
-    /// Releases `resource` if `key` holds it, but leaves it for `min_hold_left_ms` milliseconds.
+    /// Releases `resource` if `key` holds it, but a writer leaves it for `min_hold_left_ms` milliseconds.
     /// [`script::release`] reads the reply. `None` stands for a plain [compare and delete](script::CompareAndDelete),
     /// whose form depends on the master.
     #[must_use]
     pub fn release(self, resource: &[u8], key: &[u8], min_hold_left_ms: u64) -> Option<Cmd> {
         match self {
             Self::Exclusive => (min_hold_left_ms > 0).then(|| script::shorten(resource, key, min_hold_left_ms)),
-            Self::Shared => Some(Action::Leave.command(resource, key, min_hold_left_ms, None)),
+            Self::Shared => Some(Action::Leave.command(resource, key, 0, None)),
         }
     }
 }

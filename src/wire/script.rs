@@ -36,8 +36,8 @@ pub const EXTEND: &str = r#"
     end
     return found"#;
 
-/// The script that releases a lock, but leaves its name taken for a while: for the rest of `min_hold`, or after a forced
-/// release. It never lengthens a TTL, so it may be repeated.
+/// The script that releases a lock, but leaves its name taken for the rest of `min_hold`. It never lengthens a TTL, so it
+/// may be repeated.
 ///
 /// It adds `:released` to the key. So a renewal that arrives later extends nothing. The `PEXPIRE` is only for a server
 /// whose memory is full, which runs a script if its first write needs no memory.
@@ -172,7 +172,7 @@ pub fn extend(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
 /// Runs [`SHORTEN`]. [`release`] reads the reply.
 #[must_use]
 pub fn shorten(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
-    cmd("EVAL").arg(SHORTEN).arg(1).arg(resource).arg(unreleased(key)).arg(ttl_ms).take()
+    cmd("EVAL").arg(SHORTEN).arg(1).arg(resource).arg(key).arg(ttl_ms).take()
 }
 
 /// `SET resource key IFEQ key GET PX ttl`, for masters that forbid scripts. Unlike [`extend`], it can shorten the TTL,
@@ -185,12 +185,7 @@ pub fn overwrite_ttl(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
 /// Does [`shorten`] with `SET … IFEQ`, for masters that forbid scripts. [`extension`] reads the reply.
 #[must_use]
 pub fn overwrite_as_released(resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
-    replace(resource, key, &[unreleased(key), RELEASED].concat(), ttl_ms)
-}
-
-/// The key as its holder had it. A forced release may find one that is released already.
-fn unreleased(key: &[u8]) -> &[u8] {
-    key.strip_suffix(RELEASED).unwrap_or(key)
+    replace(resource, key, &[key, RELEASED].concat(), ttl_ms)
 }
 
 fn replace(resource: &[u8], key: &[u8], value: &[u8], ttl_ms: u64) -> Cmd {

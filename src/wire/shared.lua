@@ -41,11 +41,6 @@ elseif not is_reader and (action == 'renew' or is_gated) then
 end
 
 local is_leaving = action == 'leave'
-if is_leaving and is_reader and ttl > 0 then
-    call('pexpire', readers, call('pttl', lock) + 1)
-    call('zadd', readers, math.min(deadline, now + ttl), key .. ':released')
-    top = call('zrange', readers, -2, -1, 'withscores')
-end
 deadline = math.max(deadline, now + ttl)
 local last = tonumber(top[top[#top - 1] == key and #top - 2 or #top]) or 0
 if not is_leaving then last = math.max(last, deadline) end

@@ -11,7 +11,7 @@
 //!   The gates only advise.
 //!
 //! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves. A
-//! renewal and a forced release begin with `PEXPIRE`: a server whose memory is full runs a script only if its first write
+//! renewal begins with `PEXPIRE`: a server whose memory is full runs a script only if its first write
 //! needs no memory. A gate is read with `GETEX`: after a `GET`, client tracking would remember a gate that nobody ever
 //! sets.
 
@@ -46,8 +46,7 @@ pub enum Action {
     Join,
     /// Moves the deadline of a reader forward, if it is still there. Replies as [`EXTEND`](super::script::EXTEND).
     Renew,
-    /// Removes a reader, and the lock if no reader is left. With a TTL, a placeholder keeps writers out for that long.
-    /// Replies as [`UNLOCK`](super::script::UNLOCK).
+    /// Removes a reader, and the lock if no reader is left. Replies as [`UNLOCK`](super::script::UNLOCK).
     Leave,
     /// Replies as `GET` would if this reader alone held the lock.
     Read,

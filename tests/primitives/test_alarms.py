@@ -17,9 +17,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock import LockLost, QuorumUnavailable, Redlock
-from redlock.testing import MemoryServers
 from support.drivers import Own
-from support.locks import PROMPT, amanager, held, manager, nothing_left, occupy, patient, take, warm
+from support.locks import PROMPT, amanager, await_check, held, manager, nothing_left, occupy, patient, take, warm
 from support.loop import free_port
 from support.loops import run
 from support.programs import Program
@@ -657,7 +656,7 @@ def test_a_forced_release_is_noticed_although_a_set_arrives_late_with_an_earlier
     holder, operator = face([*servers[:2], late]), manager([servers[0], forcing, servers[2]])
     warm(holder, servers)
     warm(operator, servers)
-    late.delay_requests = 0.36  # longer than the operator's pause, and shorter than the holder's timeout
+    late.delay_requests = 0.36  # shorter than the holder's timeout
     with pytest.raises(LockLost), holder.mutex("r") as lease:
         (forced := threading.Thread(target=operator.force_release, args=["r"])).start()
         time.sleep(0.05)
@@ -678,7 +677,7 @@ def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
             server.admin.flushall()
             lease.extend()
             wait_until(lambda server=server: server.admin.exists("r"))
-            time.sleep(0.02)
+            await_check()
 
 
 def test_a_silent_server_confirms_nothing_for_one_that_gets_the_lock_late(face, servers, through):
@@ -718,38 +717,15 @@ def test_a_holder_that_is_cut_off_cannot_miss_a_forced_release(face, masters, th
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
 @pytest.mark.parametrize("setup", ["usual", "full memory", "no scripts", "no right to PEXPIRE"])
-def test_a_forced_release_frees_the_name_only_after_the_grace_period(spawn, setup):
-    """A holder trusts a confirmation for that long."""
+def test_a_forced_release_works_on_a_restricted_server(spawn, setup):
     server = spawn(*(("--rename-command", "EVAL", "other") if setup == "no scripts" else ()))
-    lease, operator, taken = take(manager([server]), renew=False), manager([server]), []
+    lease = take(manager([server]), renew=False)
     if setup == "full memory":
         server.admin.config_set("maxmemory", 1)
     elif setup == "no right to PEXPIRE":
         server.admin.execute_command("ACL", "SETUSER", "default", "-pexpire")
-
-    @contextlib.contextmanager
-    def look(_):
-        start = time.monotonic()
-        yield
-        value, left = server.get("r"), server.admin.pttl("r")
-        taken.append((value != lease.key, max(left, 0) / 1000 + time.monotonic() - start >= 0.25))
-
-    operator.hooks = [look]
-    assert operator.force_release("r")
-    assert taken == [(True, True)]
+    assert manager([server]).force_release("r")
     assert not server.admin.exists("r")
-
-
-@pytest.mark.parametrize("is_in_memory", [False, True])
-def test_a_forced_release_of_a_reader_keeps_writers_out_for_the_grace_period(servers, is_in_memory):
-    places = MemoryServers() if is_in_memory else [server.url for server in servers]
-    dlm, operator = Redlock(places), Redlock(places)
-    lease, forcing = dlm.rwlock("r").read.acquire(), threading.Thread(target=operator.force_release, args=["r"])
-    start = time.monotonic()
-    forcing.start()
-    with dlm.mutex("r", timeout=PROMPT):
-        assert time.monotonic() - start >= 0.25
-    forcing.join()
     with pytest.raises(LockLost):
         lease.release()
 
@@ -1092,23 +1068,7 @@ def test_others_need_not_wait_while_a_block_waits_for_a_dead_server(servers):
         assert isinstance(release.exception(), LockLost)
 
 
-def test_a_key_that_is_being_forced_is_still_a_lock(servers):
-    operator = manager(servers)
-    for server in servers:
-        server.admin.set("r", "k" * 22 + ":released", px=60_000)
-
-    @contextlib.contextmanager
-    def look(_):
-        yield
-        seen.update(held(servers))
-
-    operator.hooks, seen = [look], set()
-    assert operator.force_release("r")
-    assert seen <= {b"k" * 22 + b":released", None}
-    nothing_left(servers)
-
-
-@pytest.mark.parametrize("delay", [0, 0.02])
+@pytest.mark.parametrize("delay", [0, 0.002])
 @pytest.mark.parametrize("block", [0, 0.4])
 def test_one_server_that_forgets_is_no_loss_although_another_voted_late(face, servers, through, delay, block):
     slow = through(servers[2])
@@ -1116,10 +1076,42 @@ def test_one_server_that_forgets_is_no_loss_although_another_voted_late(face, se
     warm(dlm, servers)
     slow.delay = delay
     with dlm.mutex("r") as lease:
-        wait_until(lambda: all(held(servers)))
         servers[0].admin.flushall()
         time.sleep(block)
     assert not lease.lost
+
+
+# Frees the name and replies 1, unless a lease of this library has it.
+TAKE_AND_RELEASE = """
+    if string.find(redis.call('get', KEYS[1]) or '', 'redlock/') then return 0 end
+    redis.call('del', KEYS[1])
+    return 1
+"""
+
+
+@pytest.mark.parametrize("side", ["write", "read"])
+@pytest.mark.parametrize("late_key", ["vote", "backfill"])
+def test_a_key_that_arrives_after_another_holder_has_come_and_gone_hides_no_loss(
+    face, servers, through, side, late_key
+):
+    slow = through(servers[2])
+    dlm = face([*servers[:2], patient(slow)])
+    warm(dlm, servers)
+    if late_key == "vote":
+        slow.delay_requests = 0.15
+    else:
+        occupy(servers[2:])
+        slow.delay_requests = 0.03
+    has_overlapped = is_reported = False
+    try:
+        with getattr(dlm.rwlock("r"), side):
+            servers[0].admin.flushall()
+            # Another client has the third server now, so the first one gives it a majority.
+            has_overlapped = servers[2].admin.eval(TAKE_AND_RELEASE, 1, "r")
+            time.sleep(0.3)
+    except LockLost:
+        is_reported = True
+    assert is_reported or not has_overlapped
 
 
 def test_a_very_late_vote_counts_after_it_was_checked(face, servers, through):

@@ -344,6 +344,48 @@ fn a_master_does_not_count_if_the_lock_was_extended_while_it_was_on_its_way() {
     assert!(!held.lock_state.at(2).has_lock());
 }
 
+/// Two of three masters grant a lease, and the third is silent for this long.
+fn lease_with_straggler(millis: u64) -> Dialog {
+    let mut dialog = Dialog::with(3, |request| request.is_lease = true);
+    (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    dialog.harness.world.pass(Duration::from_millis(millis));
+    dialog.harness.turn();
+    dialog
+}
+
+#[test]
+fn a_lease_waits_briefly_for_its_last_vote() {
+    let mut dialog = lease_with_straggler(49);
+    assert!(dialog.result.try_recv().is_err());
+    dialog.expect(2, &[("SET r", "OK")]);
+    assert!(dialog.result.try_recv().unwrap().unwrap().lock_state.at(2).is_witness);
+    dialog.expect_silence(200);
+}
+
+#[test]
+fn a_vote_after_the_grant_makes_a_witness_only_if_the_quorum_still_has_the_lease() {
+    for (reply, is_witness) in [("KEY", true), ("nil", false)] {
+        let mut dialog = lease_with_straggler(50);
+        let held = dialog.result.try_recv().unwrap().unwrap();
+        dialog.expect(2, &[("SET r", "OK")]);
+        dialog.expect(0, &[("GET r", "KEY")]);
+        dialog.expect(1, &[("GET r", reply)]);
+        assert_eq!(held.lock_state.at(2).is_witness, is_witness);
+    }
+}
+
+#[test]
+fn leases_wait_for_a_lagging_master_only_now_and_then() {
+    for (pause, waits) in [(0, false), (300, true)] {
+        let mut dialog = lease_with_straggler(50);
+        dialog.harness.world.pass(Duration::from_millis(pause));
+        dialog.request.target = Target::All(vec![b"other".to_vec()]);
+        let mut next = dialog.another(Retry::Never);
+        (0..2).for_each(|master| dialog.expect(master, &[("SET other", "OK")]));
+        assert_eq!(next.try_recv().is_err(), waits, "after {pause} ms");
+    }
+}
+
 #[test]
 fn an_extension_fails_if_a_release_of_the_lock_may_still_be_on_its_way() {
     let (mut dialog, Held { lock_state, .. }) = Dialog::held("OK");

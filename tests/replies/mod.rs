@@ -142,6 +142,7 @@ impl<'a> Harness<'a> {
             retry_delay: Duration::from_millis(50),
             script: Arc::new(UnlockScript::default()),
             holder: Vec::new(),
+            is_lease: false,
             fencing: false,
             own_reads: Vec::new(),
             progress: Arc::default(),

@@ -131,6 +131,7 @@ impl World {
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
             script: Arc::default(),
             holder: Vec::new(),
+            is_lease: !self.plan.hands_over,
             fencing: self.random.random_bool(self.plan.fenced) && may_fence,
             own_reads: Vec::new(),
             progress: Arc::default(),

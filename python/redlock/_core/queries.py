@@ -1,6 +1,6 @@
 """The calls that look at locks which others hold, for threads and for asyncio alike.
 
-Each is a generator. It yields an operation and gets its outcome, or it yields the seconds of a pause. A route runs it.
+Each is a generator. It yields an operation and gets its outcome. A route runs it.
 """
 
 import re
@@ -11,15 +11,12 @@ from typing import Any, TypeAlias, TypeVar
 
 from redlock._core.exceptions import check_available
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
-from redlock._core.status import Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
+from redlock._core.status import RELEASED, Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
 from redlock._core.types import Encodable
-from redlock._redlock import FORCED_RELEASE_DELAY, Operation, Outcome, encode
+from redlock._redlock import Operation, Outcome, encode
 
 R = TypeVar("R")
-Query: TypeAlias = Generator[Operation | float, Outcome, R]
-
-# Seconds by which a key may outlast its TTL, since Redis counts whole milliseconds.
-_EXPIRY_PRECISION = 0.005
+Query: TypeAlias = Generator[Operation, Outcome, R]
 
 
 def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
@@ -83,9 +80,9 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
     )
     releases = []
     for stored_as, key in keys:
-        releases += [(yield Operation.force_release(manager, own[stored_as], key))]
-    if keys:
-        yield FORCED_RELEASE_DELAY + _EXPIRY_PRECISION
+        releases += [(yield Operation.release(manager, own[stored_as], key))]
+        if "absent" in releases[-1].votes:  # the holder may have released it meanwhile, during its `min_hold`
+            releases += [(yield Operation.release(manager, own[stored_as], key + RELEASED))]
     check_available(name, found, *releases)
     return bool(keys)
 

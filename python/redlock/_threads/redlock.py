@@ -234,9 +234,8 @@ class Redlock(BaseRedlock):
     def force_release(self, name: Encodable) -> bool:
         """Release ``name``, although another client holds it. Use this only if the holder is known to be dead.
 
-        It reads who holds the lock, and then releases that holder and no later one. The name is free a quarter of a
-        second later, when this call returns. A holder that is still alive gets :class:`LockLost` after its next renewal
-        or at its release.
+        It reads who holds the lock, and then releases that holder and no later one. A holder that is still alive gets
+        :class:`LockLost` after its next renewal or at its release.
 
         Args:
             name: the name of a lock. All its readers are released, and all permits of a semaphore.

@@ -1,6 +1,5 @@
 """Runs operations in the calling thread."""
 
-import time
 from typing import Any
 
 from redlock._clients.delegate import Delegate
@@ -38,7 +37,7 @@ class Route(BaseRoute):
         return outcome
 
     def query(self, steps: Query[R]) -> R:
-        """Run the operations and the pauses of a query, and return its result."""
+        """Run the operations of a query, and return its result."""
         outcome: Any = None
         while True:
             try:
@@ -46,10 +45,7 @@ class Route(BaseRoute):
             except StopIteration as end:
                 result: R = end.value
                 return result
-            if isinstance(step, Operation):
-                outcome = self.release(step) if step.kind == "release" else self.run(step)
-            else:
-                time.sleep(step)
+            outcome = self.release(step) if step.kind == "release" else self.run(step)
 
     def perform(self, operation: Operation | None) -> None:
         """Ask the servers, if there is an operation.

@@ -1,6 +1,5 @@
 """Runs operations in the running event loop."""
 
-import asyncio
 from collections.abc import Awaitable
 from typing import Any
 
@@ -49,7 +48,7 @@ class AsyncRoute(BaseRoute):
         return outcome
 
     async def query(self, steps: Query[R]) -> R:
-        """Run the operations and the pauses of a query, and return its result."""
+        """Run the operations of a query, and return its result."""
         outcome: Any = None
         while True:
             try:
@@ -57,10 +56,7 @@ class AsyncRoute(BaseRoute):
             except StopIteration as end:
                 result: R = end.value
                 return result
-            if isinstance(step, Operation):
-                outcome = await (self.release(step) if step.kind == "release" else self.run(step))
-            else:
-                await asyncio.sleep(step)
+            outcome = await (self.release(step) if step.kind == "release" else self.run(step))
 
     async def perform(self, operation: Operation | None) -> None:
         """Ask the servers, if there is an operation."""
