@@ -127,6 +127,19 @@ def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(driver, servers):
     nothing_left(servers)
 
 
+def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(driver, servers, through):
+    manager(servers).lock("r", TTL)
+    wait_until(lambda: None not in held(servers))
+    slow = through(servers[2])
+    slow.delay_requests = 0.02
+
+    def calls(dlm):
+        assert (yield dlm.force_release("r"))
+        assert held(servers) == [None] * 3
+
+    driver([*servers[:2], slow], calls)
+
+
 def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):
     def calls(dlm):
         lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False)

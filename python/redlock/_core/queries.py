@@ -18,6 +18,9 @@ from redlock._redlock import Operation, Outcome, encode
 R = TypeVar("R")
 Query: TypeAlias = Generator[Operation, Outcome, R]
 
+# How often a forced release deletes what it still finds. A server may refuse to delete, so there must be a limit.
+_MAX_FORCE_PASSES = 3
+
 
 def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
     """Find out whether one holder has any of ``names`` on a majority. ``name`` is for errors."""
@@ -74,17 +77,20 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
     for stored_as, key, kind, ttl_ms in found.entries:
         if not is_lock(key, ttl_ms):
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
-    keys = dict.fromkeys((stored_as, key) for stored_as, key, _, _ in found.entries if key)
+    # A holder that lets go meanwhile, during its `min_hold`, leaves its key with a suffix.
+    forced = {key + suffix for _, key, _, _ in found.entries if key for suffix in (b"", RELEASED)}
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
     )
-    releases = []
-    for stored_as, key in keys:
-        releases += [(yield Operation.release(manager, own[stored_as], key))]
-        if "absent" in releases[-1].votes:  # the holder may have released it meanwhile, during its `min_hold`
-            releases += [(yield Operation.release(manager, own[stored_as], key + RELEASED))]
-    check_available(name, found, *releases)
-    return bool(keys)
+    for _ in range(_MAX_FORCE_PASSES):
+        releases = []
+        for stored_as, key in dict.fromkeys(entry[:2] for entry in found.entries if entry[1] in forced):
+            releases += [(yield Operation.release(manager, own[stored_as], key))]
+        check_available(name, found, *releases)
+        if not releases:
+            break
+        found = yield _inspect_permits(manager, name)  # a release waits only for a majority, but a read waits for all
+    return bool(forced)
 
 
 def _inspect_permits(manager: Any, name: Encodable) -> Operation:
