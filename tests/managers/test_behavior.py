@@ -99,12 +99,14 @@ def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
     assert [master.errors > 0 for master in dlm.stats().servers] == [True, False, True]
 
 
-def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, stores):
+def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, how, stores):
     with dlm.mutex("r", ttl=SHORT) as lease:
         for store in stores:
             store.delete("r")
             all_have(stores, lease.key)
             await_check()
+            if how == "mixed":
+                time.sleep(SHORT / 2)  # the driver cannot ask a client's own methods, so the next renewal is the check
     all_have(stores, None)
 
 
