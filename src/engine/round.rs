@@ -144,18 +144,12 @@ impl<'a> Round<'a> {
     /// arrives before the block begins makes a witness at once, and a bare quorum of witnesses survives no failure.
     async fn await_stragglers(&mut self, took: Duration, deadline: Instant) {
         let handle = self.masters.handle();
-        let start = handle.now();
         let timeout = MAX_STRAGGLER_WAIT.min(Duration::from_millis(self.attempt.ttl_ms) / 20);
-        let deadline = deadline.min(start.after(timeout));
-        for (index, master) in self.masters.iter().enumerate() {
-            let is_near = || master.round_trip_time() < took + timeout;
-            if self.fanout.awaits(index) && is_near() && master.health().is_prompt(start) {
-                let since = handle.now();
-                let answered = self.fanout.take_until(|fanout| !fanout.awaits(index));
-                select(pin!(answered), handle.sleep_until(deadline)).await;
-                master.health().record_lag(handle.now().since(since), handle.now());
-            }
-        }
+        let is_near = |master: &Master| master.health().is_healthy() && master.round_trip_time() < took + timeout;
+        let is_expected = |&index: &usize| self.fanout.awaits(index) && is_near(&self.masters[index]);
+        let expected: Vec<_> = (0..self.masters.len()).filter(is_expected).collect();
+        let answered = self.fanout.take_until(|fanout| !expected.iter().any(|&index| fanout.awaits(index)));
+        select(pin!(answered), handle.sleep_until(deadline.min(handle.now().after(timeout)))).await;
     }
 
     /// Asks one master. If the round does not wait for it, it is asked only if there is a connection.

@@ -26,14 +26,6 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a master that has refused to keep a queue is not asked for one.
 const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// By how much a vote may trail the quorum without counting as lag. The zones of a region are closer than this.
-const LAG_TOLERANCE: Duration = Duration::from_millis(5);
-
-/// The leaky bucket that limits how long leases wait for a slow master. It holds this much lag, and lag takes
-/// [`LAG_DRAIN_FACTOR`] times as long to drain.
-const LAG_BUDGET: Duration = Duration::from_millis(40);
-const LAG_DRAIN_FACTOR: u32 = 50;
-
 /// The log level of an event. The values are those of Python's `logging`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
@@ -124,7 +116,6 @@ struct Record {
     identified: bool,
     is_silence_logged: bool,
     queue_refused_at: Option<Instant>,
-    lag_drained_at: Instant,
     clock_due: Instant,
     errors: u64,
     timeouts: u64,
@@ -227,21 +218,6 @@ impl Health {
     pub fn yield_probe(&self, now: Instant) {
         let mut record = lock(&self.record);
         record.retry_at = record.retry_at.min(now);
-    }
-
-    /// Whether a lease that a quorum has granted still waits for its vote: it is healthy, and has not lagged much lately.
-    #[must_use]
-    pub fn is_prompt(&self, now: Instant) -> bool {
-        let record = lock(&self.record);
-        record.failures == 0 && record.lag_drained_at.since(now) < LAG_BUDGET * LAG_DRAIN_FACTOR
-    }
-
-    /// Records that such a lease has `waited` for its vote. The bucket overflows at twice its budget, since many leases
-    /// may have waited at the same time.
-    pub fn record_lag(&self, waited: Duration, now: Instant) {
-        let mut record = lock(&self.record);
-        let lag = record.lag_drained_at.since(now) / LAG_DRAIN_FACTOR + waited.saturating_sub(LAG_TOLERANCE);
-        record.lag_drained_at = now.after(lag.min(LAG_BUDGET * 2) * LAG_DRAIN_FACTOR);
     }
 
     /// Whether it did not answer in time when it was last asked.

@@ -375,14 +375,13 @@ fn a_vote_after_the_grant_makes_a_witness_only_if_the_quorum_still_has_the_lease
 }
 
 #[test]
-fn leases_wait_for_a_lagging_master_only_now_and_then() {
-    for (pause, waits) in [(0, false), (300, true)] {
-        let mut dialog = lease_with_straggler(50);
-        dialog.harness.world.pass(Duration::from_millis(pause));
+fn a_lease_waits_for_a_master_that_was_late_but_not_for_one_that_is_suspect() {
+    for (silence, waits) in [(50, true), (600, false)] {
+        let mut dialog = lease_with_straggler(silence);
         dialog.request.target = Target::All(vec![b"other".to_vec()]);
         let mut next = dialog.another(Retry::Never);
         (0..2).for_each(|master| dialog.expect(master, &[("SET other", "OK")]));
-        assert_eq!(next.try_recv().is_err(), waits, "after {pause} ms");
+        assert_eq!(next.try_recv().is_err(), waits, "after {silence} ms");
     }
 }
 

@@ -501,7 +501,7 @@ impl World {
         let Book { lease, worker, .. } = &self.leases.books[&op];
         let left = lease.with(|state| state.expires_at()).since(self.shown(self.workers[*worker].client));
         let was_deleted = self.was_deleted(&lease.lock_state().resources, &lease.lock_state().key);
-        // The client cannot tell whether such a master has granted the lock to another client after a forced release.
+        // The client cannot tell whether such a master has granted the lock to another client before it got the key.
         let is_unproven = |master: usize| {
             let (at, LockState { resources, key, .. }) = (lease.lock_state().at(master), &**lease.lock_state());
             let has_had_it =
