@@ -18,9 +18,6 @@ from redlock._redlock import Operation, Outcome, encode
 R = TypeVar("R")
 Query: TypeAlias = Generator[Operation, Outcome, R]
 
-# How often a forced release deletes what it still finds. A server may refuse to delete, so there must be a limit.
-_MAX_FORCE_PASSES = 3
-
 
 def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
     """Find out whether one holder has any of ``names`` on a majority. ``name`` is for errors."""
@@ -78,19 +75,20 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
         if not is_lock(key, ttl_ms):
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
     # A holder that lets go meanwhile, during its `min_hold`, leaves its key with a suffix.
-    forced = {key + suffix for _, key, _, _ in found.entries if key for suffix in (b"", RELEASED)}
+    forced = {(stored_as, key + end) for stored_as, key, _, _ in found.entries if key for end in (b"", RELEASED)}
+    was_held = bool(forced)
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
     )
-    for _ in range(_MAX_FORCE_PASSES):
+    while due := dict.fromkeys(entry[:2] for entry in found.entries if entry[:2] in forced):
+        forced.difference_update(due)  # a key that appears again belongs to a later holder
         releases = []
-        for stored_as, key in dict.fromkeys(entry[:2] for entry in found.entries if entry[1] in forced):
+        for stored_as, key in due:
             releases += [(yield Operation.release(manager, own[stored_as], key))]
         check_available(name, found, *releases)
-        if not releases:
-            break
         found = yield _inspect_permits(manager, name)  # a release waits only for a majority, but a read waits for all
-    return bool(forced)
+    check_available(name, found)
+    return was_held
 
 
 def _inspect_permits(manager: Any, name: Encodable) -> Operation:
