@@ -43,7 +43,9 @@ Of the bytes by which it grew for a lease, those beside Python's objects are the
 CONTENDED = """\
 This table shows how often one contended lock is granted to four processes, over a network with a round trip of 10 ms.
 Under overload, four requests arrive for each round trip, and each waits for a second at most."""
-FREE = "This table shows how long it takes to lock and unlock when the servers are on the same machine."
+FREE = """\
+This table shows how long `lock` and `unlock` take when the servers are on the same machine. A `mutex` also waits up to
+50 ms for a slow server."""
 
 
 def readme(results: Results) -> str:
