@@ -308,10 +308,6 @@ class Operation:
         """The TTL."""
 
     @property
-    def records_holder(self) -> bool:
-        """Whether each new key begins with its holder."""
-
-    @property
     def key(self) -> Any:
         """The caller's own key as it was passed or made, or that of the grant; otherwise ``None``."""
 

@@ -214,8 +214,8 @@ impl Call {
         Try { first_master, waiting_since, limit, .. }: Try,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        // A caller may use one key for all its locks. Then one reader's release would end the read of another.
-        let key = match masters.delegate.as_ref().filter(|_| !request.target.is_shared()) {
+        // A caller's own keys may repeat, and then the release of one try ends another hold. So no lease uses them.
+        let key = match masters.delegate.as_ref().filter(|_| !request.is_lease) {
             Some(delegate) => match delegate.key().await {
                 Ok(key) => key,
                 Err(error) => return Some(Err(vec![Err(error); masters.len()])),

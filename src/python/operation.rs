@@ -269,11 +269,6 @@ impl Operation {
     }
 
     #[getter]
-    fn records_holder(&self) -> bool {
-        self.job.request().is_some_and(|request| !request.holder.is_empty())
-    }
-
-    #[getter]
     pub(super) fn key(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         let own = lock(&self.key).as_ref().map(|key| key.clone_ref(py));
         own.or_else(|| self.job.grant().map(|(lock_state, _)| PyBytes::new(py, &lock_state.key).into_any().unbind()))

@@ -326,7 +326,6 @@ def test_fencing_works_with_an_overridden_get_unique_id(servers):
             return "mine"
 
     with OwnKeys([server.url for server in servers]).mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
-        assert lease.key == b"mine"
         assert fences(servers).count(lease.token) >= 2
 
 

@@ -161,7 +161,11 @@ def test_keys_and_unlock_script_of_the_caller_are_used(dlm, how, stores):
     dlm._own.get_unique_id = lambda: "mine"
     if how != "memory":
         dlm._own.unlock_script = 'return redis.call("append", KEYS[1], " no more")'
+    lock = dlm.lock("own", TTL)
+    all_have(stores, b"mine", "own")
+    dlm.unlock(dlm.extend(lock, TTL))
+    all_have(stores, None if how == "memory" else b"mine no more", "own")
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
-        all_have(stores, b"mine")
+        all_have(stores, lease.key)
         lease.extend()
-    all_have(stores, None if how == "memory" else b"mine no more")
+    all_have(stores, None if how == "memory" else lease.key + b" no more")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 from support.drivers import Driver
 from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left
 from support.servers import wait_until
@@ -41,15 +41,21 @@ def test_an_invalid_owner_is_rejected(make, owner, kind, text):
         make(["redis://h"]).mutex("r", owner=owner)
 
 
-def test_mutex_uses_the_key_of_an_overridden_get_unique_id(servers):
-    class Keyed(Redlock):
-        def get_unique_id(self):
-            return "own"
+def test_a_mutex_excludes_callers_whose_get_unique_id_repeats(driver, servers):
+    """If they shared a key, the release after a refused try would delete the holder's lock."""
 
-    with Keyed([server.url for server in servers]).mutex("r", timeout=0):
-        assert held(servers).count(b"own") >= 2
-    with Keyed([server.url for server in servers]).mutex("r", owner="me") as lease:
-        assert (lease.key[-4:], manager(servers).status("r").owner) == (b"/own", "me")
+    def calls(dlm):
+        dlm.get_unique_id = lambda: "host:1"
+        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+        other = manager(servers)
+        other.get_unique_id = dlm.get_unique_id
+        for _ in range(2):
+            with pytest.raises(LockContended), other.mutex("r", timeout=0):
+                pass
+        assert not other.lock("r", TTL)
+        yield lease.release()
+
+    driver(servers, calls)
     nothing_left(servers)
 
 
@@ -138,6 +144,21 @@ def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(d
         assert held(servers) == [None] * 3
 
     driver([*servers[:2], slow], calls)
+
+
+def test_a_forced_release_spares_a_successor_with_the_same_key(masters):
+    (server,) = masters(1)
+    successors = [manager([server]).lock("r", TTL).key]
+
+    class Overtaken(Redlock):
+        def unlock_instance(self, client, resource, val):
+            super().unlock_instance(client, resource, val)
+            if successors:
+                assert server.admin.set("r", successors.pop(), px=TTL, nx=True)
+
+    assert Overtaken([server.url]).force_release("r")
+    assert not successors
+    assert server.get("r")
 
 
 def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):

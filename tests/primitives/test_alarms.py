@@ -952,9 +952,7 @@ def test_a_binary_key_is_no_loss_for_a_client_that_decodes_replies(masters):
     (server,) = masters(1)
     dlm = Redlock([Own(port=server.port, decode_responses=True)])
     dlm.get_unique_id = lambda: b"\xff" * 16
-    with dlm.mutex("r") as lease:
-        lease.extend()
-        time.sleep(0.3)
+    assert dlm.extend(dlm.lock("r", 10_000), 10_000)
     dlm.servers[0].close()
 
 

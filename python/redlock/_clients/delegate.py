@@ -195,15 +195,14 @@ class Delegate:
         return call.kind == "get" and not call.action and self._operation.kind in {"extend", "release"}
 
     def _use_key(self, made: object) -> bytes:
-        """Return the result of ``get_unique_id`` as bytes. If that is the whole key, clients get the object itself."""
+        """Return the result of ``get_unique_id`` as bytes. Clients get the object itself."""
         key: bytes = self._encode("key", made)
         if key.endswith(SHARED_SUFFIX):
             raise ValueError(
                 f"get_unique_id must not return a key that ends with {SHARED_SUFFIX!r}, as readers' keys do"
             )
-        if not self._operation.records_holder:
-            self._keys[key] = made
-            self._operation.use_key(made)
+        self._keys[key] = made
+        self._operation.use_key(made)
         return key
 
     def _failure(self, call: ClientCall, error: Exception) -> object:

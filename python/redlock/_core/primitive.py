@@ -87,7 +87,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
         self._check_supports(route)
         manager = self._manager
         timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one try, however long it takes
-        records_holder = manager._records_holder and "get_unique_id" not in route.overridden
+        records_holder = manager._records_holder
         operation = Operation.acquire(manager, self._names, self._permits, self._options, timeout, records_holder, role)
         if timeout and self._is_self_held(route, operation):
             logger.warning("waiting for lock %.80r, but %s (%s)", self.name, _SELF_HELD, self._reentry)

@@ -146,9 +146,10 @@ class BaseRedlock(Unpicklable):
         return f"<{type(self).__name__} over {count} servers, quorum {getattr(self, 'quorum', None)}>"
 
     def get_unique_id(self) -> Encodable:
-        """Make the key of a new lock. Subclasses may override this.
+        """Make the key for one try of :meth:`lock`. Subclasses may override this.
 
-        Then the result is the whole key, so a lease records its holder only if it has an ``owner``.
+        As in redlock-py, callers that get the same key can release each other's lock, so the result must not repeat.
+        A lease always has a random key, and does not call this. Use its ``owner`` option to label it.
 
         Returns:
             22 random letters and digits, as bytes.
