@@ -72,7 +72,7 @@ class OwnKeys(Redlock):
         return super().get_unique_id()
 
 
-def test_timeout_ends_an_attempt_with_a_custom_key(servers):
+def test_timeout_ends_an_attempt_with_an_overridden_method(servers):
     dlm = OwnKeys([f"{server.url}?socket_timeout=60" for server in servers])
     warm(dlm, servers)
     for server in servers:
@@ -82,7 +82,7 @@ def test_timeout_ends_an_attempt_with_a_custom_key(servers):
     assert now() - begin < PROMPT
 
 
-def test_timeout_with_custom_keys_is_not_reported_as_an_outage(servers, through):
+def test_timeout_with_an_overridden_method_is_not_reported_as_an_outage(servers, through):
     proxies = [through(server) for server in servers]
     dlm = OwnKeys([proxy.url for proxy in proxies], retry_delay=0.001)
     warm(dlm, servers)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 from support.drivers import Driver
-from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left
+from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left, take
 from support.servers import wait_until
 
 # -- owner -------------------------------------------------------------------------------------------------------------
@@ -159,6 +161,21 @@ def test_a_forced_release_spares_a_successor_with_the_same_key(masters):
     assert Overtaken([server.url]).force_release("r")
     assert not successors
     assert server.get("r")
+
+
+@pytest.mark.parametrize("failures, is_left", [(1, False), (100, True)])
+def test_a_forced_release_of_a_lease_is_repeated_and_warns_if_it_has_no_effect(masters, caplog, failures, is_left):
+    (server,) = masters(1)
+    lease, calls = take(manager([server]), "r", renew=False), itertools.count()
+
+    class Unreliable(Redlock):
+        def unlock_instance(self, client, resource, val):
+            if next(calls) >= failures:
+                super().unlock_instance(client, resource, val)
+
+    assert Unreliable([server.url]).force_release("r")
+    assert server.get("r") == (lease.key if is_left else None)
+    assert ("still has the same key" in caplog.text) == is_left
 
 
 def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):

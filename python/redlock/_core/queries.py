@@ -3,6 +3,7 @@
 Each is a generator. It yields an operation and gets its outcome. A route runs it.
 """
 
+import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Sequence
@@ -11,12 +12,26 @@ from typing import Any, TypeAlias, TypeVar
 
 from redlock._core.exceptions import check_available
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
-from redlock._core.status import RELEASED, Holder, LockStatus, holders_by_name, is_lock, oldest_first, readers_by_name
+from redlock._core.status import (
+    RELEASED,
+    Holder,
+    LockStatus,
+    holders_by_name,
+    is_lease_key,
+    is_lock,
+    oldest_first,
+    readers_by_name,
+)
 from redlock._core.types import Encodable
-from redlock._redlock import Operation, Outcome, encode
+from redlock._redlock import SHARED_MARKER, Operation, Outcome, encode
 
 R = TypeVar("R")
 Query: TypeAlias = Generator[Operation, Outcome, R]
+
+logger = logging.getLogger("redlock")
+
+# How often a forced release deletes the key of a lease. A delete may fail, and a renewal may restore the key.
+_MAX_LEASE_DELETES = 3
 
 
 def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
@@ -76,19 +91,22 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
     # A holder that lets go meanwhile, during its `min_hold`, leaves its key with a suffix.
     forced = {(stored_as, key + end) for stored_as, key, _, _ in found.entries if key for end in (b"", RELEASED)}
-    was_held = bool(forced)
+    # Only the key of a lease never repeats. Any other key that appears again may belong to a later holder.
+    deletes_left = Counter({entry: _MAX_LEASE_DELETES if is_lease_key(entry[1]) else 1 for entry in forced})
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
     )
-    while due := dict.fromkeys(entry[:2] for entry in found.entries if entry[:2] in forced):
-        forced.difference_update(due)  # a key that appears again belongs to a later holder
+    while due := dict.fromkeys((at, key) for at, key, _, _ in found.entries if key and deletes_left[at, key]):
+        deletes_left.subtract(due.keys())
         releases = []
         for stored_as, key in due:
             releases += [(yield Operation.release(manager, own[stored_as], key))]
         check_available(name, found, *releases)
         found = yield _inspect_permits(manager, name)  # a release waits only for a majority, but a read waits for all
     check_available(name, found)
-    return was_held
+    if any((stored_as, key) in forced and key != SHARED_MARKER for stored_as, key, _, _ in found.entries):
+        logger.warning("lock %.80r was released by force, but a server still has the same key; check its status", name)
+    return bool(forced)
 
 
 def _inspect_permits(manager: Any, name: Encodable) -> Operation:

@@ -149,7 +149,8 @@ class BaseRedlock(Unpicklable):
         """Make the key for one try of :meth:`lock`. Subclasses may override this.
 
         As in redlock-py, callers that get the same key can release each other's lock, so the result must not repeat.
-        A lease always has a random key, and does not call this. Use its ``owner`` option to label it.
+        A lease does not call this: its key is always random, and of type ``bytes``.
+        Use its ``owner`` option to label it.
 
         Returns:
             22 random letters and digits, as bytes.

@@ -102,11 +102,16 @@ def oldest_first(held: Holder | LockStatus) -> float:
     return held.since.timestamp() if held.since else math.inf
 
 
+def is_lease_key(key: bytes) -> bool:
+    """Whether a key records its holder, as that of a lease does."""
+    return bool(_LEASE_KEY.fullmatch(key))
+
+
 def is_lock(key: bytes | None, ttl_ms: int | None) -> bool:
     """Whether a value looks like a lock of this library or of redlock-py. These always expire."""
     if key is None or ttl_ms is None:
         return False
-    return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key.removesuffix(RELEASED)) or _LEASE_KEY.fullmatch(key))
+    return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key.removesuffix(RELEASED)) or is_lease_key(key))
 
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:

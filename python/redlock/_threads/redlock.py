@@ -235,7 +235,8 @@ class Redlock(BaseRedlock):
         """Release ``name``, although another client holds it. Use this only if the holder is known to be dead.
 
         It reads who holds the lock, and then releases that holder and no later one. A holder that is still alive gets
-        :class:`LockLost` after its next renewal or at its release.
+        :class:`LockLost` after its next renewal or at its release. If a server still has its key in the end, this logs
+        a warning.
 
         Args:
             name: the name of a lock. All its readers are released, and all permits of a semaphore.
