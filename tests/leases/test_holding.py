@@ -193,8 +193,12 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
 
 
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
-def test_outage_takes_precedence_over_contention(servers, dlm, fail):
+def test_outage_takes_precedence_over_contention(servers, face, through, fail):
     """With one server left, no client can get the lock. Later attempts, which know the failed servers, say the same."""
+    survivor = through(servers[0])
+    dlm = face([survivor, *servers[1:]])
+    warm(dlm, servers)
+    survivor.delay = 0.15  # otherwise its refusal and one failure may decide a round before the other failure is known
     occupy(servers[:1])
     for server in servers[1:]:
         fail(server)
