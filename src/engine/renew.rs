@@ -194,9 +194,13 @@ impl SharedLease {
         let mut read = read_witnesses(masters, known, self.quorum, false).await;
         while read.is_open && self.is_unconfirmed(masters, known) {
             release_at_settled(masters, known);
-            if masters.handle().within(pause, &mut cancel).await.is_some() {
+            let left = self.with(|state| state.expires_at()).since(masters.handle().now());
+            if masters.handle().within(pause.min(left), &mut cancel).await.is_some() {
                 self.with(Lease::waive_confirmation); // the holder leaves with an exception
                 break;
+            }
+            if left <= pause {
+                break; // no time is left for another read
             }
             read = read_witnesses(masters, known, self.quorum, true).await;
             pause = (pause * 2).min(MAX_PAUSE);
