@@ -73,7 +73,7 @@ mod planted_bugs {
         (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_798_280_400_000_005_889),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_001_579),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_002_952),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_011),
         (Bug::NoGate, 1_798_280_400_000_000_299),
     ];
