@@ -101,4 +101,5 @@ def asyncio_face(kind: str) -> Iterator[Face]:
     run = functools.partial(thread.run, timeout=LONGEST)
     yield lambda places, **options: Blocking(amanager(places, **options), run)
     thread.stop()
+    loop.close()  # a thread that the test has never used does not close it
     assert errors == []
