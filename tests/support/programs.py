@@ -23,7 +23,7 @@ from redlock import Lock, Redlock
 logging.getLogger("redlock").addHandler(logging.NullHandler())  # otherwise warnings go to stderr, which must stay empty
 
 def say(*words):
-    print(*words, flush=True)
+    print(" ".join(map(str, words)) + chr(10), end="", flush=True)  # one write, so that threads do not mix lines
 
 def hear():
     return sys.stdin.readline().strip()
