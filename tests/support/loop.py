@@ -84,7 +84,8 @@ class Listener:
     """
 
     def __init__(self, serve: Serve, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
-        self.port = free_port(host)
+        self._reservation = reserve_port(host)  # otherwise another session may take the port while this refuses
+        self.port: int = self._reservation.getsockname()[1]
         self._serve, self._host, self.tls = serve, host, tls
         self._server: asyncio.Server | None = None
         self._served: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
@@ -107,6 +108,7 @@ class Listener:
         """Stop listening, and close every connection."""
         RIG.run(self._refuse())
         RIG.run(self._end())
+        self._reservation.close()
 
     async def _start(self) -> None:
         if self._server is None:
