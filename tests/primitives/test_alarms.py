@@ -350,7 +350,7 @@ def test_a_signal_ends_the_wait_for_a_confirmation(masters):
 def test_a_lock_that_expires_between_its_read_and_its_release_was_held(face, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    with face([proxy]).mutex("r", ttl=1.5, renew=False) as lease:
+    with face([patient(proxy)]).mutex("r", ttl=1.5, renew=False) as lease:
         time.sleep(lease.remaining - 0.3)
         proxy.delay = 0.4
     assert not lease.lost
