@@ -1,14 +1,16 @@
 //! Asks all masters at once. Their answers are taken until a quorum decides.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::task::Poll;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use crate::error::Error;
 use crate::quorum::{self, Verdict};
+use crate::runtime::Sleep;
 
 /// The answers of all masters to one question, as they arrive.
 pub(super) struct Fanout<T> {
@@ -65,6 +67,12 @@ impl<T> Fanout<T> {
     /// Takes the answers of all masters that were asked.
     pub(super) async fn take_all(&mut self) {
         self.take_until(|_| false).await;
+    }
+
+    /// Takes answers until the verdict waits for none of these `masters`, or until the `timeout`.
+    pub(super) async fn take_from(&mut self, masters: &[usize], timeout: Sleep) {
+        let answered = self.take_until(|fanout| !masters.iter().any(|&index| fanout.awaits(index)));
+        select(pin!(answered), timeout).await;
     }
 
     /// Whether the verdict waits for this master.

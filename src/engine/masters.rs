@@ -262,9 +262,8 @@ impl Masters {
         let is_late = |&index: &usize| self[index].health().is_new() && self[index].is_connecting();
         let late: Vec<_> = (0..self.len()).filter(is_late).collect();
         if !late.is_empty() {
-            let answered = fanout.take_until(|fanout| !late.iter().any(|&index| fanout.awaits(index)));
             let timeout = MAX_CONNECTING_WAIT.min(Duration::from_millis(ttl_ms) / 100);
-            select(pin!(answered), self.handle.sleep(timeout)).await;
+            fanout.take_from(&late, self.handle.sleep(timeout)).await;
         }
         self.iter().for_each(|master| master.health().mark_used());
     }

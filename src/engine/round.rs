@@ -148,8 +148,7 @@ impl<'a> Round<'a> {
         let is_near = |master: &Master| master.health().is_healthy() && master.round_trip_time() < took + timeout;
         let is_expected = |&index: &usize| self.fanout.awaits(index) && is_near(&self.masters[index]);
         let expected: Vec<_> = (0..self.masters.len()).filter(is_expected).collect();
-        let answered = self.fanout.take_until(|fanout| !expected.iter().any(|&index| fanout.awaits(index)));
-        select(pin!(answered), handle.sleep_until(deadline.min(handle.now().after(timeout)))).await;
+        self.fanout.take_from(&expected, handle.sleep_until(deadline.min(handle.now().after(timeout)))).await;
     }
 
     /// Asks one master. If the round does not wait for it, it is asked only if there is a connection.
