@@ -214,7 +214,7 @@ impl Call {
         Try { first_master, waiting_since, limit, .. }: Try,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        // A caller's own keys may repeat, and then the release of one try ends another hold. So no lease uses them.
+        // Custom keys may repeat, and then no read shows who has held the lock. So no lease uses them.
         let key = match masters.delegate.as_ref().filter(|_| !request.is_lease) {
             Some(delegate) => match delegate.key().await {
                 Ok(key) => key,
@@ -243,7 +243,7 @@ impl Call {
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
             // A dropped connection is no answer of the master. There are new connections now, so ask again.
-            // That is not safe with a caller's own key: what was sent before, and its release, may still arrive.
+            // A custom key is made for one round only.
             if !self.is_reconnected && !cancel.is_terminated() && key.is_none() && was_stale(&votes, request.quorum) {
                 self.is_reconnected = true;
                 continue;

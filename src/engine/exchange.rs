@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
+use futures_util::future::{Either, join, join_all, ready};
 use redis::{Cmd, Value};
 
 use crate::engine::receipt;
@@ -108,7 +108,15 @@ pub(super) async fn take(
     let key = &sent_lock.lock_state.key;
     let Some(token) = token else {
         let set = sent_lock.lock_state.mode.take(resource, key, ttl_ms(), waited);
-        return Ok(match connection.ask(&set, Some(sent_lock), script::grant).await? {
+        // The grant is recorded while the command still counts as unanswered, so that no release misses both.
+        let read = |reply| {
+            let grant = script::grant(reply)?;
+            if grant == Grant::Granted {
+                sent_lock.lock_state.apply_at(sent_lock.master, MasterEvent::GrantRead);
+            }
+            Ok(grant)
+        };
+        return Ok(match connection.ask(&set, Some(sent_lock.clone()), read).await? {
             Err(error) if Error::from(error.clone()).is_wrong_type() => Ok((Grant::Refused, None)),
             reply => reply.map(|grant| (grant, None)),
         });
@@ -219,8 +227,10 @@ pub(super) fn track_delete(
     resource: &[u8],
     send: impl Future<Output = Result<Reply<Release>, Error>>,
 ) -> impl Future<Output = Result<Reply<Release>, Error>> {
-    lock_state.begin_delete(index, resource);
-    send.inspect(move |reply| {
+    if !lock_state.begin_delete(index, resource) {
+        return Either::Left(ready(Err(Error::NotSent)));
+    }
+    Either::Right(send.inspect(move |reply| {
         let result = match reply {
             Ok(Ok(Release::Released)) => DeleteResult::Found,
             Ok(Ok(Release::Absent)) => DeleteResult::Absent,
@@ -234,7 +244,7 @@ pub(super) fn track_delete(
             Err(_) => DeleteResult::Unknown,
         };
         lock_state.end_delete(index, resource, result);
-    })
+    }))
 }
 
 /// Records that a master has answered the release of each resource, and returns its answer for all of them.
@@ -267,7 +277,7 @@ async fn release_resource(
         };
         track_delete(lock_state, index, resource, send)
     };
-    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
+    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || lock_state.owns_key_at(index)).await?.reply?)
 }
 
 /// Deletes the receipts at one master. If it is down, they expire.

@@ -253,6 +253,9 @@ impl ExtendAttempt {
     /// Otherwise it is the first error, if there is one.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Answer {
         let answers = join_all(self.lock_state.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
+        if !self.lock_state.owns_key_at(index) && answers.contains(&Ok(Extension::Extended)) {
+            return Ok(Extension::Taken);
+        }
         let rank = |answer: &Answer| match answer {
             Ok(Extension::Taken | Extension::Absent) => 0,
             Err(_) => 1,

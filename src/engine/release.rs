@@ -233,6 +233,7 @@ async fn release_until(
     let awaited = masters.awaited(quorum);
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
     let elsewhere: Vec<_> = (0..masters.len())
+        .filter(|&index| lock_state.owns_key_at(index))
         .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
         .collect();
     enqueue_releases(masters, lock_state, elsewhere.iter().copied(), false);
@@ -374,6 +375,15 @@ pub(super) async fn release_where(
         let master = Arc::clone(master);
         let lock_state = Arc::clone(lock_state);
         match release_mode(index, &master) {
+            // A custom key is released only after its grant, for which a repair waits.
+            _ if !lock_state.owns_key_at(index) => {
+                enqueue_releases(
+                    masters,
+                    &lock_state,
+                    lock_state.needs_release(index).then_some(index).into_iter(),
+                    false,
+                );
+            }
             ReleaseMode::Wait => {
                 unsent.set(index, lock_state.resources.len());
                 fanout.ask(index, release_at(master, lock_state, index, handle.clone(), Arc::clone(&unsent)));
@@ -514,7 +524,7 @@ async fn ask_for(
     };
     let read = |reply: Reply<Value>| reply.and_then(|value| script::read(value, script::release));
     let exchange = |connection| track_delete(lock_state, index, resource, exchange(connection).map_ok(read));
-    Ok(master.call(Purpose::Release, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
+    Ok(master.call(Purpose::Release, resource, exchange, || lock_state.owns_key_at(index)).await?.reply?)
 }
 
 #[cfg(test)]

@@ -366,6 +366,9 @@ async fn backfill(
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
 /// an earlier command may have been carried out although its answer never arrived.
 async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
+    if !repair.lock_state.owns_key_at(repair.master) {
+        return Ok(false);
+    }
     let mode = repair.lock_state.mode;
     let key = &repair.lock_state.key;
     let exchange = |connection: Connection| async move {

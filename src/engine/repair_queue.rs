@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::clock::Instant;
 use crate::master::Master;
 use crate::runtime::lock;
-use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, Need};
+use crate::wire::lock_state::{LockEvent, LockState, MasterEvent, Need, Status};
 
 /// The shortest time between two reads of the answers in sessions that no caller uses. Each read goes through all of
 /// these sessions, so all repairs share it. A repair waits this long for what a read has found.
@@ -89,7 +89,9 @@ impl Repair {
                     self.lock_state.status().is_over() || self.lock_state.at(self.master).has_lock()
                 }
                 RepairKind::Release => {
-                    self.lock_state.at(self.master).is_released() || self.lock_state.at(self.master).is_untouched
+                    self.lock_state.at(self.master).is_released()
+                        || !self.lock_state.needs_release(self.master)
+                        || self.lock_state.may_be_replaced(now)
                 }
             }
     }
@@ -121,7 +123,8 @@ struct QueueState {
     /// its own key for several.
     ///
     /// A lock stays here until its end if a release that its holder did not ask for is on its way to a master. An
-    /// extension by key learns from this that it must not rely on that master.
+    /// extension by key learns from this that it must not rely on that master. So does a lock with a custom key, whose
+    /// release has to know which masters have granted it.
     locks: HashMap<Vec<u8>, Vec<(Arc<LockState>, usize)>>,
     has_worker: bool,
     /// The repairs that are not finished, by their numbers.
@@ -145,14 +148,16 @@ pub(super) struct InFlightGuard {
 impl QueueState {
     /// Removes the locks that have ended. Called now and then, since it looks at all of them.
     fn prune(&mut self, now: Instant) {
-        let goes_on = |lock_state: &LockState| {
-            !lock_state.status().is_over() && lock_state.status().until.is_some_and(|until| now < until)
-        };
         self.locks.retain(|_, locks| {
-            locks.retain(|(lock_state, count)| *count > 0 || goes_on(lock_state));
+            retain_unfinished(locks, now);
             !locks.is_empty()
         });
     }
+}
+
+fn retain_unfinished(locks: &mut Vec<(Arc<LockState>, usize)>, now: Instant) {
+    let goes_on = |status: Status| !status.is_over() && status.until.is_some_and(|until| now < until);
+    locks.retain(|(lock_state, count)| *count > 0 || goes_on(lock_state.status()));
 }
 
 impl InFlightGuard {
@@ -173,7 +178,9 @@ impl Drop for InFlightGuard {
         let Some(locks) = state.locks.get_mut(&self.lock_state.key) else { return };
         if let Some(index) = locks.iter().position(|(lock_state, _)| Arc::ptr_eq(lock_state, &self.lock_state)) {
             locks[index].1 -= 1;
-            if locks[index].1 == 0 && !self.lock_state.status().has_withdrawal {
+            let stays = self.lock_state.status().has_withdrawal
+                || self.lock_state.has_custom_key() && self.lock_state.status().is_held();
+            if locks[index].1 == 0 && !stays {
                 locks.swap_remove(index);
             }
         }
@@ -201,7 +208,10 @@ impl RepairQueue {
     pub fn known(&self, lock_state: &LockState) -> Option<Arc<LockState>> {
         let state = lock(&self.state);
         let mut known = state.locks.get(&lock_state.key)?.iter().rev().map(|(known, _)| known);
-        known.find(|known| known.is(lock_state)).map(Arc::clone)
+        // Failed tries and earlier locks may have had the same custom key.
+        known
+            .find(|known| known.is(lock_state) && (!known.has_custom_key() || known.status().is_held()))
+            .map(Arc::clone)
     }
 
     /// The locks and releases that masters must get before the process ends.
@@ -216,16 +226,23 @@ impl RepairQueue {
         self.state.try_lock().is_ok()
     }
 
-    /// Stops all work on earlier locks with this key and a name in common, since another lock is about to use the key.
-    pub fn supersede(&self, another: &LockState) {
+    /// Stops all work that was asked for by this key and a name in common, since another lock is about to use the key.
+    /// This also forgets the locks with that key that have ended.
+    pub fn supersede(&self, another: &LockState, now: Instant) {
         let mut state = lock(&self.state);
         let Some(locks) = state.locks.get_mut(&another.key) else { return };
+        retain_unfinished(locks, now);
         locks
-            .extract_if(.., |(lock_state, _)| lock_state.overlaps(another))
+            .extract_if(.., |(lock_state, _)| lock_state.overlaps(another) && !lock_state.has_custom_key())
             .for_each(|(lock_state, _)| lock_state.apply(LockEvent::Superseded));
         if locks.is_empty() {
             state.locks.remove(&another.key);
         }
+    }
+
+    /// Keeps a lock with a custom key while it is held, so that a release finds it by its key.
+    pub(super) fn remember(self: &Arc<Self>, lock_state: &Arc<LockState>, now: Instant) {
+        drop(self.in_flight(lock_state, now));
     }
 
     /// Keeps the lock in the repair queue while the result exists, so that a release finds it by its key.
@@ -490,7 +507,7 @@ mod tests {
         let repair_queue = Arc::new(RepairQueue::default());
         let (last, other) = (lock_state("key"), lock_state("other"));
         let _in_flight = [&last, &other].map(|lock_state| repair_queue.in_flight(lock_state, START));
-        repair_queue.supersede(&lock_state("key"));
+        repair_queue.supersede(&lock_state("key"), START);
         assert!(last.status().is_superseded && repair_queue.known(&last).is_none());
         assert!(!other.status().is_superseded && repair_queue.known(&other).is_some());
     }

@@ -10,7 +10,9 @@ use log::debug;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fencing, take, take_error, unless_gated};
+use crate::engine::exchange::{
+    FencedGrant, ask_has, for_all_resources, release_unawaited, run_fencing, take, take_error, unless_gated,
+};
 use crate::engine::fanout::Fanout;
 use crate::engine::release::{ReleaseMode, enqueue_releases, release_where, unconfirmed};
 use crate::engine::repair_queue::{Repair, RepairKind};
@@ -22,12 +24,12 @@ use crate::master::{Master, Purpose, Response, TRY_AGAIN_PAUSE};
 use crate::quorum::{self, Deadlines, Verdict};
 use crate::runtime::{Handle, Sleep, lock};
 use crate::wire::fence::{self, Ballot, Reply};
-use crate::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use crate::wire::lock_state::{KeyOrigin, LockEvent, LockState, MasterEvent};
 use crate::wire::mode::Mode;
 use crate::wire::script::{BadReply, Grant};
 use crate::wire::shared;
 
-/// How long a lease waits for further votes after a quorum has granted it, at most.
+/// How long a round waits for further votes after a quorum has decided, at most.
 const MAX_STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
 /// What differs between the rounds of one request.
@@ -70,6 +72,10 @@ pub(super) async fn round(
         pending::<()>().await;
     };
     select(pin!(round.collect_votes(plan.first_master, deadlines)), select(cancel, pin!(warn))).await;
+    if plan.key.is_some() {
+        // A custom key can be released only after its grant was read.
+        round.await_stragglers(masters.handle().now().since(start), plan.limit).await;
+    }
     *highest_seen = attempt.ballot(&round.fanout).map_or(0, |ballot| ballot.highest_seen);
     let (verdict, votes, token) = round.close();
 
@@ -84,6 +90,9 @@ pub(super) async fn round(
 
     debug!("lock {}: acquired after {:.1?}, valid for {validity_ms} ms", attempt.lock_state, now.since(start));
     attempt.lock_state.apply(LockEvent::Confirmed(now, expires_at));
+    if plan.key.is_some() {
+        masters.repair_queue.remember(&attempt.lock_state, now);
+    }
     masters.enqueue_repairs(attempt.missing(&votes, expires_at, token));
     let votes = masters.explained(verdict, votes);
     Ok(Held { validity_ms, expires_at, lock_state: Arc::clone(&attempt.lock_state), votes, token })
@@ -253,21 +262,24 @@ impl AcquireAttempt {
     fn new(
         masters: &Masters,
         request: &Request,
-        RoundPlan { resources, key: own_key, waiting_since, .. }: RoundPlan<'_>,
+        RoundPlan { resources, key: custom_key, waiting_since, .. }: RoundPlan<'_>,
         highest_seen: u64,
     ) -> Self {
-        let with_holder =
-            |unique: &[u8]| key::with_holder(&request.holder, || masters.handle().effects().since_epoch(), unique);
-        let mut key = own_key.map_or_else(|| with_holder(&masters.fresh_key()), with_holder);
+        let handle = masters.handle();
+        let fresh_key = || key::with_holder(&request.holder, || handle.effects().since_epoch(), &masters.fresh_key());
+        let mut key = custom_key.map_or_else(fresh_key, <[u8]>::to_vec);
         if request.target.is_shared() {
             key.extend(shared::SUFFIX);
         }
-        let lock_state = LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
+        let mut lock_state =
+            LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
         if request.is_lease {
             lock_state.apply(LockEvent::Leased(masters.handle().now()));
         }
-        if own_key.is_some() {
-            masters.repair_queue.supersede(&lock_state);
+        if custom_key.is_some() {
+            let expires_at = quorum::expires_at(handle.now(), request.ttl_ms, request.drift_ms);
+            lock_state.origin = KeyOrigin::Custom { expires_at };
+            masters.repair_queue.supersede(&lock_state, handle.now());
         }
         let meets_gate = request.target.meets_gate() && !request.is_nested(masters.handle().now());
         Self {
@@ -286,6 +298,13 @@ impl AcquireAttempt {
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
         let vote = self.vote(&master, index).await;
         master.log_answer("lock", &self.lock_state, vote.as_ref().map(|(grant, _)| grant));
+        // The release of a custom key has left this master out, if it began before the grant was read.
+        let lock_state = &self.lock_state;
+        let is_left_out =
+            lock_state.has_custom_key() && lock_state.status().is_releasing() && lock_state.owns_key_at(index);
+        if is_left_out && !lock_state.may_be_replaced(self.handle.now()) {
+            _ = release_unawaited(master, Arc::clone(lock_state), index).boxed().await;
+        }
         vote
     }
 
@@ -339,7 +358,9 @@ impl AcquireAttempt {
             return Err(error); // the quarantine became known with this reply
         }
         match response.reply.map_err(|reply| take_error(reply, self.lock_state.mode, self.proposal))? {
-            (Grant::Refused, None) if response.repeated => Ok((self.is_ours(resource, master).await?, None)),
+            (Grant::Refused, None) if response.repeated && self.lock_state.owns_key_at(index) => {
+                Ok((self.is_ours(resource, master).await?, None))
+            }
             answer @ (Grant::Refused, _) => Ok(answer),
             answer => replication.confirmed().await.map(|()| answer),
         }
@@ -403,9 +424,12 @@ impl AcquireAttempt {
     }
 
     /// Releases the key on every master that was asked, also on those that refused or have not answered. An answer may
-    /// be wrong or late, but a release does no harm.
+    /// be wrong or late, but a release does no harm unless the key is [custom](KeyOrigin::Custom).
     async fn undo(&self, masters: &Masters, votes: &[Vote]) {
         self.lock_state.apply(LockEvent::ReleaseBegun);
+        if self.lock_state.may_be_replaced(self.handle.now()) {
+            return;
+        }
         let answers = release_where(
             masters,
             &self.lock_state,

@@ -516,14 +516,14 @@ impl Connection {
 
     /// Closes the connection. What was sent may still be in the socket buffer of the master, which carries it out
     /// later. So each lock without an answer is followed by its release, on the same connection, where it cannot
-    /// overtake the `SET`. There is one exception: if an extension has found the lock at this master, the `SET` was
-    /// carried out, and the holder relies on it.
+    /// overtake the `SET`. There are two exceptions. If an extension has found the lock at this master, the `SET` was
+    /// carried out, and the holder relies on it. And a custom key on the master may belong to another client.
     pub fn abort(&self) {
         let Transport::Socket(socket) = &self.0.transport else { return };
         let mut unanswered: Vec<_> = std::mem::take(&mut *lock(&self.0.unanswered)).into_values().collect();
         unanswered.dedup_by(|one, other| Arc::ptr_eq(&one.sent_lock.lock_state, &other.sent_lock.lock_state));
         for Pending { sent_lock: SentLock { lock_state, master }, is_asking, .. } in unanswered {
-            if !lock_state.apply_at(master, MasterEvent::Withdrawn) {
+            if lock_state.has_custom_key() || !lock_state.apply_at(master, MasterEvent::Withdrawn) {
                 continue;
             }
             for resource in &lock_state.resources {

@@ -299,11 +299,12 @@ impl Operation {
         }
         state.late_grants += 1;
         drop(state);
-        let release = Self::cleanup(this);
-        if job.rest().is_some() {
+        let release = Self::cleanup(this)?;
+        let is_due = job.rest().is_some() && lock(&job.state).outcome.lock_state.is_none();
+        if is_due {
             lock(&job.state).phase = Phase::Due;
         }
-        release
+        Ok(release.or_else(|| is_due.then(|| this.clone().unbind())))
     }
 
     /// What is left to perform if the caller does not get the result: the release of a grant, or this operation if it is
@@ -409,9 +410,7 @@ impl Job {
 
     /// Takes out the lock that was granted. A forked child gets none.
     pub(super) fn take_grant(&self) -> Option<Arc<LockState>> {
-        let mut state = lock(&self.state);
-        state.pool.as_ref().filter(|pool| pool.is_current())?;
-        state.outcome.lock_state.take()
+        lock(&self.state).take_grant()
     }
 
     /// The lock, if this is about one that was taken before.
@@ -546,10 +545,13 @@ impl Job {
 }
 
 impl State {
+    fn take_grant(&mut self) -> Option<Arc<LockState>> {
+        self.pool.as_ref().filter(|pool| pool.is_current())?;
+        self.outcome.lock_state.take().filter(|lock_state| !lock_state.may_be_replaced(BootClock.now()))
+    }
+
     fn release_grant(&mut self) {
-        if let Some(pool) = self.pool.as_ref().filter(|pool| pool.is_current())
-            && let Some(lock_state) = self.outcome.lock_state.take()
-        {
+        if let (Some(lock_state), Some(pool)) = (self.take_grant(), &self.pool) {
             driver::release_grant(pool.clone(), lock_state);
         }
     }

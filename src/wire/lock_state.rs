@@ -19,6 +19,8 @@ pub struct LockState {
     pub resources: Vec<Vec<u8>>,
     /// The value of each of them, which proves who holds the lock.
     pub key: Vec<u8>,
+    /// Who has made the key.
+    pub origin: KeyOrigin,
     /// How it is held.
     pub mode: Mode,
     /// The script that releases it.
@@ -27,6 +29,19 @@ pub struct LockState {
     pool: Option<PoolId>,
     state: Mutex<State>,
     release_progress: Notify,
+}
+
+/// Who has made a key, which decides what it proves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyOrigin {
+    /// The engine has drawn it, or the caller names a lock by it. A master that has the key has this lock.
+    Unique,
+    /// An overridden `get_unique_id` has made it, so other clients may use it, too. Only a grant shows that the key on
+    /// a master belongs to this lock, and each grant allows one release.
+    Custom {
+        /// Until when the grants of its round are sure to last.
+        expires_at: Instant,
+    },
 }
 
 /// Tells the masters of one pool from those of another.
@@ -121,6 +136,8 @@ pub struct MasterState {
     pub is_witness: bool,
     /// It was a witness, and still had the lock after the holder had let go.
     pub is_kept: bool,
+    /// Its grant was read, and no release has followed it.
+    has_grant: bool,
     /// How often it was found without the lock, or was sent the lock. While this stays the same, there is no gap.
     gaps: usize,
     presence: Presence,
@@ -163,6 +180,8 @@ pub enum MasterEvent {
     Sent,
     /// Such a command was answered, or will not be.
     Answered,
+    /// The master has replied to such a command with a grant, whether or not that counts as a vote.
+    GrantRead,
     /// The master has granted the lock. Refused after `Withdrawn`.
     Granted,
     /// The master has become a [witness](MasterState::is_witness). Refused after `Withdrawn`.
@@ -233,6 +252,12 @@ impl Status {
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.phase != Phase::Active
+    }
+
+    /// Whether it was granted, and is neither released nor lost.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.until.is_some() && !self.is_over()
     }
 
     /// Whether masters may still get it or keep it longer: it is not over, and its holder has not let go.
@@ -330,6 +355,7 @@ impl MasterState {
                 self.record_gap();
             }
             MasterEvent::Answered => self.unanswered -= 1,
+            MasterEvent::GrantRead => self.has_grant = true,
             MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
             MasterEvent::Witnessed => self.is_witness = true,
             MasterEvent::Kept => self.is_kept |= self.is_witness,
@@ -445,7 +471,33 @@ impl LockState {
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let initial = MasterState { is_witness: true, ..MasterState::default() };
         let state = Mutex::new(State { initial, ..State::default() });
-        Self { resources, mode: Mode::of(&key), key, script, pool: None, state, release_progress: Notify::new() }
+        let (mode, origin) = (Mode::of(&key), KeyOrigin::Unique);
+        Self { resources, key, origin, mode, script, pool: None, state, release_progress: Notify::new() }
+    }
+
+    /// Whether its key is [custom](KeyOrigin::Custom).
+    #[must_use]
+    pub fn has_custom_key(&self) -> bool {
+        self.origin != KeyOrigin::Unique
+    }
+
+    /// Whether its key, if this master has it, belongs to this lock. If not, it is neither counted nor released there.
+    #[must_use]
+    pub fn owns_key_at(&self, master: usize) -> bool {
+        !self.status().is_superseded && (!self.has_custom_key() || self.at(master).has_grant)
+    }
+
+    /// Whether a release has something to delete at this master, now or after the answer to a `SET`.
+    #[must_use]
+    pub fn needs_release(&self, master: usize) -> bool {
+        let at = self.at(master);
+        !at.is_untouched && (!self.has_custom_key() || at.has_grant || at.unanswered > 0)
+    }
+
+    /// Whether it may have expired and another client may hold the same key. Then only the caller may ask for a release.
+    #[must_use]
+    pub fn may_be_replaced(&self, now: Instant) -> bool {
+        matches!(self.origin, KeyOrigin::Custom { expires_at } if now >= self.status().until.unwrap_or(expires_at))
     }
 
     /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.
@@ -499,11 +551,16 @@ impl LockState {
         is_accepted
     }
 
-    /// Records that a command that releases `resource` is about to be sent to a master.
-    pub fn begin_delete(&self, master: usize, resource: &[u8]) {
+    /// Records that a command that releases `resource` is about to be sent to a master. Returns `false` if it must not
+    /// be sent, since the key is custom and no grant is left to release.
+    pub fn begin_delete(&self, master: usize, resource: &[u8]) -> bool {
         let mut state = lock(&self.state);
+        if !std::mem::take(&mut state.master(master).0.has_grant) && self.has_custom_key() {
+            return false;
+        }
         state.deletions.entry((master, resource.to_vec())).or_default().open += 1;
         state.master(master).0.open_releases += 1;
+        true
     }
 
     /// Records how that command has ended.
@@ -522,6 +579,7 @@ impl LockState {
         let is_gone = deletion.was_absent && deletion.open == 0 && !may_be_deleted;
         let (at, _) = state.master(master);
         at.open_releases -= 1;
+        at.has_grant |= result == DeleteResult::NotExecuted;
         at.deleted += usize::from(is_first_find);
         at.may_be_deleted |= may_be_deleted;
         at.is_gone |= is_gone;

@@ -148,7 +148,10 @@ class BaseRedlock(Unpicklable):
     def get_unique_id(self) -> Encodable:
         """Make the key for one try of :meth:`lock`. Subclasses may override this.
 
-        As in redlock-py, callers that get the same key can release each other's lock, so the result must not repeat.
+        The result should not repeat: the key is all that identifies a lock to :meth:`unlock` and :meth:`extend`.
+        The manager cannot know whether it does, so it releases such a key only once, and only on servers that have
+        granted it. If a command or its reply is lost, the key can stay on that server until it expires.
+
         A lease does not call this: its key is always random, and of type ``bytes``.
         Use its ``owner`` option to label it.
 
