@@ -65,15 +65,8 @@ def test_failed_acquire_keeps_no_reference_to_its_manager(servers, down):
         gc.enable()
 
 
-class OwnKeys(Redlock):
-    """A manager with custom keys, which asks the engine for one attempt at a time."""
-
-    def get_unique_id(self):
-        return super().get_unique_id()
-
-
-def test_timeout_ends_an_attempt_with_an_overridden_method(servers):
-    dlm = OwnKeys([f"{server.url}?socket_timeout=60" for server in servers])
+def test_timeout_ends_an_attempt_before_its_socket_timeout(servers):
+    dlm = Redlock([f"{server.url}?socket_timeout=60" for server in servers])
     warm(dlm, servers)
     for server in servers:
         server.freeze()
@@ -82,9 +75,9 @@ def test_timeout_ends_an_attempt_with_an_overridden_method(servers):
     assert now() - begin < PROMPT
 
 
-def test_timeout_with_an_overridden_method_is_not_reported_as_an_outage(servers, through):
+def test_timeout_with_slow_servers_is_not_reported_as_an_outage(servers, through):
     proxies = [through(server) for server in servers]
-    dlm = OwnKeys([proxy.url for proxy in proxies], retry_delay=0.001)
+    dlm = Redlock([proxy.url for proxy in proxies], retry_delay=0.001)
     warm(dlm, servers)
     occupy(servers)
     for proxy in proxies:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -59,6 +60,16 @@ def test_a_mutex_excludes_callers_whose_get_unique_id_repeats(driver, servers):
 
     driver(servers, calls)
     nothing_left(servers)
+
+
+def test_a_mutex_waits_in_the_queue_although_get_unique_id_is_overridden(masters):
+    (server,) = masters(1)
+    dlm = manager([server])
+    dlm.get_unique_id = lambda: "host:1"
+    with ThreadPoolExecutor() as threads, manager([server]).mutex("r"):
+        waiter = threads.submit(lambda: take(dlm, "r", timeout=TTL_SECONDS).release())
+        wait_until(lambda: server.keys() - {b"r"}, what="the key of the queue")
+    waiter.result()
 
 
 def test_asyncio_manager_uses_the_keys_of_an_overridden_get_unique_id(masters):

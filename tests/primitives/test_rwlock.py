@@ -358,7 +358,7 @@ def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through)
 
 
 @pytest.mark.parametrize("busy, other", [("read", "write"), ("write", "read")])
-@pytest.mark.parametrize("setting", ["queue", "no tracking", "RESP2", "override", "fencing", "memory"])
+@pytest.mark.parametrize("setting", ["queue", "no tracking", "RESP2", "fencing", "memory"])
 def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting):
     (server,), memory, done = masters(1), MemoryServers(1), threading.Event()
     acl = ["-client"] if setting in {"no tracking", "fencing"} else []
@@ -366,10 +366,7 @@ def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting)
     url = server.url.replace("//", "//app:secret@") + f"?protocol={2 if setting == 'RESP2' else 3}"
 
     def client():
-        dlm = Redlock(memory if setting == "memory" else [f"{url}&client_name={next(NUMBERS)}"])
-        if setting == "override":
-            dlm.get_unique_id = lambda: str(next(NUMBERS))
-        return dlm
+        return Redlock(memory if setting == "memory" else [f"{url}&client_name={next(NUMBERS)}"])
 
     def side(dlm, name):
         return getattr(dlm.rwlock("r", timeout=5, fencing=(setting, name) == ("fencing", "write")), name)

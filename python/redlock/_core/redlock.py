@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from redlock._clients.servers import Servers, split_urls
 from redlock._core.checks import NO_GUARDS, guards
@@ -18,6 +18,8 @@ from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode
 from redlock.instrumentation import Hook
 
 logger = logging.getLogger("redlock")
+
+_Route = TypeVar("_Route", bound=BaseRoute)
 
 # `socket` would take longer to import. `ascii` escapes bytes that are no text.
 _HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
@@ -160,6 +162,12 @@ class BaseRedlock(Unpicklable):
         """
         return random_key()
 
+    def _with_custom_keys(self, route: _Route) -> _Route:
+        """Have this route call ``get_unique_id``, if it is overridden. Only :meth:`lock` does so."""
+        if type(self).get_unique_id is not _GET_UNIQUE_ID or "get_unique_id" in self.__dict__:
+            route.overridden = {**route.overridden, "get_unique_id": self.get_unique_id}
+        return route
+
     def stats(self) -> Stats:
         """Count what this manager has done so far.
 
@@ -206,7 +214,7 @@ class BaseRedlock(Unpicklable):
         try:
             return encode(name, value)
         except TypeError:
-            if self.prefix or not self._route().overridden.keys() & {"lock_instance", "unlock_instance"}:
+            if self.prefix or not self._route().overridden:
                 raise
             return repr(value).encode()
 
@@ -227,7 +235,7 @@ class BaseRedlock(Unpicklable):
             logger.error(text, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
 
 
-GET_UNIQUE_ID = BaseRedlock.get_unique_id
+_GET_UNIQUE_ID = BaseRedlock.get_unique_id
 
 
 class _Items(list[Item]):

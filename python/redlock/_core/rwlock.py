@@ -114,7 +114,7 @@ class Side(BasePrimitive[L]):
     def _check_supports(self, route: Any) -> None:
         super()._check_supports(route)
         servers = route.servers
-        if servers.delegated and (not servers.world or route.overridden.keys() & {"lock_instance", "unlock_instance"}):
+        if servers.delegated and (not servers.world or route.overridden):
             why = f"the own methods of the client for {servers.names[next(iter(servers.delegated))]} are called"
             raise NotImplementedError(f"no read-write lock for {self.name!r:.80}: {why}; pass a URL or a plain client")
 

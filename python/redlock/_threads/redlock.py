@@ -9,7 +9,7 @@ from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
 from redlock._core.checks import check_finished, check_plain_function, suspending_kind
 from redlock._core.exceptions import LockContended
-from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, lock_of
+from redlock._core.redlock import BaseRedlock, lock_of
 from redlock._core.status import LockStatus
 from redlock._core.types import (
     Encodable,
@@ -308,7 +308,7 @@ class Redlock(BaseRedlock):
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
         operation = Operation.lock(self, resource, ttl)
-        return lock_of(resource, operation, self._route().run(operation))
+        return lock_of(resource, operation, self._with_custom_keys(self._route()).run(operation))
 
     def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every server. If it has expired or another client holds it, this does nothing.
@@ -393,8 +393,6 @@ class Redlock(BaseRedlock):
             overridden["unlock_instance"] = self.unlock_instance
         if overridden or (not is_unchanged(servers.snapshot) and servers.is_patched()):
             servers = servers.all_delegated(self.servers)
-        if kind.get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in own:
-            overridden["get_unique_id"] = self.get_unique_id
         return Route(self, servers, overridden)
 
 

@@ -9,7 +9,7 @@ from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
 from redlock._core.checks import check_async_function, check_finished
 from redlock._core.exceptions import LockContended
-from redlock._core.redlock import GET_UNIQUE_ID, BaseRedlock, lock_of
+from redlock._core.redlock import BaseRedlock, lock_of
 from redlock._core.status import LockStatus
 from redlock._core.types import (
     Encodable,
@@ -141,7 +141,7 @@ class AsyncRedlock(BaseRedlock):
     async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]:
         """:meth:`Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind."""
         operation = Operation.lock(self, resource, ttl)
-        return lock_of(resource, operation, await self._route().run(operation))
+        return lock_of(resource, operation, await self._with_custom_keys(self._route()).run(operation))
 
     async def unlock(self, lock: SupportsUnlock) -> None:
         """:meth:`Redlock.unlock` for asyncio. If it is cancelled, it releases the lock all the same."""
@@ -174,5 +174,4 @@ class AsyncRedlock(BaseRedlock):
         return self._clients.get(loop) or self._clients.setdefault(loop, self._new_clients())
 
     def _route(self) -> AsyncRoute:
-        is_overridden = type(self).get_unique_id is not GET_UNIQUE_ID or "get_unique_id" in self.__dict__
-        return AsyncRoute(self, self._servers, {"get_unique_id": self.get_unique_id} if is_overridden else {})
+        return AsyncRoute(self, self._servers, {})
