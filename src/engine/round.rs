@@ -72,7 +72,7 @@ pub(super) async fn round(
         pending::<()>().await;
     };
     select(pin!(round.collect_votes(plan.first_master, deadlines)), select(cancel, pin!(warn))).await;
-    if plan.key.is_some() {
+    if plan.key.is_some() && round.fanout.verdict() != Verdict::Granted {
         // A custom key can be released only after its grant was read.
         round.await_stragglers(masters.handle().now().since(start), plan.limit).await;
     }
