@@ -105,7 +105,9 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
         found = yield _inspect_permits(manager, name)  # a release waits only for a majority, but a read waits for all
     check_available(name, found)
     if any((stored_as, key) in forced and key != SHARED_MARKER for stored_as, key, _, _ in found.entries):
-        logger.warning("lock %.80r was released by force, but a server still has the same key; check its status", name)
+        logger.warning(
+            "lock %.80r was released by force, but a server still has the same key, which may be a later holder's", name
+        )
     return bool(forced)
 
 
