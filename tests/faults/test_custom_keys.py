@@ -78,6 +78,25 @@ def test_unlock_leaves_the_key_on_a_server_that_has_refused(servers):
     assert held(servers) == [None, None, KEY]
 
 
+def test_extend_leaves_the_key_on_a_server_that_has_refused(servers):
+    dlm = connected(servers, servers)
+    servers[2].admin.set("r", KEY, px=TTL)
+    lock = dlm.lock("r", TTL)
+    assert dlm.extend(lock, 10 * TTL)
+    stays_locked(servers[2])
+    assert servers[2].admin.pttl("r") <= TTL
+
+
+def test_a_key_that_repeats_is_reported_once(masters, caplog):
+    dlm = manager(masters(1))
+    reports = []
+    for key in "abbbcc":
+        dlm.get_unique_id = lambda key=key: key
+        dlm.unlock(dlm.lock("r", TTL))
+        reports.append(caplog.text.count("has returned the same key twice"))
+    assert reports == [0, 0, 1, 1, 1, 1]
+
+
 def test_a_release_without_an_answer_is_not_repeated_at_the_next_holder(masters, through):
     (server,) = masters(1)
     proxy = through(server)

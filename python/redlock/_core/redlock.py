@@ -48,6 +48,8 @@ class BaseRedlock(Unpicklable):
     _items: Sequence[Any] = ()
     _guards = NO_GUARDS
     _is_closed = False
+    _last_key: bytes | None = None  # the last result of an overridden `get_unique_id`
+    _has_repeated_key = False
     _host = _HOST
     _records_holder = True  # if false, only a lease with an `owner` records its holder
     _failing: frozenset[object] = frozenset()  # the servers on which the last release failed
@@ -150,9 +152,11 @@ class BaseRedlock(Unpicklable):
     def get_unique_id(self) -> Encodable:
         """Make the key for one try of :meth:`lock`. Subclasses may override this.
 
-        The result should not repeat: the key is all that identifies a lock to :meth:`unlock` and :meth:`extend`.
-        The manager cannot know whether it does, so it releases such a key only once, and only on servers that have
-        granted it. If a command or its reply is lost, the key can stay on that server until it expires.
+        The result must not repeat. Redis knows a lock only by its key, so an :meth:`unlock` that is late, or that you
+        or your own client repeat, would release the next lock with that key. The manager warns if it sees a repeat.
+
+        It cannot see the keys of other processes, so it releases a custom key only where it has read a grant. If a
+        reply is lost, or comes after the timeout or the end of the event loop, the key stays there until it expires.
 
         A lease does not call this: its key is always random, and of type ``bytes``.
         Use its ``owner`` option to label it.
@@ -165,8 +169,22 @@ class BaseRedlock(Unpicklable):
     def _with_custom_keys(self, route: _Route) -> _Route:
         """Have this route call ``get_unique_id``, if it is overridden. Only :meth:`lock` does so."""
         if type(self).get_unique_id is not _GET_UNIQUE_ID or "get_unique_id" in self.__dict__:
-            route.overridden = {**route.overridden, "get_unique_id": self.get_unique_id}
+            route.overridden = {**route.overridden, "get_unique_id": self._custom_key}
         return route
+
+    def _custom_key(self) -> Encodable:
+        """Call ``get_unique_id``, and warn once if it repeats a key."""
+        key = self.get_unique_id()
+        encoded = self._encode("key", key)
+        if encoded == self._last_key and not self._has_repeated_key:
+            self._has_repeated_key = True
+            logger.warning(
+                "%s.get_unique_id has returned the same key twice, so a late or repeated unlock can release the lock "
+                "of the next holder; add a random part to the key",
+                type(self).__name__,
+            )
+        self._last_key = encoded
+        return key
 
     def stats(self) -> Stats:
         """Count what this manager has done so far.
