@@ -27,6 +27,9 @@ pytestmark = pytest.mark.once
 
 KEPT = 600  # ms: a TTL that is extended several times within a test
 
+# This polls, since dash misses a signal that comes just before a `read`. It hides the report of a killed `sleep`.
+AWAIT_SIGNAL = "exec 2>/dev/null; while :; do sleep 0.05; done"
+
 # Starts a program as a shell with job control does: only such a program can be stopped by SIGTSTP.
 AS_JOB = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execv(sys.argv[1], sys.argv[1:])")
 
@@ -125,7 +128,7 @@ def test_the_lock_is_kept_while_the_command_runs(masters):
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGWINCH])
 def test_signals_reach_the_command(masters, number):
     servers = masters(1)
-    script = f"trap 'echo got it; exit 5' {number.name[3:]}; echo ready; read line"
+    script = f"trap 'echo got it; exit 5' {number.name[3:]}; echo ready; {AWAIT_SIGNAL}"
     with Run(servers, script) as run:
         assert run.hear() == "ready"
         run.send(number)
@@ -367,7 +370,7 @@ def lose_by_outage(servers):
 @pytest.mark.parametrize("lose, reason", [(lose_by_deletion, "taken over"), (lose_by_outage, "unavailable")])
 def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reason, quiet):
     servers = masters(3)
-    with Run(servers, "trap 'echo told; exit 4' TERM; echo ready; read line", f"--ttl={KEPT}ms", *quiet) as run:
+    with Run(servers, f"trap 'echo told; exit 4' TERM; echo ready; {AWAIT_SIGNAL}", f"--ttl={KEPT}ms", *quiet) as run:
         assert run.hear() == "ready"
         lose(servers)
         code, out, err = run.finish()
