@@ -79,7 +79,7 @@ use simulation::runner::{self, Seeds};
 const FIRST: u64 = 1;
 
 /// Seeds that once failed, and what they showed.
-const FAILED: [(u64, &str); 104] = [
+const FAILED: [(u64, &str); 105] = [
     (2073, "many clients kept asking the first master, whose slow clock still had a lock that was free on a quorum"),
     (5624, "the same, in several processes"),
     (329_001_156, "the same, but a stall kept a release from that master"),
@@ -268,6 +268,7 @@ const FAILED: [(u64, &str); 104] = [
     (1_798_364_156_906_493_443, "a master that got the lock during the check for another one seemed to have lost it"),
     (1_798_364_156_906_526_210, "a repair deleted the receipt of its release while the holder was reading it"),
     (1_798_398_219_120_113_854, "a release paused beyond the end of its lease"),
+    (1_798_411_280_360_927_452, "a grant was expected although the driver was stopped until after the timeout"),
 ];
 
 #[test]

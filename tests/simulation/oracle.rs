@@ -1088,8 +1088,11 @@ impl World {
         // Each piece of a command takes up to 10 µs, which counts only for the long script of a read-write lock.
         let pieces = entry.role.map_or(0, |_| redlock::wire::shared::SCRIPT.len() / self.plan.piece) as u64;
         let allowed = round_trips * 2 * longest + pieces * MS / 100;
-        // If the driver was late, the time of the first try may have been over.
-        if !granted || (entry.keys.len() != 1 && late == 0) || took > allowed {
+        // If the driver was late, the time of the first try may have been over, and so may that of the whole call.
+        let elapsed = Duration::from_nanos(self.clients[entry.client].clock.steady() - entry.began_local);
+        let is_timed_out =
+            late > 0 && matches!(entry.retry, Retry::Until(timeout) if elapsed >= timeout.max(quorum::DEFAULT_TIMEOUT));
+        if !(granted || is_timed_out) || (entry.keys.len() != 1 && late == 0) || took > allowed {
             let what = format!("op {op}: granted {granted}, {} tries, {} µs", entry.keys.len(), took / 1000);
             self.violation(Rule::NotAtOnce, &what);
         }
