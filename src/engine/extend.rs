@@ -252,11 +252,12 @@ impl ExtendAttempt {
     /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer.
     /// Otherwise it is the first error, if there is one.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Answer {
-        // Without a grant, a custom key there may be another client's.
-        if self.lock_state.has_custom_key() && !self.lock_state.owns_key_at(index) {
+        // Without a grant, a custom key there is another client's. The grant may still be on its way, though.
+        if self.lock_state.has_custom_key() && !self.lock_state.needs_release(index) {
             return Ok(Extension::Absent);
         }
         let answers = join_all(self.lock_state.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
+        // If the `SET` was refused meanwhile, the key that was extended is another client's.
         if !self.lock_state.owns_key_at(index) && answers.contains(&Ok(Extension::Extended)) {
             return Ok(Extension::Taken);
         }
