@@ -266,9 +266,11 @@ class Operation:
         role: tuple[Literal["writer", "reader"], Sequence[OwnRead]] | None,
     ) -> Operation: ...
     @staticmethod
-    def release(manager: object, resource: Any, key: Any) -> Operation: ...
+    def release(manager: object, resource: Any, key: Any, grant: Outcome | None = None) -> Operation: ...
     @staticmethod
-    def extend(manager: object, resource: Any, key: Any, ttl: Milliseconds) -> Operation: ...
+    def extend(
+        manager: object, resource: Any, key: Any, ttl: Milliseconds, grant: Outcome | None = None
+    ) -> Operation: ...
     @staticmethod
     def inspect(manager: object, resources: Sequence[Any], permits: Sequence[Any]) -> Operation: ...
     @staticmethod
@@ -314,6 +316,9 @@ class Operation:
     @property
     def progress(self) -> tuple[int, int]:
         """How often the servers were asked, and the first place in the queue; 0: none."""
+
+    def may_be_replaced_at(self, server: int) -> bool:
+        """Whether its key is custom and may have expired on this server, so that the next holder may have it."""
 
     def use_key(self, key: object) -> None:
         """Note the object that the caller has made as the key of this round."""
@@ -368,6 +373,10 @@ class Outcome:
     @property
     def validity(self) -> int:
         """Milliseconds for which a grant or an extension can be relied on from now on."""
+
+    @property
+    def has_expired_unreleased(self) -> bool:
+        """Whether this is the grant of a custom key whose validity, with all extensions, ended before a release."""
 
     @property
     def token(self) -> int | None:

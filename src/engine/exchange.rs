@@ -277,7 +277,10 @@ async fn release_resource(
         };
         track_delete(lock_state, index, resource, send)
     };
-    Ok(master.call(Purpose::ReleaseLater, resource, exchange, || lock_state.owns_key_at(index)).await?.reply?)
+    Ok(master
+        .call(Purpose::ReleaseLater, resource, exchange, || lock_state.owns_key_at(index, master.now()))
+        .await?
+        .reply?)
 }
 
 /// Deletes the receipts at one master. If it is down, they expire.

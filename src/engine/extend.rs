@@ -105,10 +105,16 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     let validity = quorum::validity_ms(request.ttl_ms, now.since(start), request.drift_ms);
     let (Verdict::Granted, Some(validity_ms)) = (verdict, validity) else {
         debug!("extend {lock_state}: not extended after {:.1?}", now.since(start));
+        if request.lock_state.has_custom_key() && failure_reason(&answers, request.quorum) != Reason::Unavailable {
+            request.lock_state.apply(LockEvent::Lost);
+        }
         return Err(answers);
     };
     debug!("extend {lock_state}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
     lock_state.apply(LockEvent::Confirmed(now, expires_at));
+    if request.lock_state.has_custom_key() {
+        request.lock_state.apply(LockEvent::Extended(expires_at)); // it may belong to another pool
+    }
     let is_proven = lock(&attempt.check).is_proven(&lock_state, request.quorum);
     Ok(Extended { validity_ms, expires_at, lock_state, answers, is_proven })
 }
@@ -219,6 +225,8 @@ struct ExtendAttempt {
     fixed_ttl_ms: Option<u64>,
     handle: Handle,
     deadline: Instant,
+    /// When the new validity ends.
+    expires_at: Instant,
     /// How many releases had begun before this. Only a later one stops it: the answers show an earlier one.
     releases: usize,
     has_failed: AtomicBool,
@@ -235,6 +243,7 @@ impl ExtendAttempt {
             fixed_ttl_ms,
             handle: masters.handle().clone(),
             deadline,
+            expires_at: quorum::expires_at(masters.handle().now(), ttl_ms, request.drift_ms),
             releases: lock_state.status().releases,
             has_failed: AtomicBool::new(false),
             quorum,
@@ -253,12 +262,12 @@ impl ExtendAttempt {
     /// Otherwise it is the first error, if there is one.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Answer {
         // Without a grant, a custom key there is another client's. The grant may still be on its way, though.
-        if self.lock_state.has_custom_key() && !self.lock_state.needs_release(index) {
+        if self.lock_state.has_custom_key() && !self.lock_state.needs_release(index, master.now()) {
             return Ok(Extension::Absent);
         }
         let answers = join_all(self.lock_state.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
-        // If the `SET` was refused meanwhile, the key that was extended is another client's.
-        if !self.lock_state.owns_key_at(index) && answers.contains(&Ok(Extension::Extended)) {
+        // If the `SET` was refused or the grant has expired meanwhile, the key may be another client's.
+        if !self.lock_state.owns_key_at(index, master.now()) && answers.contains(&Ok(Extension::Extended)) {
             return Ok(Extension::Taken);
         }
         let rank = |answer: &Answer| match answer {
@@ -268,6 +277,11 @@ impl ExtendAttempt {
         };
         let answer = answers.into_iter().min_by_key(rank).unwrap_or(Ok(Extension::Extended));
         master.log_answer("extend", &self.lock_state, answer.as_ref());
+        match answer {
+            Ok(Extension::Extended) => _ = self.lock_state.apply_at(index, MasterEvent::GrantExtended(self.expires_at)),
+            Ok(Extension::Taken | Extension::Absent) => _ = self.lock_state.apply_at(index, MasterEvent::GrantLost),
+            Err(_) => {}
+        }
         if answer != Ok(Extension::Extended) {
             self.lock_state.apply_at(index, MasterEvent::Unconfirmed);
         } else if self.lock_state.status().is_over() || !self.lock_state.apply_at(index, MasterEvent::Extended) {

@@ -231,9 +231,10 @@ async fn release_until(
     let quorum = quorum::majority(masters.len());
     let needs_suspects = masters.needs_suspects(quorum);
     let awaited = masters.awaited(quorum);
+    let now = masters.handle().now();
     // The session that has sent the `SET` also sends the release, behind it. That may be this session or another one.
     let elsewhere: Vec<_> = (0..masters.len())
-        .filter(|&index| lock_state.owns_key_at(index))
+        .filter(|&index| lock_state.owns_key_at(index, now))
         .filter(|&index| lock_state.at(index).unanswered > masters[index].unanswered(lock_state))
         .collect();
     enqueue_releases(masters, lock_state, elsewhere.iter().copied(), false);
@@ -292,6 +293,9 @@ async fn with_other_sessions(lock_state: &LockState, handle: &Handle, condition:
 fn to_release(masters: &Masters, given: &Arc<LockState>) -> Arc<LockState> {
     let known = masters.known(given);
     known.apply(LockEvent::MinHoldLeft(given.status().min_hold_left_ms));
+    if given.has_custom_key() && !Arc::ptr_eq(given, &known) {
+        given.give_up_grants();
+    }
     known
 }
 
@@ -376,11 +380,11 @@ pub(super) async fn release_where(
         let lock_state = Arc::clone(lock_state);
         match release_mode(index, &master) {
             // A custom key is released only after its grant, for which a repair waits.
-            _ if !lock_state.owns_key_at(index) => {
+            _ if !lock_state.owns_key_at(index, master.now()) => {
                 enqueue_releases(
                     masters,
                     &lock_state,
-                    lock_state.needs_release(index).then_some(index).into_iter(),
+                    lock_state.needs_release(index, master.now()).then_some(index).into_iter(),
                     false,
                 );
             }
@@ -512,7 +516,7 @@ async fn ask_for(
         let reply = compare_and(
             connection.clone(),
             compare_command,
-            || true,
+            || !lock_state.may_be_replaced_at(index, master.now()),
             |compare_command| compare_command.release(&lock_state.script, resource, key),
             |reply| lock_state.script.check(reply),
         )
@@ -524,7 +528,7 @@ async fn ask_for(
     };
     let read = |reply: Reply<Value>| reply.and_then(|value| script::read(value, script::release));
     let exchange = |connection| track_delete(lock_state, index, resource, exchange(connection).map_ok(read));
-    Ok(master.call(Purpose::Release, resource, exchange, || lock_state.owns_key_at(index)).await?.reply?)
+    Ok(master.call(Purpose::Release, resource, exchange, || lock_state.owns_key_at(index, master.now())).await?.reply?)
 }
 
 #[cfg(test)]

@@ -310,7 +310,11 @@ async fn try_once(masters: &Masters, repair: &Repair) -> Result<(), Error> {
                 .await?
         }
     };
-    match (repair.kind, has_it.iter().all(|&has_it| has_it)) {
+    let has_all = !has_it.contains(&false);
+    if has_all {
+        lock_state.apply_at(repair.master, MasterEvent::GrantExtended(until));
+    }
+    match (repair.kind, has_all) {
         (_, true) if repair.until() > until => return Err(Error::NotSent), // the lock was extended meanwhile
         (_, true) => _ = lock_state.apply_at(repair.master, MasterEvent::Found),
         (RepairKind::Extension, false) => {}
@@ -366,7 +370,8 @@ async fn backfill(
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
 /// an earlier command may have been carried out although its answer never arrived.
 async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
-    if !repair.lock_state.owns_key_at(repair.master) {
+    let owns_key = || repair.lock_state.owns_key_at(repair.master, handle.now());
+    if !owns_key() {
         return Ok(false);
     }
     let mode = repair.lock_state.mode;
@@ -381,7 +386,7 @@ async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[
         Ok(script::read(reply, |reply| script::extension(reply, key)))
     };
     let answer = master.call(Purpose::Ask, resource, exchange, || repair.is_still_needed(handle.now(), master)).await?;
-    Ok(answer.reply? == Extension::Extended)
+    Ok(answer.reply? == Extension::Extended && owns_key())
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ impl Repair {
                 }
                 RepairKind::Release => {
                     self.lock_state.at(self.master).is_released()
-                        || !self.lock_state.needs_release(self.master)
+                        || !self.lock_state.needs_release(self.master, now)
                         || self.lock_state.may_be_replaced(now)
                 }
             }
@@ -233,7 +233,7 @@ impl RepairQueue {
         let Some(locks) = state.locks.get_mut(&another.key) else { return };
         retain_unfinished(locks, now);
         locks
-            .extract_if(.., |(lock_state, _)| lock_state.overlaps(another) && !lock_state.has_custom_key())
+            .extract_if(.., |(lock_state, _)| lock_state.overlaps(another) && lock_state.is_named_by_key())
             .for_each(|(lock_state, _)| lock_state.apply(LockEvent::Superseded));
         if locks.is_empty() {
             state.locks.remove(&another.key);

@@ -300,9 +300,10 @@ impl AcquireAttempt {
         master.log_answer("lock", &self.lock_state, vote.as_ref().map(|(grant, _)| grant));
         // The release of a custom key has left this master out, if it began before the grant was read.
         let lock_state = &self.lock_state;
-        let is_left_out =
-            lock_state.has_custom_key() && lock_state.status().is_releasing() && lock_state.owns_key_at(index);
-        if is_left_out && !lock_state.may_be_replaced(self.handle.now()) {
+        if lock_state.has_custom_key()
+            && lock_state.status().is_releasing()
+            && lock_state.owns_key_at(index, master.now())
+        {
             _ = release_unawaited(master, Arc::clone(lock_state), index).boxed().await;
         }
         vote
@@ -358,7 +359,7 @@ impl AcquireAttempt {
             return Err(error); // the quarantine became known with this reply
         }
         match response.reply.map_err(|reply| take_error(reply, self.lock_state.mode, self.proposal))? {
-            (Grant::Refused, None) if response.repeated && self.lock_state.owns_key_at(index) => {
+            (Grant::Refused, None) if response.repeated && self.lock_state.owns_key_at(index, master.now()) => {
                 Ok((self.is_ours(resource, master).await?, None))
             }
             answer @ (Grant::Refused, _) => Ok(answer),
@@ -427,9 +428,6 @@ impl AcquireAttempt {
     /// be wrong or late, but a release does no harm unless the key is [custom](KeyOrigin::Custom).
     async fn undo(&self, masters: &Masters, votes: &[Vote]) {
         self.lock_state.apply(LockEvent::ReleaseBegun);
-        if self.lock_state.may_be_replaced(self.handle.now()) {
-            return;
-        }
         let answers = release_where(
             masters,
             &self.lock_state,

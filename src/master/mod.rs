@@ -245,6 +245,12 @@ impl Master {
         self.seed.endpoint().socket_timeout.is_none()
     }
 
+    /// The time of its session.
+    #[must_use]
+    pub fn now(&self) -> Instant {
+        self.handle.now()
+    }
+
     /// What all sessions know about it.
     #[must_use]
     pub fn health(&self) -> &Health {

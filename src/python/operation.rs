@@ -183,23 +183,31 @@ impl Operation {
     }
 
     #[staticmethod]
-    fn release(manager: Object<'_, '_>, resource: Py<PyAny>, key: Bound<'_, PyAny>) -> PyResult<Self> {
+    #[pyo3(signature = (manager, resource, key, grant = None))]
+    fn release(
+        manager: Object<'_, '_>,
+        resource: Py<PyAny>,
+        key: Bound<'_, PyAny>,
+        grant: Option<&Outcome>,
+    ) -> PyResult<Self> {
         let resources = vec![resource];
-        let kind = Kind::Release(lock_state(manager, &resources, &key)?);
+        let kind = Kind::Release(lock_state(manager, &resources, &key, grant)?);
         Ok(Self::new(Settings(manager).quorum()?, kind, resources, Some(key.unbind())))
     }
 
     #[staticmethod]
+    #[pyo3(signature = (manager, resource, key, ttl, grant = None))]
     fn extend(
         manager: Object<'_, '_>,
         resource: Py<PyAny>,
         key: Bound<'_, PyAny>,
         ttl: Object<'_, '_>,
+        grant: Option<&Outcome>,
     ) -> PyResult<Self> {
         let Ttl { ms: ttl_ms, drift_ms } = Settings(manager).usable_ttl("ttl", milliseconds(ttl)?)?;
         let resources = vec![resource];
         let quorum = Settings(manager).quorum()?;
-        let lock_state = lock_state(manager, &resources, &key)?;
+        let lock_state = lock_state(manager, &resources, &key, grant)?;
         let request =
             extend::ExtendRequest { lock_state, ttl_ms, drift_ms, quorum, valid_until: None, fixed_ttl_ms: None };
         Ok(Self::new(quorum, Kind::Extend(request), resources, Some(key.unbind())))
@@ -272,6 +280,18 @@ impl Operation {
     pub(super) fn key(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         let own = lock(&self.key).as_ref().map(|key| key.clone_ref(py));
         own.or_else(|| self.job.grant().map(|(lock_state, _)| PyBytes::new(py, &lock_state.key).into_any().unbind()))
+    }
+
+    fn may_be_replaced_at(&self, server: usize) -> bool {
+        let lock_state = match &self.job.kind {
+            Kind::Acquire(request) => lock(&request.progress.attempt).clone(),
+            Kind::Release(lock_state) => Some(Arc::clone(lock_state)),
+            _ => None,
+        };
+        let pool = lock(&self.job.state).pool.as_ref().map(|pool| pool.id());
+        lock_state
+            .zip(pool)
+            .is_some_and(|(state, pool)| state.seen_from(pool).may_be_replaced_at(server, BootClock.now()))
     }
 
     fn use_key(&self, key: Py<PyAny>) {
@@ -580,7 +600,15 @@ fn request(manager: Object<'_, '_>, target: Target, ttl: Ttl, retry: Retry) -> P
     })
 }
 
-fn lock_state(manager: Object<'_, '_>, resources: &[Py<PyAny>], key: Object<'_, '_>) -> PyResult<Arc<LockState>> {
+/// The state of the `grant`, if that is about this lock. Otherwise only the key is known.
+fn lock_state(
+    manager: Object<'_, '_>,
+    resources: &[Py<PyAny>],
+    key: Object<'_, '_>,
+    grant: Option<&Outcome>,
+) -> PyResult<Arc<LockState>> {
     let settings = Settings(manager);
-    Ok(Arc::new(LockState::of_key(settings.names(resources)?, settings.encode("key", key)?, settings.script()?)))
+    let named = LockState::of_key(settings.names(resources)?, settings.encode("key", key)?, settings.script()?);
+    let granted = grant.and_then(|grant| grant.lock_state.clone()).filter(|granted| granted.is(&named));
+    Ok(granted.unwrap_or_else(|| Arc::new(named)))
 }

@@ -37,7 +37,7 @@ pub enum KeyOrigin {
     /// The engine has drawn it, or the caller names a lock by it. A master that has the key has this lock.
     Unique,
     /// An overridden `get_unique_id` has made it, so other clients may use it, too. Only a grant shows that the key on
-    /// a master belongs to this lock, and each grant allows one release.
+    /// a master belongs to this lock, and each grant allows one release within the validity.
     Custom {
         /// Until when the grants of its round are sure to last.
         expires_at: Instant,
@@ -138,6 +138,8 @@ pub struct MasterState {
     pub is_kept: bool,
     /// Its grant was read, and no release has followed it.
     has_grant: bool,
+    /// Until when it is sure to keep the lock, if it has confirmed an extension or a repair.
+    extended_until: Option<Instant>,
     /// How often it was found without the lock, or was sent the lock. While this stays the same, there is no gap.
     gaps: usize,
     presence: Presence,
@@ -182,6 +184,10 @@ pub enum MasterEvent {
     Answered,
     /// The master has replied to such a command with a grant, whether or not that counts as a vote.
     GrantRead,
+    /// The master keeps what it has granted until then, at least.
+    GrantExtended(Instant),
+    /// The master has replied that it does not have the lock.
+    GrantLost,
     /// The master has granted the lock. Refused after `Withdrawn`.
     Granted,
     /// The master has become a [witness](MasterState::is_witness). Refused after `Withdrawn`.
@@ -356,6 +362,8 @@ impl MasterState {
             }
             MasterEvent::Answered => self.unanswered -= 1,
             MasterEvent::GrantRead => self.has_grant = true,
+            MasterEvent::GrantExtended(until) => self.extended_until = self.extended_until.max(Some(until)),
+            MasterEvent::GrantLost => self.has_grant = false,
             MasterEvent::Granted | MasterEvent::Witnessed if self.is_withdrawn() => return false,
             MasterEvent::Witnessed => self.is_witness = true,
             MasterEvent::Kept => self.is_kept |= self.is_witness,
@@ -460,10 +468,16 @@ impl LockState {
         self.by_key()
     }
 
-    /// The same lock, as if only its key were known.
+    /// The same lock, as if only its key were known. If a custom key is held, each master is taken to have granted it.
     #[must_use]
     pub fn by_key(&self) -> Arc<Self> {
-        Arc::new(Self::of_key(self.resources.clone(), self.key.clone(), Arc::clone(&self.script)))
+        let mut named = Self::of_key(self.resources.clone(), self.key.clone(), Arc::clone(&self.script));
+        if let KeyOrigin::Custom { expires_at } = self.origin {
+            let status = self.status();
+            named.origin = KeyOrigin::Custom { expires_at: status.until.unwrap_or(expires_at) };
+            lock(&named.state).initial.has_grant = status.is_held();
+        }
+        Arc::new(named)
     }
 
     /// A lock if only the key is known. Any master may have the lock.
@@ -475,6 +489,18 @@ impl LockState {
         Self { resources, key, origin, mode, script, pool: None, state, release_progress: Notify::new() }
     }
 
+    /// Records that another pool releases it, so that it allows no further release.
+    pub fn give_up_grants(&self) {
+        self.apply(LockEvent::ReleaseBegun);
+        self.apply(LockEvent::Superseded);
+    }
+
+    /// Whether a caller has named it by its key, so that nothing is known about its round.
+    #[must_use]
+    pub const fn is_named_by_key(&self) -> bool {
+        self.pool.is_none()
+    }
+
     /// Whether its key is [custom](KeyOrigin::Custom).
     #[must_use]
     pub fn has_custom_key(&self) -> bool {
@@ -483,21 +509,29 @@ impl LockState {
 
     /// Whether its key, if this master has it, belongs to this lock. If not, it is neither counted nor released there.
     #[must_use]
-    pub fn owns_key_at(&self, master: usize) -> bool {
-        !self.status().is_superseded && (!self.has_custom_key() || self.at(master).has_grant)
+    pub fn owns_key_at(&self, master: usize, now: Instant) -> bool {
+        let has_grant = || self.at(master).has_grant && !self.may_be_replaced_at(master, now);
+        !self.status().is_superseded && (!self.has_custom_key() || has_grant())
     }
 
     /// Whether a release has something to delete at this master, now or after the answer to a `SET`.
     #[must_use]
-    pub fn needs_release(&self, master: usize) -> bool {
+    pub fn needs_release(&self, master: usize, now: Instant) -> bool {
         let at = self.at(master);
-        !at.is_untouched && (!self.has_custom_key() || at.has_grant || at.unanswered > 0)
+        !at.is_untouched && (!self.has_custom_key() || at.unanswered > 0 || self.owns_key_at(master, now))
     }
 
-    /// Whether it may have expired and another client may hold the same key. Then only the caller may ask for a release.
+    /// Whether it may have expired and another client may hold the same key. Then no release is sent.
     #[must_use]
     pub fn may_be_replaced(&self, now: Instant) -> bool {
         matches!(self.origin, KeyOrigin::Custom { expires_at } if now >= self.status().until.unwrap_or(expires_at))
+    }
+
+    /// Whether that is so at this master, which may have missed an extension.
+    #[must_use]
+    pub fn may_be_replaced_at(&self, master: usize, now: Instant) -> bool {
+        let KeyOrigin::Custom { expires_at } = self.origin else { return false };
+        now >= expires_at && self.at(master).extended_until.is_none_or(|until| now >= until)
     }
 
     /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.

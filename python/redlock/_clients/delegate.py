@@ -146,6 +146,8 @@ class Delegate:
                 reply = own(client, name, key, numbers[0])
             case "take":
                 reply = client.set(name, key, nx=True, px=numbers[0])
+            case "release" if self._operation.may_be_replaced_at(call.server):  # the calls before it took too long
+                reply = 0
             case "release" if not numbers and (own := self._overridden.get("unlock_instance")):
                 reply = _unlock_with(own, client, name, key)
             case "release" | "extend":

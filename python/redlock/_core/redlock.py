@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 from redlock._clients.servers import Servers, split_urls
 from redlock._core.checks import NO_GUARDS, guards
@@ -13,7 +13,7 @@ from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
 from redlock._core.stats import Histogram, ServerStats, Stats
-from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Settings, Unpack, Unpicklable, as_text
+from redlock._core.types import Encodable, Item, Seconds, Self, Settings, Unpack, Unpicklable, as_text
 from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode, majority, random_key
 from redlock.instrumentation import Hook
 
@@ -152,11 +152,13 @@ class BaseRedlock(Unpicklable):
     def get_unique_id(self) -> Encodable:
         """Make the key for one try of :meth:`lock`. Subclasses may override this.
 
-        The result must not repeat. Redis knows a lock only by its key, so an :meth:`unlock` that is late, or that you
-        or your own client repeat, would release the next lock with that key. The manager warns if it sees a repeat.
+        The result must not repeat. Redis knows a lock only by its key, so any release that arrives with this key ends
+        the lock, also one that the network has delayed or a client has repeated. The manager warns if it sees a repeat.
 
-        It cannot see the keys of other processes, so it releases a custom key only where it has read a grant. If a
-        reply is lost, or comes after the timeout or the end of the event loop, the key stays there until it expires.
+        It cannot see the keys of other processes. So it releases a custom key only where it has read a grant, only
+        once, and only within its validity. If a reply is lost, or comes after the timeout, the validity or the end of
+        the event loop, the key stays there until it expires. A lock that was copied, pickled or rebuilt from its
+        fields is released by its key alone, at any time.
 
         A lease does not call this: its key is always random, and of type ``bytes``.
         Use its ``owner`` option to label it.
@@ -179,8 +181,8 @@ class BaseRedlock(Unpicklable):
         if encoded == self._last_key and not self._has_repeated_key:
             self._has_repeated_key = True
             logger.warning(
-                "%s.get_unique_id has returned the same key twice, so a late or repeated unlock can release the lock "
-                "of the next holder; add a random part to the key",
+                "%s.get_unique_id has returned the same key twice, so Redis cannot tell one holder from the next; "
+                "add a random part to the key",
                 type(self).__name__,
             )
         self._last_key = encoded
@@ -271,8 +273,3 @@ def _listed(items: Collection[Item]) -> list[Item]:
     if isinstance(items, (str, bytes, Mapping)) or hasattr(type(items), "execute_command"):
         raise Warning(f"expected a list of servers, not a single {type(items).__name__}: put it into brackets")
     return _Items(dict(item) if isinstance(item, Mapping) else item for item in items)
-
-
-def lock_of(resource: Encodable, operation: Operation, outcome: Outcome) -> Lock | Literal[False]:
-    """Return the result of ``lock`` or ``extend``."""
-    return False if outcome.reason else Lock(outcome.validity, resource, operation.key)

@@ -9,7 +9,8 @@ from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
 from redlock._core.checks import check_finished, check_plain_function, suspending_kind
 from redlock._core.exceptions import LockContended
-from redlock._core.redlock import BaseRedlock, lock_of
+from redlock._core.lock import grant_of, lock_of, release_of
+from redlock._core.redlock import BaseRedlock
 from redlock._core.status import LockStatus
 from redlock._core.types import (
     Encodable,
@@ -308,7 +309,9 @@ class Redlock(BaseRedlock):
             ValueError: a ttl that is not an int, or a resource that is too long or cannot be encoded.
         """
         operation = Operation.lock(self, resource, ttl)
-        return lock_of(resource, operation, self._with_custom_keys(self._route()).run(operation))
+        route = self._with_custom_keys(self._route())
+        outcome = route.run(operation)
+        return lock_of(resource, operation, outcome, outcome if "get_unique_id" in route.overridden else None)
 
     def unlock(self, lock: SupportsUnlock) -> None:
         """Release a lock on every server. If it has expired or another client holds it, this does nothing.
@@ -322,7 +325,7 @@ class Redlock(BaseRedlock):
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors. All other errors of
                 servers are logged.
         """
-        self._route().release(Operation.release(self, lock.resource, lock.key))
+        self._route().release(release_of(self, lock))
 
     def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
         """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
@@ -334,7 +337,7 @@ class Redlock(BaseRedlock):
 
         Returns:
             The lock with its new validity; ``False`` if no majority still has it, or no majority answered. Then
-            it ends at its old deadline.
+            its validity ends at the old deadline.
 
         Raises:
             AttributeError: ``lock`` has no resource or key, for example because it is ``False``.
@@ -342,8 +345,8 @@ class Redlock(BaseRedlock):
             ValueError: a ttl that leaves no validity.
             NotImplementedError: ``lock_instance`` is overridden.
         """
-        operation = Operation.extend(self, lock.resource, lock.key, ttl)
-        return lock_of(lock.resource, operation, self._route().run(operation))
+        operation = Operation.extend(self, lock.resource, lock.key, ttl, grant_of(lock))
+        return lock_of(lock.resource, operation, self._route().run(operation), grant_of(lock))
 
     def lock_instance(self, server: SupportsSetEval, resource: Encodable, val: Encodable, ttl: int) -> object:
         """Ask one server through its client. Subclasses may override this.
