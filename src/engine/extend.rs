@@ -13,7 +13,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::fanout::Fanout;
 use crate::engine::repair::backfill_delegated;
-use crate::engine::repair_queue::{Repair, RepairKind};
+use crate::engine::repair_queue::{Repair, RepairKind, RepairQueue};
 use crate::error::{Error, mentions};
 use crate::lease::Reason;
 use crate::master::connection::Connection;
@@ -23,6 +23,9 @@ use crate::runtime::{Handle, lock};
 use crate::wire::lock_state::{Check, LockEvent, LockState, MasterEvent};
 use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, Extension};
+
+/// How often an extension checks whether the grant of a custom key was read.
+const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A request to extend a lock.
 #[derive(Debug, Clone)]
@@ -96,6 +99,12 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
         lock_state.apply(LockEvent::Extended(expires_at));
         fanout.take_all().now_or_never(); // a master that has answered needs no repair
         masters.await_connecting(&mut fanout, request.ttl_ms).await;
+        if lock_state.has_custom_key() {
+            // An answer counts only if it is read within the old validity, and an idle session reads nothing.
+            let end = deadline.min(start.after(expires_at.since(start) / 4));
+            let all: Vec<_> = (0..masters.len()).collect();
+            fanout.take_from(&all, masters.handle().sleep_until(end)).await;
+        }
     } else {
         attempt.has_failed.store(true, Ordering::Relaxed);
     }
@@ -112,11 +121,22 @@ pub async fn extend(masters: &Masters, request: &ExtendRequest) -> Result<Extend
     };
     debug!("extend {lock_state}: extended after {:.1?}, valid for {validity_ms} ms", now.since(start));
     lock_state.apply(LockEvent::Confirmed(now, expires_at));
-    if request.lock_state.has_custom_key() {
-        request.lock_state.apply(LockEvent::Extended(expires_at)); // it may belong to another pool
+    if request.lock_state.has_custom_key() && !Arc::ptr_eq(&request.lock_state, &lock_state) {
+        extend_grants(&request.lock_state, &answers, now, expires_at);
     }
     let is_proven = lock(&attempt.check).is_proven(&lock_state, request.quorum);
     Ok(Extended { validity_ms, expires_at, lock_state, answers, is_proven })
+}
+
+/// Records an extension in the state of another pool. That may list the masters in another order, so its grants last
+/// longer only if all masters have confirmed.
+fn extend_grants(lock_state: &LockState, answers: &[Answer], now: Instant, expires_at: Instant) {
+    lock_state.apply(LockEvent::Extended(expires_at));
+    if answers.iter().all(|answer| *answer == Ok(Extension::Extended)) {
+        for index in (0..answers.len()).filter(|&index| lock_state.owns_key_at(index, now)) {
+            lock_state.apply_at(index, MasterEvent::GrantExtended(expires_at));
+        }
+    }
 }
 
 /// Why the masters did not extend a lock. [`Reason::TakenOver`] and [`Reason::Expired`] are final: fewer masters than a
@@ -224,6 +244,7 @@ struct ExtendAttempt {
     ttl_ms: u64,
     fixed_ttl_ms: Option<u64>,
     handle: Handle,
+    repair_queue: Arc<RepairQueue>,
     deadline: Instant,
     /// When the new validity ends.
     expires_at: Instant,
@@ -242,6 +263,7 @@ impl ExtendAttempt {
             ttl_ms,
             fixed_ttl_ms,
             handle: masters.handle().clone(),
+            repair_queue: Arc::clone(&masters.repair_queue),
             deadline,
             expires_at: quorum::expires_at(masters.handle().now(), ttl_ms, request.drift_ms),
             releases: lock_state.status().releases,
@@ -258,15 +280,26 @@ impl ExtendAttempt {
             && self.lock_state.status().releases == self.releases
     }
 
+    /// Returns whether a custom key at this master is ours. The grant may still be on its way, also to another session.
+    async fn await_grant(&self, index: usize) -> Result<bool, Error> {
+        while self.lock_state.at(index).unanswered > 0 {
+            if !self.is_still_needed() {
+                return Err(Error::NotSent);
+            }
+            self.repair_queue.drain(self.handle.now());
+            self.handle.sleep(GRANT_POLL_INTERVAL).await;
+        }
+        Ok(self.lock_state.owns_key_at(index, self.handle.now()))
+    }
+
     /// Returns one answer of a master for all resources. If the master has lost one of them, that is the answer.
     /// Otherwise it is the first error, if there is one.
     async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Answer {
-        // Without a grant, a custom key there is another client's. The grant may still be on its way, though.
-        if self.lock_state.has_custom_key() && !self.lock_state.needs_release(index, master.now()) {
+        if self.lock_state.has_custom_key() && !self.await_grant(index).await? {
             return Ok(Extension::Absent);
         }
         let answers = join_all(self.lock_state.resources.iter().map(|resource| self.ask_for(resource, &master))).await;
-        // If the `SET` was refused or the grant has expired meanwhile, the key may be another client's.
+        // If the grant has expired meanwhile, the key may be another client's.
         if !self.lock_state.owns_key_at(index, master.now()) && answers.contains(&Ok(Extension::Extended)) {
             return Ok(Extension::Taken);
         }

@@ -379,8 +379,8 @@ async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[
     let exchange = |connection: Connection| async move {
         let mut reply = connection.call(&mode.extend(resource, key, repair.left(handle.now())), None).await?;
         // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the
-        // lock.
-        if matches!(reply, Value::ServerError(_)) {
+        // lock, but not until when a custom key stays ours.
+        if matches!(reply, Value::ServerError(_)) && !repair.lock_state.has_custom_key() {
             reply = connection.call(&mode.read(resource, key), None).await?;
         }
         Ok(script::read(reply, |reply| script::extension(reply, key)))

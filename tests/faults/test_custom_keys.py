@@ -81,10 +81,10 @@ def test_unlock_leaves_the_key_on_a_server_that_has_refused(servers):
 
 
 def test_extend_leaves_the_key_on_a_server_that_has_refused(servers, through):
-    proxy = through(servers[0])
-    dlm = connected([patient(proxy), *servers[1:]], servers)
+    proxy = through(servers[2])
+    dlm = connected([*servers[:2], patient(proxy)], servers)
     servers[2].admin.set("r", KEY, px=TTL)
-    proxy.delay = 0.3  # the refusal arrives before the quorum
+    proxy.delay = 0.3  # the refusal arrives after the extension has begun
     lock = dlm.lock("r", TTL)
     assert dlm.extend(lock, 10 * TTL)
     stays_locked(servers[2])
@@ -95,8 +95,21 @@ def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, throug
     proxy = through(servers[2])
     dlm = connected([*servers[:2], patient(proxy)], servers)
     proxy.delay = 0.3
-    assert dlm.extend(dlm.lock("r", TTL), 10 * TTL)
-    wait_until(lambda: servers[2].admin.pttl("r") > TTL)
+    lock = dlm.extend(dlm.lock("r", 2000), TTL)
+    time.sleep(2)
+    assert held(servers) == [KEY] * 3
+    dlm.unlock(lock)
+    nothing_left(servers)
+
+
+def test_unlock_leaves_the_key_on_a_server_that_has_forbidden_an_extension(masters, spawn):
+    servers = [*masters(2), spawn()]
+    dlm = connected(servers, servers)
+    servers[2].admin.execute_command("ACL", "SETUSER", "default", "-pexpire")
+    lock = dlm.extend(dlm.lock("r", 1000), TTL)
+    wait_until(lambda: servers[2].admin.set("r", KEY, px=TTL, nx=True))
+    dlm.unlock(lock)
+    stays_locked(servers[2])
 
 
 @pytest.mark.parametrize("end", ["released", "expired", "lost"])
@@ -142,6 +155,7 @@ def test_a_manager_of_other_connections_extends_a_lock_and_releases_it_once(mast
     lock = dlm.lock("r", 1000)
     assert other.extend(lock, TTL)
     time.sleep(1)
+    assert dlm.extend(lock, TTL)
     other.unlock(lock)
     assert dlm.lock("r", TTL)
     other.unlock(lock)

@@ -157,8 +157,10 @@ class BaseRedlock(Unpicklable):
 
         It cannot see the keys of other processes. So it releases a custom key only where it has read a grant, only
         once, and only within its validity. If a reply is lost, or comes after the timeout, the validity or the end of
-        the event loop, the key stays there until it expires. A lock that was copied, pickled or rebuilt from its
-        fields is released by its key alone, at any time.
+        the event loop, the key stays there until it expires, and an extension there does not count.
+
+        The result of :meth:`lock` keeps these grants, so pass that object to the same manager. A copy, another process
+        or a manager with other clients may have to go by the key alone, as redlock-py does.
 
         A lease does not call this: its key is always random, and of type ``bytes``.
         Use its ``owner`` option to label it.
