@@ -211,7 +211,10 @@ pub(super) async fn release_unawaited(
     record_releases(&lock_state, index, answers)?;
     // The holder deletes the receipts too, but on another connection, where it may have overtaken this release.
     let has_found_all = lock_state.at(index).deleted >= lock_state.resources.len();
-    if has_found_all && let Some(receipt) = receipt {
+    let is_discarded = lock_state.status().receipt.is_none();
+    if (has_found_all || is_discarded)
+        && let Some(receipt) = receipt
+    {
         delete_receipts(master, lock_state, receipt).boxed().await;
     }
     Ok(())
