@@ -188,6 +188,7 @@ def test_parent_and_forked_children_can_lock_at_the_same_time(masters):
     servers = masters(3)
     source = """
     import tempfile
+    from redlock._redlock import finish
     dlm = Redlock(sys.argv[1:], 100_000, 0.005)
     dlm.unlock(dlm.lock("r", 20000))
     counter = tempfile.NamedTemporaryFile("w+")
@@ -202,6 +203,7 @@ def test_parent_and_forked_children_can_lock_at_the_same_time(masters):
             with open(counter.name, "w") as file:
                 file.write(str(value + 1))
             dlm.unlock(lock)
+        finish(1.0)  # `os._exit` would drop the releases that a server slower than the majority still lacks
 
     children = []
     for number in range(3):
