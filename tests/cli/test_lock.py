@@ -48,9 +48,10 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     assert redlock_(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
     servers[0].kill()
     servers[1].kill()
+    # For a name that is held, one refusal and one error would decide the try, which then counts as a conflict.
     for words in (
-        ["lock", "r", TTL, "--retry-count=0"],
-        ["run", "r", "--", "echo", "no"],
+        ["lock", "free", TTL, "--retry-count=0"],
+        ["run", "free", "--", "echo", "no"],
         ["unlock", "r", out.strip()],
     ):
         code, out, err = redlock_(*urls(servers), "--quiet", *words)
