@@ -50,7 +50,7 @@ def test_exception_in_the_with_block_is_not_masked_by_a_failing_release(servers)
 @pytest.mark.parametrize("down", [0, 2])
 def test_failed_acquire_keeps_no_reference_to_its_manager(servers, down):
     """Otherwise, its connections would stay open until the garbage collector runs."""
-    occupy(servers)
+    occupy([] if down else servers)  # a refusal and the first error would decide the try as a conflict
     for server in servers[:down]:
         server.kill()
     dlm = manager(servers, retry_count=1)
