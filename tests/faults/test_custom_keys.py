@@ -163,6 +163,18 @@ def test_a_manager_of_other_connections_extends_a_lock_and_releases_it_once(mast
     stays_locked(server)
 
 
+def test_a_copy_releases_a_lock_that_another_manager_has_extended_during_an_outage(servers, through):
+    proxy = through(servers[2])
+    dlm, other = connected(servers, servers), connected([*servers[:2], proxy], servers)
+    lock = dlm.lock("r", 1000)
+    proxy.refuse()
+    proxy.reset()
+    assert other.extend(lock, TTL)
+    time.sleep(1)
+    dlm.unlock(Lock(*lock))
+    nothing_left(servers)
+
+
 def test_unlock_leaves_the_key_on_a_server_that_has_missed_an_extension(servers, through):
     proxy = through(servers[2])
     dlm = connected([*servers[:2], proxy], servers)
