@@ -330,6 +330,9 @@ class Redlock(BaseRedlock):
     def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
         """Extend a lock to at least ttl from now on. A lock that has expired or was taken over stays lost.
 
+        The call returns when a majority has answered. If :meth:`get_unique_id` is overridden, it also waits for the
+        other healthy servers, for a quarter of ``ttl`` at most.
+
         Args:
             lock: the result of :meth:`lock`, of this or another process, or any object with its ``resource`` and
                 ``key``.
