@@ -23,6 +23,11 @@ use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, un
 /// given up.
 const MAX_QUEUED: usize = 1 << 20;
 
+/// The words by which a server refuses the password or the database for good. redis-rs drops the code of an error of
+/// `SELECT`, so only its text tells such a refusal from a passing state of the server.
+const LOGIN_DENIALS: [&str; 6] =
+    ["password", "authentication required", "no permissions", "db index", "in cluster mode", "unknown command"];
+
 /// What a server is asked during the login. Some servers can do all that a lock needs, but answer other commands with
 /// an error or close the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -299,7 +304,7 @@ fn refused(error: &RedisError) -> Error {
     let text = server_text(error);
     let is_denial = error.kind() == ErrorKind::AuthenticationFailed
         || error.code().is_some_and(|code| DENIALS.contains(&code))
-        || ["password", "DB index"].iter().any(|words| text.contains(words));
+        || mentions(&text, &LOGIN_DENIALS);
     let why = format!("it refused the login: {text}").into();
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),

@@ -38,13 +38,13 @@ def start(call):
 def assert_refused(interface, masters):
     """Checks that a mutex gives up at once if two of three servers refuse it, and says which they are and why."""
 
-    def check(places, urls, reason):
+    def check(places, urls, reason, db=0):
         (willing,) = masters(1)
         mutex = interface.manager([*urls, willing.url]).mutex("r")
         with pytest.raises(QuorumUnavailable) as caught:
             start(mutex.acquire).result(AT_ONCE)
         failed = dict(caught.value.failed)
-        for name in (f"{place.host}:{place.port}/0" for place in places):
+        for name in (f"{place.host}:{place.port}/{db}" for place in places):
             assert reason in failed[name]
             assert f"{name}: {failed[name]}".rstrip(".") in str(caught.value)
         assert "canary" not in str(caught.value)
@@ -65,6 +65,24 @@ def test_a_wrong_or_missing_password_ends_the_wait(assert_refused, spawn, login,
 def test_a_name_outside_the_key_pattern_ends_the_wait(assert_refused, spawn):
     servers = [spawn("--user", "locker", "on", ">canary", "~lock:*", "+@all") for _ in range(2)]
     assert_refused(servers, [each.url.replace("//", "//locker:canary@") for each in servers], "NOPERM")
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize(
+    "settings, reason",
+    [
+        (("--databases", "1"), "DB index"),
+        (("--user", "default", "on", "nopass", "~*", "+@all", "-select"), "no permissions"),
+        (("--cluster-enabled", "yes"), ""),
+        (("--rename-command", "SELECT", ""), "unknown command"),
+        (("--requirepass", "right"), ""),
+    ],
+    ids=["missing", "forbidden", "cluster", "disabled", "password"],
+)
+def test_a_refused_database_ends_the_wait(assert_refused, spawn, settings, reason, protocol):
+    servers = [spawn(*settings) for _ in range(2)]
+    assert_refused(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], reason, 1)
 
 
 def test_an_untrusted_server_certificate_ends_the_wait(assert_refused, spawn, fronts, authority, other_authority):
