@@ -70,8 +70,8 @@ impl Call {
     ///
     /// If others are known to wait, this does not ask at all. Otherwise a newcomer could take a lock that is free for a
     /// moment, ahead of those who wait. Nor does it ask if as many calls are asking as can be granted: the refusals of
-    /// a burst would delay the grants. But if no quorum is known to be healthy, only an answer can show that it is
-    /// again.
+    /// a burst would delay the grants. But if no quorum is known to be healthy, it asks anyway, because only an answer
+    /// shows that the masters are back.
     pub async fn begin(
         &mut self,
         masters: &Masters,

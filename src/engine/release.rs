@@ -140,9 +140,9 @@ pub(super) struct Read {
 
 /// Finds out which witnesses have kept a lease. A read that `is_repeated` logs that the caller still waits.
 ///
-/// A release that had to be repeated shows no loss, since the first one may have deleted the key. And a restart or a
-/// failover both loses the key and ends the connection. A read can be repeated, so it comes before the release, unless
-/// that [writes a receipt](receipt::replaces_read).
+/// If a repeated release finds no key, that does not prove a loss, because the first one may have deleted the key. But a
+/// restart or a failover loses the key and also ends the connection, so that the release is repeated. A read gives the
+/// same answer when it is repeated. So it comes first, unless the release [writes a receipt](receipt::replaces_read).
 pub(super) async fn read_witnesses(
     masters: &Masters,
     lock_state: &Arc<LockState>,

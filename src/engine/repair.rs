@@ -290,7 +290,7 @@ fn is_held_by(lock_state: &LockState, others: &[(usize, Result<bool, Error>)]) -
     having >= quorum && !lacking.iter().any(|(index, _)| has_lost(*index))
 }
 
-/// Sends a master once what it needs.
+/// Makes one try to send a master the lock, the extension or the release that it has missed.
 async fn try_once(masters: &Masters, repair: &Repair) -> Result<(), Error> {
     let lock_state = &repair.lock_state;
     let until = repair.until();
