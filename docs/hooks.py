@@ -40,3 +40,13 @@ class Twins(griffe.Extension):  # type: ignore[misc] # griffe is in another envi
             summary, _blank, details = func.package[found[1]].docstring.value.partition("\n\n")
             parts = (summary, found[2]) if "\n\n" in found[2] else (summary, found[2], details)
             func.docstring.value = "\n\n".join(filter(None, parts))
+
+
+class Coroutines(griffe.Extension):  # type: ignore[misc] # griffe is in another environment
+    """Says which methods need `await`, because the signatures on the site do not show `async`."""
+
+    def on_function(self, *, func: griffe.Function, **_: object) -> None:
+        """Add a sentence to the first line of the description. griffe calls this method."""
+        if func.docstring and "async" in func.labels:
+            summary, blank, details = func.docstring.value.partition("\n\n")
+            func.docstring.value = f"{summary} This is a coroutine, so `await` it.{blank}{details}"

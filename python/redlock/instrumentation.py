@@ -39,7 +39,7 @@ class Call:
             an exception, and if no server was asked.
         attempts: how often the servers were asked.
         queue_place: the call's first place in the queue for the lock; 0: it did not wait there.
-        failed: the servers that gave no vote, and why.
+        failed: the address and the error of each server that could not be used.
     """
 
     operation: OperationName

@@ -3,15 +3,6 @@
 >>> from redlock import Redlock, otel
 >>> manager = Redlock.from_url("redis://localhost")
 >>> otel.instrument(manager)
-
-Traces: a span ``redlock.acquire`` for each call that takes a lock, and in the same way
-``redlock.release`` and ``redlock.extend``. Their attributes are ``redlock.name``, ``redlock.ttl`` (seconds),
-``redlock.attempts`` (how often the servers were asked), ``redlock.queue_place`` (the call's place in the queue, if it
-had to wait) and ``redlock.outcome`` (see :attr:`redlock.instrumentation.Call.outcome`). There is an event
-``redlock.vote`` for each server that gave no vote.
-
-Metrics: ``redlock.held``, the leases held now; ``redlock.calls`` by ``redlock.outcome``, and ``redlock.lost``, so far.
-They are sums over all managers that report to the same meter provider.
 """
 
 import os
@@ -46,7 +37,11 @@ def instrument(
     tracer_provider: TracerProvider | None = None,
     meter_provider: MeterProvider | None = None,
 ) -> None:
-    """Report what ``manager`` does from now on.
+    """Report what ``manager`` does from now on, as the spans of :func:`hook` and as three metrics.
+
+    ``redlock.held`` is the number of leases that are held now. ``redlock.calls`` counts the calls for a lock by
+    ``redlock.outcome``, and ``redlock.lost`` counts the lost leases. Each metric is the sum over all managers that
+    report to the same meter provider.
 
     Args:
         manager: the manager. It can still be garbage-collected.
@@ -71,11 +66,16 @@ def instrument(
 def hook(tracer_provider: TracerProvider | None = None) -> Hook:
     """Make a hook for the spans alone. ``Redlock.hooks = [otel.hook()]`` traces all managers of the process.
 
+    The spans are named ``redlock.acquire``, ``redlock.extend`` and ``redlock.release``. Their attributes are
+    ``redlock.name``, ``redlock.ttl`` (in seconds), ``redlock.attempts`` (how often the servers were asked),
+    ``redlock.queue_place`` (the call's place in the queue, if it had to wait) and ``redlock.outcome`` (see
+    :attr:`redlock.instrumentation.Call.outcome`). A span has an event ``redlock.vote`` for each server that failed.
+
     Args:
         tracer_provider: where spans go; ``None``: to the global one.
 
     Returns:
-        A hook that makes a span of each operation; see :mod:`redlock.instrumentation`.
+        A hook that makes a span of each operation.
     """
     tracer = trace.get_tracer("redlock", __version__, tracer_provider)
 

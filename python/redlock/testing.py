@@ -255,7 +255,7 @@ class MemoryServers(list[MemoryServer]):
 
     Args:
         count: how many servers.
-        skip_waits: see the attribute.
+        skip_waits: whether calls that wait for a lock move the clock instead of waiting.
 
     Attributes:
         skip_waits: whether calls that wait for a lock move the clock instead of waiting. So a call that waits for ten

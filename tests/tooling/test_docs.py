@@ -151,11 +151,27 @@ def test_the_reference_has_every_public_name(reference):
     assert {name for module in modules for name in public_names(module)} - set(shown) == set()
 
 
-def test_each_entry_of_the_reference_explains_itself(reference):
+@pytest.fixture(scope="module")
+def texts(reference):
+    """The description of each entry of the reference, by its name."""
     entries = re.findall(
         r'<h\d id="(redlock[\w.]+)".*?<div class="doc doc-contents[^>]*>(.*?)</div>', reference, re.DOTALL
     )
-    texts = {name: " ".join(re.sub(r"<[^>]+>", "", html).split()) for name, html in entries}
+    return {name: " ".join(re.sub(r"<[^>]+>", "", html).split()) for name, html in entries}
+
+
+def test_the_reference_says_which_methods_to_await(texts):
+    coroutines = {
+        f"redlock.{kind.__name__}.{name}"
+        for kind in (redlock.AsyncRedlock, redlock.AsyncLease, redlock.AsyncMutex)
+        for name, _ in inspect.getmembers(kind, inspect.iscoroutinefunction)
+        if not name.startswith("_")
+    }
+    assert "redlock.AsyncRedlock.locked" in coroutines
+    assert {name for name in coroutines if "await" not in texts[name]} == set()
+
+
+def test_each_entry_of_the_reference_explains_itself(texts):
     assert {"redlock.Mutex", "redlock.Mutex.acquire", "redlock.AsyncLease.extend"} <= set(texts)
     assert {name for name, text in texts.items() if not text or re.match(r"The same|\S+ for asyncio\.$", text)} == set()
 

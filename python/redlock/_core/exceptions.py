@@ -15,9 +15,9 @@ class CannotObtainLock(Exception):
         name: the name of the lock, as the caller passed it; ``None`` if no servers were given.
         reason: ``"contended"`` (others hold it), ``"timeout"`` (they still held it at the end of the timeout) or
             ``"unavailable"`` (no majority of the servers answered).
-        servers: each server and what it answered in the last round: ``"granted"``, ``"refused"``, ``"not asked"``,
-            ``"no answer"`` or the text of its error.
-        failed: the servers that could not be used, each with its error.
+        servers: for each server, a pair of its address and its answer in the last round: ``"granted"``, ``"refused"``,
+            ``"not asked"``, ``"no answer"`` or the text of its error.
+        failed: for each server that could not be used, a pair of its address and the text of its error.
     """
 
     __module__ = "redlock"  # where redlock-py has it: in tracebacks, logs and pickles
@@ -31,10 +31,10 @@ class CannotObtainLock(Exception):
         failed: Sequence[tuple[str, str]] = (),
     ) -> None:
         super().__init__(*args)  # the message alone: pickle makes the copy of `args` and adds the attributes
-        self.name = name
+        self.name: Any = name
         self.reason: NotObtained | None = reason
-        self.servers = servers
-        self.failed = failed
+        self.servers: Sequence[tuple[str, str]] = servers
+        self.failed: Sequence[tuple[str, str]] = failed
 
 
 class LockContended(CannotObtainLock):
@@ -75,7 +75,7 @@ class LockLost(Exception):
 
     def __init__(self, *args: object, name: Any = None, reason: Reason = "expired") -> None:
         super().__init__(*args)
-        self.name = name
+        self.name: Any = name
         self.reason: Reason = reason
 
 
@@ -91,7 +91,7 @@ class MultipleRedlockException(Exception):
     def __init__(self, errors: Iterable[BaseException], *args: object) -> None:
         # redlock-py kept the errors out of `args`, from which pickle builds the copy.
         super().__init__(errors, *args)
-        self.errors = errors
+        self.errors: Iterable[BaseException] = errors
 
     def __str__(self) -> str:
         """The texts of all errors, joined."""

@@ -65,7 +65,7 @@ class BaseRedlock(Unpicklable):
         min_replicas: int = 0,
         prefix: Encodable = "",
     ) -> None:
-        """Read the connection list. Nothing connects yet.
+        """Make a manager for the servers in ``connection_list``. It connects when it is first used.
 
         Args:
             connection_list: for each server a URL (``redis://``, ``rediss://``, ``valkey://``, ``valkeys://``,
@@ -76,15 +76,15 @@ class BaseRedlock(Unpicklable):
                 negative, :meth:`lock` always returns ``False``.
             retry_delay: the longest pause between two tries, in seconds; 0 and ``None`` stand for
                 ``default_retry_delay``.
-            restart_guard: ignore the votes of a server that has restarted without all its data, or was replaced, until
-                the longest ttl in use is over. If other programs use longer ttls than this one, pass the longest in
-                seconds. A cluster then gives no vote, since the guard cannot follow slots that move. See "Performance,
-                crash recovery and fsync" in the Redis documentation.
-            clock_guard: ignore the votes of a server whose clock drifts more than ``clock_drift_factor`` allows.
+            restart_guard: do not count a server that has restarted without all its data, or was replaced, until its old
+                locks have expired. Pass the longest ttl that any of your programs uses, in seconds. ``True`` stands for
+                the longest ttl that this process has used. The guard does not work on a cluster, and each call there
+                fails. See "Performance, crash recovery and fsync" in the Redis documentation.
+            clock_guard: do not count a server whose clock drifts more than ``clock_drift_factor`` allows.
             min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
                 for which they have 125 ms. See ``WAIT`` in the Redis documentation.
-            prefix: put this before each name in Redis, for example ``"app:"``. Locks, errors and logs have the names
-                that were passed.
+            prefix: put this before each name in Redis, for example ``"app:"``. Locks and exceptions have the name
+                that you passed, but a log message may show it with the prefix.
 
         Raises:
             Warning: a server that cannot be used or guarded, or one that is listed twice.
@@ -155,9 +155,9 @@ class BaseRedlock(Unpicklable):
         The result must not repeat. Redis knows a lock only by its key, so any release that arrives with this key ends
         the lock, also one that the network has delayed or a client has repeated. The manager warns if it sees a repeat.
 
-        It cannot see the keys of other processes. So it releases a custom key only where it has read a grant, only
-        once, and only within its validity. If a reply is lost, or comes after the timeout, the validity or the end of
-        the event loop, the key stays there until it expires, and an extension there does not count.
+        The manager cannot see the keys of other processes. So it releases a custom key only on servers that have
+        confirmed their grant, only once, and only within the validity. A server's reply may be lost, or come after the
+        timeout, the validity or the end of the event loop. The key then stays on that server until it expires.
 
         The result of :meth:`lock` keeps these grants, so pass that object to the same manager. A copy, another process
         or a manager with other clients may have to go by the key alone, as redlock-py does.

@@ -40,9 +40,9 @@ class Mutex(BaseMutex[Lease], Primitive):
 
     @release_method
     def release(self) -> None:
-        """End the hold that :meth:`acquire` has made. Any thread may do so, unless the mutex is reentrant.
+        """End the hold that :meth:`acquire` has made.
 
-        During an outage it waits, as :meth:`Lease.release` does.
+        Any thread may do so, unless the mutex is reentrant. During an outage it waits, as :meth:`Lease.release` does.
 
         Raises:
             RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
