@@ -292,7 +292,8 @@ def usual(results: Results, scenario: str) -> list[Record]:
 def contended(results: Results) -> list[Row]:
     """Return how many grants a second each contender makes at 10 ms, in a loop and under the highest load."""
     loops, peaks = usual(results, "loop"), {record.contender: record for record in usual(results, "load")}
-    rows: list[Row] = [("", "servers", f"{loops[0].callers} callers in a loop", "grants of one caller", "overload")]
+    in_a_loop = f"{loops[0].callers} callers in a loop"
+    rows: list[Row] = [("", "servers", in_a_loop, "fewest to most grants of a caller", "under overload")]
     for loop in loops:
         looping, peak = (f"{number(record.rate)}/s" for record in (loop, peaks[loop.contender]))
         rows.append((_name(loop.contender), str(loop.masters), looping, f"{loop.least} to {loop.most}", peak))
