@@ -357,11 +357,10 @@ impl Masters {
 
     /// Returns what is known about a lock here. The caller may know only its key, and the repair queue more.
     pub(super) fn known(&self, lock_state: &Arc<LockState>) -> Arc<LockState> {
-        // A custom key may stand for several locks. Its holder knows which one it means. A caller that has only the key
-        // means the lock whose grant is still valid at some master.
-        let is_valid =
-            |known: &Arc<LockState>| (0..self.len()).any(|index| !known.may_be_replaced_at(index, self.handle.now()));
-        let known = self.repair_queue.known(lock_state).filter(|known| !lock_state.has_custom_key() && is_valid(known));
+        // A custom key may stand for several locks. Its holder knows which, and a key alone means one that is valid.
+        let is_meant =
+            |known: &Arc<LockState>| !lock_state.has_custom_key() && !known.may_be_replaced(self.handle.now());
+        let known = self.repair_queue.known(lock_state).filter(is_meant);
         known.unwrap_or_else(|| lock_state.seen_from(self.pool()))
     }
 }

@@ -163,7 +163,7 @@ def test_a_manager_of_other_connections_extends_a_lock_and_releases_it_once(mast
     stays_locked(server)
 
 
-def test_a_copy_releases_a_lock_that_another_manager_has_extended_during_an_outage(servers, through):
+def test_a_lock_that_another_manager_has_extended_during_an_outage_is_released_only_once(servers, through):
     proxy = through(servers[2])
     dlm, other = connected(servers, servers), connected([*servers[:2], proxy], servers)
     lock = dlm.lock("r", 1000)
@@ -172,7 +172,11 @@ def test_a_copy_releases_a_lock_that_another_manager_has_extended_during_an_outa
     assert other.extend(lock, TTL)
     time.sleep(1)
     dlm.unlock(Lock(*lock))
-    nothing_left(servers)
+    for server in servers:
+        server.admin.set("r", KEY, px=TTL)  # the next holder
+    assert other.extend(lock, 10 * TTL) is False
+    other.unlock(lock)
+    stays_locked(servers[0])
 
 
 def test_unlock_leaves_the_key_on_a_server_that_has_missed_an_extension(servers, through):
