@@ -304,7 +304,7 @@ fn refused(error: &RedisError) -> Error {
     let text = server_text(error);
     let is_denial = error.kind() == ErrorKind::AuthenticationFailed
         || error.code().is_some_and(|code| DENIALS.contains(&code))
-        || mentions(&text, &LOGIN_DENIALS);
+        || LOGIN_DENIALS.iter().any(|words| text.to_lowercase().contains(words));
     let why = format!("it refused the login: {text}").into();
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
