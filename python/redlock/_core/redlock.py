@@ -78,7 +78,7 @@ class BaseRedlock(Unpicklable):
                 ``default_retry_delay``.
             restart_guard: do not count a server that has restarted without all its data, or was replaced, until its old
                 locks have expired. Pass the longest ttl that any of your programs uses, in seconds. ``True`` stands for
-                the longest ttl that this process has used. The guard does not work on a cluster, and each call there
+                the longest ttl that this manager has used. The guard does not work on a cluster, and each call there
                 fails. See "Performance, crash recovery and fsync" in the Redis documentation.
             clock_guard: do not count a server whose clock drifts more than ``clock_drift_factor`` allows.
             min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
