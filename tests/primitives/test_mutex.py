@@ -6,12 +6,14 @@ import contextlib
 import itertools
 import os
 import sys
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import redlock
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock._core.registry import Registry
 from redlock.testing import MemoryServers
 from support.locks import manager, nothing_left, occupy
 from support.programs import run
@@ -164,6 +166,12 @@ def test_a_forked_child_inherits_no_hold(servers, reentrant):
     assert run(FORK, str(reentrant), *(server.url for server in servers)).split() == ["False", "forked", "True"]
 
 
+def is_in_finalizer(frame):
+    """Whether Python may ignore an exception here. The lease of an earlier round can be collected at any moment."""
+    callers = (each.f_code for each, _ in traceback.walk_stack(frame))
+    return frame.f_code.co_name == "<genexpr>" or Registry._drop.__code__ in callers
+
+
 @pytest.mark.parametrize("depth", [1, 2])
 def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     servers = masters(1)
@@ -182,7 +190,7 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
         """Raise where the interpreter runs signal handlers."""
         nonlocal left
         is_ours = frame.f_code.co_filename.startswith(package)
-        if event in {"call", "return", "c_return"} and is_ours and frame.f_code.co_name != "<genexpr>":
+        if event in {"call", "return", "c_return"} and is_ours and not is_in_finalizer(frame):
             left -= 1
             if left == 0:
                 raise KeyboardInterrupt
