@@ -54,9 +54,11 @@ def test_benchmark_load_keeps_its_rates_and_its_timeout_while_nobody_is_served(m
     command = [sys.executable, WORKER, library, server.url]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as worker:
         worker.stdout.readline()
-        begin = time.perf_counter() + 0.2
-        output, _ = worker.communicate(f"callers 30 1\noffer {begin} 0.5 0.5 10 0.5 40\n")
-    _, answer = map(json.loads, output.splitlines())
+        print("callers 30 1", file=worker.stdin, flush=True)
+        worker.stdout.readline()  # a busy machine may need seconds to prepare the callers
+        begin = time.perf_counter() + 2  # the worker first has to start a thread for each caller
+        output, _ = worker.communicate(f"offer {begin} 0.5 0.5 10 0.5 40\n")
+    answer = json.loads(output)
     calls = sorted(call for each in answer["calls"] for call in each)
     due = [begin + (n + 0.5) / 10 for n in range(5)] + [begin + 0.5 + (n + 0.5) / 40 for n in range(20)]
     assert (len(calls), answer["failed"]) == (len(due), {})
