@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use futures_util::future::join4;
+use futures_util::future::{join_all, join4};
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisError, Value, cmd};
+use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, Value, cmd};
 
 use crate::error::{DENIALS, Error, TRANSIENT, mentions, one_line, server_text};
 use crate::master::connection::Connection;
@@ -23,10 +23,9 @@ use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, un
 /// given up.
 const MAX_QUEUED: usize = 1 << 20;
 
-/// The words by which a server refuses the password or the database for good. redis-rs drops the code of an error of
-/// `SELECT`, so only its text tells such a refusal from a passing state of the server.
-const LOGIN_DENIALS: [&str; 6] =
-    ["password", "authentication required", "no permissions", "db index", "in cluster mode", "unknown command"];
+/// The words by which a server refuses the password or the database for good. Many such errors have only the code
+/// `ERR`, so only their text tells them from a passing state of the server.
+const LOGIN_DENIALS: [&str; 5] = ["password", "auth", "db index", "in cluster mode", "unknown command"];
 
 /// What a server is asked during the login. Some servers can do all that a lock needs, but answer other commands with
 /// an error or close the connection.
@@ -50,6 +49,15 @@ enum LoginError {
     HungUp(Error),
 }
 
+impl From<Error> for LoginError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Closed => Self::HungUp(Error::connect(&"the server closed the connection during the login")),
+            other => Self::Final(other),
+        }
+    }
+}
+
 /// Connects to the address of the endpoint, and logs in.
 ///
 /// If the server closes the connection, this tries the same handshake once more, since there may have been another
@@ -58,8 +66,7 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
     let mut handshake = if endpoint.resp2 { Handshake::Resp2 } else { Handshake::Resp3 };
     let mut hung_up = None;
     loop {
-        let stream = open(endpoint, handle).await.map_err(|error| setup_error(&error))?;
-        match connect_over(stream, handshake, endpoint, handle, health).await {
+        match connect_over(open(endpoint, handle).await?, handshake, endpoint, handle, health).await {
             Ok(connection) => return Ok(connection),
             Err(LoginError::Final(error)) => return Err(error),
             Err(LoginError::Resp3) => handshake = Handshake::Resp2,
@@ -93,37 +100,32 @@ async fn connect_over(
     health: &Health,
 ) -> Result<Connection, LoginError> {
     let protocol = if handshake == Handshake::Resp3 { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
-    let connection = log_in_over(stream, endpoint, handle, protocol).await.map_err(|error| match error.code() {
-        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
-        Some(code) if handshake == Handshake::Resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
-        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
-        _ => LoginError::Final(setup_error(&error)),
-    })?;
-    let greeted = match handshake {
-        Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await,
-        Handshake::Bare => greet_minimally(&connection, health, handle).await,
-    };
-    match greeted {
-        Ok(()) => Ok(connection),
-        Err(Error::Closed) => {
-            Err(LoginError::HungUp(Error::connect(&"the server closed the connection during the login")))
-        }
-        Err(error) => Err(LoginError::Final(error)),
+    let connection = log_in_over(stream, endpoint, handle, protocol).await?;
+    match handshake {
+        Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await?,
+        Handshake::Bare => greet_minimally(&connection, health, handle).await?,
     }
+    Ok(connection)
 }
 
 /// Opens a byte stream to the address of the endpoint, with TLS if that is set.
-async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, RedisError> {
-    Ok(encrypted(endpoint, handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await?).await?)
+async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
+    let stream = async {
+        encrypted(endpoint, handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await?).await
+    };
+    stream.await.map_err(|error| setup_error(&error.into()))
 }
 
-/// Logs in to a server of any kind.
-pub(super) async fn log_in(
-    endpoint: &Endpoint,
-    handle: &Handle,
-    protocol: ProtocolVersion,
-) -> Result<Connection, RedisError> {
-    log_in_over(open(endpoint, handle).await?, endpoint, handle, protocol).await
+/// Logs in to a server of any kind, in RESP3 if it speaks that. Returns the connection and its protocol.
+pub(super) async fn log_in(endpoint: &Endpoint, handle: &Handle) -> Result<(Connection, ProtocolVersion), Error> {
+    let mut protocol = ProtocolVersion::RESP3;
+    loop {
+        match log_in_over(open(endpoint, handle).await?, endpoint, handle, protocol).await {
+            Ok(connection) => return Ok((connection, protocol)),
+            Err(LoginError::Resp3) => protocol = ProtocolVersion::RESP2,
+            Err(LoginError::Final(error) | LoginError::HungUp(error)) => return Err(error),
+        }
+    }
 }
 
 async fn log_in_over(
@@ -131,22 +133,30 @@ async fn log_in_over(
     endpoint: &Endpoint,
     handle: &Handle,
     protocol: ProtocolVersion,
-) -> Result<Connection, RedisError> {
+) -> Result<Connection, LoginError> {
+    let is_resp3 = protocol == ProtocolVersion::RESP3;
+    let failed = |error: RedisError| match error.code() {
+        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
+        Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
+        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
+        _ => LoginError::Final(setup_error(&error)),
+    };
     // The engine applies its own deadlines. Without timeouts of its own, redis-rs needs no runtime.
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     let mut config = config.set_pipeline_buffer_size(MAX_QUEUED);
-    let invalidations = (protocol != ProtocolVersion::RESP2).then(Arc::<Invalidations>::default);
+    let invalidations = is_resp3.then(Arc::<Invalidations>::default);
     if let Some(invalidations) = invalidations.clone() {
         config = config.set_push_sender(move |push| {
             invalidations.take(&push);
             Ok::<(), Infallible>(())
         });
     }
-    let login = endpoint.with_login(handle).await?.login(protocol);
+    let endpoint = endpoint.with_login(handle).await.map_err(|error| failed(error.into()))?;
+    let login = if is_resp3 { endpoint.resp3_login() } else { RedisConnectionInfo::default().set_skip_set_lib_name() };
     let outstanding = Outstanding::default();
     let stream = Bounded::new(stream, outstanding.clone());
-    let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, config).await?;
-    Ok(Connection::new(
+    let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, config).await.map_err(failed)?;
+    let connection = Connection::new(
         connection,
         driver,
         endpoint.address.clone(),
@@ -154,7 +164,28 @@ async fn log_in_over(
         endpoint.socket_timeout,
         invalidations,
         outstanding,
-    ))
+    );
+    if !is_resp3 {
+        match log_in_as(endpoint.username.as_deref(), &connection, &endpoint).await {
+            // Redis before 6 has no users.
+            Err(error) if error.to_string().contains("wrong number of arguments") => {
+                log_in_as(None, &connection, &endpoint).await?;
+            }
+            other => other?,
+        }
+    }
+    Ok(connection)
+}
+
+/// Sends `AUTH` and `SELECT` of a login in RESP2, in one round trip. redis-rs could send them, but it reports any error
+/// of `AUTH` as a wrong password, even that the server has too many clients.
+async fn log_in_as(username: Option<&str>, connection: &Connection, endpoint: &Endpoint) -> Result<(), Error> {
+    let auth = endpoint.password.as_ref().map(|password| cmd("AUTH").arg(username).arg(password).take());
+    let select = (endpoint.db != 0).then(|| cmd("SELECT").arg(endpoint.db).take());
+    for reply in join_all(auth.iter().chain(&select).map(|command| connection.call(command, None))).await {
+        reply?.extract_error().map_err(|error| refused(&error))?;
+    }
+    Ok(())
 }
 
 async fn encrypted(endpoint: &Endpoint, stream: Stream) -> std::io::Result<Stream> {
@@ -279,7 +310,7 @@ async fn may_run(connection: &Connection, compare_command: CompareAndDelete) -> 
 }
 
 /// Why the login failed: there is no connection, or the server refuses it.
-pub(super) fn setup_error(error: &RedisError) -> Error {
+fn setup_error(error: &RedisError) -> Error {
     // redis-rs keeps only the text of an error of rustls.
     let text = one_line(&error.to_string());
     if text.to_lowercase().contains("certificate") || text.contains("UnknownCA") {
@@ -302,9 +333,7 @@ fn is_final(code: &str, details: Option<&str>) -> bool {
 
 fn refused(error: &RedisError) -> Error {
     let text = server_text(error);
-    let is_denial = error.kind() == ErrorKind::AuthenticationFailed
-        || error.code().is_some_and(|code| DENIALS.contains(&code))
-        || LOGIN_DENIALS.iter().any(|words| text.to_lowercase().contains(words));
+    let is_denial = error.code().is_some_and(|code| DENIALS.contains(&code)) || mentions(&text, &LOGIN_DENIALS);
     let why = format!("it refused the login: {text}").into();
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),

@@ -183,11 +183,12 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// The settings of redis-rs's handshake. `CLIENT SETINFO` is skipped: users with few rights may not run it, and
-    /// each refusal would fill the server's ACL log.
+    /// The settings of redis-rs's handshake in RESP3. `CLIENT SETINFO` is skipped: users with few rights may not run
+    /// it, and each refusal would fill the server's ACL log.
     #[must_use]
-    pub fn login(&self, protocol: ProtocolVersion) -> RedisConnectionInfo {
-        let mut info = RedisConnectionInfo::default().set_db(self.db).set_protocol(protocol).set_skip_set_lib_name();
+    pub fn resp3_login(&self) -> RedisConnectionInfo {
+        let mut info =
+            RedisConnectionInfo::default().set_db(self.db).set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
         if let Some(username) = &self.username {
             info = info.set_username(username);
         }
@@ -229,7 +230,7 @@ mod tests {
         endpoint.username = Some("user".into());
         assert_eq!(endpoint.to_string(), "[::1]:6379/0");
         assert_eq!(format!("{endpoint:?}"), "Endpoint([::1]:6379/0)");
-        assert!(!format!("{:?}", endpoint.login(ProtocolVersion::RESP3)).contains("canary"));
+        assert!(!format!("{:?}", endpoint.resp3_login()).contains("canary"));
     }
 
     #[test]

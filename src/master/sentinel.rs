@@ -14,7 +14,7 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::master::connect::{connect_to, log_in, setup_error};
+use crate::master::connect::{connect_to, log_in};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -106,14 +106,10 @@ impl Sentinels {
     /// Connects to a sentinel, subscribes to failovers if it allows that, and then asks it. Only in RESP3 can one
     /// connection do both.
     async fn subscribe(&self, sentinel: &Endpoint) -> Result<Answer, Error> {
-        let connection = match log_in(sentinel, &self.handle, ProtocolVersion::RESP3).await {
-            Ok(connection) => connection,
-            Err(error) if error.is_io_error() => return Err(setup_error(&error)),
-            Err(_) => {
-                let connection = log_in(sentinel, &self.handle, ProtocolVersion::RESP2).await;
-                return self.ask(connection.map_err(|error| setup_error(&error))?, false).await;
-            }
-        };
+        let (connection, protocol) = log_in(sentinel, &self.handle).await?;
+        if protocol == ProtocolVersion::RESP2 {
+            return self.ask(connection, false).await;
+        }
         let commands = CHANNELS.map(|channel| cmd("SUBSCRIBE").arg(channel).take());
         let subscribed = join_all(commands.iter().map(|command| connection.call(command, None)));
         let (replies, answer) = join(subscribed, self.ask(connection.clone(), false)).await;

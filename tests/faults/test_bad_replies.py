@@ -220,6 +220,18 @@ def test_refused_login_is_not_taken_for_missing_resp3_support(scripted, caplog, 
     assert f"refused the login: {code.decode()} no" in caplog.text
 
 
+def test_login_is_repeated_without_the_username_for_a_server_without_users(scripted):
+    def redis_5(command):
+        if command.name == "AUTH" and len(command.words) == 3:
+            return b"-ERR wrong number of arguments for 'auth' command\r\n"
+        return REFUSALS["unknown"] if command.name == "HELLO" else None
+
+    server = scripted(redis_5)
+    assert prompt(lambda: Redlock([f"redis://user:secret@{server.host}:{server.port}/1"], 1).lock("r", TTL))
+    login = [command.words for command in server.commands if command.name in {"AUTH", "SELECT"}]
+    assert login[-2:] == [(b"AUTH", b"secret"), (b"SELECT", b"1")]
+
+
 def test_lock_with_restart_guard_fails_if_the_server_does_not_answer_info(scripted):
     server = scripted(lambda command: Act.CLOSE if command.name in {"HELLO", "INFO"} else None)
     dlm = Redlock([server.url], 1, restart_guard=True)

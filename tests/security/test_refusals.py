@@ -55,7 +55,7 @@ def assert_refused(interface, masters):
 
 @pytest.mark.parametrize(
     "login, protocol, reason",
-    [(":canary@", 3, "WRONGPASS"), (":canary@", 2, "authentication failed"), ("", 3, "NOAUTH"), ("", 2, "NOAUTH")],
+    [(":canary@", 3, "WRONGPASS"), (":canary@", 2, "WRONGPASS"), ("", 3, "NOAUTH"), ("", 2, "NOAUTH")],
 )
 def test_a_wrong_or_missing_password_ends_the_wait(assert_refused, spawn, login, protocol, reason):
     servers = [spawn(password="right") for _ in range(2)]
@@ -116,11 +116,13 @@ def test_a_missing_client_certificate_ends_the_wait(assert_refused, authority):
         assert_refused([one, two], urls, "CertificateRequired")
 
 
-def test_a_server_with_too_many_clients_is_waited_for(interface, spawn):
-    server = spawn()
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("password", [None, "right"])
+def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password, protocol):
+    server = spawn(password=password)
     wait_until(lambda: server.info("connected_clients") == 1)
     server.admin.config_set("maxclients", 1)
-    mutex = interface.manager([server.url]).mutex("r")
+    mutex = interface.manager([f"{server.url}?protocol={protocol}"]).mutex("r")
     call = start(mutex.acquire)
     wait_until(lambda: call.done() or server.info("rejected_connections") >= 3, PROMPT)
     assert not call.done()
@@ -128,3 +130,21 @@ def test_a_server_with_too_many_clients_is_waited_for(interface, spawn):
     assert call.result(PROMPT)
     with mutex.lease:
         assert server.get("r") == mutex.lease.key
+
+
+@pytest.mark.parametrize("reply", [b"-ERR backend temporarily unavailable\r\n", b"-LOADING please wait\r\n"])
+def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface, scripted, reply):
+    server = scripted(lambda _: reply)
+    mutex = interface.manager([f"redis://:canary@{server.host}:{server.port}?protocol=2"]).mutex("r")
+    call = start(mutex.acquire)
+    wait_until(lambda: call.done() or server.connections >= 3, PROMPT)
+    assert not call.done()
+    server.script = lambda _: None
+    assert call.result(PROMPT)
+    mutex.release()
+
+
+def test_a_server_without_auth_ends_the_wait_and_does_not_show_the_password(assert_refused, spawn):
+    servers = [spawn("--rename-command", "AUTH", "") for _ in range(2)]
+    urls = [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers]
+    assert_refused(servers, urls, "unknown command")
