@@ -73,17 +73,20 @@ impl Sentinels {
     }
 
     /// Connects to the first server that a sentinel names and that is a master. A sentinel that has missed a failover
-    /// names a replica.
+    /// names a replica. If all attempts fail, the error of a server that was named says more than that of a sentinel.
     pub(super) async fn connect(&self, endpoint: &Endpoint, health: &Health) -> Result<Connection, Error> {
+        let master_error = &Mutex::new(None);
         let through = |sentinel| async move {
             let answer = self.subscribe(sentinel).await.map_err(|error| said_by(sentinel, error))?;
             let master = Endpoint { address: answer.master.clone(), ..endpoint.clone() };
-            let connection = connect_to(&master, &self.handle, health).await?;
+            let connection = connect_to(&master, &self.handle, health).await;
+            let connection = connection.inspect_err(|error| *lock(master_error) = Some(error.clone()))?;
             *lock(&self.last) = Some(answer);
             Ok(connection)
         };
         let attempts: Vec<_> = self.endpoints.iter().map(through).collect();
-        race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout))
+        let connection = race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout));
+        connection.map_err(|error| lock(master_error).take().unwrap_or(error))
     }
 
     /// Where the master is now. `None` if no sentinel says so within `timeout`.

@@ -9,7 +9,7 @@ import pytest
 import redis
 from redis.sentinel import Sentinel as RedisPySentinel
 
-from redlock import Lock, Redlock
+from redlock import Lock, QuorumUnavailable, Redlock
 from support.faces import asyncio_face
 from support.locks import PROMPT, TTL, held, manager
 from support.proxy import Mode
@@ -190,6 +190,20 @@ def test_a_wrong_master_or_sentinel_login_is_logged_without_the_password(guarded
     assert dlm.lock("r", TTL) is False
     assert [record.levelno for record in caplog.records][:1] == [logging.ERROR]
     assert "canary" not in caplog.text + repr(dlm.servers) + repr(dlm.__dict__)
+
+
+def test_a_sentinel_that_refuses_the_login_does_not_end_the_wait_for_a_full_master(naming, scripted, spawn):
+    server = spawn()
+    wait_until(lambda: server.info("connected_clients") == 1)
+    server.admin.config_set("maxclients", 1)
+    refusing = scripted(lambda _: b"-NOAUTH Authentication required.\r\n")
+    with (
+        pytest.raises(QuorumUnavailable) as caught,
+        Redlock([sentinel_url(naming(server), refusing)]).mutex("r", timeout=1),
+    ):
+        pass
+    assert refusing.connections > 1
+    assert "NOAUTH" not in str(caught.value)
 
 
 def test_the_masters_login_is_not_sent_to_the_sentinels(naming, masters):
