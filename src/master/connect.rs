@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use futures_util::future::{join_all, join4};
+use futures_util::future::{join, join4};
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, Value, cmd};
+use redis::{
+    AsyncConnectionConfig, Cmd, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, ServerError, Value, cmd,
+};
 
-use crate::error::{DENIALS, Error, TRANSIENT, mentions, one_line, server_text};
+use crate::error::{DENIALS, Error, TRANSIENT, before_quotes, mentions, one_line, server_text};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -23,9 +25,13 @@ use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, un
 /// given up.
 const MAX_QUEUED: usize = 1 << 20;
 
-/// The words by which a server refuses the password or the database for good. Many such errors have only the code
-/// `ERR`, so only their text tells them from a passing state of the server.
-const LOGIN_DENIALS: [&str; 5] = ["password", "auth", "db index", "in cluster mode", "unknown command"];
+/// The words by which a server refuses the database for good. redis-rs drops the code of an error of `SELECT`, so only
+/// its text tells such a refusal from a passing state of the server.
+const LOGIN_DENIALS: [&str; 6] =
+    ["password", "authentication required", "no permissions", "db index", "in cluster mode", "unknown command"];
+
+/// The words by which a server says that it takes no more clients.
+const SERVER_FULL: [&str; 2] = ["number of clients", "connections"];
 
 /// What a server is asked during the login. Some servers can do all that a lock needs, but answer other commands with
 /// an error or close the connection.
@@ -166,26 +172,56 @@ async fn log_in_over(
         outstanding,
     );
     if !is_resp3 {
-        match log_in_as(endpoint.username.as_deref(), &connection, &endpoint).await {
-            // Redis before 6 has no users.
-            Err(error) if error.to_string().contains("wrong number of arguments") => {
-                log_in_as(None, &connection, &endpoint).await?;
-            }
-            other => other?,
-        }
+        log_in_resp2(&connection, &endpoint).await?;
     }
     Ok(connection)
 }
 
-/// Sends `AUTH` and `SELECT` of a login in RESP2, in one round trip. redis-rs could send them, but it reports any error
-/// of `AUTH` as a wrong password, even that the server has too many clients.
-async fn log_in_as(username: Option<&str>, connection: &Connection, endpoint: &Endpoint) -> Result<(), Error> {
-    let auth = endpoint.password.as_ref().map(|password| cmd("AUTH").arg(username).arg(password).take());
-    let select = (endpoint.db != 0).then(|| cmd("SELECT").arg(endpoint.db).take());
-    for reply in join_all(auth.iter().chain(&select).map(|command| connection.call(command, None))).await {
-        reply?.extract_error().map_err(|error| refused(&error))?;
+/// Sends `AUTH` and `SELECT` in one round trip. redis-rs could send them, but it reports any error of `AUTH` as a wrong
+/// password, even that the server has too many clients.
+async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<(), Error> {
+    let send = async |command: Option<Cmd>| match command {
+        Some(command) => connection.call_without_timeout(&command).await,
+        None => Ok(Value::Okay),
+    };
+    let mut username = endpoint.username.as_deref();
+    loop {
+        let auth = endpoint.password.as_ref().map(|password| cmd("AUTH").arg(username).arg(password).take());
+        let select = (endpoint.db != 0).then(|| cmd("SELECT").arg(endpoint.db).take());
+        let (auth, select) = join(send(auth), send(select)).await;
+        match auth? {
+            Value::Okay => {
+                return match select? {
+                    Value::Okay => Ok(()),
+                    Value::ServerError(error) => Err(refused(&error.into())),
+                    other => Err(unexpected("SELECT", &other)),
+                };
+            }
+            // Redis before 6 has no users.
+            Value::ServerError(error) if username.is_some() && says(&error, &["wrong number of arguments"]) => {
+                username = None;
+            }
+            Value::ServerError(error) => return Err(auth_error(error)),
+            other => return Err(unexpected("AUTH", &other)),
+        }
     }
-    Ok(())
+}
+
+/// Why `AUTH` has failed. The password counts as wrong unless the server says that the error will pass. The server's
+/// text is not repeated in full, since it may contain the password.
+fn auth_error(error: ServerError) -> Error {
+    let is_full = says(&error, &SERVER_FULL);
+    let denial = format!("it refused the login: the password was not accepted ({})", error.code());
+    let error = Error::from(error);
+    if !error.is_denial() && (is_full || error.is_transient()) {
+        Error::Setup(format!("it refused the login: {}", before_quotes(&error.to_string())).into())
+    } else {
+        Error::Denied(denial.into())
+    }
+}
+
+fn says(error: &ServerError, words: &[&str]) -> bool {
+    error.details().is_some_and(|details| mentions(details, words))
 }
 
 async fn encrypted(endpoint: &Endpoint, stream: Stream) -> std::io::Result<Stream> {
@@ -327,13 +363,14 @@ fn setup_error(error: &RedisError) -> Error {
 fn is_final(code: &str, details: Option<&str>) -> bool {
     match code {
         code if DENIALS.contains(&code) || TRANSIENT.contains(&code) => true,
-        _ => details.is_some_and(|details| mentions(details, &["number of clients", "connections"])),
+        _ => details.is_some_and(|details| mentions(details, &SERVER_FULL)),
     }
 }
 
 fn refused(error: &RedisError) -> Error {
     let text = server_text(error);
-    let is_denial = error.code().is_some_and(|code| DENIALS.contains(&code)) || mentions(&text, &LOGIN_DENIALS);
+    let is_denial = error.code().is_some_and(|code| DENIALS.contains(&code))
+        || LOGIN_DENIALS.iter().any(|words| text.to_lowercase().contains(words));
     let why = format!("it refused the login: {text}").into();
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),

@@ -385,8 +385,14 @@ impl Connection {
         self.call_and(command, sent_lock, |reply| reply).await
     }
 
-    /// The same for a command whose answer `read` understands. A reply of the wrong type belongs to another command.
-    /// Then the connection is given up, since the next replies would be wrong, too.
+    /// Sends a command of the login and waits for its answer. Only the caller's timeout for connecting ends the wait.
+    pub(super) async fn call_without_timeout(&self, command: &Cmd) -> Result<Value, Error> {
+        let _expected = self.0.outstanding.expect();
+        self.0.transport.send(command, self.1).await
+    }
+
+    /// Like [`Self::call`], for a command whose answer `read` understands. A reply of the wrong type belongs to
+    /// another command. Then the connection is given up, since the next replies would be wrong, too.
     pub async fn ask<T>(
         &self,
         command: &Cmd,

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from redlock import QuorumUnavailable
-from support.locks import PROMPT, nothing_left
+from redlock import QuorumUnavailable, Redlock
+from support.locks import PROMPT, TTL, nothing_left
+from support.scripted import NIL, OK, Late
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -85,6 +86,15 @@ def test_a_refused_database_ends_the_wait(assert_refused, spawn, settings, reaso
     assert_refused(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], reason, 1)
 
 
+@pytest.mark.every_kind
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_user_who_may_not_select_the_database_ends_the_wait(assert_refused, spawn, protocol):
+    # The error repeats the name of the user, which must not be read as "too many connections".
+    servers = [spawn("--user", "connections", "on", ">canary", "~*", "+@all", "-select") for _ in range(2)]
+    urls = [f"redis://connections:canary@{each.host}:{each.port}/1?protocol={protocol}" for each in servers]
+    assert_refused(servers, urls, "no permissions", 1)
+
+
 def test_an_untrusted_server_certificate_ends_the_wait(assert_refused, spawn, fronts, authority, other_authority):
     places = [fronts(spawn(), other_authority.server) for _ in range(2)]
     assert_refused(places, [f"{each.url}?ssl_ca_certs={authority.ca}" for each in places], "UnknownIssuer")
@@ -132,8 +142,15 @@ def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password
         assert server.get("r") == mutex.lease.key
 
 
-@pytest.mark.parametrize("reply", [b"-ERR backend temporarily unavailable\r\n", b"-LOADING please wait\r\n"])
-def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface, scripted, reply):
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"-ERR backend temporarily unavailable\r\n",
+        b"-ERR authentication timed out for 'canary'\r\n",
+        b"-LOADING please wait\r\n",
+    ],
+)
+def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface, scripted, caplog, reply):
     server = scripted(lambda _: reply)
     mutex = interface.manager([f"redis://:canary@{server.host}:{server.port}?protocol=2"]).mutex("r")
     call = start(mutex.acquire)
@@ -142,9 +159,31 @@ def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface,
     server.script = lambda _: None
     assert call.result(PROMPT)
     mutex.release()
+    assert "refused the login" in caplog.text
+    assert "canary" not in caplog.text
+
+
+@pytest.mark.parametrize("reply", [b"-ERR access denied\r\n", b"-ERR canary is no valid token\r\n"])
+def test_a_password_that_is_refused_in_unknown_words_ends_the_wait(assert_refused, scripted, reply):
+    servers = [scripted(lambda _: reply) for _ in range(2)]
+    assert_refused(servers, [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers], "password")
+
+
+@pytest.mark.parametrize("name", ["AUTH", "SELECT"])
+def test_no_lock_is_taken_unless_the_server_confirms_the_login(scripted, name):
+    server = scripted(lambda command: NIL if command.name == name else None)
+    assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1).lock("r", TTL) is False
+    assert {command.name for command in server.commands} == {"AUTH", "SELECT"}
+
+
+def test_a_slow_login_has_the_timeout_for_connecting(scripted):
+    server = scripted(lambda command: Late(1.0, OK) if command.name == "AUTH" else None)
+    query = f"protocol=2&socket_timeout=0.5&socket_connect_timeout={PROMPT}"
+    with Redlock([f"redis://:canary@{server.host}:{server.port}?{query}"]).mutex("r", timeout=PROMPT):
+        assert server.named("AUTH")
 
 
 def test_a_server_without_auth_ends_the_wait_and_does_not_show_the_password(assert_refused, spawn):
     servers = [spawn("--rename-command", "AUTH", "") for _ in range(2)]
     urls = [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers]
-    assert_refused(servers, urls, "unknown command")
+    assert_refused(servers, urls, "password")
