@@ -160,15 +160,10 @@ impl Error {
 }
 
 /// Whether the message of an error has one of these `words`, which are in lower case. What follows a quotation mark
-/// does not count, since the name of a lock may be any word.
+/// does not count: servers quote the arguments of the command, and the name of a lock may be any word.
 pub(crate) fn mentions(message: &str, words: &[&str]) -> bool {
-    let own = before_quotes(message).to_lowercase();
+    let own = message.split(['\'', '`', '"']).next().unwrap_or_default().to_lowercase();
     words.iter().any(|word| own.contains(word))
-}
-
-/// The message of an error up to its first quotation mark. Servers quote the arguments of the command.
-pub(crate) fn before_quotes(message: &str) -> &str {
-    message.split(['\'', '`', '"']).next().unwrap_or_default()
 }
 
 /// Whether a node of a cluster has not carried out a command, but another node or a later try may do so.

@@ -10,7 +10,7 @@ use redis::{
     AsyncConnectionConfig, Cmd, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, ServerError, Value, cmd,
 };
 
-use crate::error::{DENIALS, Error, TRANSIENT, before_quotes, mentions, one_line, server_text};
+use crate::error::{DENIALS, Error, TRANSIENT, mentions, one_line, server_text};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -208,15 +208,14 @@ async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<()
 }
 
 /// Why `AUTH` has failed. The password counts as wrong unless the server says that the error will pass. The server's
-/// text is not repeated in full, since it may contain the password.
+/// text is not repeated, since it may contain the password.
 fn auth_error(error: ServerError) -> Error {
-    let is_full = says(&error, &SERVER_FULL);
-    let denial = format!("it refused the login: the password was not accepted ({})", error.code());
-    let error = Error::from(error);
-    if !error.is_denial() && (is_full || error.is_transient()) {
-        Error::Setup(format!("it refused the login: {}", before_quotes(&error.to_string())).into())
-    } else {
-        Error::Denied(denial.into())
+    let why = |reason: &str| format!("it refused the login: {reason}").into();
+    match DENIALS.into_iter().find(|&code| code == error.code()) {
+        Some(code) => Error::Denied(why(&format!("the password was not accepted ({code})"))),
+        None if says(&error, &SERVER_FULL) => Error::Setup(why("it has too many clients")),
+        None if Error::from(error).is_transient() => Error::Setup(why("it cannot check the password for now")),
+        None => Error::Denied(why("the password was not accepted")),
     }
 }
 

@@ -146,7 +146,7 @@ def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password
     "reply",
     [
         b"-ERR backend temporarily unavailable\r\n",
-        b"-ERR authentication timed out for 'canary'\r\n",
+        b"-ERR authentication of canary timed out\r\n",
         b"-LOADING please wait\r\n",
     ],
 )
@@ -163,7 +163,7 @@ def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface,
     assert "canary" not in caplog.text
 
 
-@pytest.mark.parametrize("reply", [b"-ERR access denied\r\n", b"-ERR canary is no valid token\r\n"])
+@pytest.mark.parametrize("reply", [b"-ERR access denied\r\n", b"-canary is no valid token\r\n"])
 def test_a_password_that_is_refused_in_unknown_words_ends_the_wait(assert_refused, scripted, reply):
     servers = [scripted(lambda _: reply) for _ in range(2)]
     assert_refused(servers, [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers], "password")
