@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
+use tokio::sync::SetOnce;
 
 use crate::clock::Instant;
 use crate::engine::Masters;
@@ -57,6 +58,8 @@ pub struct SharedLease {
     state: Mutex<Lease>,
     /// Notifies the task that renews the lease of changes to the state.
     changed: Change,
+    /// Set when the masters have answered the release.
+    release_ended: SetOnce<()>,
     listener: Arc<dyn Listener>,
 }
 
@@ -89,7 +92,8 @@ impl SharedLease {
     /// Makes a lease of what was taken with `lock_state`. `quorum` masters must agree to each extension.
     #[must_use]
     pub fn new(lock_state: Arc<LockState>, quorum: usize, state: Lease, listener: Arc<dyn Listener>) -> Self {
-        Self { lock_state, quorum, state: Mutex::new(state), changed: Change::default(), listener }
+        let (changed, release_ended) = Default::default();
+        Self { lock_state, quorum, state: Mutex::new(state), changed, release_ended, listener }
     }
 
     /// What is needed to extend and release the lock.
@@ -119,12 +123,20 @@ impl SharedLease {
             self.lock_state.apply(LockEvent::ReleaseBegun);
             self.changed.notify();
         }
+        if is_answered && !was_answered {
+            _ = self.release_ended.set(());
+        }
         match loss {
             Some(reason) if !was_lost => self.listener.lost(reason),
             None if is_answered && !was_answered => self.listener.released(),
             _ => {}
         }
         result
+    }
+
+    /// Waits until the masters have answered the release, but not beyond `deadline`. Returns whether they have.
+    pub async fn wait_for_release(&self, handle: &Handle, deadline: Instant) -> bool {
+        matches!(select(pin!(self.release_ended.wait()), handle.sleep_until(deadline)).await, Either::Left(_))
     }
 
     /// Has the lease renewed from now on, for `max_hold` at most if that is given.

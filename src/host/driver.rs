@@ -595,14 +595,15 @@ impl Lane {
                 self.leases.push(Arc::downgrade(&lease));
                 self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|masters| async move {
-                    masters.handle().sleep_until(due).await;
-                    lease.ensure_release(&masters).await;
+                    if !lease.wait_for_release(masters.handle(), due).await {
+                        lease.ensure_release(&masters).await;
+                    }
                     drop(background);
                 });
             }
             Task::ReadVotes(lease, due) => self.session.spawn(|masters| async move {
                 let is_open = || (0..masters.len()).any(|master| lease.lock_state().at(master).unanswered > 0);
-                masters.handle().sleep_until(due).await;
+                lease.wait_for_release(masters.handle(), due).await;
                 while is_open()
                     && !lease.with(|state| state.has_release_ended())
                     && masters.handle().now().since(due) < DEFAULT_TIMEOUT

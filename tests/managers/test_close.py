@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import statistics
 import threading
 import time
 
@@ -149,6 +150,15 @@ def test_a_manager_for_each_block_needs_few_descriptors(face, servers, closes):
         if closes:
             close(dlm)
     assert max(counts) - counts[0] < 40
+
+
+def test_closed_managers_keep_to_max_connections(masters):
+    (server,) = masters(1)
+    counts = []
+    for _ in range(60):
+        with Redlock([f"{server.url}?max_connections=1"]) as dlm, dlm.mutex("r", ttl=TTL_SECONDS):
+            counts.append(len(server.connections()))
+    assert statistics.median(counts) <= 2  # the driver may still be about to close that of the manager before
 
 
 def test_closed_managers_leave_their_share_of_max_connections_to_the_next(masters):
