@@ -389,7 +389,8 @@ struct Lanes {
     host_waker: HostWaker,
     wake_session: Session,
     list: Vec<Lane>,
-    had_jobs: bool,
+    /// Until when further jobs are expected, because there have just been some.
+    busy_until: Instant,
 }
 
 /// One session, and the leases that are renewed or released in it.
@@ -423,7 +424,13 @@ impl Lanes {
                 socket_waker();
             }
         });
-        Ok(Self { driver: Arc::clone(driver), host_waker, wake_session, list: Vec::new(), had_jobs: false })
+        Ok(Self {
+            driver: Arc::clone(driver),
+            host_waker,
+            wake_session,
+            list: Vec::new(),
+            busy_until: Instant::default(),
+        })
     }
 
     /// Runs the thread until there is nothing left to do, or until the process is about to fork. The next job starts
@@ -464,9 +471,11 @@ impl Lanes {
         }
         drop(mailbox);
         // Take the jobs one at a time, so that the others stay in the queue if one of them panics.
-        self.had_jobs = false;
+        let busy_until = BootClock.now().after(BUSY_WAIT);
         while let Some(job) = self.next_job() {
-            self.had_jobs |= !matches!(job.task, Task::Run(..));
+            if !matches!(job.task, Task::Run(..)) {
+                self.busy_until = busy_until;
+            }
             self.begin(job);
         }
         if is_asked {
@@ -546,7 +555,7 @@ impl Lanes {
     /// What all sessions wait for, and when to go on at the latest.
     fn awaited(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
         let mut sources = self.wake_session.wait().sources;
-        let mut deadline = now.after(if self.had_jobs { BUSY_WAIT } else { MAX_WAIT });
+        let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_WAIT) };
         for lane in &self.list {
             let wait = lane.session.wait();
             sources.extend(wait.sources);
