@@ -111,6 +111,9 @@ def test_a_master_that_never_answers_loses_its_connection(face, servers, through
     silent = through(servers[0])
     dlm = face([silent, *servers[1:]], retry_count=1)
     warm(dlm, servers)
+    # The answer to the last release must have passed the proxy. Otherwise the manager goes on trying that release.
+    with redis.Redis.from_url(silent.url) as client:
+        client.ping()
     silent.mode = Mode.SWALLOW_REPLIES
     is_at_once = dlm.lock("r", 1000)
     assert is_at_once or dlm.lock("another", 1000)
