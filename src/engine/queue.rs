@@ -120,8 +120,7 @@ pub(super) fn probe(masters: &Masters, request: &Request) {
     let name = name.into_owned();
     let contention = Arc::clone(&masters.contention);
     masters.handle().spawn(async move {
-        // `PEXPIRE` shows whether the list exists. After a command that reads, the server would track the list, perhaps
-        // for ever.
+        // `PEXPIRE` shows whether the list exists, and needs no permission that a waiter does not have anyway.
         match queue.ask(&queue.list, cmd("PEXPIRE").arg(&queue.list).arg(LIST_TTL_MS)).await {
             Ok(true) => contention.record_probe(name, Probe::Waiters),
             Err(error @ Error::Reply(_)) if !error.is_transient() => contention.record_probe(name, Probe::Refused),

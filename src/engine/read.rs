@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, join, pending, select};
+use futures_util::future::{Either, join3, pending, select};
 use futures_util::stream::{self, FuturesUnordered};
 
 use crate::clock::Instant;
@@ -16,6 +16,10 @@ use crate::runtime::Handle;
 use crate::wire::script;
 use crate::wire::shared::{Action, Side};
 
+/// How soon a key is read again while its slot moves. `ASKING` and `CLIENT CACHING` each apply only to the very next
+/// command, so such a read cannot be tracked.
+const MOVING_SLOT_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Whether a read asks the master for a notification of the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tracking {
@@ -27,7 +31,7 @@ pub(super) enum Tracking {
 #[derive(Debug)]
 pub(super) struct KeyStatus {
     pub(super) exists: bool,
-    /// When the key expires, if it exists and that is known.
+    /// When this status is out of date at the latest, which is usually when the key expires.
     pub(super) expires_at: Option<Instant>,
     changes: Vec<KeyInvalidated>,
 }
@@ -51,7 +55,7 @@ impl KeyStatus {
 
 /// Reads one key with `PTTL`.
 pub(super) async fn one(master: &Master, key: &[u8], tracking: Tracking, handle: &Handle) -> Result<KeyStatus, Error> {
-    status(master, &[key], || script::pttl(key), tracking, handle).await
+    status(master, key, || script::pttl(key), tracking, handle).await
 }
 
 /// Reads whether anything refuses a reader that has `waited` for so long: a writer that holds the lock, or its gate.
@@ -63,7 +67,31 @@ pub(super) async fn for_reader(
     handle: &Handle,
 ) -> Result<KeyStatus, Error> {
     let poll = || Action::Poll.command(name, b"", 0, waited());
-    status(master, &[name, &Side::Writers.gate_of(name)], poll, tracking, handle).await
+    let obstacle = status(master, name, poll, Tracking::Off, handle);
+    if tracking == Tracking::Off {
+        return obstacle.await;
+    }
+    let gate_name = Side::Writers.gate_of(name);
+    let (lock, obstacle, gate) =
+        join3(one(master, name, tracking, handle), obstacle, one(master, &gate_name, Tracking::Off, handle)).await;
+    let obstacle = KeyStatus { changes: lock?.changes, ..obstacle? };
+    if obstacle.exists && gate?.exists { track_gate(master, &gate_name, obstacle, handle).await } else { Ok(obstacle) }
+}
+
+/// Has a change of a gate count as a change of `obstacle`. Callers first make sure that the gate exists, since the
+/// server would track a gate that nobody sets for ever.
+async fn track_gate(
+    master: &Master,
+    name: &[u8],
+    mut obstacle: KeyStatus,
+    handle: &Handle,
+) -> Result<KeyStatus, Error> {
+    let gate = one(master, name, Tracking::On, handle).await?;
+    obstacle.changes.extend(gate.changes);
+    if !gate.exists {
+        obstacle.expires_at = Some(handle.now());
+    }
+    Ok(obstacle)
 }
 
 /// Reads whether anything refuses a writer that has `waited` for so long: a holder of the lock, or the readers' gate.
@@ -80,27 +108,32 @@ pub(super) async fn for_writer(
         return Ok(lock);
     }
     let check = || Action::CheckGate.command(name, b"", 0, waited());
-    let gate = status(master, &[&Side::Readers.gate_of(name)], check, tracking, handle).await;
-    Ok(gate.ok().filter(|gate| gate.exists).unwrap_or(lock))
+    let gate_name = Side::Readers.gate_of(name);
+    match status(master, &gate_name, check, Tracking::Off, handle).await {
+        Ok(gate) if gate.exists && lock.is_tracked() => track_gate(master, &gate_name, gate, handle).await,
+        Ok(gate) if gate.exists => Ok(gate),
+        _ => Ok(lock),
+    }
 }
 
-/// Sends a `command` that reads `keys`, and replies as `PTTL` does.
+/// Sends a `command` that reads `key`, and replies as `PTTL` does.
 async fn status(
     master: &Master,
-    keys: &[&[u8]],
+    key: &[u8],
     command: impl Fn() -> redis::Cmd + Sync,
     tracking: Tracking,
     handle: &Handle,
 ) -> Result<KeyStatus, Error> {
     let command = &command;
     let exchange = |connection: Connection| async move {
-        let (reply, changes) = call(&connection, &command(), keys, tracking).await?;
-        Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes)))
+        let (reply, changes) = call(&connection, &command(), &[key], tracking).await?;
+        let interval = connection.is_asking().then_some(MOVING_SLOT_INTERVAL);
+        Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes, interval)))
     };
-    let (expiry, changes) = master.call(Purpose::Ask, keys[0], exchange, || true).await?.reply?;
+    let (expiry, changes, interval) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;
     let expiry = expiry?;
     let exists = expiry.is_none_or(|left| !left.is_zero());
-    let expires_at = expiry.filter(|_| exists).map(|left| handle.now().after(left));
+    let expires_at = expiry.filter(|_| exists).into_iter().chain(interval).min().map(|left| handle.now().after(left));
     Ok(KeyStatus { exists, expires_at, changes })
 }
 
@@ -155,6 +188,6 @@ async fn call(
         return Ok((connection.call(command, None).await?, Vec::new()));
     }
     let changes = keys.iter().filter_map(|key| connection.watch_key(key)).collect();
-    let (tracked, reply) = join(connection.track(), connection.call(command, None)).await;
-    Ok((reply?, tracked.map(|()| changes).unwrap_or_default()))
+    let (reply, is_tracked) = connection.call_tracked(command).await?;
+    Ok((reply, if is_tracked { changes } else { Vec::new() }))
 }

@@ -2,7 +2,7 @@ local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
 local action, key, ttl, waited = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local call, marker = redis.call, 'redlock/readers::rlshared'
 
-local age, owner = string.match(gate and call('getex', gate) or '', '^(%d+):(.*)')
+local age, owner = string.match(gate and call('get', gate) or '', '^(%d+):(.*)')
 local is_gated = age and age - call('pttl', gate) >= waited
 if action == 'close' then
     local value = string.format('%.0f:%s', waited + ttl, key)

@@ -12,8 +12,7 @@
 //!
 //! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves. A
 //! renewal begins with `PEXPIRE`: a server whose memory is full runs a script only if its first write
-//! needs no memory. A gate is read with `GETEX`: after a `GET`, client tracking would remember a gate that nobody ever
-//! sets.
+//! needs no memory.
 
 use std::time::Duration;
 

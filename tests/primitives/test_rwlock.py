@@ -418,14 +418,12 @@ def test_a_reader_that_polls_does_not_stop_writers_for_its_long_retry_delay(mast
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_a_wait_leaves_no_tracked_gate_on_the_server(masters, side):
     (server,) = masters(1)
-    if server.info("redis_version").startswith("6."):
-        pytest.skip("Redis 6.2 tracks all keys of a script that reads any of them")
     dlm = manager([server])
     for name in map(str, range(10)):
         server.admin.set(name, "another", px=100)
         with getattr(dlm.rwlock(name), side):
             pass
-    wait_until(lambda: server.info("tracking_total_keys") < 10, 3)
+    wait_until(lambda: server.info("tracking_total_keys") < 5, 3)
 
 
 def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):

@@ -1,10 +1,9 @@
-//! Client tracking in its default mode: a client that has read a key is told of its next change, once. Source:
+//! Client tracking with `OPTIN`: a client that has opted in for a read of a key is told of its next change, once. Source:
 //! "Server-assisted client side caching" in the Redis documentation.
 
 use rand::RngExt;
 
 use super::plan::{LATEST_PUSH, log_uniform};
-use super::readers::Call;
 use super::resp::{Request, invalidate};
 use super::time::MS;
 use super::world::{Event, World};
@@ -12,12 +11,7 @@ use super::world::{Event, World};
 impl World {
     /// A tracked connection has read a key, so it will be told of the next change.
     pub fn arm_watch(&mut self, conn: usize, request: &Request) {
-        let master = &self.nodes[self.conns[conn].master].master;
         let names = match request[0].as_slice() {
-            _ if let Some(Call { action: action @ (b"poll" | b"gate"), lock, gate, .. }) = Call::of(request) => {
-                let gate = gate.filter(|gate| master.value(gate).is_some());
-                &(action == b"poll").then_some(lock).into_iter().chain(gate).map(<[u8]>::to_vec).collect::<Vec<_>>()
-            }
             b"GET" | b"PTTL" | b"LRANGE" => &request[1..2],
             b"MGET" => &request[1..],
             _ => &[],

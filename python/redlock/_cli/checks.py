@@ -308,8 +308,9 @@ _RIGHTS = {
     "pexpire": Right("scripts cannot extend locks", by_script=False),
     "evalsha": Right("each release sends its script"),
     "pttl": Right("scripts cannot extend locks, and waiting clients ask more often", by_script=False),
-    "client|tracking": Right(
-        "waiting clients are not notified when the lock is free, and ask more often", by_script=False
+    **dict.fromkeys(
+        ("client|tracking", "client|caching"),
+        Right("waiting clients are not notified when the lock is free, and ask more often", by_script=False),
     ),
     **dict.fromkeys(
         ("psetex", "rpush", "lrange", "lrem"),
@@ -325,8 +326,8 @@ def _rights(case: Case) -> Iterator[Finding]:
         if each.denied is not None:
             for command, why, level in _missing(each, each.denied):
                 remedy = (
-                    "ACL SETUSER: +set +get +del +eval +evalsha +pexpire +pttl +client|tracking +psetex +rpush +lrange "
-                    "+mget +lrem +llen, on the locks' names"
+                    "ACL SETUSER: +set +get +del +eval +evalsha +pexpire +pttl +client|tracking +client|caching "
+                    "+psetex +rpush +lrange +mget +lrem +llen, on the locks' names"
                 )
                 yield Finding("rights", level, each.name, f"may not call {command}", why, remedy)
         elif each.trial != {}:

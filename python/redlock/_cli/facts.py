@@ -41,6 +41,7 @@ NEEDED = {
     "pexpire": ("PEXPIRE", "{name}", "1000"),
     "pttl": ("PTTL", "{name}"),
     "client|tracking": ("CLIENT", "TRACKING", "ON"),
+    "client|caching": ("CLIENT", "CACHING", "YES"),
     "psetex": ("PSETEX", "{name}::rlqueue:doctor", "1000", ""),
     "rpush": ("RPUSH", "{name}::rlqueue", "doctor"),
     "lrange": ("LRANGE", "{name}::rlqueue", "0", "1"),
@@ -181,7 +182,7 @@ def _settings(client: Any) -> Facts:
 def _existing(client: Any) -> set[str]:
     names = [name for name in NEEDED if "|" not in name]  # subcommands have no entry before Redis 7
     found = client.execute_command("COMMAND INFO", *names)
-    return {name for name, entry in zip(names, found, strict=True) if entry} | {"client|tracking"}
+    return {name for name, entry in zip(names, found, strict=True) if entry} | (NEEDED.keys() - names)
 
 
 def _denied(client: Any, name: str, existing: set[str] | None) -> set[str]:
