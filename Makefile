@@ -186,6 +186,7 @@ sim-docs: planted # the tables of docs/simulation.md
 
 chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
 	$(BIN)/python tests/chaos.py --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python tests/chaos.py --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED)) --distance 0.07
 	$(BIN)/python tests/chaos_failover.py $(if $(FAILOVERS),--failovers $(FAILOVERS))
 	$(BIN)/python tests/chaos_cluster.py $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 

@@ -44,8 +44,7 @@ CONTENDED = """\
 This table shows how often one contended lock is granted to four processes, over a network with a round trip of 10 ms.
 Under overload, four requests arrive for each round trip, and each waits for a second at most."""
 FREE = """\
-This table shows how long `lock` and `unlock` take when the servers are on the same machine. A `mutex` also waits up to
-50 ms for a slow server."""
+This table shows how long `lock` and `unlock` take when the servers are on the same machine."""
 
 
 def readme(results: Results) -> str:

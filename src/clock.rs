@@ -9,6 +9,9 @@ use crate::os;
 pub struct Instant(Duration);
 
 impl Instant {
+    /// An instant that never comes.
+    pub const NEVER: Self = Self::from_zero(Duration::MAX);
+
     /// The instant that is `since` after the clock's zero.
     #[must_use]
     pub const fn from_zero(since: Duration) -> Self {

@@ -136,6 +136,12 @@ impl Error {
         matches!(self, Self::Reply(text) if mentions(text, &["wrongtype"]))
     }
 
+    /// Whether the server has refused to write because it is a replica.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.has_code_in(&["READONLY"])
+    }
+
     fn has_code_in(&self, codes: &[&str]) -> bool {
         matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| codes.contains(&code)))
     }
@@ -204,12 +210,6 @@ fn met_by_script(detail: &str) -> Option<&str> {
     detail.strip_prefix("Error running script")?.split_once("@user_script")?.1.split_once(": -").map(|(_, error)| error)
 }
 
-/// Whether a server refuses to write because it is a replica.
-pub(crate) fn is_read_only(error: &redis::ServerError) -> bool {
-    error.code() == "READONLY"
-        || error.details().and_then(met_by_script).is_some_and(|error| error.starts_with("READONLY "))
-}
-
 /// Makes `text` fit into one line of a log. A bulk error may have several lines, and be very long.
 pub(crate) fn one_line(text: &str) -> String {
     let plain = |c: char| if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') { ' ' } else { c };
@@ -253,7 +253,7 @@ mod tests {
             "ERR Error running script (call to f_7f9c): @user_script:1: @user_script: 1: -READONLY You can't write.";
         for text in [old, "READONLY You can't write."] {
             let error = server_error(text);
-            assert!(is_read_only(&error), "{text}");
+            assert!(Error::from(error.clone()).is_read_only(), "{text}");
             assert_eq!(Error::from(error), Error::Reply("READONLY You can't write.".into()));
         }
     }
@@ -263,7 +263,7 @@ mod tests {
         for text in ["ERR Error running script (call to f_7f9c): @user_script:1: oops", "ERR READONLY is no code here"]
         {
             let error = server_error(text);
-            assert!(!is_read_only(&error), "{text}");
+            assert!(!Error::from(error.clone()).is_read_only(), "{text}");
             assert_eq!(Error::from(error), Error::Reply(text.into()));
         }
     }

@@ -81,6 +81,32 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long the release of a lease waits for silent masters, unless their own timeout is longer. With the delay of the
+/// hosts, the end of a block takes less than a second.
+pub const RELEASE_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// Whether a lock was held until its release, at one master or at a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ownership {
+    /// The answers show that it was.
+    Held,
+    /// The answers show that it was not.
+    Lost,
+    /// The answers do not decide. This is no loss: a lease is valid until its deadline.
+    Unknown,
+}
+
+/// Decides from what each master has shown whether a `quorum` of them has held a lock.
+#[must_use]
+pub fn ownership(masters: &[Ownership], quorum: usize) -> Ownership {
+    let count = |kind| masters.iter().filter(|&&shown| shown == kind).count();
+    match verdict(count(Ownership::Held), count(Ownership::Unknown), quorum) {
+        Verdict::Granted => Ownership::Held,
+        Verdict::Denied => Ownership::Lost,
+        Verdict::Open => Ownership::Unknown,
+    }
+}
+
 /// What the votes so far decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -117,6 +143,25 @@ mod tests {
 
     const fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn a_lock_is_lost_only_if_no_quorum_can_have_held_it() {
+        use Ownership::{Held, Lost, Unknown};
+        for (masters, expected) in [
+            (&[Held][..], Held),
+            (&[Lost], Lost),
+            (&[Unknown], Unknown),
+            (&[Held, Lost], Lost),
+            (&[Held, Held, Lost], Held),
+            (&[Held, Held, Unknown], Held),
+            (&[Held, Lost, Unknown], Unknown),
+            (&[Lost, Unknown, Unknown], Unknown),
+            (&[Held, Lost, Lost], Lost),
+            (&[Lost, Lost, Unknown], Lost),
+        ] {
+            assert_eq!(ownership(masters, majority(masters.len())), expected, "{masters:?}");
+        }
     }
 
     #[test]

@@ -12,6 +12,8 @@ is 1.
 Other processes share a semaphore, and others a read-write lock. It is a bug, too, if the semaphore ever has more
 holders than permits, or if a writer overlaps anybody.
 
+One more process runs blocks whose TTL outlasts all faults. Each `LockLost` there is a false alarm, and a bug.
+
     python tests/chaos.py --seconds 300 --seed 7
 """
 
@@ -103,6 +105,23 @@ while now() < float(until):
 SEMAPHORE_WORKER = f"KINDS = ['permit']{LEASE_WORKER}"
 RWLOCK_WORKER = f"KINDS = ['read', 'read', 'read', 'write']{LEASE_WORKER}"
 
+# Each line has the seconds that the end of a block took, and whether it raised.
+BLOCK_WORKER = """
+import random, sys, time
+from redlock import LockLost, Redlock
+
+path, until, seed, _, *urls = sys.argv[1:]
+chance, dlm, ends = random.Random(int(seed)), Redlock(urls), open(path + ".ends", "a", buffering=1)
+while time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) < float(until):
+    try:
+        with dlm.mutex("blocks"):
+            time.sleep(chance.expovariate(8))
+            end = time.monotonic()
+        print(time.monotonic() - end, 0, file=ends)
+    except LockLost:
+        print(time.monotonic() - end, 1, file=ends)
+"""
+
 
 def most_at_once(holds: list[str]) -> int:
     """The greatest number of these times that overlap."""
@@ -129,6 +148,9 @@ class Report:
     most_readers: int = 0
     writes: int = 0
     overlapping_writes: int = 0
+    blocks: int = 0
+    false_alarms: int = 0
+    longest_end: float = 0
     lost: int = 0
     lost_to_late_writes: int = 0
     faults: Counter[str] = field(default_factory=Counter)
@@ -140,19 +162,21 @@ class Report:
             f"{self.lost} lost, and {self.lost_to_late_writes} to holders stopped past their time; "
             f"{self.permit_holds} holds of {PERMITS} permits, at most {self.most_holders} at once; "
             f"{self.reads} reads, at most {self.most_readers} at once; "
-            f"{self.writes} writes, of which {self.overlapping_writes} overlapped anybody"
+            f"{self.writes} writes, of which {self.overlapping_writes} overlapped anybody; "
+            f"{self.blocks} blocks with {self.false_alarms} false alarms, the longest end took {self.longest_end:.2f} s"
         )
 
 
 class Chaos:
     """Runs the servers, proxies and workers, and causes the faults."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, distance: float = 0) -> None:
         self.report = Report(seed)
         self._chance = random.Random(seed)
         kinds = list(binaries())
         self.servers = [Server(kinds[number % len(kinds)], aof=True) for number in range(MASTERS)]
         self.proxies = [Proxy(server, seed) for server in self.servers]
+        self.proxies[0].delay_requests = distance
         self.workers: list[subprocess.Popen[str]] = []
         self._faults: dict[str, Callable[[], Callable[[], object]]] = {
             "frozen masters": self._freeze,
@@ -178,6 +202,7 @@ class Chaos:
                 assert not failed, f"workers died: {failed}"
                 self._count(counter.read_text().splitlines(), "".join(said).splitlines())
                 self._count_holds(*(counter.with_suffix(kind).read_text().splitlines() for kind in SUFFIXES))
+                self._count_ends(counter.with_suffix(".ends").read_text().split())
             finally:
                 self._clean_up()
         return self.report
@@ -185,7 +210,7 @@ class Chaos:
     def _start_workers(self, counter: Path, seconds: float) -> None:
         urls = [proxy.url for proxy in self.proxies]
         until = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + seconds
-        for number, source in enumerate([WORKER, SEMAPHORE_WORKER, RWLOCK_WORKER] * WORKERS):
+        for number, source in enumerate([WORKER, SEMAPHORE_WORKER, RWLOCK_WORKER] * WORKERS + [BLOCK_WORKER]):
             arguments = [str(counter), str(until), str(self.report.seed + number), str(TTL_MS), *urls]
             self.workers.append(
                 subprocess.Popen(
@@ -260,7 +285,7 @@ class Chaos:
         return lambda: None
 
     def _stop_worker(self) -> Callable[[], object]:
-        worker = self._chance.choice(self.workers)
+        worker = self._chance.choice(self.workers[:-1])  # not the one that measures the ends of its blocks
         if worker.poll() is not None:
             return lambda: None
         worker.send_signal(signal.SIGSTOP)
@@ -287,6 +312,10 @@ class Chaos:
         report.reads, report.most_readers = len(reads), most_at_once(reads)
         report.writes, report.overlapping_writes = len(writes), overlapping_writes(reads, writes)
 
+    def _count_ends(self, words: list[str]) -> None:
+        self.report.blocks, self.report.false_alarms = len(words[1::2]), words[1::2].count("1")
+        self.report.longest_end = max(map(float, words[::2]), default=0)
+
     def _clean_up(self) -> None:
         for worker in self.workers:
             if worker.poll() is None:
@@ -300,18 +329,19 @@ class Chaos:
 
 
 def main() -> int:
-    """Run once. Return 1 if an update was lost for another reason than a late write, or a lock held twice."""
+    """Run once. Return 1 if it has shown a bug."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
+    parser.add_argument("--distance", type=float, default=0, help="the round trip to one server, in seconds")
     parser.add_argument("--json", action="store_true", help="the report for programs")
     options = parser.parse_args()
     try:
-        report = Chaos(options.seed).run(options.seconds)
+        report = Chaos(options.seed, options.distance).run(options.seconds)
     finally:
         RIG.stop()
     print(json.dumps(vars(report)) if options.json else report)
-    return 1 if report.lost or report.overlapping_writes or report.most_holders > PERMITS else 0
+    return 1 if report.lost or report.false_alarms or report.overlapping_writes or report.most_holders > PERMITS else 0
 
 
 if __name__ == "__main__":

@@ -156,7 +156,10 @@ impl Call {
             Retry::Until(_) => request.target.permits().len(),
             Retry::Never => request.target.permits().len() + MAX_REPEATS,
         };
-        let unhurried = Try::unhurried(masters.handle().now(), request.timeout_at(self.start));
+        // A single try waits out a stall that has just begun. If each did so during an outage, they would pile up.
+        let fails_fast = request.retry == Retry::Never && masters.needs_silent(request.quorum);
+        let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
+        let unhurried = Try::unhurried(masters.handle().now(), timeout_at);
         self.ask(masters, request, Try { first_master, ..unhurried }, repeats, cancel).await
     }
 
@@ -214,8 +217,7 @@ impl Call {
         Try { first_master, waiting_since, limit, .. }: Try,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
-        // Custom keys may repeat, and then no read shows who has held the lock. So no lease uses them.
-        let key = match masters.delegate.as_ref().filter(|_| !request.is_lease) {
+        let key = match &masters.delegate {
             Some(delegate) => match delegate.key().await {
                 Ok(key) => key,
                 Err(error) => return Some(Err(vec![Err(error); masters.len()])),

@@ -73,7 +73,8 @@ pub(super) async fn for_reader(
     }
     let gate_name = Side::Writers.gate_of(name);
     let (lock, obstacle, gate) =
-        join3(one(master, name, tracking, handle), obstacle, one(master, &gate_name, Tracking::Off, handle)).await;
+        Box::pin(join3(one(master, name, tracking, handle), obstacle, one(master, &gate_name, Tracking::Off, handle)))
+            .await;
     let obstacle = KeyStatus { changes: lock?.changes, ..obstacle? };
     if obstacle.exists && gate?.exists { track_gate(master, &gate_name, obstacle, handle).await } else { Ok(obstacle) }
 }

@@ -29,7 +29,6 @@ pub(super) fn request() -> Request {
         retry_delay: Duration::from_millis(200),
         script: Arc::default(),
         holder: Vec::new(),
-        is_lease: false,
         fencing: false,
         own_reads: Vec::new(),
         progress: Arc::default(),

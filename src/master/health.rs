@@ -114,7 +114,7 @@ struct Record {
     slow: bool,
     reported: Option<Error>,
     identified: bool,
-    is_silence_logged: bool,
+    is_overdue: bool,
     queue_refused_at: Option<Instant>,
     clock_due: Instant,
     errors: u64,
@@ -227,12 +227,23 @@ impl Health {
         record.failures > 0 && record.slow
     }
 
+    /// Whether it is hung, or a caller has waited for it long enough to warn of that.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        self.is_hung() || lock(&self.record).is_overdue
+    }
+
+    /// Records that a caller has warned of its silence.
+    pub fn record_silence(&self) {
+        lock(&self.record).is_overdue = true;
+    }
+
     /// Records that it has answered. If it answered a `SET` with an error before, that error stays until it votes
     /// again.
     pub fn answered(&self) {
         let mut record = lock(&self.record);
         record.failures = 0;
-        record.is_silence_logged = false;
+        record.is_overdue = false;
         if record.reported.take_if(|reported| !matches!(reported, Error::Reply(_))).is_some() {
             self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
         }
@@ -299,7 +310,7 @@ impl Health {
     /// Logs that a caller still waits for it, and for what. This is logged once until it answers, since thousands of
     /// leases may wait for it.
     pub fn warn_of_silence(&self, error: &Error, purpose: std::fmt::Arguments<'_>) {
-        if !std::mem::replace(&mut lock(&self.record).is_silence_logged, true) {
+        if !std::mem::replace(&mut lock(&self.record).is_overdue, true) {
             self.warn_of_wait(format!("{}; still waiting {purpose}", self.describe(error)));
         }
     }
@@ -386,7 +397,7 @@ impl Health {
     /// Records what its clock has shown; `None` if the user may not ask.
     pub fn read_clock(&self, reading: Option<Reading>) {
         let Some(reading) = reading else {
-            lock(&self.record).clock_due = Instant::from_zero(Duration::MAX);
+            lock(&self.record).clock_due = Instant::NEVER;
             return;
         };
         let quarantine = lock(&self.history).read_clock(reading);

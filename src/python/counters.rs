@@ -45,6 +45,7 @@ pub(super) struct Counts {
     pub(super) extended: Counter,
     pub(super) lost: Counter,
     pub(super) released: Counter,
+    pub(super) unanswered_releases: Counter,
     pub(super) fenced: Counter,
     pub(super) fenced_at_once: Counter,
     pub(super) wait: Histogram,
@@ -70,6 +71,7 @@ impl Counters {
             ("extended", self.0.extended.get()),
             ("lost", self.0.lost.get()),
             ("released", self.0.released.get()),
+            ("unanswered_releases", self.0.unanswered_releases.get()),
             ("fenced", self.0.fenced.get()),
             ("fenced_at_once", self.0.fenced_at_once.get()),
         ])

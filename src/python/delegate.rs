@@ -210,8 +210,11 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
     } else if reply.is_instance_of::<PyBaseException>() {
         let error = Error::reply(&Some(reply.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(kind));
         // redis-py takes the code off these errors, and makes it their class.
-        let is_denial = matches!(&*kind(), "AuthenticationError" | "NoPermissionError");
-        Err(if is_denial { Error::Denied(error.to_string().into()) } else { error })
+        Err(match &*kind() {
+            "AuthenticationError" | "NoPermissionError" => Error::Denied(error.to_string().into()),
+            "ReadOnlyError" => Error::reply(&format_args!("READONLY {error}")),
+            _ => error,
+        })
     } else {
         reply.extract().map(Value::Int).map_err(|_| Error::reply(&format_args!("unexpected reply: a {}", kind())))
     }

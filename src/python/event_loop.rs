@@ -12,7 +12,7 @@ use rustix::fd::{AsRawFd, RawFd};
 use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::release::release;
+use crate::engine::release::{Subject, release};
 use crate::engine::{Masters, Session};
 use crate::host::driver::SessionSource;
 use crate::host::poller::Poller;
@@ -213,7 +213,7 @@ impl State {
             if !self.session.has_masters() {
                 job.abandon();
             } else if let Some(lock_state) = job.take_grant() {
-                self.session.spawn(|masters| async move { drop(release(&masters, &lock_state).await) });
+                self.session.spawn(|masters| async move { drop(release(&masters, &lock_state, Subject::Lock).await) });
             }
         }
         self.session.turn();

@@ -375,7 +375,8 @@ def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reaso
         lose(servers)
         code, out, err = run.finish()
     assert (code, out) == (76, "told\n")
-    assert err == f"error: r: the lock was lost ({reason}); the command ended with 4\n"
+    errors = [line for line in err.splitlines() if not (line.startswith("warning: ") and "release" in line)]
+    assert errors == [f"error: r: the lock was lost ({reason}); the command ended with 4"]
 
 
 def test_a_lost_lock_kills_processes_that_ignore_sigterm(masters):
@@ -530,17 +531,14 @@ def test_max_hold_ends_the_command(masters, longest):
     nothing_left(servers)
 
 
-@pytest.mark.parametrize("end, expected", [("expiry", 76), ("signal", -signal.SIGTERM), ("failure", 3)])
-def test_run_waits_for_a_confirmation_only_after_a_success_and_until_a_signal(masters, end, expected):
+@pytest.mark.parametrize("fault, expected", [("kill", 0), ("freeze", 3)])
+def test_run_keeps_the_exit_code_and_warns_if_the_release_gets_no_answer(masters, fault, expected):
     (server,) = masters(1)
-    with Run([server], "echo ready; read code; exit $code", "--ttl=3s" if end == "expiry" else "--ttl=1h") as run:
+    with Run([server], "echo ready; read code; exit $code", "--ttl=1h") as run:
         assert run.hear() == "ready"
-        time.sleep(0.3)
-        server.kill()
-        run.say("3" if end == "failure" else "0")
-        if end == "signal":
-            next(line for line in run.process.stderr if "still waiting to release" in line)
-            run.process.terminate()
+        getattr(server, fault)()
+        run.say(str(expected))
+        assert any("is not confirmed" in line for line in run.process.stderr)
         assert run.finish()[0] == expected
 
 

@@ -85,15 +85,6 @@ def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy)
     thaw.join()
 
 
-def test_a_dead_server_behind_the_proxy_confirms_no_block(spawn, twemproxy):
-    server = spawn()
-    with pytest.raises(LockLost, match="no majority"), Redlock([twemproxy(server)]).mutex("r", ttl=3) as lease:
-        time.sleep(0.3)
-        server.kill()
-        valid_until = time.monotonic() + lease.remaining
-    assert time.monotonic() >= valid_until
-
-
 def test_a_dead_server_behind_the_proxy_does_not_hold_up_a_block_that_has_raised(spawn, twemproxy):
     server = spawn()
     with pytest.raises(KeyError), Redlock([twemproxy(server)]).mutex("r"):

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import TTL, TTL_SECONDS, amanager, await_check, held, manager, nothing_left, take, warm
+from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, take, warm
 from support.programs import run
 from support.proxy import Mode
 from support.servers import wait_until
@@ -78,7 +78,6 @@ def test_a_fencing_token_reaches_a_master_that_wakes_up(servers):
         servers[2].thaw()
         wait_until(lambda: held(servers) == [lease.key] * 3)
         wait_until(lambda: held(servers, "r::rlfence") == [b"%d" % lease.token] * 3)
-        await_check()
         servers[0].kill()
         lease.extend()  # this needs the vote of the master that woke up
 

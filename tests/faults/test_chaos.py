@@ -15,7 +15,7 @@ def test_no_update_under_the_lock_is_lost(record_property):
     for seconds in (12, 24, 48):  # on a busy machine, a short run ends before the workers have done enough
         report = Chaos(seed=7).run(seconds=seconds)
         record_property("report", str(report))
-        assert report.lost == 0
+        assert report.lost == report.false_alarms == 0
         assert report.most_holders <= PERMITS
         assert report.overlapping_writes == 0
         is_shared = report.most_holders == PERMITS and report.most_readers > 1

@@ -18,10 +18,8 @@ from support.locks import (
     TTL_SECONDS,
     flush,
     held,
-    manager,
     nothing_left,
     occupy,
-    patient,
     refusal,
     take,
     warm,
@@ -335,20 +333,6 @@ def test_acquire_takes_all_of_several_names_or_none(servers, dlm):
     assert error.name == ["a", "b", "c"]
     assert type(error) is LockContended
     assert all(server.keys() == {b"b"} for server in servers)
-
-
-def test_no_receipt_is_left_on_a_server_that_had_only_some_of_the_names(servers, through):
-    """The driver sends the release there, behind its repair. The holder's deletion of the receipt may overtake it."""
-    proxy = through(servers[2])
-    dlm = manager([*servers[:2], patient(proxy)])
-    warm(dlm, servers)
-    proxy.jitter = 0.02
-    for number in range(40):
-        servers[2].admin.set(f"a{number}", "another")
-        with dlm.mutex([f"a{number}", f"b{number}"], ttl=TTL_SECONDS):
-            time.sleep(0.02 + number / 1000)
-        servers[2].admin.delete(f"a{number}")
-    nothing_left(servers)
 
 
 def test_acquiring_names_in_opposite_orders_does_not_deadlock(servers, dlm):

@@ -10,7 +10,7 @@ import pytest
 from redlock import FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.types import digest
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, TTL, TTL_SECONDS, await_check, held, is_native, refusal, take
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, refusal, take
 from support.servers import wait_until
 
 SHORT = 1.5  # seconds
@@ -104,7 +104,6 @@ def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, how, stores)
         for store in stores:
             store.delete("r")
             all_have(stores, lease.key)
-            await_check()
             if how == "mixed":
                 time.sleep(SHORT / 2)  # the driver cannot ask a client's own methods, so the next renewal is the check
     all_have(stores, None)

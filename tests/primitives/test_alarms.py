@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import sys
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
 import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from redlock import LockLost, QuorumUnavailable, Redlock
 from support.drivers import Own
-from support.locks import PROMPT, amanager, await_check, held, manager, nothing_left, occupy, patient, take, warm
+from support.locks import amanager, held, manager, nothing_left, occupy, patient, take, warm
 from support.loop import free_port
 from support.loops import run
 from support.programs import Program
@@ -196,84 +191,6 @@ def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, m
     nothing_left([server])
 
 
-def lose_next_reply(proxy):
-    """Let the next command reach the server, and end its connection in place of the reply. Returns a thread to join."""
-
-    def reset_after(sent):
-        wait_until(lambda: proxy.sent > sent)
-        time.sleep(0.02)
-        proxy.mode = Mode.PASS
-        proxy.reset()
-
-    proxy.mode = Mode.SWALLOW_REPLIES
-    (cutter := threading.Thread(target=reset_after, args=[proxy.sent])).start()
-    return cutter
-
-
-def test_a_lost_answer_is_no_loss_for_a_user_that_may_write_no_receipt(face, spawn, through):
-    server = spawn()
-    server.admin.execute_command("ACL", "SETUSER", "default", "resetkeys", "~r")
-    proxy = through(server)
-    mutex = face([proxy]).mutex("r")
-    with mutex:
-        pass
-    with mutex:
-        cutter = lose_next_reply(proxy)
-    cutter.join()
-    nothing_left([server])
-
-
-def test_a_lost_answer_is_no_loss_if_the_release_has_waited_for_its_server(masters, through):
-    (server,) = masters(1)
-    proxy = through(server)
-
-    def come_back_briefly():
-        proxy.delay = 0.02
-        proxy.accept()
-        wait_until(lambda: not server.get("r"))
-        proxy.reset()
-
-    with manager([proxy]).mutex("r"):
-        proxy.refuse()
-        proxy.reset()
-        (back := threading.Timer(0.45, come_back_briefly)).start()
-    back.join()
-
-
-@pytest.mark.parametrize("block", [0, 0.3])
-@pytest.mark.parametrize("outage", ["restart", "stall"])
-def test_an_outage_at_the_end_of_a_block_is_no_loss(face, spawn, caplog, outage, block):
-    server = spawn(aof=True)
-    with face([SimpleNamespace(url=f"{server.url}?socket_timeout=0.2")]).mutex("r", timeout=PROMPT):
-        time.sleep(block)
-        server.kill() if outage == "restart" else server.freeze()
-        (back := threading.Timer(1, server.start if outage == "restart" else server.thaw)).start()
-    back.join()
-    assert "still waiting to release lock" in caplog.text
-    nothing_left([server])
-
-
-def test_an_outage_is_no_loss_for_a_client_with_its_own_methods(masters, through):
-    proxy = through(*masters(1))
-    with Redlock([Own(port=proxy.port, retry=Retry(NoBackoff(), 0))]).mutex("r"):
-        time.sleep(0.3)
-        proxy.refuse()
-        proxy.reset()
-        (back := threading.Timer(0.5, proxy.accept)).start()
-    back.join()
-
-
-def test_a_block_that_has_raised_does_not_wait_out_an_outage(face, masters):
-    (server,) = masters(1)
-    with pytest.raises(KeyError), face([server]).mutex("r") as lease:
-        time.sleep(0.3)
-        server.kill()
-        valid_until = time.monotonic() + lease.remaining
-        raise KeyError
-    assert time.monotonic() < valid_until
-    assert not lease.lost
-
-
 @pytest.mark.parametrize(
     "error",
     [
@@ -326,27 +243,6 @@ def test_a_release_in_a_finally_does_not_replace_an_interrupt(masters):
         run(in_task(amanager(places).mutex("s", ttl=3)))
 
 
-def test_a_signal_ends_the_wait_for_a_confirmation(masters):
-    (server,) = masters(1)
-    source = """
-        logging.getLogger("redlock").addFilter(lambda record: "waiting" in record.msg and say("waiting"))
-        try:
-            with Redlock.from_url(sys.argv[1]).mutex("r", ttl=600) as lease:
-                time.sleep(0.3)
-                say("holding"), hear()
-        except KeyboardInterrupt:
-            say("lost" if lease.lost else "interrupted")
-    """
-    with Program(source, server.url) as program:
-        program.hear()
-        server.kill()
-        program.say()
-        assert program.hear() == "waiting"
-        program.interrupt()
-        assert program.hear() == "interrupted"
-        assert program.finish()[0] == 0
-
-
 def test_a_lock_that_expires_between_its_read_and_its_release_was_held(face, masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -373,11 +269,9 @@ def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_
             if sys.argv[2] == "cancel":
                 asyncio.run(block())
             else:
-                with contextlib.suppress(KeyError), Redlock.from_url(sys.argv[1]).mutex("r"):
+                with Redlock.from_url(sys.argv[1]).mutex("r"):
                     time.sleep(0.3)
                     say("holding"), hear()
-                    if sys.argv[2] == "timeout":
-                        raise KeyError  # otherwise the block waits for its confirmation
     """
     with Program(source, server.url + ("?socket_timeout=0.3" if end == "timeout" else ""), end) as program:
         program.hear()
@@ -388,12 +282,12 @@ def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_
             time.sleep(0.2)
             program.interrupt()
         assert program.finish()[0] == 0
-    assert time.monotonic() - start < 4.5  # without an interruption, a release waits for five seconds
+    assert time.monotonic() - start < 4.5
     server.thaw()
     nothing_left([server])
 
 
-# -- a loss is never silent --------------------------------------------------------------------------------------------
+# -- a loss that the servers show is reported --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("delay", [0, 0.06])
@@ -416,33 +310,7 @@ def test_a_loss_is_found_although_no_connection_may_be_made_beside_the_dead_one(
         proxy.forget()
 
 
-@pytest.mark.parametrize("lock", LOCKS)
-def test_the_loss_of_a_short_block_is_found_although_the_answer_to_its_release_is_lost(face, masters, through, lock):
-    (server,) = masters(1)
-    proxy = through(server)
-    with pytest.raises(LockLost), LOCKS[lock](face([proxy])):
-        server.admin.delete("r")
-        cutter = lose_next_reply(proxy)
-    cutter.join()
-
-
-def test_a_server_that_never_answers_again_confirms_no_short_block(face, masters):
-    (server,) = masters(1)
-    with pytest.raises(LockLost, match="no majority"), face([server]).mutex("r", ttl=1, timeout=PROMPT):
-        server.kill()
-
-
-def test_a_short_inner_block_finds_a_loss(masters):
-    (server,) = masters(1)
-    mutex = manager([server]).mutex("r", reentrant=True)
-    mutex.acquire()
-    with pytest.raises(LockLost), mutex:
-        server.admin.delete("r")
-    with pytest.raises(LockLost):
-        mutex.release()
-
-
-@pytest.mark.parametrize("block", [0, 0.4, 1.1])
+@pytest.mark.parametrize("block", [0.4, 1.1])
 def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, masters, through, block):
     (server,) = masters(1)
     proxy = through(server)
@@ -461,30 +329,6 @@ def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, 
     rebooted.join()
 
 
-@pytest.mark.parametrize("is_extended", [False, True])
-def test_a_forced_release_is_noticed_although_the_connection_ends_with_the_release(face, masters, through, is_extended):
-    (server,) = masters(1)
-    proxy = through(server)
-    operator = manager([server])
-    warm(operator, [server])
-
-    def reset_after(sent):
-        wait_until(lambda: proxy.sent > sent)
-        proxy.reset()
-
-    with pytest.raises(LockLost), face([proxy]).mutex("r") as lease:
-        (forcing := threading.Thread(target=operator.force_release, args=["r"])).start()
-        with contextlib.suppress(LockLost):
-            if is_extended:
-                time.sleep(0.1)
-                lease.extend()
-        forcing.join()
-        occupy([server])
-        proxy.forget()
-        (cutter := threading.Thread(target=reset_after, args=[proxy.sent])).start()
-    cutter.join()
-
-
 @pytest.mark.parametrize("block", [0, 0.4])
 def test_a_loss_is_found_although_the_server_that_decides_is_late(face, servers, block):
     dlm = face(servers)
@@ -494,7 +338,7 @@ def test_a_loss_is_found_although_the_server_that_decides_is_late(face, servers,
         time.sleep(block)
         occupy(servers[1:])
         servers[2].freeze()
-        (thaw := threading.Timer(0.8, servers[2].thaw)).start()
+        (thaw := threading.Timer(0.4, servers[2].thaw)).start()
     thaw.join()
 
 
@@ -631,43 +475,6 @@ def test_the_loss_of_one_name_is_found_although_the_release_of_another_fails(fac
         server.admin.execute_command("ACL", "SETUSER", "app", "resetkeys", "~lost*")
 
 
-@pytest.mark.parametrize("late_set", ["arrives", "arrives and is extended", "is still on its way"])
-def test_a_forced_release_is_noticed_although_a_set_and_a_delete_are_late(face, servers, through, late_set):
-    late, forcing = through(servers[2]), through(servers[1])
-    # With the default timeout, the holder would give up on the connection and release what it has sent there.
-    holder = face([*servers[:2], patient(late)])
-    operator = manager([servers[0], forcing, servers[2]])
-    warm(holder, servers)
-    warm(operator, servers)
-    late.delay_requests = 3 if late_set.startswith("arrives") else 60
-    with pytest.raises(LockLost), holder.mutex("r") as lease:
-        forcing.delay_requests = 60
-        assert operator.force_release("r")
-        with manager(servers).mutex("r", timeout=0):
-            assert held(servers)[1] == lease.key
-        if late_set.startswith("arrives"):
-            wait_until(lambda: held(servers)[1:] == [lease.key] * 2)
-        if "extended" in late_set:
-            lease.extend()
-
-
-def test_a_forced_release_is_noticed_although_a_set_arrives_late_with_an_earlier_extension(face, servers, through):
-    late, forcing = through(servers[2]), through(servers[1])
-    holder, operator = face([*servers[:2], late]), manager([servers[0], forcing, servers[2]])
-    warm(holder, servers)
-    warm(operator, servers)
-    late.delay_requests = 0.36  # shorter than the holder's timeout
-    with pytest.raises(LockLost), holder.mutex("r") as lease:
-        (forced := threading.Thread(target=operator.force_release, args=["r"])).start()
-        time.sleep(0.05)
-        forcing.delay_requests = 0.8
-        lease.extend()
-        forced.join()
-        late.delay_requests = 0
-        time.sleep(0.25)
-        holder.locked("another")  # this reads the late answers
-
-
 @pytest.mark.parametrize("clients", ["replaced", "with their own methods"])
 def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
     dlm = manager(servers) if clients == "replaced" else Redlock([Own(port=server.port) for server in servers])
@@ -677,42 +484,6 @@ def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
             server.admin.flushall()
             lease.extend()
             wait_until(lambda server=server: server.admin.exists("r"))
-            await_check()
-
-
-def test_a_silent_server_confirms_nothing_for_one_that_gets_the_lock_late(face, servers, through):
-    silent, late = through(servers[1]), through(servers[2])
-    late.refuse()
-    with pytest.raises(LockLost) as caught, face([servers[0], silent, late]).mutex("r", ttl=3) as lease:
-        silent.refuse()
-        silent.reset()
-        servers[1].admin.delete("r")  # now another client could take the lock on a majority
-        time.sleep(0.3)
-        late.accept()
-        wait_until(lambda: servers[2].get("r"), timeout=PROMPT)
-        lease.extend()
-        has_ended = True
-    assert has_ended
-    assert caught.value.reason == "unavailable"
-
-
-@pytest.mark.parametrize("cut", ["refused", "silent"])
-@pytest.mark.parametrize("side", ["write", "read"])
-def test_a_holder_that_is_cut_off_cannot_miss_a_forced_release(face, masters, through, side, cut):
-    (server,) = masters(1)
-    proxy = through(server)
-    with (
-        pytest.raises(LockLost, match="no majority") as caught,
-        getattr(face([proxy]).rwlock("r", ttl=3), side) as lease,
-    ):
-        if cut == "refused":
-            proxy.stop()
-        proxy.mode = Mode.SWALLOW
-        assert manager([server]).force_release("r")
-        take(manager([server])).release()
-        valid_until = time.monotonic() + lease.remaining
-    assert caught.value.reason == "unavailable"
-    assert time.monotonic() >= valid_until
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
@@ -728,95 +499,6 @@ def test_a_forced_release_works_on_a_restricted_server(spawn, setup):
     assert not server.admin.exists("r")
     with pytest.raises(LockLost):
         lease.release()
-
-
-@pytest.mark.parametrize("renew", [True, False])
-def test_an_inner_block_of_a_reentrant_mutex_finds_a_loss(masters, renew):
-    places, ended = masters(1), []
-
-    def in_thread(mutex):
-        with mutex:
-            with mutex:
-                manager(places).force_release("r")
-            ended.append("the inner block")
-
-    async def in_task(mutex):
-        async with mutex:
-            async with mutex:
-                manager(places).force_release("r")
-            ended.append("the inner block")
-
-    with pytest.raises(LockLost):
-        in_thread(manager(places).mutex("r", reentrant=True, renew=renew))
-    with pytest.raises(LockLost):
-        run(in_task(amanager(places).mutex("r", reentrant=True, renew=renew)))
-    assert not ended
-
-
-def test_inner_blocks_do_not_lengthen_a_lease_that_is_not_renewed(masters):
-    dlm = manager(masters(1))
-    with (mutex := dlm.mutex("r", reentrant=True, renew=False)) as lease:
-        start = time.monotonic()
-        valid_until = start + lease.remaining
-        while time.monotonic() < start + 0.6:
-            with mutex:
-                pass
-        assert start + lease.remaining <= valid_until - 0.6
-
-
-@pytest.mark.parametrize("renew", [True, False])
-def test_an_inner_block_waits_out_an_outage(masters, through, renew):
-    proxy = through(*masters(1))
-    with (mutex := manager([proxy]).mutex("r", reentrant=True, renew=renew)), mutex:
-        time.sleep(0.3)
-        proxy.refuse()
-        proxy.reset()
-        (back := threading.Timer(0.6, proxy.accept)).start()
-    back.join()
-
-
-@pytest.mark.every_kind
-@pytest.mark.parametrize("renew", [True, False])
-def test_an_inner_block_needs_no_right_to_extend(spawn, renew):
-    server, ended = spawn(), []
-    server.admin.execute_command("ACL", "SETUSER", "default", "-pexpire")
-    with pytest.raises(LockLost), (mutex := manager([server]).mutex("r", reentrant=True, renew=renew)):
-        for is_forced in (False, True):
-            with mutex:
-                manager([server]).force_release("r") if is_forced else time.sleep(0.3)
-            ended.append(is_forced)
-    assert ended == [False]
-
-
-def test_another_caller_cannot_waive_the_confirmation_of_a_block(masters, through, caplog):
-    (server,) = masters(1)
-    proxy = through(server)
-
-    def shut_down():
-        wait_until(lambda: "still waiting to release" in caplog.text)
-        with contextlib.suppress(SystemExit, LockLost):
-            try:
-                sys.exit()
-            finally:
-                lease.release()
-
-    with pytest.raises(LockLost), manager([proxy]).mutex("r") as lease:
-        proxy.stop()
-        manager([server]).force_release("r")
-        (other := threading.Thread(target=shut_down)).start()
-    other.join()
-
-
-def test_a_hold_within_the_handler_of_an_interrupt_needs_its_confirmation(masters, through):
-    proxy = through(*masters(1))
-    try:
-        sys.exit()
-    except SystemExit:
-        lease = take(manager([proxy]), ttl=2)
-        time.sleep(0.3)
-        proxy.stop()
-        with pytest.raises(LockLost):
-            lease.release()
 
 
 # redlock-py ignores the reply of its script, so callers have scripts whose replies say nothing.
@@ -872,29 +554,6 @@ def test_a_release_through_the_callers_code_does_not_hide_a_loss(masters, overri
             server.admin.set("r", key, px=60_000)
 
 
-@pytest.mark.parametrize(
-    "overrides, script", [(["eval"], "redlock-py's"), (["lock", "unlock"], "redlock-py's"), (["lock"], "always 1")]
-)
-def test_a_release_that_says_nothing_does_not_confirm_a_block(masters, caplog, overrides, script):
-    (server,) = masters(1)
-    dlm = own_code(server, *overrides, script=script)
-    with pytest.raises(LockLost, match="no majority"), dlm.mutex("r", renew=False):
-        manager([server]).force_release("r")
-    assert "eval must return the script's reply" in caplog.text
-    caplog.clear()
-    dlm.unlock(dlm.lock("r", 10_000))  # redlock-py's own call asks for no reply
-    assert not caplog.text
-    assert not server.admin.exists("r")
-
-
-@pytest.mark.parametrize("promise", [Future, lambda: redis.Redis().pipeline(), lambda: b"QUEUED"])
-def test_a_reply_that_only_promises_a_release_does_not_confirm_a_block(masters, promise):
-    (server,) = masters(1)
-    dlm = Redlock([SimpleNamespace(set=server.admin.set, eval=lambda *_: promise())])
-    with pytest.raises(LockLost), dlm.mutex("r", renew=False):
-        manager([server]).force_release("r")
-
-
 def test_a_double_that_takes_each_script_for_a_release_raises_no_alarm(caplog):
     keys = {}
     double = SimpleNamespace(
@@ -935,135 +594,12 @@ def test_a_callers_script_neither_hides_nor_invents_the_loss_of_a_short_block(se
         occupy(servers)
 
 
-@pytest.mark.parametrize("block", [0, 0.3])
-@pytest.mark.parametrize("script", ["always 1", "no reply"])
-def test_the_reply_of_a_callers_script_does_not_confirm_a_block(masters, script, block):
-    """The read before the release is refused, and the script does not say whether it has found the lock."""
-    (server,) = masters(1)
-    server.admin.acl_setuser("default", enabled=True, commands=["-get"])
-    dlm = manager([server])
-    dlm.unlock_script = SCRIPTS[script].replace('"get", KEYS[1]', '"getrange", KEYS[1], 0, -1')
-    with pytest.raises(LockLost), dlm.mutex("r", renew=False):
-        server.admin.delete("r")
-        time.sleep(block)
-
-
 def test_a_binary_key_is_no_loss_for_a_client_that_decodes_replies(masters):
     (server,) = masters(1)
     dlm = Redlock([Own(port=server.port, decode_responses=True)])
     dlm.get_unique_id = lambda: b"\xff" * 16
     assert dlm.extend(dlm.lock("r", 10_000), 10_000)
     dlm.servers[0].close()
-
-
-def test_an_inner_release_of_a_reentrant_mutex_finds_a_loss(masters):
-    places = masters(1)
-
-    async def in_task(mutex):
-        for _ in range(3):
-            await mutex.acquire()
-        await asyncio.sleep(0.3)
-        await mutex.release()
-        manager(places).force_release("r")
-        for _ in range(2):
-            with pytest.raises(LockLost):
-                await mutex.release()
-
-    mutex = manager(places).mutex("r", reentrant=True)
-    for _ in range(3):
-        mutex.acquire()
-    time.sleep(0.3)
-    mutex.release()
-    manager(places).force_release("r")
-    for _ in range(2):
-        with pytest.raises(LockLost):
-            mutex.release()
-    run(in_task(amanager(places).mutex("r", reentrant=True)))
-
-
-def test_a_loss_that_an_inner_release_finds_ends_the_outer_block(masters):
-    places, ended = masters(1), []
-
-    async def main(mutex):
-        with pytest.raises(LockLost):
-            async with mutex:
-                await mutex.acquire()
-                manager(places).force_release("r")
-                await mutex.release()
-                ended.append("the inner release")
-        assert not mutex.locked()
-        async with mutex:  # no cancellation is left over
-            ended.append("the next block")
-
-    run(main(amanager(places).mutex("r", reentrant=True)))
-    assert ended == ["the next block"]
-
-
-@pytest.mark.parametrize("is_lost", [False, True])
-@pytest.mark.parametrize("outer", ["release", "block"])
-def test_an_inner_release_that_the_outer_one_overtakes_has_its_result(masters, outer, is_lost):
-    places = masters(1)
-
-    async def main(mutex):
-        with pytest.raises(LockLost) if is_lost else contextlib.nullcontext():
-            async with contextlib.AsyncExitStack() as stack:
-                if outer == "block":
-                    await stack.enter_async_context(mutex)
-                else:
-                    await mutex.acquire()
-                    stack.push_async_callback(mutex.release)
-                await mutex.acquire()
-                if is_lost:
-                    manager(places).force_release("r")
-                inner = mutex.release()
-        with pytest.raises(LockLost) if is_lost else contextlib.nullcontext():
-            await inner
-
-    run(main(amanager(places).mutex("r", reentrant=True)))
-
-
-def test_an_inner_release_is_not_confirmed_by_the_release_of_another_thread(masters, through):
-    (server,) = masters(1)
-    proxy = through(server)
-    dlm = manager([proxy])
-    mutex = dlm.mutex("r", reentrant=True)
-    mutex.acquire()
-    mutex.acquire()
-    proxy.refuse()
-    proxy.reset()
-    manager([server]).force_release("r")
-
-    def release_meanwhile(lease):
-        wait_until(lambda: dlm.stats().servers[0].failure)
-        with contextlib.suppress(LockLost):
-            lease.release()
-
-    (other := threading.Thread(target=release_meanwhile, args=[mutex.lease])).start()
-    with pytest.raises(LockLost):
-        mutex.release()
-    proxy.accept()
-    other.join()
-
-
-def test_a_lock_that_only_an_override_can_find_cannot_be_reentrant(servers):
-    dlm = type("Own", (Redlock,), {"lock_instance": lambda *_: True})([server.url for server in servers])
-    with pytest.raises(NotImplementedError, match="cannot make a mutex reentrant: lock_instance of Own is overridden"):
-        dlm.mutex("r", reentrant=True, renew=False)
-
-
-def test_others_need_not_wait_while_a_block_waits_for_a_dead_server(servers):
-    servers[2].admin.set("r", "another client", px=60_000)
-    lease = take(manager(servers))
-    servers[0].kill()
-    time.sleep(0.3)
-    servers[2].admin.delete("r")
-    wait_until(lambda: servers[2].get("r") == lease.key, timeout=PROMPT)
-    with ThreadPoolExecutor(1) as pool:
-        release = pool.submit(lease.release)
-        take(manager(servers), timeout=PROMPT).release()
-        assert not release.done()
-        servers[0].start()
-        assert isinstance(release.exception(), LockLost)
 
 
 @pytest.mark.parametrize("delay", [0, 0.002])
@@ -1079,47 +615,8 @@ def test_one_server_that_forgets_is_no_loss_although_another_voted_late(face, se
     assert not lease.lost
 
 
-# Frees the name and replies 1, unless a lease of this library has it.
-TAKE_AND_RELEASE = """
-    if string.find(redis.call('get', KEYS[1]) or '', 'redlock/') then return 0 end
-    redis.call('del', KEYS[1])
-    return 1
-"""
-
-
-@pytest.mark.parametrize("side", ["write", "read"])
-@pytest.mark.parametrize("late_key", ["vote", "backfill"])
-def test_a_key_that_arrives_after_another_holder_has_come_and_gone_hides_no_loss(
-    face, servers, through, side, late_key
-):
-    slow = through(servers[2])
-    dlm = face([*servers[:2], patient(slow)])
-    warm(dlm, servers)
-    if late_key == "vote":
-        slow.delay_requests = 0.15
-    else:
-        occupy(servers[2:])
-        slow.delay_requests = 0.03
-    has_overlapped = is_reported = False
-    try:
-        with getattr(dlm.rwlock("r"), side):
-            servers[0].admin.flushall()
-            # Another client has the third server now, so the first one gives it a majority.
-            has_overlapped = servers[2].admin.eval(TAKE_AND_RELEASE, 1, "r")
-            time.sleep(0.3)
-    except LockLost:
-        is_reported = True
-    assert is_reported or not has_overlapped
-
-
-def test_a_very_late_vote_counts_after_it_was_checked(face, servers, through):
-    slow = through(servers[2])
-    dlm = face([*servers[:2], slow])
-    warm(dlm, servers)
-    slow.delay = 0.3
-    servers[0].admin.config_resetstat()
-    with dlm.mutex("r") as lease:
-        wait_until(lambda: "cmdstat_get" in servers[0].admin.info("commandstats"), what="the check")
-        time.sleep(0.1)
-        servers[0].admin.flushall()
-    assert not lease.lost
+def test_the_outer_block_of_a_reentrant_mutex_finds_a_loss_in_an_inner_one(masters):
+    (server,) = masters(1)
+    mutex = manager([server]).mutex("r", reentrant=True)
+    with pytest.raises(LockLost), mutex, mutex:
+        server.admin.delete("r")

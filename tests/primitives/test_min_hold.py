@@ -45,6 +45,7 @@ def test_an_outage_at_the_release_does_not_lengthen_min_hold(masters, through):
         proxy.reset()
         (back := threading.Timer(1.5, proxy.accept)).start()
     back.join()
+    wait_until(lambda: server.get("r").endswith(b":released"))
     assert time.monotonic() + left([server]) < end + 1
 
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use redlock::clock::Clock;
 use redlock::engine::acquire::acquire;
-use redlock::engine::release::release;
+use redlock::engine::release::{Subject, release};
 use redlock::engine::repair_queue::{Background, RepairQueue};
 use redlock::engine::request::{Held, Request, Retry, Target};
 use redlock::engine::{Masters, Session};
@@ -142,7 +142,6 @@ impl<'a> Harness<'a> {
             retry_delay: Duration::from_millis(50),
             script: Arc::new(UnlockScript::default()),
             holder: Vec::new(),
-            is_lease: false,
             fencing: false,
             own_reads: Vec::new(),
             progress: Arc::default(),
@@ -155,7 +154,7 @@ impl<'a> Harness<'a> {
         let outcome = self.call(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
         let Ok(held) = outcome else { return false };
         self.check_grant(&held);
-        self.call(|masters| async move { release(&masters, &held.lock_state).await });
+        self.call(|masters| async move { release(&masters, &held.lock_state, Subject::Lock).await });
         true
     }
 

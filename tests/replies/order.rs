@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use redlock::clock::Instant;
 use redlock::engine::extend::{self, extend};
-use redlock::engine::release;
+use redlock::engine::release::{self, Subject};
 use redlock::error::Error;
 use redlock::wire::lock_state::{LockEvent, LockState, MasterEvent};
 use redlock::wire::script::Release;
@@ -39,7 +39,8 @@ impl Harness<'_> {
 fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
     let mut harness = silent(1);
     let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
-    let inspected = harness.session.start(|masters| async move { release(&masters, &lock_state()).await });
+    let inspected =
+        harness.session.start(|masters| async move { release(&masters, &lock_state(), Subject::Lock).await });
     harness.turn();
     harness.greet_all(0);
     harness.world.nth(0, |connection| answer_all(connection, Says::Yes));
@@ -68,7 +69,8 @@ fn a_connection_that_comes_before_the_last_answer_carries_the_release() {
     let mut harness = silent(2);
     let (lock_state, now) = (lock_state(), harness.session.handle().now());
     lock_state.apply(LockEvent::Confirmed(now, now.after(1000 * MS)));
-    let mut result = harness.session.start(|masters| async move { release(&masters, &lock_state).await });
+    let mut result =
+        harness.session.start(|masters| async move { release(&masters, &lock_state, Subject::Lock).await });
     harness.turn();
     harness.pass(400 * MS);
     harness.greet_all(1);
@@ -97,7 +99,7 @@ impl Harness<'_> {
         self.turn();
         self.answer(masters.iter().copied());
         let lock_state = result.try_recv().unwrap().unwrap().lock_state;
-        let result = self.session.start(|masters| async move { release(&masters, &lock_state).await });
+        let result = self.session.start(|masters| async move { release(&masters, &lock_state, Subject::Lock).await });
         self.turn();
         self.pass(2 * MS);
         self.answer(masters.iter().copied());
@@ -211,10 +213,10 @@ fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted(
         }
         harness.turn();
         let held = result.try_recv().unwrap().unwrap();
-        assert!(held.lock_state.at(2).unanswered > 0 && held.lock_state.at(1).unanswered == 0);
+        assert!(held.lock_state.at(2).is_pending_elsewhere(0) && !held.lock_state.at(1).is_pending_elsewhere(0));
         assert!(!is_counted || held.lock_state.apply_at(2, MasterEvent::Extended));
         harness.pass(2000 * MS);
-        assert!(held.lock_state.at(2).unanswered == 0, "the connection was closed");
+        assert!(!held.lock_state.at(2).is_pending_elsewhere(0), "the connection was closed");
         let last = harness.world.nth(2, |connection| connection.names()).pop().unwrap();
         assert_eq!(last, if is_counted { "SET" } else { "EVAL" });
     }
@@ -252,8 +254,9 @@ fn an_extension_that_is_over_is_sent_to_no_master() {
 #[test]
 fn an_answer_that_lay_there_while_the_connection_was_idle_does_not_make_it_one_in_use() {
     let mut harness = silent(1);
-    let tell =
-        |harness: &Harness<'_>| harness.session.start(|masters| async move { release(&masters, &lock_state()).await });
+    let tell = |harness: &Harness<'_>| {
+        harness.session.start(|masters| async move { release(&masters, &lock_state(), Subject::Lock).await })
+    };
     let first = tell(&harness);
     harness.turn();
     harness.greet_all(0);

@@ -341,11 +341,8 @@ impl World {
         self.end_belief(&extension.lock_state.key);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
         // An extension of a plain lock, even a late one, begins a new lease. The old validity still holds.
-        let now = self.shown(self.workers[extension.worker].client);
         hold.lease.with(|state| {
-            let min_hold = state.rest_of_min_hold(now);
             *state = Lease::new(extension.ttl, extended.expires_at.max(state.expires_at()));
-            state.set_min_hold(now, min_hold);
         });
         self.begin_belief(op, &hold.lease);
     }

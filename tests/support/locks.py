@@ -137,8 +137,3 @@ def nothing_left(servers: Iterable[Server], timeout: float = 2.0) -> None:
     except TimeoutError as error:
         message = f"left: {[server.keys() for server in everyone]}"
         raise AssertionError(message) from error
-
-
-def await_check() -> None:
-    """Wait while a holder checks a key that has reached a server late. Until then, that server confirms nothing."""
-    time.sleep(0.3)

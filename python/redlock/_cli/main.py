@@ -77,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 class _Log(logging.Handler):
-    """Prints the warnings of an outage during a wait, and of a server that is listed twice.
+    """Prints the warnings of an outage during a wait or a release, and of a server that is listed twice.
 
     The command itself reports everything else.
     """
@@ -88,7 +88,7 @@ class _Log(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if _event(record) == "waiting":
+        if _event(record) in {"waiting", "unanswered_release"}:
             write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
         elif _event(record) == "duplicate_server" and not self._has_told_of_twins:
             self._out.warn(f"warning: {text}")

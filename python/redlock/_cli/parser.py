@@ -189,7 +189,7 @@ exit codes:
     that of the command, or 128 + n if signal n ended it; 126 if it cannot be run, 127 if it cannot be found
     75 if others hold the lock, so the command was not run (see --conflict-exit-code)
      3 if no majority of the servers answered, or has fencing tokens, so the command was not run
-    76 if the lock was lost or could not be confirmed, or --max-hold was over; the command may have succeeded
+    76 if the lock was lost, or --max-hold was over; the command may have succeeded
      2 if there was an error with the options
 
 examples:

@@ -67,8 +67,8 @@ class LockLost(Exception):
     Attributes:
         name: the name of the lock.
         reason: ``"expired"`` (its time is over, or the servers no longer have it), ``"taken over"`` (another client
-            holds it), ``"unavailable"`` (no majority answered in time to extend it, or to confirm it at its
-            release), ``"forked"`` (it belongs to the parent process) or ``"released"``.
+            holds it), ``"unavailable"`` (no majority answered in time to extend it), ``"forked"`` (it belongs to the
+            parent process) or ``"released"``.
     """
 
     __module__ = "redlock"
@@ -106,7 +106,7 @@ class MultipleRedlockException(Exception):
 _LOSSES: dict[Reason, str] = {
     "expired": "its time is over, or the servers no longer have it",
     "taken over": "another client holds it",
-    "unavailable": "no majority of the servers confirmed it in time",
+    "unavailable": "no majority of the servers renewed it in time",
     "forked": "it belongs to the parent process",
     "released": "it has been released",
 }
@@ -133,9 +133,7 @@ def refusal(
     """
     failed = failures(outcome)
     votes = list(zip(outcome.names, outcome.votes, strict=False))
-    causes = (
-        "; ".join(f"{server}: {why.rstrip('.')}" for server, why in failed) or "the grants came after the ttl was over"
-    )
+    causes = describe_failures(outcome) or "the grants came after the ttl was over"
     kind: type[CannotObtainLock]
     if outcome.reason == "unfenced":
         kind, what = FencingUnavailable, f"no fencing token for lock {name!r:.80}: {causes}"
@@ -158,3 +156,8 @@ def check_available(name: object, *outcomes: Outcome) -> None:
 def failures(outcome: Outcome) -> list[tuple[str, str]]:
     """Return the names of the servers that gave no vote, and why."""
     return [(outcome.names[server], error) for server, error in outcome.errors.items()]
+
+
+def describe_failures(outcome: Outcome) -> str:
+    """Return the same as one line of text."""
+    return "; ".join(f"{server}: {why.rstrip('.')}" for server, why in failures(outcome))

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from redlock._clients.delegate import check_not_overridden
 from redlock._core.block import Block
 from redlock._core.checks import names_of
 from redlock._core.exceptions import LockContended
@@ -14,7 +13,7 @@ class BaseMutex(BasePrimitive[L]):
     """A mutex has at most one lease at a time, also after a loss. So its ``release`` is never ambiguous."""
 
     def __init__(self, manager: Any, name: Any, options: Options, *, reentrant: bool = False) -> None:
-        self._names, self._is_reentrant = names_of(name), reentrant
+        self._names = names_of(name)
         super().__init__(manager, name, options, reentrant=reentrant)
         self._let_go = self._slot.let_go
 
@@ -28,11 +27,6 @@ class BaseMutex(BasePrimitive[L]):
         """Its lease while it is held through this object, even if that lease is lost; otherwise ``None``."""
         lease: L | None = self._slot.lease
         return lease
-
-    def _check_supports(self, route: Any) -> None:
-        super()._check_supports(route)
-        if self._is_reentrant:  # the end of an inner block has to ask the servers whether the lock is still held
-            check_not_overridden(self._manager, route.overridden, "make a mutex reentrant")
 
     def _must_wait(self, deadline: float, block: Block | None) -> bool:  # noqa: ARG002
         """The servers would grant a lock that is lost, but its holder has to release this object first."""

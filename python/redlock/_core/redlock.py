@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from redlock._clients.servers import Servers, split_urls
 from redlock._core.checks import NO_GUARDS, guards
@@ -13,7 +13,7 @@ from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
 from redlock._core.stats import Histogram, ServerStats, Stats
-from redlock._core.types import Encodable, Item, Seconds, Self, Settings, Unpack, Unpicklable, as_text
+from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Settings, Unpack, Unpicklable, as_text
 from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode, majority, random_key
 from redlock.instrumentation import Hook
 
@@ -155,12 +155,7 @@ class BaseRedlock(Unpicklable):
         The result must not repeat. Redis knows a lock only by its key, so any release that arrives with this key ends
         the lock, also one that the network has delayed or a client has repeated. The manager warns if it sees a repeat.
 
-        The manager cannot see the keys of other processes. So it releases a custom key only on servers that have
-        confirmed their grant, only once, and only within the validity. A server's reply may be lost, or come after the
-        timeout, the validity or the end of the event loop. The key then stays on that server until it expires.
-
-        The result of :meth:`lock` keeps these grants, so pass that object to the same manager. A copy, another process
-        or a manager with other clients may have to go by the key alone, as redlock-py does.
+        As in redlock-py, a release of such a key that has failed is not repeated in the background.
 
         A lease does not call this: its key is always random, and of type ``bytes``.
         Use its ``owner`` option to label it.
@@ -258,6 +253,11 @@ class BaseRedlock(Unpicklable):
 
 
 _GET_UNIQUE_ID = BaseRedlock.get_unique_id
+
+
+def lock_of(resource: Encodable, operation: Operation, outcome: Outcome) -> Lock | Literal[False]:
+    """Return the result of ``lock`` or ``extend``."""
+    return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
 
 
 class _Items(list[Item]):

@@ -51,6 +51,7 @@ class Stats:
         extended: extensions that succeeded, and renewals.
         lost: leases that ended before they were released.
         released: leases released in time, and locks unlocked.
+        unanswered_releases: releases that no majority answered in time. They are repeated in the background.
         held: leases held now.
         waiting: calls that wait for a lock now, of all managers of the process that have the same servers.
         fenced: leases granted with a fencing token.
@@ -66,6 +67,7 @@ class Stats:
     extended: int
     lost: int
     released: int
+    unanswered_releases: int
     held: int
     waiting: int
     fenced: int

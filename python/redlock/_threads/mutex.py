@@ -42,12 +42,11 @@ class Mutex(BaseMutex[Lease], Primitive):
     def release(self) -> None:
         """End the hold that :meth:`acquire` has made.
 
-        Any thread may do so, unless the mutex is reentrant. During an outage it waits, as :meth:`Lease.release` does.
+        Any thread may do so, unless the mutex is reentrant. An outage is no error: see :meth:`Lease.release`.
 
         Raises:
             RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
-            LockLost: the lock was not held until now, or no majority has confirmed that. The hold has ended all the
-                same.
+            LockLost: the lease has run out, or the servers no longer have it. The hold has ended all the same.
         """
         self._finish_release(self._let_go())
 

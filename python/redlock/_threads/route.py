@@ -1,10 +1,12 @@
 """Runs operations in the calling thread."""
 
+import contextlib
 from typing import Any
 
 from redlock._clients.delegate import Delegate
 from redlock._core.exceptions import MultipleRedlockException
 from redlock._core.queries import Query, R
+from redlock._core.registry import start_thread
 from redlock._core.route import BaseRoute
 from redlock._redlock import Operation, Outcome
 
@@ -61,3 +63,8 @@ class Route(BaseRoute):
                 raise MultipleRedlockException(delegate.errors)
         elif operation:
             servers.engine.perform(operation)
+
+    def perform_in_background(self, operation: Operation) -> None:
+        """Start an operation for which no caller waits, if a thread can be started for it."""
+        with contextlib.suppress(RuntimeError):
+            start_thread(lambda: self.perform(operation), "redlock-release")

@@ -42,9 +42,9 @@ class AsyncRoute(BaseRoute):
             raise
         return outcome
 
-    async def release(self, operation: Operation, started: Awaitable[None] | None = None) -> Outcome:
+    async def release(self, operation: Operation) -> Outcome:
         """Run a release, and log the servers on which it has failed."""
-        outcome: Outcome = self.manager._log_release(operation, await self.run(operation, started))
+        outcome: Outcome = self.manager._log_release(operation, await self.run(operation))
         return outcome
 
     async def query(self, steps: Query[R]) -> R:
@@ -62,6 +62,10 @@ class AsyncRoute(BaseRoute):
         """Ask the servers, if there is an operation."""
         if operation:
             await LoopHost.of(self.servers.engine).run(operation, self._delegate(operation))
+
+    def perform_in_background(self, operation: Operation) -> None:
+        """Start an operation for which no caller waits. It ends with the event loop."""
+        LoopHost.of(self.servers.engine).start_now(operation, self._delegate(operation))
 
     def start(self, release: Operation) -> Awaitable[None] | None:
         """Send a release at once, and return what waits for the answers. Servers in memory need no loop for it."""

@@ -1,0 +1,146 @@
+//! Deletes the keys of a lock on one master, if they still have its value.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use redis::Value;
+
+use crate::clock::Instant;
+use crate::engine::exchange::{MAX_AT_ONCE, for_each_index};
+use crate::error::Error;
+use crate::master::connection::Connection;
+use crate::master::{Master, Purpose};
+use crate::quorum::RELEASE_TIMEOUT;
+use crate::runtime::Handle;
+use crate::wire::lock_state::{DeleteResult, LockState, MasterEvent};
+use crate::wire::mode::Mode;
+use crate::wire::script::{self, BadReply, CompareAndDelete, Extension, Release, Reply};
+
+/// The pause between two tries of a release for which a caller waits.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// After which errors a caller tries a release again, for [`RELEASE_TIMEOUT`] at most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetryOn {
+    Nothing,
+    /// The master has become a replica. Only its successor can release the lock, and knows whether it has survived.
+    Demotion,
+    /// Also any other error that may pass, since the process may end before a repair could succeed.
+    Failure,
+}
+
+/// Deletes all resources of a lock on the master with this `index`, and records the results in `lock_state`.
+pub(super) async fn delete(
+    master: &Master,
+    lock_state: &LockState,
+    index: usize,
+    purpose: Purpose,
+) -> Result<Release, Error> {
+    let delete_one = |number: usize| async move {
+        let resource = &lock_state.resources[number];
+        let exchange = |connection: Connection| {
+            connection.record_release(lock_state);
+            lock_state.begin_delete(index, number);
+            send(connection, lock_state, resource, purpose, master.now())
+                .map(|reply| Ok(reply?.and_then(|value| script::read(value, script::release))))
+                .inspect(move |reply| lock_state.end_delete(index, number, result_of(reply)))
+        };
+        Ok(master.call(purpose, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
+    };
+    let answers: Result<Vec<Release>, Error> =
+        for_each_index(lock_state.resources.len(), MAX_AT_ONCE, delete_one).await.into_iter().collect();
+    let answer = answers.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
+    master.log_answer("release", lock_state, answer.as_ref());
+    answer.inspect(|_| _ = lock_state.apply_at(index, MasterEvent::Released))
+}
+
+/// Does [`delete`] for a caller that waits.
+pub(super) async fn delete_with_retries(
+    master: Arc<Master>,
+    lock_state: Arc<LockState>,
+    index: usize,
+    handle: Handle,
+    mut retry_on: RetryOn,
+) -> Result<Release, Error> {
+    let until = handle.now().after(RELEASE_TIMEOUT);
+    loop {
+        let answer = delete(&master, &lock_state, index, Purpose::Release).await;
+        if retry_on != RetryOn::Nothing && answer.as_ref().is_err_and(Error::is_read_only) {
+            retry_on = RetryOn::Failure;
+            lock_state.apply_at(index, MasterEvent::Demoted);
+        }
+        if answer == Err(Error::Timeout) {
+            if master.is_connecting() {
+                handle.spawn(async move { _ = delete(&master, &lock_state, index, Purpose::ReleaseLater).await });
+            }
+            return answer;
+        }
+        if retry_on != RetryOn::Failure || !may_succeed_later(&answer) || handle.now().after(RETRY_PAUSE) >= until {
+            return answer;
+        }
+        handle.sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Whether the release may not have arrived at a master, or was not carried out yet.
+pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
+    match answer {
+        Ok(_) | Err(Error::NotSent) => false,
+        Err(error @ Error::Reply(_)) => error.is_transient(),
+        Err(_) => true,
+    }
+}
+
+/// Sends the release of one resource, in the cheapest form that the master has and allows.
+async fn send(
+    connection: Connection,
+    lock_state: &LockState,
+    resource: &[u8],
+    purpose: Purpose,
+    now: Instant,
+) -> Result<Reply<Value>, Error> {
+    let LockState { key, mode, script, .. } = lock_state;
+    let server = connection.capabilities();
+    let left_ms = lock_state.status().min_hold_left_ms(now);
+    if server.forbids_scripts && *mode == Mode::Exclusive && left_ms > 0 {
+        let count = |found| Ok(Value::Int((script::extension(found, key)? == Extension::Extended).into()));
+        return connection.ask(&script::overwrite_as_released(resource, key, left_ms), None, count).await;
+    }
+    if let Some(command) = mode.release(resource, key, left_ms) {
+        return connection.ask(&command, None, Ok).await;
+    }
+    let mut form = server.compare_command.for_script(script);
+    // A `NOSCRIPT` could arrive when no caller drives this session any more.
+    if form == CompareAndDelete::Evalsha && (!server.knows_script || purpose == Purpose::ReleaseLater) {
+        form = CompareAndDelete::Eval;
+    }
+    loop {
+        let reply = connection.ask(&form.release(script, resource, key), None, |reply| script.check(reply)).await?;
+        let Err(BadReply::Refused(error)) = &reply else {
+            connection.learn(|server| server.knows_script = true);
+            return Ok(reply);
+        };
+        let Some(fallback) = form.fallback(error) else { return Ok(reply) };
+        if error.code() != "NOSCRIPT" {
+            connection.learn(|server| server.compare_command = fallback);
+        }
+        form = fallback;
+    }
+}
+
+/// What a release has done. That is not known without an answer, or if a proxy has given up on its server.
+fn result_of(reply: &Result<Reply<Release>, Error>) -> DeleteResult {
+    match reply {
+        Ok(Ok(Release::Released)) => DeleteResult::Found,
+        Ok(Ok(Release::Absent)) => DeleteResult::Absent,
+        Ok(Err(refusal)) => match Error::from(refusal.clone()) {
+            error if error.is_wrong_type() => DeleteResult::Absent,
+            error if error.is_from_proxy() => DeleteResult::Unknown,
+            _ => DeleteResult::NotExecuted,
+        },
+        Err(error) if error.is_wrong_type() => DeleteResult::Absent,
+        Err(error) if error.is_read_only() => DeleteResult::NotExecuted,
+        Err(_) => DeleteResult::Unknown,
+    }
+}

@@ -1,0 +1,242 @@
+"""A lease is valid until its deadline: the end of a block neither waits for a failed server nor takes it for a loss."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import LockLost, QuorumUnavailable
+from redlock.testing import MemoryServers
+from support.locks import amanager, nothing_left, occupy, take, warm
+from support.loops import new_loop
+from support.programs import Program
+from support.servers import wait_until
+
+pytestmark = pytest.mark.once
+
+LOCKS = {
+    "mutex": lambda dlm: dlm.mutex("r"),
+    "two names": lambda dlm: dlm.mutex(["q", "r"]),
+    "permit": lambda dlm: dlm.semaphore("r", 2),
+    "read": lambda dlm: dlm.rwlock("r").read,
+    "write": lambda dlm: dlm.rwlock("r").write,
+}
+WARNING = "is not confirmed"
+# Seconds for the end of a block on a busy machine. The simulation checks the exact bound.
+BOUND = 2.5
+
+
+@pytest.mark.parametrize("block", [0, 1])
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_a_near_server_may_fail_although_another_is_far_away(interface, servers, through, caplog, fault, block):
+    far = through(servers[2])
+    dlm = interface.manager([servers[0].url, servers[1].url, far.url])
+    warm(dlm, servers)
+    far.delay = far.delay_requests = 0.035
+    with dlm.mutex("r"):
+        getattr(servers[0], fault)()
+        time.sleep(block)
+        start = time.monotonic()
+    assert time.monotonic() - start < 0.8
+    assert WARNING not in caplog.text
+    assert "Error unlocking" not in caplog.text
+    nothing_left(servers[1:])
+
+
+def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, through):
+    far = through(servers[2])
+    far.delay = far.delay_requests = 0.035
+    dlm = interface.manager([servers[0].url, servers[1].url, far.url])
+    all_inside = threading.Barrier(16, action=servers[0].kill)
+
+    def work(name):
+        with dlm.mutex(name):
+            all_inside.wait(20)
+            start = time.monotonic()
+        return time.monotonic() - start
+
+    with ThreadPoolExecutor(16) as threads:
+        assert max(threads.map(work, range(16))) < BOUND
+
+
+@pytest.mark.parametrize("lock, block", [*((lock, 0) for lock in LOCKS), ("mutex", 0.3)])
+@pytest.mark.parametrize("fault, repair", [("kill", "start"), ("freeze", "thaw")])
+def test_a_block_ends_without_its_only_server(interface, spawn, caplog, fault, repair, lock, block):
+    server = spawn(aof=True)
+    dlm = interface.manager([server.url])
+    with LOCKS[lock](dlm) as lease:
+        time.sleep(block)
+        getattr(server, fault)()
+        start = time.monotonic()
+    assert time.monotonic() - start < BOUND
+    assert [record.levelname for record in caplog.records if WARNING in record.message] == ["WARNING"]
+    getattr(server, repair)()
+    nothing_left([server], timeout=5)
+    assert not lease.lost
+    assert (dlm.stats().unanswered_releases, dlm.stats().released, dlm.stats().lost) == (1, 1, 0)
+
+
+def test_a_release_through_the_callers_client_goes_on_in_the_background(interface, spawn, caplog):
+    server = spawn(aof=True)
+    lease = take(interface.manager(interface.clients([server])))
+    server.kill()
+    lease.release()
+    assert WARNING in caplog.text
+    server.start()
+    nothing_left([server], timeout=5)
+
+
+def test_servers_in_memory_get_the_release_when_they_recover(interface):
+    (server,) = servers = MemoryServers(1)
+    dlm = interface.manager(servers)
+    with dlm.mutex("r"):
+        server.fail()
+    assert dlm.stats().unanswered_releases == 1
+    server.recover()
+    wait_until(lambda: not server.get("r"))
+
+
+def test_the_driver_completes_the_release_of_an_event_loop_that_has_stopped(spawn):
+    server = spawn(aof=True)
+
+    async def block():
+        async with amanager([server]).mutex("r"):
+            server.kill()
+
+    with contextlib.closing(new_loop("asyncio")) as loop:
+        loop.run_until_complete(block())
+        server.start()
+        nothing_left([server], timeout=5)
+
+
+def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
+    far = through(servers[2])
+    dlm = interface.manager([servers[0].url, servers[1].url, far.url])
+    warm(dlm, servers)
+    far.delay = 0.03
+
+    def block():
+        start = time.monotonic()
+        with dlm.mutex("r"):
+            pass
+        return time.monotonic() - start
+
+    assert min(block() for _ in range(20)) < far.delay
+
+
+def test_a_hung_server_does_not_delay_a_block_that_another_server_has_refused(interface, servers):
+    dlm = interface.manager([server.url for server in servers])
+    warm(dlm, servers)
+    occupy(servers[2:])
+    with dlm.mutex("r"):
+        servers[0].freeze()
+        start = time.monotonic()
+    assert time.monotonic() - start < 0.45
+
+
+@pytest.mark.every_kind
+def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, masters):
+    (server,) = masters(1)
+    dlm = interface.manager([server.url])
+    take(dlm, "first").release()
+    with server.client() as client, client.monitor() as monitor:
+        with dlm.mutex("r"):
+            pass
+        server.admin.echo("end")
+        commands = []
+        while (seen := monitor.next_command())["command"] != "ECHO end":
+            commands += [] if seen["client_type"] == "lua" else seen["command"].split()[:1]
+    assert commands in (["SET", "EVALSHA"], ["SET", "DELIFEQ"], ["SET", "DELEX"])
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
+def test_a_login_that_is_refused_for_a_moment_is_no_loss(interface, spawn, block):
+    server = spawn()
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">token", "~*", "+@all")
+    with interface.manager([server.url.replace("//", "//app:token@")]).mutex("r"):
+        time.sleep(block)
+        server.admin.execute_command("ACL", "SETUSER", "app", "off")
+        server.admin.client_kill_filter(user="app")
+    time.sleep(0.5)
+    server.admin.execute_command("ACL", "SETUSER", "app", "on")
+    nothing_left([server], timeout=5)
+
+
+def fail_over(proxy, old, new, delay):
+    """Make `old` a replica that keeps its data and its connections. After `delay`, new connections lead to `new`."""
+    old.admin.replicaof("127.0.0.1", 1)
+    threading.Timer(delay, setattr, (proxy, "target", (new.host, new.port))).start()
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("block, delay", [(0, 0), (0.3, 0.2)])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_new_primary_decides_whether_a_failover_has_lost_the_lock(interface, spawn, through, block, delay, is_lost):
+    old, new = spawn(), spawn()
+    proxy = through(old)
+    outcome = pytest.raises(LockLost) if is_lost else contextlib.nullcontext()
+    with outcome, interface.manager([proxy.url]).mutex("r") as lease:
+        time.sleep(block)
+        occupy([new], value="another" if is_lost else lease.key)
+        fail_over(proxy, old, new, delay)
+    assert new.get("r") == (b"another" if is_lost else None)
+
+
+@pytest.mark.parametrize("release", ["mutex.release()", "dlm.unlock(Lock(0, 'r', mutex.lease.key))"])
+def test_the_new_primary_gets_the_release_before_the_process_ends(spawn, through, release):
+    old, new = spawn(), spawn()
+    proxy = through(old)
+    source = f"""
+        from redlock import Lock
+        dlm = Redlock.from_url(sys.argv[1])
+        (mutex := dlm.mutex("r", renew=False)).acquire()
+        say("holding"), hear()
+        {release}
+    """
+    with Program(source, proxy.url) as program:
+        program.hear()
+        occupy([new], value=old.get("r"))
+        fail_over(proxy, old, new, 0.2)
+        program.say()
+        assert program.finish()[0] == 0
+    assert not new.get("r")
+
+
+@pytest.mark.parametrize("lock", ["mutex", "permit", "read"])
+def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silent(interface, masters, caplog, lock):
+    (server,) = masters(1)
+    dlm = interface.manager([server.url])
+    warm(dlm, [server])
+    server.freeze()
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(take, dlm, "first", timeout=0)
+        wait_until(lambda: "still waiting" in caplog.text)
+        for _ in range(2):
+            with pytest.raises(QuorumUnavailable):
+                LOCKS[lock](dlm).acquire(timeout=0)
+        server.thaw()
+        first.result().release()  # it would have given up after five seconds
+    assert caplog.text.count("still waiting") == 1
+    take(dlm, "last", timeout=0).release()
+
+
+@pytest.mark.parametrize("block", [0, 0.3])
+def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, masters, through, block):
+    (server,) = masters(1)
+    proxy = through(server)
+    with interface.manager([proxy.url]).mutex("r"):
+        time.sleep(block)
+        proxy.stop()
+        threading.Timer(0.2, proxy.accept).start()
+    assert not server.get("r")
+
+
+def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(interface, servers, caplog):
+    with interface.manager(interface.clients(servers, socket_timeout=1)).mutex("r"):
+        servers[0].freeze()
+    assert WARNING not in caplog.text
+    servers[0].thaw()
