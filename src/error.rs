@@ -67,6 +67,10 @@ pub enum Error {
     /// try does not help.
     #[error("{0}")]
     Denied(Arc<str>),
+    /// rustls does not support the form or the algorithm of a certificate or a key. The operation has to be repeated with
+    /// a delegate, so that Python's `ssl` decides.
+    #[error("{0}")]
+    UnsupportedTls(Arc<str>),
     /// The vote of the master does not count for now.
     #[error("not relied on: {0}")]
     Quarantined(QuarantineReason),
@@ -142,6 +146,12 @@ impl Error {
         self.has_code_in(&["READONLY"])
     }
 
+    /// Whether a delegate may succeed where the engine's own connection has failed.
+    #[must_use]
+    pub const fn needs_delegate(&self) -> bool {
+        matches!(self, Self::UnsupportedTls(_))
+    }
+
     fn has_code_in(&self, codes: &[&str]) -> bool {
         matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| codes.contains(&code)))
     }
@@ -175,6 +185,13 @@ pub(crate) fn mentions(message: &str, words: &[&str]) -> bool {
 /// Whether a node of a cluster has not carried out a command, but another node or a later try may do so.
 pub(crate) fn is_redirection(error: &redis::ServerError) -> bool {
     matches!(error.code(), "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN")
+}
+
+/// Whether a cluster, or a proxy in front of one, refuses a command because its keys are in different slots.
+pub(crate) fn is_cross_slot(error: &redis::ServerError) -> bool {
+    let details = error.details().unwrap_or_default().to_lowercase();
+    error.code() == "CROSSSLOT"
+        || details.contains("slot") && ["same", "cross"].iter().any(|word| details.contains(word))
 }
 
 impl From<RedisError> for Error {

@@ -360,7 +360,7 @@ class _World:
         with contextlib.suppress(LockLost):
             renewal = lease._extension()
             servers = lease._route.servers
-            Delegate(lease._route, renewal, servers.delegated_clients()).run()
+            Delegate(lease._route, renewal).run()
             if not servers.engine.outcome(renewal).reason:
                 for server, name in itertools.product(servers.clients, renewal.names):
                     server._postpone(name, lease.key, duration)

@@ -198,7 +198,7 @@ impl Call {
             }
             // Two callers can split the votes, and then both release. Retry, so that one of them wins.
             let votes = self.votes.as_deref().unwrap_or_default();
-            let may_be_split = votes.iter().any(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::NotAwaited)));
+            let may_be_split = votes.contains(&Ok(Grant::Granted));
             if failure_reason(votes, request.quorum) != AcquireFailure::Contended || !may_be_split && tried.is_empty() {
                 break;
             }
@@ -252,7 +252,8 @@ impl Call {
             }
             // `lock()` keeps redlock-py's timing even then, since programs call it in loops without a pause.
             let is_hopeless = is_denied(&votes, request.quorum) && !matches!(request.retry, Retry::Count(_));
-            if cancel.is_terminated() || is_hopeless || lacks_fencing_quorum(&votes, request.quorum) {
+            let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
+            if cancel.is_terminated() || needs_delegate || is_hopeless || lacks_fencing_quorum(&votes, request.quorum) {
                 return Some(Err(votes));
             }
             if request.retry.has_second_try() {

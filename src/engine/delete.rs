@@ -86,7 +86,7 @@ pub(super) async fn delete_with_retries(
 /// Whether the release may not have arrived at a master, or was not carried out yet.
 pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
     match answer {
-        Ok(_) | Err(Error::NotSent) => false,
+        Ok(_) | Err(Error::NotSent | Error::UnsupportedTls(_)) => false,
         Err(error @ Error::Reply(_)) => error.is_transient(),
         Err(_) => true,
     }

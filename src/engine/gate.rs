@@ -22,10 +22,10 @@ use crate::wire::script;
 use crate::wire::shared::{Action, Side};
 
 /// How long a caller that has died stops others. A caller that is alive can miss one refresh.
-const GATE_TTL_MS: u64 = 1500;
+const GATE_TTL_MS: u64 = 900;
 
 /// How often a caller refreshes the gate, or tries to set it while it belongs to another caller.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The gate of one lock on all masters. It opens when this is dropped.
 #[derive(Debug)]

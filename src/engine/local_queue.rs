@@ -208,11 +208,12 @@ impl<'a> Waiter<'a> {
         }
         let ticket = queue.ticket.get_or_insert_with(join);
         ticket.register(cx);
-        let Place { rank, joined_as } = ticket.with(|place| *place);
+        let Place { rank, joined_as, stall_delay } = ticket.with(|place| *place);
         _ = self.request.progress.queue_position.compare_exchange(0, joined_as, Ordering::Relaxed, Ordering::Relaxed);
         queue.update_gate(&masters, rank);
         let rank = if queue.target.is_shared() && rank != Rank::NoQueue { Rank::First } else { rank };
 
+        let rank = stall_delay.filter(|_| rank == Rank::Behind).map_or(rank, Rank::Second);
         // Without a queue, a notification would make all processes ask at the same moment.
         let tracking = if rank == Rank::NoQueue { Tracking::Off } else { Tracking::On };
         queue.watch.take_if(|watch| watch.with(|view| view.tracking != tracking));

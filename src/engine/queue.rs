@@ -9,7 +9,6 @@
 //! a short TTL, which shows that its owner is alive.
 
 use std::future::pending;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +50,11 @@ const DELAY_ROUND_TRIPS: u32 = 4;
 const MIN_DELAY: Duration = Duration::from_millis(25);
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
+/// How often a waiter that is further behind looks whether the lock is idle, and for how long the queue must then stand
+/// still. Together with its delay, it gets a lock within a second however many waiters have died.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(400);
+const STALL_TIME: Duration = Duration::from_millis(100);
+
 /// Where a waiter stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rank {
@@ -72,18 +76,21 @@ pub(super) struct Place {
     pub(super) rank: Rank,
     /// How long the queue was after it had joined. 0 before that.
     pub(super) joined_as: u64,
+    /// If the queue stands still although the lock seems free: after which delay a waiter that is behind asks for it.
+    pub(super) stall_delay: Option<Duration>,
 }
 
 /// Joins the end of the queue for `target`, and stays in it until the result is dropped.
 pub(super) fn join_queue(masters: Arc<Masters>, target: Arc<Target>, quorum: usize) -> Monitor<Place> {
     let handle = masters.handle().clone();
+    let wanted = Arc::clone(&target);
     let keeper = move || WaitQueue::of(&masters, &target, quorum);
     let rank = if keeper().is_some() { Rank::Joining } else { Rank::NoQueue };
-    Monitor::spawn(&handle.clone(), Place { rank, joined_as: 0 }, |place| async move {
+    Monitor::spawn(&handle.clone(), Place { rank, joined_as: 0, stall_delay: None }, |place| async move {
         loop {
             let mut may_join = false;
             if let Some(queue) = keeper() {
-                let result = Box::pin(queue.stand(&place)).await;
+                let result = Box::pin(queue.stand(&wanted, &place)).await;
                 let result = result.inspect_err(|why| queue.master.record_queue_refusal(why));
                 may_join = result.is_ok() || keeper().is_some_and(|next| !Arc::ptr_eq(&next.master, &queue.master));
             }
@@ -167,7 +174,7 @@ impl WaitQueue {
     ///
     /// No ticket is used twice. Otherwise a waiter could come back behind one that still watches its ticket, and the
     /// two would wait for each other.
-    async fn stand(&self, place: &Shared<Place>) -> Result<(), Error> {
+    async fn stand(&self, target: &Target, place: &Shared<Place>) -> Result<(), Error> {
         self.track().await?;
         if self.master.round_trip_time().is_zero() {
             self.range(0, 0).await?; // the first answer shows how far away the master is
@@ -176,8 +183,40 @@ impl WaitQueue {
         let round_trip = self.master.round_trip_time().as_millis().to_string();
         let TicketGuard(_, ticket) = &TicketGuard(self, [&name[..], b"-", round_trip.as_bytes()].concat());
         let (length, ahead) = self.push(ticket).await?;
-        place.with(|place| place.joined_as = length);
-        select(pin!(self.refresh(ticket)), pin!(self.advance(ticket, ahead, place))).await.factor_first().0
+        place.with(|place| (place.joined_as, place.stall_delay) = (length, None));
+        let tasks = [
+            self.refresh(ticket).boxed(),
+            self.advance(ticket, ahead, place).boxed(),
+            self.detect_stalls(target, place).boxed(),
+        ];
+        select_all(tasks).await.0
+    }
+
+    /// Publishes whether the waiters at the head seem to be dead. Their tickets would stop all others until they expire.
+    async fn detect_stalls(&self, target: &Target, place: &Shared<Place>) -> Result<(), Error> {
+        loop {
+            self.handle.sleep(STALL_CHECK_INTERVAL).await;
+            if target.is_shared() || place.with(|place| place.rank) != Rank::Behind || !self.seems_free(target).await {
+                continue;
+            }
+            let Some(head) = self.range(0, 0).await?.pop() else { continue };
+            self.handle.sleep(STALL_TIME).await;
+            while self.range(0, 0).await?.contains(&head) {
+                place.publish(|place| place.stall_delay = Some(self.delay_behind(&head) + STALL_TIME));
+                self.handle.sleep(STALL_CHECK_INTERVAL).await;
+            }
+            place.publish(|place| place.stall_delay = None);
+        }
+    }
+
+    /// Whether this master would grant the lock, or a permit.
+    async fn seems_free(&self, target: &Target) -> bool {
+        let names: Vec<&[u8]> = target.names().iter().map(Vec::as_slice).collect();
+        let statuses = match read::together(&self.master, &names, Tracking::Off).await {
+            Ok(Some(statuses)) => statuses,
+            _ => read::each(&self.master, &names, Tracking::Off, &self.handle).await.unwrap_or_default(),
+        };
+        statuses.iter().filter(|status| !status.exists).count() >= target.resources().len()
     }
 
     /// Fails if the master does not notify of changes. Nobody can stand in a queue without that.
@@ -269,17 +308,18 @@ impl WaitQueue {
         ticket.expires_at.is_some_and(|at| at.since(self.handle.now()) < left_at_refresh)
     }
 
-    /// The rank of a waiter with these tickets directly ahead. A first waiter that is only far away must have enough
-    /// time, or it would never get the lock.
+    /// The rank of a waiter with these tickets directly ahead.
     fn rank(&self, ahead: &[Ticket]) -> Rank {
         match ahead {
             [] => Rank::First,
-            [first] => {
-                let round_trip = self.master.round_trip_time().max(round_trip_of(first));
-                Rank::Second((round_trip * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY))
-            }
+            [first] => Rank::Second(self.delay_behind(first)),
             _ => Rank::Behind,
         }
+    }
+
+    /// How long the `first` waiter has for its try. One that is only far away must have enough time.
+    fn delay_behind(&self, first: &[u8]) -> Duration {
+        (self.master.round_trip_time().max(round_trip_of(first)) * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY)
     }
 
     /// Reads the key of a ticket, and has the master notify of its next change.

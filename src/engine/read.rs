@@ -7,7 +7,7 @@ use futures_util::future::{Either, join3, pending, select};
 use futures_util::stream::{self, FuturesUnordered};
 
 use crate::clock::Instant;
-use crate::engine::exchange::{for_all_resources, tolerate_error};
+use crate::engine::exchange::{MAX_AT_ONCE, for_all_resources, for_each_index, tolerate_error};
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;
@@ -191,4 +191,17 @@ async fn call(
     let changes = keys.iter().filter_map(|key| connection.watch_key(key)).collect();
     let (reply, is_tracked) = connection.call_tracked(command).await?;
     Ok((reply, if is_tracked { changes } else { Vec::new() }))
+}
+
+/// Has a master forget those of the tracked `keys` that do not exist. Errors are ignored, since nothing depends on it.
+pub(super) async fn untrack(master: &Master, keys: &[Vec<u8>]) {
+    let untrack = async |keys: &[Vec<u8>]| {
+        let command = &redis::cmd("EVAL").arg(script::UNTRACK).arg(keys.len()).arg(keys).take();
+        let exchange = |connection: Connection| async move {
+            Ok(tolerate_error(script::read(connection.call(command, None).await?, Ok)))
+        };
+        _ = master.call(Purpose::Ask, &keys[0], exchange, || true).await;
+    };
+    let at_once = if master.is_cluster() { 1 } else { keys.len() };
+    for_each_index(keys.len() / at_once, MAX_AT_ONCE, |index| untrack(&keys[index..index + at_once])).await;
 }

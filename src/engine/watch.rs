@@ -19,6 +19,7 @@ use crate::engine::monitor::{Monitor, Shared};
 use crate::engine::read::{self, KeyStatus, Tracking};
 use crate::engine::request::{Role, Target};
 use crate::error::Error;
+use crate::wire::shared::Side;
 
 /// How long a waiter relies on notifications before it reads again, since a server may lose one.
 pub(super) const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -117,6 +118,25 @@ struct Watch {
     view: Arc<Shared<View>>,
     tracking: Tracking,
     pause: Duration,
+}
+
+/// A server tracks a key until it is written. A waiter takes a single name that is free, but nobody may ever take the
+/// other permits of a semaphore, or the free names of a list. Nor may anybody set a gate again that has just gone.
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let keys: Arc<[_]> = match &*self.target {
+            Target::Side(name, Role::Reader) => [Side::Writers.gate_of(name)].into(),
+            target if target.names().len() > 1 => target.names().into(),
+            _ => return,
+        };
+        if self.tracking == Tracking::On {
+            for master in self.masters.iter().filter(|master| master.is_healthy() && master.can_queue()) {
+                let master = Arc::clone(master);
+                let keys = Arc::clone(&keys);
+                self.masters.handle().spawn(async move { read::untrack(&master, &keys).await });
+            }
+        }
+    }
 }
 
 impl Watch {

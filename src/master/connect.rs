@@ -49,6 +49,8 @@ enum Handshake {
 enum LoginError {
     /// No other handshake would succeed.
     Final(Error),
+    /// The server has not accepted the password.
+    Password(Arc<str>),
     /// The server does not speak RESP3. Servers have several errors for that.
     Resp3,
     /// The server has closed the connection.
@@ -71,10 +73,18 @@ impl From<Error> for LoginError {
 pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<Connection, Error> {
     let mut handshake = if endpoint.resp2 { Handshake::Resp2 } else { Handshake::Resp3 };
     let mut hung_up = None;
+    let mut changed = None;
     loop {
+        let endpoint = changed.as_ref().unwrap_or(endpoint);
         match connect_over(open(endpoint, handle).await?, handshake, endpoint, handle, health).await {
             Ok(connection) => return Ok(connection),
             Err(LoginError::Final(error)) => return Err(error),
+            Err(LoginError::Password(why)) => match endpoint.with_changed_login(handle).await {
+                Some(endpoint) => changed = Some(endpoint),
+                // A login that has worked before is probably being rotated, so callers go on waiting.
+                None if health.is_identified() => return Err(Error::Setup(why)),
+                None => return Err(Error::Denied(why)),
+            },
             Err(LoginError::Resp3) => handshake = Handshake::Resp2,
             Err(LoginError::HungUp(error)) => {
                 let is_again = hung_up.is_some();
@@ -116,10 +126,16 @@ async fn connect_over(
 
 /// Opens a byte stream to the address of the endpoint, with TLS if that is set.
 async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
-    let stream = async {
-        encrypted(endpoint, handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await?).await
-    };
-    stream.await.map_err(|error| setup_error(&error.into()))
+    let stream = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
+    let stream = stream.map_err(|error| setup_error(&error.into()))?;
+    let (Some(tls), Address::Tcp { host, .. }) = (&endpoint.tls, &endpoint.address) else { return Ok(stream) };
+    match tls::connect(tls, host, stream).await {
+        Ok(stream) => Ok(Box::new(stream)),
+        Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
+            Err(Error::UnsupportedTls(one_line(&error.to_string()).into()))
+        }
+        Err(error) => Err(setup_error(&error.into())),
+    }
 }
 
 /// Logs in to a server of any kind, in RESP3 if it speaks that. Returns the connection and its protocol.
@@ -128,6 +144,7 @@ pub(super) async fn log_in(endpoint: &Endpoint, handle: &Handle) -> Result<(Conn
     loop {
         match log_in_over(open(endpoint, handle).await?, endpoint, handle, protocol).await {
             Ok(connection) => return Ok((connection, protocol)),
+            Err(LoginError::Password(why)) => return Err(Error::Denied(why)),
             Err(LoginError::Resp3) => protocol = ProtocolVersion::RESP2,
             Err(LoginError::Final(error) | LoginError::HungUp(error)) => return Err(error),
         }
@@ -145,6 +162,10 @@ async fn log_in_over(
         None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
         Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
         _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
+        _ if error.to_string().starts_with("Redis server refused to switch database") => {
+            LoginError::Final(refused(&error))
+        }
+        Some(_) if endpoint.password.is_some() || endpoint.credentials.is_some() => auth_error(error),
         _ => LoginError::Final(setup_error(&error)),
     };
     // The engine applies its own deadlines. Without timeouts of its own, redis-rs needs no runtime.
@@ -179,7 +200,7 @@ async fn log_in_over(
 
 /// Sends `AUTH` and `SELECT` in one round trip. redis-rs could send them, but it reports any error of `AUTH` as a wrong
 /// password, even that the server has too many clients.
-async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<(), Error> {
+async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<(), LoginError> {
     let send = async |command: Option<Cmd>| match command {
         Some(command) => connection.call_without_timeout(&command).await,
         None => Ok(Value::Okay),
@@ -193,41 +214,35 @@ async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<()
             Value::Okay => {
                 return match select? {
                     Value::Okay => Ok(()),
-                    Value::ServerError(error) => Err(refused(&error.into())),
-                    other => Err(unexpected("SELECT", &other)),
+                    Value::ServerError(error) => Err(refused(&error.into()).into()),
+                    other => Err(unexpected("SELECT", &other).into()),
                 };
             }
             // Redis before 6 has no users.
             Value::ServerError(error) if username.is_some() && says(&error, &["wrong number of arguments"]) => {
                 username = None;
             }
-            Value::ServerError(error) => return Err(auth_error(error)),
-            other => return Err(unexpected("AUTH", &other)),
+            Value::ServerError(error) => return Err(auth_error(error.into())),
+            other => return Err(unexpected("AUTH", &other).into()),
         }
     }
 }
 
-/// Why `AUTH` has failed. The password counts as wrong unless the server says that the error will pass. The server's
+/// Why a login has failed. The password counts as wrong unless the server says that the error will pass. The server's
 /// text is not repeated, since it may contain the password.
-fn auth_error(error: ServerError) -> Error {
+fn auth_error(error: RedisError) -> LoginError {
     let why = |reason: &str| format!("it refused the login: {reason}").into();
-    match DENIALS.into_iter().find(|&code| code == error.code()) {
-        Some(code) => Error::Denied(why(&format!("the password was not accepted ({code})"))),
-        None if says(&error, &SERVER_FULL) => Error::Setup(why("it has too many clients")),
-        None if Error::from(error).is_transient() => Error::Setup(why("it cannot check the password for now")),
-        None => Error::Denied(why("the password was not accepted")),
+    let is_full = error.detail().is_some_and(|details| mentions(details, &SERVER_FULL));
+    match DENIALS.into_iter().find(|&code| Some(code) == error.code()) {
+        Some(code) => LoginError::Password(why(&format!("{code}, the password was not accepted"))),
+        None if is_full => Error::Setup(why("it has too many clients")).into(),
+        None if Error::from(error).is_transient() => Error::Setup(why("it cannot check the password for now")).into(),
+        None => LoginError::Password(why("the password was not accepted")),
     }
 }
 
 fn says(error: &ServerError, words: &[&str]) -> bool {
     error.details().is_some_and(|details| mentions(details, words))
-}
-
-async fn encrypted(endpoint: &Endpoint, stream: Stream) -> std::io::Result<Stream> {
-    match (&endpoint.tls, &endpoint.address) {
-        (Some(tls), Address::Tcp { host, .. }) => Ok(Box::new(tls::connect(tls, host, stream).await?)),
-        _ => Ok(stream),
-    }
 }
 
 /// Asks which server it is, whether it is a master, and whether the user may release locks there. This takes one round

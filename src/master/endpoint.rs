@@ -51,6 +51,8 @@ pub struct Endpoint {
     pub password: Option<String>,
     /// Provides user and password instead, whenever a connection is made.
     pub credentials: Option<Arc<dyn Credentials>>,
+    /// Provides them if the server has refused the password, since the caller may have changed its settings.
+    pub current_login: Option<Arc<dyn Credentials>>,
     /// The user at the sentinels. They do not get the login of the master.
     pub sentinel_username: Option<String>,
     /// The password at the sentinels.
@@ -83,6 +85,7 @@ impl Endpoint {
             username: None,
             password: None,
             credentials: None,
+            current_login: None,
             sentinel_username: None,
             sentinel_password: None,
             client_name: None,
@@ -107,6 +110,7 @@ impl Endpoint {
             username,
             password,
             credentials,
+            current_login: _,
             sentinel_username,
             sentinel_password,
             client_name,
@@ -181,6 +185,20 @@ impl Endpoint {
             Login { username: endpoint.username, password: endpoint.password } = credentials.ask(handle).await?;
         }
         Ok(endpoint)
+    }
+
+    /// The same endpoint with the login that the caller's settings have now, if that is another one.
+    pub async fn with_changed_login(&self, handle: &Handle) -> Option<Self> {
+        let settings = self.current_login.as_ref().filter(|_| self.credentials.is_none())?;
+        let Login { username, password } = settings.ask(handle).await.ok()?;
+        let has_changed = password.is_some() && (&username, &password) != (&self.username, &self.password);
+        has_changed.then(|| Self { username, password, current_login: None, ..self.clone() })
+    }
+
+    /// Whether it stands for a client that the engine cannot replace.
+    #[must_use]
+    pub const fn is_client(&self) -> bool {
+        matches!(self.address, Address::Client(_))
     }
 
     /// The settings of redis-rs's handshake in RESP3. `CLIENT SETINFO` is skipped: users with few rights may not run

@@ -99,6 +99,7 @@ pub struct Health {
     guards: Arc<Guards>,
     record: Mutex<Record>,
     is_new: AtomicBool,
+    needs_delegate: AtomicBool,
     history: Mutex<MasterHistory>,
     topology: Mutex<Topology>,
     /// The connections that `max_connections` allows.
@@ -141,6 +142,7 @@ impl Health {
             event_log,
             guards,
             is_new: AtomicBool::new(true),
+            needs_delegate: AtomicBool::new(false),
             record: Mutex::default(),
             history: Mutex::default(),
             topology: Mutex::default(),
@@ -188,6 +190,25 @@ impl Health {
     /// Records that it has.
     pub fn mark_used(&self) {
         self.is_new.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether the engine has left it to a delegate, because of [`Error::UnsupportedTls`].
+    #[must_use]
+    pub fn needs_delegate(&self) -> bool {
+        self.needs_delegate.load(Ordering::Relaxed)
+    }
+
+    /// Leaves it to a delegate from now on if the `error` of a connection asks for that. Returns the error for the caller.
+    pub(super) fn delegate_after(&self, error: Error) -> Error {
+        if error.needs_delegate() && self.guards.are_on() {
+            return Error::Denied(format!("{error}; redis-py's client could connect, but cannot be guarded").into());
+        }
+        if error.needs_delegate() && !self.needs_delegate.swap(true, Ordering::Relaxed) {
+            let cost = "calls are slower, waiters poll, and renewals need the interpreter or the event loop";
+            self.event_log
+                .push(Level::Warning, format!("redis-py's client is used for {}, so {cost}: {error}", self.name));
+        }
+        error
     }
 
     /// The guards of the manager.

@@ -54,7 +54,7 @@ impl Outbox {
         if let Some(waiting) = held_back.get_mut(&call.place()) {
             return waiting.push(call);
         }
-        if matches!(call.kind, "take" | "release") {
+        if matches!(call.kind, "take" | "fence" | "release") {
             held_back.insert(call.place(), Vec::new());
             call.outbox = Arc::downgrade(self);
         }
@@ -164,7 +164,11 @@ impl ClientCall {
                 call.action = action.to_vec();
                 call
             }
-            [b"EVAL", _, b"2", name, _, key, ref rest @ ..] => Self::new("fence", name, key, numbers(rest)?),
+            [b"EVAL", _, b"2", name, fence, key, ref rest @ ..] => {
+                let mut call = Self::new("fence", name, key, numbers(rest)?);
+                call.names = vec![name.to_vec(), fence.to_vec()];
+                call
+            }
             [b"EVAL", script, b"1", name, key, ref rest @ ..] => {
                 Self::new(if script == EXTEND.as_bytes() { "extend" } else { "release" }, name, key, numbers(rest)?)
             }
@@ -208,10 +212,12 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
     } else if let Ok(list) = reply.cast::<PyList>() {
         list.iter().map(|item| value(&item)).collect::<Result<_, _>>().map(Value::Array)
     } else if reply.is_instance_of::<PyBaseException>() {
-        let error = Error::reply(&Some(reply.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(kind));
+        let text = Some(reply.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(kind);
+        let error = Error::reply(&text);
         // redis-py takes the code off these errors, and makes it their class.
         Err(match &*kind() {
             "AuthenticationError" | "NoPermissionError" => Error::Denied(error.to_string().into()),
+            _ if text.contains("CERTIFICATE") => Error::Denied(error.to_string().into()),
             "ReadOnlyError" => Error::reply(&format_args!("READONLY {error}")),
             _ => error,
         })

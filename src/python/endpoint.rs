@@ -21,7 +21,7 @@ pub(super) struct Endpoint(pub(super) Arc<endpoint::Endpoint>);
 impl Endpoint {
     #[new]
     #[pyo3(signature = (*, host = "localhost", port = 6379, path = None, db = 0, username = None, password = None,
-        credentials = None, client_name = None, protocol = None, socket_timeout = None, socket_connect_timeout = None, socket_keepalive = false,
+        credentials = None, current_login = None, client_name = None, protocol = None, socket_timeout = None, socket_connect_timeout = None, socket_keepalive = false,
         socket_keepalive_options = None, health_check_interval = None, tls = None, service = None, sentinels = None, sentinel_username = None,
         sentinel_password = None, seeds = None, max_connections = None, credentials_id = None))]
     #[expect(clippy::too_many_arguments, reason = "redis-py's own keyword arguments")]
@@ -33,6 +33,7 @@ impl Endpoint {
         username: Option<String>,
         password: Option<String>,
         credentials: Option<Py<PyAny>>,
+        current_login: Option<Py<PyAny>>,
         client_name: Option<String>,
         protocol: Option<i64>,
         socket_timeout: Option<f64>,
@@ -58,6 +59,7 @@ impl Endpoint {
             let tls = Tls::new(tls_settings(settings)?).map_err(|error| PyValueError::new_err(error.to_string()))?;
             Ok::<_, PyErr>(Arc::new(tls))
         });
+        let provider = |ask| Arc::new(CredentialProvider::new(ask, credentials_id)) as Arc<dyn endpoint::Credentials>;
         Ok(Self(Arc::new(endpoint::Endpoint {
             address,
             seeds: seeds.unwrap_or_default(),
@@ -65,8 +67,8 @@ impl Endpoint {
             db: database(db)?,
             username,
             password,
-            credentials: credentials
-                .map(|ask| Arc::new(CredentialProvider::new(ask, credentials_id)) as Arc<dyn endpoint::Credentials>),
+            credentials: credentials.map(provider),
+            current_login: current_login.map(provider),
             sentinel_username,
             sentinel_password,
             client_name,
@@ -95,6 +97,9 @@ impl Endpoint {
 }
 
 fn host_name(host: &str) -> PyResult<String> {
+    if host.contains('@') {
+        return Err(PyValueError::new_err("host: expected a name or an IP address, not a URL with a login"));
+    }
     if host.is_empty() || host.contains(['\0', ',', ';', ' ']) {
         return Err(PyValueError::new_err(format!("host {host:?}: expected a name or an IP address")));
     }

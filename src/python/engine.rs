@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 
-use crate::address::Address;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
 use crate::host::pool::ProcessPool;
@@ -47,7 +46,7 @@ impl Engine {
     ) -> PyResult<Self> {
         let (restart_guard_ms, clock_guard, min_replicas) = guards;
         let names = endpoints.iter().map(|endpoint| endpoint.0.to_string()).collect();
-        let shares = !endpoints.iter().any(|endpoint| matches!(endpoint.0.address, Address::Client(_)));
+        let shares = !endpoints.iter().any(|endpoint| endpoint.0.is_client());
         let mut guards = Guards::new(restart_guard_ms.is_some(), clock_guard, restart_guard_ms.unwrap_or_default());
         guards.min_replicas = min_replicas;
         waiting::patched_select(py)?; // notes for event loops whether there are greenlets
@@ -99,6 +98,11 @@ impl Engine {
             (summary.failure.map(|error| error.to_string()), summary.errors - errors, summary.timeouts - timeouts)
         };
         self.pool.current().summaries().into_iter().enumerate().map(facts).collect()
+    }
+
+    #[getter]
+    fn has_delegates(&self) -> bool {
+        self.pool.current().has_delegates()
     }
 
     #[getter]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use redis::cluster_routing::Slot;
 use redis::{Cmd, ServerError, Value, cmd};
 
-use crate::error::Error;
+use crate::error::{Error, is_cross_slot};
 use crate::quorum::{self, Verdict};
 use crate::wire::script::{BadReply, is_unknown_command};
 
@@ -178,7 +178,7 @@ impl Form {
     #[must_use]
     pub fn fallback(self, error: &ServerError) -> Option<Self> {
         match (error.code(), self.call) {
-            ("CROSSSLOT", _) if !self.tagged => Some(Self { tagged: true, ..self }),
+            _ if is_cross_slot(error) && !self.tagged => Some(Self { tagged: true, ..self }),
             ("NOSCRIPT", ScriptCall::EvalSha) => Some(Self { call: ScriptCall::Eval, ..self }),
             (code, ScriptCall::EvalSha) if code == "NOPERM" || is_unknown_command(error) => {
                 Some(Self { call: ScriptCall::EvalOnly, ..self })

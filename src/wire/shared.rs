@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use redis::{Cmd, Value, cmd};
 
-use crate::error::Error;
+use crate::error::{Error, is_cross_slot};
 use crate::wire::fence::runs_no_scripts;
 use crate::wire::script::{BadReply, unexpected};
 
@@ -143,7 +143,7 @@ pub fn readers(reply: Value) -> Result<Vec<(Vec<u8>, u64)>, Error> {
 pub fn failure_reason(reply: BadReply) -> Error {
     let needed = match &reply {
         BadReply::Refused(error) if runs_no_scripts(error) => "scripts and sorted sets",
-        BadReply::Refused(error) if error.code() == "CROSSSLOT" => "a name with a hash tag, or one without braces",
+        BadReply::Refused(error) if is_cross_slot(error) => "a name with a hash tag, or one without braces",
         _ => return reply.into(),
     };
     Error::Denied(format!("a read lock needs {needed}: {}", Error::from(reply)).into())

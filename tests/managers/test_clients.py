@@ -305,5 +305,5 @@ def test_call_that_the_end_of_the_loop_cancels_leaves_no_key(steps):
 
 @pytest.mark.parametrize("scheme", ["unix", "redis+unix"])
 def test_both_unix_socket_schemes_work_for_clients_that_are_called(scheme):
-    client = AsyncRedlock([f"{scheme}:///nowhere?encoding=latin-1"])._new_clients()[0]
+    client = AsyncRedlock([f"{scheme}:///nowhere?encoding=latin-1"])._new_client(0)
     assert client.connection_pool.connection_kwargs["path"] == "/nowhere"

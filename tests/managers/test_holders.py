@@ -124,7 +124,7 @@ def test_leftovers_that_block_a_name_are_shown_although_none_has_a_majority(serv
         server.admin.set("r", letter * 22, px=TTL)
     dlm = manager(servers)
     assert [dlm.status("r").servers, dlm.locks()[0].servers, dlm.locked("r")] == [1, 1, False]
-    assert str(refusal(dlm, timeout=0.05)) == "lock 'r' is held by others"
+    assert "others held it, or were ahead" in str(refusal(dlm, timeout=0.05))
 
 
 def test_the_remaining_time_is_that_of_a_majority(servers):
@@ -359,4 +359,4 @@ def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(face, maste
         error = pool.submit(refusal, dlm, timeout=0.9)
         wait_until(lambda: manager([server]).status("r").waiting)
         proxy.mode = Mode.SWALLOW
-        assert str(error.result(timeout=10)) == "lock 'r' is held by others"
+        assert "others held it, or were ahead" in str(error.result(timeout=10))

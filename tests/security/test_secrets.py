@@ -14,7 +14,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from redlock import Lock, Redlock
+from redlock import Lock, QuorumUnavailable, Redlock
 from redlock._clients.redis_py.clients import endpoint_of
 from support.locks import TTL
 
@@ -149,3 +149,28 @@ def test_garbage_collected_manager_reveals_no_password(said, capsys):
     del dlm
     gc.collect()
     assert CANARY not in said() + "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("url", ["redis://:Secret\n@host", "redis://app:Secret x@host", "redis://:1?Secret=1@host"])
+def test_a_url_that_cannot_be_read_is_not_quoted(url):
+    with pytest.raises(ValueError) as caught:
+        Redlock.from_url(url)
+    assert "Secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("setting", ["ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "host"])
+def test_a_secret_in_the_wrong_setting_is_not_quoted(authority, setting):
+    secret = "redis://:Secret@host" if setting == "host" else "-----BEGIN PRIVATE KEY-----\nSecret/Secret\n"
+    with pytest.raises(Warning) as caught:
+        Redlock([{"ssl": True, "ssl_certfile": str(authority.client), setting: secret}])
+    assert "Secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("code", [b"WRONGPASS", b"LOADING", b"ERR"])
+@pytest.mark.parametrize("is_native", [True, False])
+def test_a_reply_to_a_login_is_not_quoted(interface, scripted, caplog, code, is_native):
+    proxy = scripted(lambda _: b"-%s Secret is no password\r\n" % code)
+    items = [{"port": proxy.port, "password": "Secret"}] if is_native else interface.clients([proxy], password="Secret")
+    with pytest.raises(QuorumUnavailable) as caught:
+        interface.manager(items).mutex("r").acquire(timeout=0)
+    assert "Secret" not in f"{caught.value} {caplog.text}"

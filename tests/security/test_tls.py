@@ -6,18 +6,21 @@ import logging
 import shutil
 import ssl
 import subprocess
+import sys
 from dataclasses import dataclass, field
 
 import pytest
 import redis
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from redlock import Redlock
+from redlock import QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
 from support.certificates import CLIENT, SERVE, SERVER, SIGN, Made, intermediate, leaf, make, root
-from support.locks import TTL, is_native
+from support.locks import TTL, is_native, take
+from support.programs import Program
 from support.servers import wait_until
 from support.tls import Authority
 
@@ -35,8 +38,6 @@ class Case:
     server: Made
     trusted: list[Made]
     sent: list[Made] = field(default_factory=list)
-    # The reason in the log, if the engine refuses a certificate that OpenSSL accepts.
-    refused: str = ""
 
 
 def under(end: Made, **changes: object) -> Case:
@@ -80,7 +81,7 @@ def cases() -> dict[str, Case]:
         "a root that allows no intermediate": through(intermediate(short := root(path_length=0), path_length=0), short),
         "a root that names another key as its signer": under(root(signed_by=other_key)),
         "a root of version 1": under(root(version=1)),
-        "a root with P-521": Case(leaf(p521), [p521], refused="not supported (P-521"),
+        "a root with P-521": Case(leaf(p521), [p521]),
         "a server's certificate as a root": Case(leaf(issued, names=["localhost"]), [issued]),
         "an intermediate without its root": through(below, below),
         "an intermediate without its root, not shown": Case(leaf(below), [below]),
@@ -99,11 +100,15 @@ def cases() -> dict[str, Case]:
         "unknown critical extension": under(good, unknown=True),
         "no key ids": under(good, key_ids=False),
         "another name": under(good, names=["elsewhere.example"]),
-        "common name only": Case(leaf(good, names=()), [good], refused="a common name is not looked at"),
-        "version 1": Case(leaf(good, version=1), [good], refused="X.509 version 1"),
-        "version 1, self-made": Case(mine := leaf(None, version=1), [mine], refused="X.509 version 1"),
+        "common name only": Case(leaf(good, names=()), [good]),
+        "version 1": Case(leaf(good, version=1), [good]),
+        "version 1, self-made": Case(mine := leaf(None, version=1), [mine]),
         "P-521": under(good, curve=ec.SECP521R1()),
-        "a CA's": Case(leaf(good, ca=True, uses=SIGN | SERVE), [good], refused="it is a CA's"),
+        "a CA's": Case(leaf(good, ca=True, uses=SIGN | SERVE), [good]),
+        "SHA-512": under(good, digest=hashes.SHA512),
+        "version 1, expired": under(good, version=1, days=(-9, -1)),
+        "version 1, another root": Case(leaf(root(), version=1), [good]),
+        "version 1, another name": Case(make("elsewhere", good, version=1), [good]),
         "self-made": Case(own, [own]),
         "self-made, no CA": Case(plain, [plain]),
         "self-made, may sign": Case(both := leaf(None, uses=SIGN | SERVE), [both]),
@@ -115,7 +120,6 @@ def cases() -> dict[str, Case]:
 
 
 CASES = cases()
-CASES["P-521"].refused = "its key is P-521"
 
 
 @pytest.fixture
@@ -152,11 +156,10 @@ def redis_py_accepts(place):
 
 
 def engine_accepts(place):
-    dlm = Redlock([place], 1)
-    assert is_native(dlm)
-    lock = dlm.lock("r", TTL)
-    if lock:
-        dlm.unlock(lock)
+    with Redlock([{**place, "retry": Retry(NoBackoff(), 0)}], 1, 0.001) as dlm:
+        assert is_native(dlm)
+        if lock := dlm.lock("r", TTL):
+            dlm.unlock(lock)
     return bool(lock)
 
 
@@ -170,11 +173,102 @@ def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, 
         place |= {**MODES[mode], "ssl_ca_certs": str(ca_file)}
     else:  # no settings at all
         monkeypatch.setenv("SSL_CERT_FILE", str(ca_file))
-    theirs, ours = redis_py_accepts(place), engine_accepts(place)
-    if ours != theirs:
-        assert theirs
-        assert case.refused
-        assert case.refused in logged()
+    assert engine_accepts(place) == redis_py_accepts(place)
+
+
+FALLBACK = "redis-py's client is used"
+
+
+@pytest.fixture
+def trusting(served, tmp_path):
+    """Serves the case of this name, and returns settings that trust its CA."""
+
+    def serve(name):
+        ca_file = written(tmp_path / "ca.pem", CASES[name].trusted[0].pem)
+        return {**served(CASES[name]), **MODES["old"], "ssl_ca_certs": str(ca_file)}
+
+    return serve
+
+
+FIRST_CALLS = {
+    "status": lambda dlm: dlm.status("a") is None,
+    "permit": lambda dlm: dlm.semaphore("b", 2).acquire(timeout=0).release() is None,
+    "read": lambda dlm: dlm.rwlock("c").read.acquire(timeout=0).release() is None,
+    "fencing": lambda dlm: (lease := take(dlm, "d", fencing=True, timeout=0)).release() or lease.token,
+}
+
+
+@pytest.mark.parametrize("first", FIRST_CALLS)
+def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interface, trusting, logged, first):
+    place = trusting("version 1")
+    assert redis_py_accepts(place)
+    assert FIRST_CALLS[first](interface.manager([place]))
+    assert interface.manager([place]).lock("r", TTL)
+    assert logged().count(FALLBACK) == 1
+
+
+def test_a_lease_is_renewed_at_a_server_that_rustls_cannot_check_beside_one_that_it_can(interface, trusting, spawn):
+    dlm = interface.manager([trusting("SHA-512"), spawn().url])
+    with dlm.mutex("r", ttl=2, timeout=10):
+        wait_until(lambda: dlm.stats().extended > 1)
+
+
+@pytest.mark.parametrize("name", ["expired", "another root", "another name"])
+@pytest.mark.parametrize("form", ["", "version 1, "])
+def test_a_bad_certificate_ends_a_wait_at_once(trusting, logged, form, name):
+    with pytest.raises(QuorumUnavailable, match="certificate"):
+        take(Redlock([{**trusting(form + name), "retry": Retry(NoBackoff(), 0)}]))
+    assert (FALLBACK in logged()) == bool(form)
+
+
+def test_a_release_reaches_a_server_that_has_got_such_a_certificate_meanwhile(masters, fronts, tmp_path):
+    (server,), good = masters(1), root()
+    leaves = [leaf(good), leaf(good, digest=hashes.SHA512)]
+    old, new = (written(tmp_path / f"{number}.pem", each.key_pem, each.pem) for number, each in enumerate(leaves))
+    front = fronts(server, old)
+    with Redlock([{"port": front.port, "ssl": True, "ssl_ca_data": good.pem}]).mutex("r"):
+        front.restart(new)
+    wait_until(lambda: not server.get("r"))
+
+
+def test_a_guarded_server_is_not_left_to_redis_py(trusting):
+    with pytest.raises(QuorumUnavailable, match="cannot be guarded"):
+        take(Redlock([trusting("version 1")], min_replicas=1))
+
+
+def test_the_doctor_says_that_redis_pys_client_is_used(trusting):
+    url = "rediss://{host}:{port}?ssl_ca_certs={ssl_ca_certs}".format(**trusting("SHA-512"))
+    command = [sys.executable, "-m", "redlock", "--redis", url, "doctor"]
+    said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    assert FALLBACK in " ".join(said.split())
+
+
+@pytest.mark.parametrize("oddity", ["empty certfile", "byte order mark", "unhashed directory"])
+def test_odd_settings_that_redis_py_accepts_are_accepted(trusting, tmp_path, logged, oddity):
+    place = trusting("nothing")
+    if oddity == "byte order mark":
+        (tmp_path / "ca.pem").write_text(CASES["nothing"].trusted[0].pem, encoding="utf-8-sig")
+    else:
+        place |= {"ssl_certfile": ""} if oddity == "empty certfile" else {"ssl_ca_path": str(tmp_path)}
+    assert redis_py_accepts(place)
+    assert engine_accepts(place)
+    assert FALLBACK not in logged()
+
+
+def test_from_url_and_the_command_check_the_name_with_the_default_of_redis_py_5(trusting):
+    url = "rediss://{host}:{port}?ssl_ca_certs={ssl_ca_certs}".format(**trusting("another name"))
+    source = """
+        import functools, redis, redlock.cli
+        redis.SSLConnection.__init__ = functools.partialmethod(redis.SSLConnection.__init__, ssl_check_hostname=False)
+        url = sys.argv[1]
+        assert Redlock([url]).lock("a", 9000)
+        assert Redlock.from_url(url + "&ssl_check_hostname=false").lock("b", 9000)
+        assert not Redlock.from_url(url).lock("c", 9000)
+        sys.argv[1:] = ["--redis", url, "lock", "d", "9000"]
+        sys.exit(redlock.cli.main())
+    """
+    with Program(source, url) as program:
+        assert program.finish()[0] == 3
 
 
 UNUSUAL = ["version 1", "P-521", "common name only", "another name", "expired", "a CA's", "unknown critical extension"]
@@ -200,11 +294,6 @@ CURES = {
     "an expired root": "ca.pem, is not trusted: it has expired",
     "a root that is no CA": "do not say CA:TRUE",
     "an intermediate without its root": "the root that has signed it is missing",
-    "common name only": "extfile <(printf 'subjectAltName=DNS:localhost')",
-    "version 1": "extfile <(printf 'subjectAltName=DNS:localhost')",
-    "a CA's": r"extfile <(printf 'basicConstraints=CA:FALSE\nsubjectAltName=DNS:localhost')",
-    "P-521": "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256",
-    "a root with P-521": "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256",
 }
 
 
@@ -239,8 +328,7 @@ def test_files_without_a_hashed_name_in_ssl_ca_path_are_not_trusted(served, tmp_
     place = {**served(under(good)), "ssl_ca_path": str(directory)}
     written(directory / "ca.pem", good.pem)
     assert not redis_py_accepts(place)
-    with pytest.raises(Warning, match="openssl rehash"):
-        Redlock([place])
+    assert not engine_accepts(place)
     written(directory / "0a1b2c3d.0", root("another").pem)
     assert not redis_py_accepts(place)
     assert not engine_accepts(place)
@@ -332,10 +420,10 @@ def test_a_certificate_file_that_breaks_later_is_a_connection_error(masters, fro
         dlm.unlock(locked(dlm))
 
 
-def test_a_client_certificate_may_have_x509_version_1(masters, fronts, tmp_path, authority):
-    """`openssl x509 -req` creates such a certificate if no extensions are given."""
+@pytest.mark.parametrize("form", [{"version": 1}, {"curve": ec.SECP521R1()}], ids=["version 1", "P-521"])
+def test_a_client_certificate_may_have_an_unusual_form(masters, fronts, tmp_path, authority, form):
     clients = root()
-    shown = make("client", clients, version=1)
+    shown = make("client", clients, **form)
     where = written(tmp_path / "client.pem", shown.key_pem, shown.pem)
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=written(tmp_path / "clients.pem", clients.pem))

@@ -68,6 +68,7 @@ def make(
     key: ec.EllipticCurvePrivateKey | None = None,
     signed_by: ec.EllipticCurvePrivateKey | None = None,
     version: int = 3,
+    digest: Any = hashes.SHA256,
 ) -> Made:
     """A certificate for ``name``, signed by an issuer or self-signed.
 
@@ -87,6 +88,7 @@ def make(
         key: the key, instead of a new one.
         signed_by: a key that signs instead of the issuer's.
         version: 1 strips all extensions.
+        digest: the hash function of the signature.
     """
     key = key or ec.generate_private_key(curve or ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -117,7 +119,7 @@ def make(
         )
     if unknown:
         builder = builder.add_extension(_UNKNOWN, critical=True)
-    made = builder.sign(signer, hashes.SHA256())
+    made = builder.sign(signer, digest())
     der = made.public_bytes(serialization.Encoding.DER)
     if version == 1:
         der = _version_1(made, signer)

@@ -91,5 +91,5 @@ class Driver:
             pass
         finally:
             await dlm.aclose()
-            for client in dlm._loop_clients().values():
+            for client in dlm._items if self._calls_clients else ():
                 await client.aclose()

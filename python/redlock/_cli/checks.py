@@ -395,6 +395,11 @@ def _trial(case: Case) -> Iterator[Finding]:
 
 def _encryption(case: Case) -> Iterator[Finding]:
     for each in case.servers:
+        if each.is_delegated:
+            what = "rustls does not support a certificate, a key or a setting, so redis-py's client is used"
+            why = "calls are slower, waiters poll, renewals need the interpreter, and the guards cannot be used"
+            remedy = "use certificates of version 3 with a subjectAltName, signed with SHA-256 by RSA or P-256 keys"
+            yield Finding("tls", "warning", each.name, what, why, remedy)
         if each.tls is False:
             yield Finding(
                 "tls",

@@ -16,7 +16,8 @@ from redis.connection import SSLConnection
 
 from redlock import Redlock
 from redlock._cli import servers
-from redlock._cli.probes import error_text, probes
+from redlock._cli.probes import probes
+from redlock._clients.redis_py import error_text
 from redlock._clients.redis_py.clients import name_of
 from redlock._redlock import Operation
 
@@ -71,6 +72,7 @@ class Facts:
         denied: the commands of :data:`NEEDED` that the user may not call.
         sentinels: how many sentinels watch it.
         cluster: the least ID of a node with slots, if it is in a cluster.
+        is_delegated: whether redis-py's client has to be used for its TLS.
         trial: the errors of a test lock by step; ``None`` if there was no test lock.
     """
 
@@ -89,6 +91,7 @@ class Facts:
     denied: set[str] | None = None
     sentinels: int | None = None
     cluster: str | None = None
+    is_delegated: bool = False
     trial: dict[str, str] | None = None
 
     @property
@@ -121,8 +124,12 @@ def gather(options: argparse.Namespace) -> list[Facts]:
     for facts, client, url in zip(found, clients, urls, strict=True):
         if facts.error is None:
             _time(facts, client, name, options.samples)
+            manager = Redlock([url], retry_count=1, retry_delay=0.001)
+            if facts.tls is not None:
+                servers.ask(manager, Operation.inspect(manager, [name], ()))  # this shows the engine the certificate
+                facts.is_delegated = manager._route().servers.calls_clients
             if not options.read_only:
-                facts.trial = _try_lock(url, name, options.ttl)
+                facts.trial = _try_lock(manager, name, options.ttl)
         client.close()
     return found
 
@@ -134,7 +141,7 @@ def _ask(client: Any, name: str) -> Facts:
     except redis.exceptions.NoPermissionError:
         pass  # the server has answered
     except (redis.RedisError, OSError) as error:
-        facts.error = error_text(error)
+        facts.error = error_text(client, error)[:200]
         return facts
     facts.info = _allowed(client.info) or {}
     facts.config = _allowed(lambda: {_text(name): _text(value) for name, value in client.config_get("*").items()})
@@ -214,13 +221,12 @@ def _timed(question: Callable[[], T]) -> tuple[float | None, T | None]:
     return (None if answer is None else (time.perf_counter() - start) * 1000), answer
 
 
-def _try_lock(url: str, name: str, ttl: int) -> dict[str, str]:
+def _try_lock(manager: Redlock, name: str, ttl: int) -> dict[str, str]:
     """Acquire, extend and release a lock on one server.
 
     Returns:
         The server's error for each step that failed.
     """
-    manager = Redlock([url], retry_count=1, retry_delay=0.001)
     lock = Operation.lock(manager, name, ttl)
     if error := _error_of(manager, lock):
         return {"lock": error}

@@ -35,11 +35,6 @@ def probes(given: list[str], timeout: float) -> list[Any]:
     return clients
 
 
-def error_text(error: Exception) -> str:
-    """Return what a probe raised. This leaves out the arguments that a server quotes: those of HELLO are the login."""
-    return str(error).partition(", with args beginning with")[0][:200]
-
-
 def _quiet_settings() -> dict[str, Any]:
     # Not every version of redis-py has all of them. In newer ones, `driver_info` replaces the two names after it.
     known = inspect.signature(AbstractConnection.__init__).parameters

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from redlock import Redlock
-from redlock._clients.servers import split_urls
+from redlock._clients.servers import split_urls, with_hostname_check
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,6 +35,10 @@ def urls(options: argparse.Namespace) -> list[str]:
     Raises:
         ValueError: there are none, or the file cannot be read.
     """
+    return [with_hostname_check(url) for url in _given_urls(options)]
+
+
+def _given_urls(options: argparse.Namespace) -> list[str]:
     given = [*(getattr(options, "urls", None) or ()), *(options.redis or ()), *(options.more_redis or ())]
     if given:
         return given

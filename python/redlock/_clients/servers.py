@@ -37,6 +37,13 @@ def split_urls(text: str) -> list[str]:
     return [url for each in re.split(r"\s|,(?=[\w+]+://)", text) if (url := each.strip(","))]
 
 
+def with_hostname_check(url: str) -> str:
+    """Have the name in the certificate checked, unless the URL says otherwise. redis-py 5 does not do so by default."""
+    if not re.match("(redis|valkey)s[:+]", url) or re.search("[?&](ssl_check_hostname=|ssl_cert_reqs=none)", url):
+        return url
+    return f"{url}{'&' if '?' in url else '?'}ssl_check_hostname=true"
+
+
 def _plain_endpoint(item: object) -> Endpoint | None:
     """Return the endpoint of an item with only an address and a login, or ``None`` if redis-py must read it."""
     settings: Mapping[str, Any]
@@ -74,7 +81,9 @@ class Servers:
         engine: decides for all servers.
         names: their names in logs.
         clusters: the node managers of redis-py's cluster clients, by the index of their server.
-        delegated: the indexes of the servers whose clients must be called.
+        delegated: the indexes of the servers whose clients have methods or settings of their own.
+        logins: the users and passwords in the clients' settings, to notice a change.
+        providers: the credential providers.
         world: what they share if they are in memory; otherwise ``None``.
 
     Raises:
@@ -85,12 +94,14 @@ class Servers:
     clusters: dict[int, Any]
     delegated: list[int]
     engine: Engine
+    logins: Snapshot
     names: list[str]
+    providers: list[Any]
     snapshot: Snapshot
     world: Any
 
     def __init__(self, found: Sequence[Endpoint | str], clients: Any, counters: Counters, guards: Guards) -> None:
-        self.clients, self._counters = copy.copy(clients), counters
+        self._counters = counters
         self.delegated = [index for index, each in enumerate(found) if isinstance(each, str)]
         self.world = world_of(clients or ())
         self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart, and have one clock
@@ -107,7 +118,7 @@ class Servers:
         self.engine = Engine(endpoints, counters, self._guards)
         managers = {index: getattr(client, "nodes_manager", None) for index, client in enumerate(clients or ())}
         self.clusters = {index: nodes for index, nodes in managers.items() if nodes and index not in self.delegated}
-        self.snapshot = _NO_REDIS_PY
+        self.adopt(clients)
         self._all_delegated: Servers | None = None
 
     @classmethod
@@ -160,16 +171,21 @@ class Servers:
             known = (nodes.startup_nodes | nodes.nodes_cache).values()
             self.engine.set_seeds(index, [(node.host, int(node.port)) for node in known])
 
-    def delegated_clients(self) -> dict[int, Any]:
-        """Return the clients that must be called, by the index of their server."""
-        return {index: each for index, each in enumerate(self.clients or ()) if index in self.delegated}
+    @property
+    def calls_clients(self) -> bool:
+        """Whether any client must be called, perhaps because rustls does not support its certificate."""
+        return self.clients is not None and self.engine.has_delegates
 
     def _native(self, values: Iterable[Any]) -> list[Any]:
         return [each for index, each in enumerate(values) if index not in self.delegated]
 
-    def adopt(self, clients: Collection[Any]) -> None:
-        """Note the clients that were made for plain items."""
-        self.clients, self.snapshot = list(clients), _NO_REDIS_PY
+    def adopt(self, clients: Collection[Any] | None) -> None:
+        """Note the clients and their logins. For plain items, they are made late."""
+        self.clients, self.snapshot = copy.copy(clients), _NO_REDIS_PY
+        settings = [redis_py().live_settings(each) for each in self._native(clients or ())]
+        self.logins = tuple((each, name, each.get(name)) for each in settings for name in ("username", "password"))
+        providers = filter(None, (each.get("credential_provider") for each in settings))
+        self.providers = [redis_py().SharedProvider.of(each) for each in providers]
 
     def is_patched(self) -> bool:
         """Whether a method of redis-py is replaced now. None is, for as long as ``snapshot`` is unchanged."""

@@ -139,7 +139,10 @@ def refusal(
         kind, what = FencingUnavailable, f"no fencing token for lock {name!r:.80}: {causes}"
     elif outcome.reason == "contended":
         holders = describe_holders(outcome)
-        kind, what = LockContended, f"lock {name!r:.80} {dict(obstacles).get(holders, f'is held by {holders}')}"
+        state = dict(obstacles).get(holders, f"is held by {holders}")
+        if outcome.is_timeout and holders == "others":  # it may be free by now
+            state = "was not granted in time: others held it, or were ahead in the queue"
+        kind, what = LockContended, f"lock {name!r:.80} {state}"
         what += f"; {causes}" if failed else ""
     else:
         kind, what = QuorumUnavailable, f"cannot reach a majority of the Redis servers for lock {name!r:.80}: {causes}"

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
 from typing import Any, Literal, TypeVar
 
-from redlock._clients.servers import Servers, split_urls
+from redlock._clients.servers import Servers, split_urls, with_hostname_check
 from redlock._core.checks import NO_GUARDS, guards
 from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
@@ -127,10 +127,12 @@ class BaseRedlock(Unpicklable):
         """
         if not isinstance(urls, str):
             raise TypeError(f"urls must be a str such as 'redis://localhost:6379', not {type(urls).__name__}")
-        items: list[Any] = _Items(split_urls(urls))
+        items: list[Any] = _Items(map(with_hostname_check, split_urls(urls)))
         del urls  # error trackers show the variables of every frame
         if not items:
             raise ValueError("urls is empty: expected a URL such as 'redis://localhost:6379'")
+        if len(items) > 1 and not all("://" in each for each in items):  # the other part may end with a password
+            raise ValueError("urls has a part that is no URL: whitespace separates URLs, so quote any in a password")
         if items == ["memory://"]:
             items = import_module("redlock.testing").MemoryServers.shared()
         try:
@@ -217,6 +219,13 @@ class BaseRedlock(Unpicklable):
     def _route(self) -> BaseRoute:
         """Return the way to the servers for one call."""
         raise NotImplementedError
+
+    def _reconnect(self, clients: Collection[Any]) -> Servers:
+        """Make ``_servers`` anew, since the clients or their logins have changed. Leases keep the old ones."""
+        replaced, self._servers = vars(self).get("_servers"), Servers.of_clients(clients, self._counters, self._guards)
+        if replaced:
+            replaced.engine.close()
+        return self._servers
 
     def _is_owned(self, server: int) -> bool:
         """Whether this server's client is made here. The others belong to the caller."""

@@ -35,6 +35,10 @@ class BaseRoute:
         if servers.clusters:
             servers.update_seeds()
 
+    def client(self, server: int) -> Any:
+        """Return the client through which a delegate asks the server with this index."""
+        return self.servers.clients[server]
+
     def check_supports(self, name: object, options: Options) -> None:
         """Refuse options that the caller's own clients and methods cannot carry out.
 

@@ -56,8 +56,8 @@ class Route(BaseRoute):
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
         """
         servers = self.servers
-        if operation and (servers.delegated or self.overridden):
-            delegate = Delegate(self, operation, servers.delegated_clients())
+        if operation and (servers.calls_clients or self.overridden):
+            delegate = Delegate(self, operation)
             delegate.run()
             if delegate.errors:
                 raise MultipleRedlockException(delegate.errors)

@@ -1,5 +1,6 @@
 """Runs operations in the running event loop."""
 
+import asyncio
 from collections.abc import Awaitable
 from typing import Any
 
@@ -60,6 +61,8 @@ class AsyncRoute(BaseRoute):
 
     async def perform(self, operation: Operation | None) -> None:
         """Ask the servers, if there is an operation."""
+        for provider in self.servers.providers:
+            provider.loop = asyncio.get_running_loop()
         if operation:
             await LoopHost.of(self.servers.engine).run(operation, self._delegate(operation))
 
@@ -70,11 +73,13 @@ class AsyncRoute(BaseRoute):
     def start(self, release: Operation) -> Awaitable[None] | None:
         """Send a release at once, and return what waits for the answers. Servers in memory need no loop for it."""
         if self.servers.world:
-            Delegate(self, release, self.servers.delegated_clients()).run()
+            Delegate(self, release).run()
             return None
         return LoopHost.of(self.servers.engine).start_now(release, self._delegate(release))
 
     def _delegate(self, operation: Operation) -> Delegate | None:
-        if self.servers.delegated or self.overridden:
-            return Delegate(self, operation, self.manager._loop_clients())
-        return None
+        return Delegate(self, operation) if self.overridden or self.servers.calls_clients else None
+
+    def client(self, server: int) -> Any:
+        """Return the asyncio client of a server. Servers in memory need no event loop."""
+        return super().client(server) if self.servers.world else self.manager._loop_client(server)

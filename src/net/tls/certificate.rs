@@ -1,13 +1,13 @@
 //! What a certificate says where OpenSSL checks more than webpki does. X.509 is read here and never written.
 //!
-//! This module checks no signature and no name. A certificate that it cannot read is refused.
+//! This module checks no signature and no name. A certificate that it cannot read is left to Python's `ssl`.
 
 use x509_cert::Version;
 use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner};
 use x509_cert::der::Decode;
 use x509_cert::der::asn1::{AnyRef, BitStringRef};
 use x509_cert::der::oid::ObjectIdentifier;
-use x509_cert::der::oid::db::{rfc5280, rfc5912};
+use x509_cert::der::oid::db::rfc5280;
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{
     AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
@@ -103,12 +103,6 @@ impl Certificate {
     /// Whether its key may be used in this way.
     pub(super) fn allows(&self, usage: KeyUsages) -> bool {
         self.key_usage.is_none_or(|allowed| allowed.0.contains(usage))
-    }
-
-    /// Whether its key is on the curve P-521.
-    pub(super) fn is_p521(&self) -> bool {
-        let curve = self.subject_public_key_info().algorithm.parameters.as_ref();
-        curve.is_some_and(|curve| curve.decode_as() == Ok(rfc5912::SECP_521_R_1))
     }
 
     /// Whether it may be used for TLS servers, or by a CA of such servers.

@@ -1,4 +1,4 @@
-//! Whether a chain of certificates leads from a master to a CA that is trusted, and what to do if it does not.
+//! Whether a chain of certificates leads from a master to a CA that is trusted.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,9 +11,6 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
 use super::certificate::Certificate;
 use super::roots::Trusted;
 use super::rules::Rules;
-
-/// What makes a key that is supported.
-const SUPPORTED_KEY: &str = "make one with `openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256`";
 
 /// A reason that rustls has no error for.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +42,7 @@ impl Chain<'_> {
         if is_trusted && (self.rules.partial_chain || leaf.is_self_signed()) {
             return self.rules.accept_trusted(&leaf, self.now).map_err(refusal);
         }
-        let shown = EndEntityCert::try_from(self.leaf).map_err(|error| self.explain(error))?;
+        let shown = EndEntityCert::try_from(self.leaf).map_err(convert)?;
         let mut intermediates: Vec<_> = self.sent.iter().map(|sent| CertificateDer::from(sent.as_ref())).collect();
         let mut anchors = Vec::new();
         let mut roots = Vec::new();
@@ -91,56 +88,35 @@ impl Chain<'_> {
             (webpki::Error::UnknownIssuer, Some((_, why, place))) => {
                 Err(refusal(format!("UnknownIssuer: its issuer, in {place}, is not trusted: {why}")))
             }
-            (error, _) => Err(self.explain(error)),
+            (webpki::Error::CaUsedAsEndEntity, _) if leaf.is_self_signed() => {
+                Err(CertificateError::UnknownIssuer.into())
+            }
+            (error, _) => Err(convert(error)),
         }
     }
 
     /// Whether the certificate names the master as the settings do.
     pub(super) fn check_name(&self) -> Result<(), Error> {
-        let shown = EndEntityCert::try_from(self.leaf).map_err(|error| self.explain(error))?;
-        shown.verify_is_valid_for_subject_name(self.name).map_err(|error| self.explain(error))
+        let shown = EndEntityCert::try_from(self.leaf).map_err(convert)?;
+        shown.verify_is_valid_for_subject_name(self.name).map_err(convert)
     }
+}
 
-    /// Whether the master's key is supported. A key on P-521 is offered in the handshake, so that a server that has one
-    /// sends its certificate: here the error can say why it is refused.
-    pub(super) fn check_key(&self) -> Result<(), Error> {
-        match Certificate::read(self.leaf) {
-            Some(leaf) if leaf.is_p521() => {
-                Err(refusal(format!("its key is P-521, which is not supported: {SUPPORTED_KEY}")))
-            }
-            _ => Ok(()),
+/// webpki's reason as an error of rustls. [`CertificateError::Other`] means that OpenSSL may judge differently.
+fn convert(error: webpki::Error) -> Error {
+    use webpki::Error as E;
+    Error::from(match error {
+        E::UnknownIssuer => CertificateError::UnknownIssuer,
+        E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        E::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
+        E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        // Without a DNS name among the alternative names, OpenSSL looks at the common name.
+        E::CertNotValidForName(names)
+            if matches!(names.expected, ServerName::IpAddress(_))
+                || names.presented.iter().any(|name| name.starts_with("DnsName")) =>
+        {
+            CertificateError::NotValidForNameContext { expected: names.expected, presented: names.presented }
         }
-    }
-
-    /// webpki's reason as an error of rustls, or in words of our own that say what to do.
-    fn explain(&self, error: webpki::Error) -> Error {
-        use webpki::Error as E;
-        let signed_with =
-            |extension: &str| format!("sign it with `openssl x509 -req ... -extfile <(printf '{extension}')`");
-        let kind = if matches!(self.name, ServerName::IpAddress(_)) { "IP" } else { "DNS" };
-        let own_name = format!("subjectAltName={kind}:{}", self.name.to_str());
-        match error {
-            E::UnknownIssuer => CertificateError::UnknownIssuer.into(),
-            E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after }.into(),
-            E::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before }.into(),
-            E::InvalidSignatureForPublicKey => CertificateError::BadSignature.into(),
-            E::CertNotValidForName(names) if names.presented.is_empty() => refusal(format!(
-                "it has no subjectAltName, and a common name is not looked at: {}",
-                signed_with(&own_name)
-            )),
-            E::CertNotValidForName(names) => {
-                CertificateError::NotValidForNameContext { expected: names.expected, presented: names.presented }.into()
-            }
-            E::UnsupportedCertVersion => refusal(format!("it is X.509 version 1, not 3: {}", signed_with(&own_name))),
-            E::CaUsedAsEndEntity => refusal(format!(
-                "CaUsedAsEndEntity: it is a CA's, not a server's: {}",
-                signed_with(&format!("basicConstraints=CA:FALSE\\n{own_name}"))
-            )),
-            E::UnsupportedSignatureAlgorithmContext(_) | E::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
-                let why = "it, or a CA's above it, is signed in a way that is not supported (P-521, SHA-1)";
-                refusal(format!("{why}: {SUPPORTED_KEY}"))
-            }
-            other => refusal(other.to_string()),
-        }
-    }
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    })
 }

@@ -10,9 +10,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DEFAULT_VERSIONS, Error, InconsistentKeys, SupportedProtocolVersion,
-};
+use tokio_rustls::rustls::{ClientConfig, DEFAULT_VERSIONS, SupportedProtocolVersion};
 use x509_cert::der::Encode;
 
 use super::certificate::Certificate;
@@ -35,8 +33,10 @@ impl Tls {
     /// Checks the settings, and reads once what they name.
     pub fn new(settings: TlsSettings) -> Result<Self, TlsError> {
         let tls = Self { settings, system: SystemStore::find() };
-        tls.config()?;
-        Ok(tls)
+        match tls.config() {
+            Ok(_) | Err(TlsError::Unsupported { .. }) => Ok(tls),
+            Err(error) => Err(error),
+        }
     }
 
     /// Reads what the settings name, and makes the configuration of one connection.
@@ -97,28 +97,14 @@ impl Tls {
         let place = at("client certificate file", cert_file);
         let chain = pem_certificates(&read(cert_file, &place)?, &place)?;
         let key = private_key(self.settings.key_file.as_ref().unwrap_or(cert_file))?;
-        let unusable = |source| TlsError::Unusable { place, source };
-        let key = match provider.key_provider.load_private_key(key) {
-            Ok(key) => key,
-            Err(source) => return Err(unusable(source)),
+        let (Ok(key), Some(leaf)) = (provider.key_provider.load_private_key(key), Certificate::read(&chain[0])) else {
+            return Err(TlsError::Unsupported { place });
         };
-        let own = CertifiedKey::new(chain, key);
-        match belong_together(&own) {
-            Ok(()) => Ok(Some(own)),
-            Err(source) => Err(unusable(source)),
+        // rustls's own check would refuse a certificate of X.509 version 1. Servers accept one from a client.
+        if key.public_key().is_some_and(|key| leaf.subject_public_key_info().to_der().as_deref() != Ok(key.as_ref())) {
+            return Err(TlsError::KeyMismatch { place });
         }
-    }
-}
-
-/// Does what rustls's own check does, which refuses a certificate of X.509 version 1. Servers accept one from a client.
-fn belong_together(own: &CertifiedKey) -> Result<(), Error> {
-    let certificate = own.end_entity_cert()?;
-    let certificate = Certificate::read(certificate).ok_or(CertificateError::BadEncoding)?;
-    match own.key.public_key() {
-        Some(key) if certificate.subject_public_key_info().to_der().as_deref() != Ok(key.as_ref()) => {
-            Err(InconsistentKeys::KeyMismatch.into())
-        }
-        _ => Ok(()),
+        Ok(Some(CertifiedKey::new(chain, key)))
     }
 }
 

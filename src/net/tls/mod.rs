@@ -24,8 +24,8 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, PeerMisbehaved};
 
 pub use config::Tls;
 pub use settings::{TlsError, TlsSettings};
@@ -34,7 +34,7 @@ pub use settings::{TlsError, TlsSettings};
 /// brackets.
 ///
 /// The files of the settings are read now. If one cannot be used, the error names it. If the certificate is refused,
-/// the error has the kind `InvalidData`, and says why.
+/// the error has the kind `InvalidData`, and says why. If rustls cannot judge it or load a key, the kind is `Unsupported`.
 ///
 /// Nothing is sent when the result is dropped, or this future before it ends. So a forked child can drop its parent's
 /// sessions. (Neither tokio-rustls's `TlsStream` and `Connect` nor rustls's `ClientConnection` implement `Drop`, and
@@ -46,14 +46,27 @@ where
     let invalid = |message| io::Error::new(io::ErrorKind::InvalidInput, message);
     let name = ServerName::try_from(server_name.to_owned())
         .map_err(|_| invalid(format!("TLS server name {server_name:?}: expected a DNS name or an IP address")))?;
-    let config = tls.config().map_err(|error| invalid(error.to_string()))?;
+    let config = tls.config().map_err(|error| match error {
+        TlsError::Unsupported { .. } => io::Error::new(io::ErrorKind::Unsupported, error),
+        _ => invalid(error.to_string()),
+    })?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| explained(&error).unwrap_or(error))
 }
 
-/// The verifier's own reason, which rustls calls "other error".
+/// Gives the verifier's own reasons their text, and tells what rustls does not support from what it refuses.
 fn explained(error: &io::Error) -> Option<io::Error> {
     match error.get_ref()?.downcast_ref::<Error>()? {
         Error::Other(refusal) => Some(io::Error::new(error.kind(), format!("invalid peer certificate: {refusal}"))),
+        Error::InvalidCertificate(
+            CertificateError::BadEncoding
+            | CertificateError::Other(_)
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        )
+        | Error::PeerMisbehaved(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)
+        | Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            let why = format!("rustls does not support the form or an algorithm of its certificate ({error})");
+            Some(io::Error::new(io::ErrorKind::Unsupported, why))
+        }
         _ => None,
     }
 }

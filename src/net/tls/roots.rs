@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use x509_cert::der::{Reader, SliceReader};
@@ -23,12 +22,20 @@ pub(super) struct Trusted {
     pub(super) place: Arc<str>,
 }
 
+/// Names a file for messages. A caller may have passed a key in place of its path, so only a real path is shown.
 pub(super) fn at(what: &str, path: &Path) -> String {
-    format!("{what} {}", path.display())
+    let is_real = path.exists() || path.parent().is_some_and(Path::exists);
+    if is_real {
+        format!("{what} {}", path.display())
+    } else {
+        format!("{what} (expected a path; the value is not shown)")
+    }
 }
 
+/// Reads a file without its byte order mark.
 pub(super) fn read(file: &Path, place: &str) -> Result<Vec<u8>, TlsError> {
-    fs::read(file).map_err(|source| TlsError::Unreadable { place: place.to_owned(), source })
+    let content = fs::read(file).map_err(|source| TlsError::Unreadable { place: place.to_owned(), source })?;
+    Ok(content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&content).to_vec())
 }
 
 /// The certificates that the settings name. One that is malformed is an error.
@@ -39,7 +46,7 @@ pub(super) fn named(settings: &TlsSettings) -> Result<Vec<Trusted>, TlsError> {
         named.extend(well_formed(pem_certificates(&read(file, &place)?, &place)?, &place)?);
     }
     if let Some(directory) = &settings.ca_path {
-        named.extend(named_directory(directory)?);
+        named.extend(placed(hashed(directory).unwrap_or_default(), &at("CA directory", directory).into()));
     }
     if let Some(data) = &settings.ca_data {
         named.extend(well_formed(data_certificates(data)?, "CA data")?);
@@ -49,24 +56,13 @@ pub(super) fn named(settings: &TlsSettings) -> Result<Vec<Trusted>, TlsError> {
 
 fn well_formed(certificates: Vec<CertificateDer<'static>>, place: &str) -> Result<Vec<Trusted>, TlsError> {
     if certificates.iter().any(|certificate| Certificate::read(certificate).is_none()) {
-        let source = CertificateError::BadEncoding.into();
-        return Err(TlsError::Unusable { place: place.to_owned(), source });
+        return Err(TlsError::Unsupported { place: place.to_owned() });
     }
     Ok(placed(certificates, &place.into()).collect())
 }
 
 fn placed(certificates: Vec<CertificateDer<'static>>, place: &Arc<str>) -> impl Iterator<Item = Trusted> {
     certificates.into_iter().map(|certificate| Trusted { certificate, place: Arc::clone(place) })
-}
-
-fn named_directory(directory: &Path) -> Result<Vec<Trusted>, TlsError> {
-    let place = at("CA directory", directory);
-    let found = hashed(directory).map_err(|source| TlsError::Unreadable { place: place.clone(), source })?;
-    if found.is_empty() {
-        let expected = "files with PEM certificates in it, under the names that `openssl rehash` gives them";
-        return Err(TlsError::NoCertificate { place, expected });
-    }
-    Ok(placed(found, &place.into()).collect())
 }
 
 /// The certificates that OpenSSL finds in a directory. It reads the files whose name is the hash of a subject and a
@@ -95,6 +91,9 @@ pub(super) fn pem_certificates(pem: &[u8], place: &str) -> Result<Vec<Certificat
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ if String::from_utf8_lossy(pem).contains("BEGIN TRUSTED") => {
+            Err(TlsError::Unsupported { place: place.to_owned() })
+        }
         _ => Err(TlsError::NoCertificate { place: place.to_owned(), expected: "well-formed PEM certificates" }),
     }
 }

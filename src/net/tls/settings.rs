@@ -56,13 +56,17 @@ pub enum TlsError {
         /// What was expected.
         expected: &'static str,
     },
-    /// A certificate was read but cannot be used, alone or with its key.
-    #[error("{place}: {source}")]
-    Unusable {
+    /// rustls does not support the form or the algorithm of a certificate or a key.
+    #[error("{place}: rustls does not support its form or its algorithm")]
+    Unsupported {
         /// What was being read, and its path.
         place: String,
-        /// rustls's reason.
-        source: Error,
+    },
+    /// The client's key does not belong to its certificate.
+    #[error("{place}: expected the certificate of the client key")]
+    KeyMismatch {
+        /// What was being read, and its path.
+        place: String,
     },
     /// No private key was found.
     #[error("{place}: expected an unencrypted PEM private key (PKCS#8, PKCS#1 or SEC1)")]
@@ -111,19 +115,8 @@ impl Default for TlsSettings {
 }
 
 impl fmt::Debug for TlsSettings {
-    /// Shows paths but no contents: a caller may have put a key into `ca_data`.
+    /// Shows no setting: a caller may have put a key into `ca_data`, or in the place of a path.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsSettings")
-            .field("verify", &self.verify)
-            .field("check_hostname", &self.check_hostname)
-            .field("ca_file", &self.ca_file)
-            .field("ca_path", &self.ca_path)
-            .field("ca_data_bytes", &self.ca_data.as_ref().map(Vec::len))
-            .field("partial_chain", &self.partial_chain)
-            .field("strict", &self.strict)
-            .field("cert_file", &self.cert_file)
-            .field("key_file", &self.key_file)
-            .field("tls13_only", &self.tls13_only)
-            .finish()
+        f.debug_struct("TlsSettings").finish_non_exhaustive()
     }
 }

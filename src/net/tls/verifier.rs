@@ -55,7 +55,6 @@ impl ServerCertVerifier for Verifier {
         if self.check_name {
             chain.check_name()?;
         }
-        chain.check_key()?;
         Ok(ServerCertVerified::assertion())
     }
 

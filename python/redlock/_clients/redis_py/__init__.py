@@ -4,15 +4,28 @@ Only :mod:`redlock._clients.servers` and the command import this, and only if th
 import.
 """
 
-from redlock._clients.redis_py.clients import async_client, client, connect, endpoint_of, name_of, readable_client
+from redlock._clients.redis_py.clients import (
+    async_client,
+    client,
+    connect,
+    endpoint_of,
+    error_text,
+    live_settings,
+    name_of,
+    readable_client,
+)
+from redlock._clients.redis_py.logins import SharedProvider
 from redlock._clients.redis_py.patches import is_pristine, method_snapshot, pristine_client
 
 __all__ = [
+    "SharedProvider",
     "async_client",
     "client",
     "connect",
     "endpoint_of",
+    "error_text",
     "is_pristine",
+    "live_settings",
     "method_snapshot",
     "name_of",
     "pristine_client",

@@ -25,6 +25,7 @@ import redis.asyncio
 import redis.connection
 import redis.sentinel
 
+from redlock._clients.redis_py.logins import SharedProvider
 from redlock._core.checks import is_pipeline
 from redlock._core.types import InMemory, Item, SupportsSetEval
 from redlock._redlock import Endpoint
@@ -121,7 +122,7 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
         found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(item)
         return found
     if isinstance(item, Mapping):
-        made: SupportsSetEval = (kind or redis_module().StrictRedis)(**item)
+        made: SupportsSetEval = (kind or redis_module().StrictRedis)(**_with_shared_provider(item))
         return made
     own = type(item)
     if is_pipeline(item):
@@ -131,6 +132,13 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
         raise TypeError(f"a server is a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
+
+
+def _with_shared_provider(settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    provider = settings.get("credential_provider")
+    return (
+        {**settings, "credential_provider": SharedProvider.of(provider)} if hasattr(provider, "on_next") else settings
+    )
 
 
 def _redis_py_url(url: str) -> str:
@@ -149,10 +157,21 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
         raise
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
         text = str(error)
+    # Raise outside the `except` block. The error may quote a password, and would be the Warning's context.
+    raise Warning(_masked(text, secrets))
+
+
+def error_text(server: Any, error: Exception) -> str:
+    """Return the text of a client's error without its password, which a server may echo in its reply to the login."""
+    if type(error).__name__ == "AuthenticationError":
+        return "it refused the login: the password was not accepted"
+    return _masked(str(error).partition(", with args beginning with")[0], _secrets_of(live_settings(server)))
+
+
+def _masked(text: str, secrets: set[str]) -> str:
     for secret in sorted(secrets, key=len, reverse=True):
         text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
-    # Raise outside the `except` block. The error may quote a password, and would be the Warning's context.
-    raise Warning(text)
+    return text
 
 
 def _secrets_of(item: object) -> set[str]:
@@ -160,11 +179,16 @@ def _secrets_of(item: object) -> set[str]:
     if isinstance(item, bytes):
         item = item.decode(errors="replace")
     if isinstance(item, str):
-        login = item.partition("://")[2].rpartition("@")[0]
-        pieces = re.split(r"[:/?#@\[\]]", login)
+        rest = item.partition("://")[2]
+        login = rest.rpartition("@")[0] or (rest if rest.startswith(":") else "")
+        pieces = re.split(r"[:/?#@&=\s\[\]]", login) + re.split(
+            "[:/?#@]", re.sub("[\t\r\n]", "", login)
+        )  # as urllib sees it
         return {piece for text in pieces for piece in (text, unquote(text)) if piece}
     if isinstance(item, Mapping):
-        return {str(value) for name, value in item.items() if value and "password" in str(name)}
+        # After a question mark in a password, redis-py takes the rest of the login for an option.
+        misread = {str(name) for name, value in item.items() if isinstance(value, str) and "@" in value} - _HONOURED
+        return misread | {str(value) for name, value in item.items() if value and "password" in str(name)}
     return set()
 
 
@@ -224,10 +248,10 @@ def async_client(item: Item) -> Any:
     if isinstance(item, str) and not _is_sentinel_url(item):
         return redis.asyncio.Redis.from_url(_redis_py_url(item))
     if isinstance(item, Mapping):
-        return redis.asyncio.Redis(**item)
+        return redis.asyncio.Redis(**_with_shared_provider(item))
     what = "redis+sentinel URL" if isinstance(item, str) else type(item).__qualname__
     raise TypeError(
-        f"AsyncRedlock cannot use this {what}: with settings or methods of its own, it must be asynchronous"
+        f"AsyncRedlock cannot use this {what}: with unusual settings, methods or certificates, it must be asynchronous"
     )
 
 
@@ -367,13 +391,14 @@ def _connection(server: Any) -> Connection:
 
 def _read(server: Any, connection: Connection) -> Endpoint:
     username, password = _text(connection.username), _text(connection.password)
-    provider = getattr(connection, "credential_provider", None)
+    provider = connection.credential_provider and SharedProvider.of(connection.credential_provider)
     return Endpoint(
         **_place(server, connection),
         db=int(connection.db or 0),
         username=username,
         password=password or ("" if username else None),  # redis-py logs in with an empty password then
-        credentials=functools.partial(_ask_for_login, provider) if provider else None,
+        credentials=functools.partial(_ask_for_login, provider.get_credentials) if provider else None,
+        current_login=functools.partial(_ask_for_login, functools.partial(_login_in, live_settings(server))),
         credentials_id=id(provider),
         client_name=_text(connection.client_name),
         protocol=connection.protocol,
@@ -407,13 +432,23 @@ def _chosen(name: str, connection: Connection) -> float | None:
     return None if value == _DEFAULTS[name].default else value
 
 
-def _ask_for_login(provider: Any, answer: Callable[[str | None, str | None, str | None], None]) -> None:
-    """Ask a credential provider for a login, as redis-py does for each connection, and pass it to ``answer``.
+def live_settings(server: Any) -> dict[str, Any]:
+    """Return the dict from which a client makes its connections. Applications write a new password into it."""
+    settings: dict[str, Any] = getattr(getattr(server, "connection_pool", server), "connection_kwargs", {})
+    return settings
+
+
+def _login_in(settings: Mapping[str, Any]) -> tuple[object, object]:
+    return settings.get("username"), settings.get("password")
+
+
+def _ask_for_login(get_login: Callable[[], Any], answer: Callable[[str | None, str | None, str | None], None]) -> None:
+    """Get the login for a new connection, and pass it to ``answer``.
 
     If the provider raises, only the type of the error is passed on, since its text may contain secrets.
     """
     try:
-        login = provider.get_credentials()
+        login = get_login()
         username, password = map(_text, (None, *login) if len(login) == 1 else login)
     except BaseException as error:  # noqa: BLE001 - this is a thread of its own
         answer(None, None, f"the credential provider raised {type(error).__qualname__}")
@@ -481,11 +516,11 @@ def _tls(connection: Connection) -> dict[str, object] | None:
     settings = {
         "cert_reqs": _CERT_REQS[connection.cert_reqs],
         "check_hostname": bool(connection.check_hostname),
-        "ca_data": connection.ca_data,
+        "ca_data": connection.ca_data or None,
         "partial_chain": ssl.VERIFY_X509_PARTIAL_CHAIN in flags,
         "strict": ssl.VERIFY_X509_STRICT in flags,
         "min_version": _min_version(getattr(connection, "ssl_min_version", None)),  # redis-py 5.0 has none
-        **{name: os.fspath(path) for name, path in files.items() if path is not None},
+        **{name: os.fspath(path) for name, path in files.items() if path},
     }
     return {name: value for name, value in settings.items() if value is not None}
 

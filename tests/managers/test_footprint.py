@@ -1,0 +1,47 @@
+"""What the library uses on a server grows with the locks of this moment, and not with the names that it has used."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.locks import TTL, nothing_left, occupy
+from support.servers import wait_until
+
+pytestmark = pytest.mark.once
+
+
+def use_everything(dlm, server, name):
+    """Make each public call, on names that begin with this one. Each kind of lock waits, and once in vain."""
+    locks = {
+        "mutex": dlm.mutex,
+        "list": lambda first: dlm.mutex([first, f"{first}:other"]),
+        "semaphore": lambda first: dlm.semaphore(first, 3),
+        "read": lambda first: dlm.rwlock(first).read,
+        "write": lambda first: dlm.rwlock(first).write,
+    }
+    for kind, make in locks.items():
+        for is_granted in (True, False):
+            first = f"{name}:{kind}:{is_granted}"
+            for key in (first, f"{first}::rlpermit:2", f"{first}::rlpermit:3"):
+                occupy([server], key, ttl=30 if is_granted else 600_000)
+            if is_granted:
+                with make(first) as lease:
+                    lease.extend()
+                    assert dlm.status(first)
+            else:
+                assert not make(first).acquire(timeout=0.03)
+    dlm.unlock(dlm.extend(dlm.lock(name, TTL), TTL))
+    assert not any([dlm.locked(f"{name}:a"), dlm.status(f"{name}:b"), dlm.force_release(f"{name}:c")])
+    dlm.locks(f"{name}*")
+
+
+@pytest.mark.every_kind
+def test_no_call_leaves_keys_tracking_entries_or_connections(interface, spawn):
+    server = spawn()
+    dlm = interface.manager([server.url])
+    for number in range(12):
+        use_everything(dlm, server, f"order:{number}")
+    server.admin.delete(*(key for key in server.admin.keys("*:False*") if server.admin.pttl(key) > 6000))
+    nothing_left([server])
+    wait_until(lambda: server.info("tracking_total_keys") == 0, timeout=3)
+    assert server.info("connected_clients") <= 3  # those of the caller, of the driver and of this test

@@ -1,0 +1,137 @@
+"""Tokens expire and passwords are rotated. What redis-py's client survives, a manager survives."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+import redis.asyncio
+from redis.auth.token import SimpleToken
+from redis.auth.token_manager import RetryPolicy, TokenManagerConfig
+
+from redlock import AsyncRedlock, Redlock
+from support.locks import TTL, nothing_left, occupy, take
+from support.loops import run
+from support.servers import wait_until
+
+pytestmark = pytest.mark.once
+
+
+@pytest.fixture
+def server(spawn):
+    server = spawn()
+    rotate(server, "first")
+    return server
+
+
+def rotate(server, password):
+    """Accept only this password from now on, and end the user's connections."""
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", "resetpass", f">{password}", "~*", "+@all")
+    server.admin.client_kill_filter(user="app")
+
+
+class AsyncOnly(redis.CredentialProvider):
+    def __init__(self):
+        self.loop, self.password = asyncio.get_running_loop(), "first"
+
+    async def get_credentials_async(self):
+        assert asyncio.get_running_loop() is self.loop  # as with a session of aiohttp
+        return "app", self.password
+
+
+class LocalTokens:
+    """An identity provider whose tokens the server accepts."""
+
+    def __init__(self, server):
+        self._server, self._numbers = server, itertools.count()
+        self.is_accepted = True
+
+    def request_token(self, force_refresh=False):
+        token, now = f"token-{next(self._numbers)}", time.time() * 1000
+        if self.is_accepted:
+            self._server.admin.execute_command("ACL", "SETUSER", "app", f">{token}")
+        return SimpleToken(token, now + 400, now, {"oid": "app"})
+
+
+def entra_id(tokens):
+    kind = pytest.importorskip("redis_entraid.cred_provider").EntraIdCredentialsProvider
+    return kind(tokens, TokenManagerConfig(0.5, 0, 1000, RetryPolicy(1, 10)))
+
+
+@pytest.mark.parametrize("form", ["client", "dict"])
+def test_a_provider_needs_only_an_async_method_and_renewals_need_no_event_loop(server, form):
+    async def main():
+        settings = {"port": server.port, "credential_provider": (provider := AsyncOnly())}
+        async with redis.asyncio.Redis(**settings) as client:
+            assert await client.ping()
+            dlm = AsyncRedlock([client if form == "client" else settings])
+            async with dlm.mutex("r", ttl=2, timeout=5):
+                time.sleep(2.5)  # noqa: ASYNC251 - the loop is blocked on purpose
+            provider.password = "second"
+            rotate(server, "second")
+            assert await dlm.lock("r", TTL)
+
+    run(main())
+
+
+@pytest.mark.parametrize("first_user", ["nobody", "client", "dict", "threads"])
+def test_the_applications_client_goes_on_logging_in_with_a_shared_provider(server, first_user):
+    def logins():
+        return server.admin.info("commandstats").get("cmdstat_auth", {"calls": 0})["calls"]
+
+    async def main():
+        settings = {"port": server.port, "credential_provider": entra_id(LocalTokens(server))}
+        async with redis.asyncio.Redis(**settings) as client:
+            if first_user == "threads":
+                assert Redlock([settings]).lock("r", TTL)
+            elif first_user != "nobody":
+                assert await AsyncRedlock([client if first_user == "client" else settings]).lock("r", TTL)
+            await client.ping()
+            before = logins()
+            await asyncio.to_thread(wait_until, lambda: logins() >= before + 2, 5)
+            settings["credential_provider"]._token_mgr.stop()
+            await asyncio.sleep(0.05)
+
+    run(main())
+
+
+def test_a_new_password_in_the_pools_settings_is_used_by_the_next_connection(interface, server):
+    first, client = (redis.Redis(port=server.port, username="app", password="first") for _ in range(2))
+    dlm, sharing = interface.manager([first]), interface.manager([client])
+    with first, client:
+        with dlm.mutex("r", ttl=2):
+            first.connection_pool.connection_kwargs["password"] = "second"
+            rotate(server, "second")
+            assert first.ping()
+            wait_until(lambda: dlm.stats().extended)
+        nothing_left([server])
+        client.connection_pool.connection_kwargs["password"] = "third"
+        rotate(server, "third")
+        assert sharing.lock("r", TTL)
+
+
+def test_a_standby_goes_on_waiting_while_its_token_is_refused(interface, server, caplog):
+    tokens = LocalTokens(server)
+    dlm = interface.manager([{"port": server.port, "credential_provider": entra_id(tokens)}])
+    occupy([server])
+    with ThreadPoolExecutor() as threads:
+        standby = threads.submit(take, dlm, timeout=20)
+        wait_until(lambda: server.admin.llen("r::rlqueue"))
+        tokens.is_accepted = False
+        rotate(server, "another")
+        wait_until(lambda: "still waiting" in caplog.text or standby.done())
+        tokens.is_accepted = True
+        server.admin.delete("r")
+        standby.result().release()
+
+
+def test_a_connection_whose_token_has_expired_is_replaced(scripted):
+    replies = [b"-NOAUTH the token has expired\r\n"]
+    proxy = scripted(lambda command: replies.pop() if replies and command.name == "SET" else None)
+    provider = redis.UsernamePasswordCredentialProvider("app", "token")
+    take(Redlock([{"port": proxy.port, "credential_provider": provider}]), timeout=0).release()
+    assert not replies
