@@ -75,6 +75,12 @@ WAITERS = (
     PYTHON_REDIS_LOCK,
 )
 
+BLOCKS = (
+    Library(OURS, "", "block"),
+    Library(f"{OURS} asyncio", "", "block-asyncio"),
+    Library(REDIS_PY.name, "redis-py", "redis-py-block", most=1),
+    Library(f"{REDIS_PY.name} asyncio", "redis-py", "redis-py-block-asyncio", most=1),
+)
 POSTGRES = Library("PostgreSQL advisory lock", "", "postgres", most=1)
 RAW_FROM_PYTHON = Library(RAW, "", "raw")
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .contenders import (
+    BLOCKS,
     LIBRARIES,
     RAW_FROM_PYTHON,
     Contender,
@@ -355,12 +356,11 @@ def _memory(bench: Bench, library: Library) -> Record:
 
 
 def block(bench: Bench) -> Iterator[list[Record]]:
-    """Measure an empty block of a mutex, beside lock and unlock. Only ours."""
-    plain = [library for library in ours() if library.adapter == "redlock"]
+    """Measure an empty block on one server, of a mutex and of redis-py's lock, each beside our lock and unlock."""
     with (
-        setting(bench.kind, bench.effort.usual) as masters,
-        bench.contenders(masters.urls, [library._replace(adapter="block") for library in plain]) as contenders,
-        bench.contenders(masters.urls, plain) as controls,
+        setting(bench.kind, 1) as masters,
+        bench.contenders(masters.urls, BLOCKS) as contenders,
+        bench.contenders(masters.urls, ours()[:2] * 2) as controls,
     ):
         yield _checked_pairs("block", bench.effort, masters, contenders, controls)
 

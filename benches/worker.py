@@ -156,24 +156,35 @@ def leases_asyncio(urls: Sequence[str]) -> Library:
     return by_lease(_import("redlock").AsyncRedlock(list(urls)), awaits=True)
 
 
-def block(urls: Sequence[str]) -> Library:
-    """Run an empty block of a mutex, which is made once for each resource. The baseline uses a renewed lease."""
-    manager = _import("redlock").Redlock(list(urls))
-    make = (
-        (lambda resource: manager.acquire(resource, TTL * 1000, auto_extend=True))
-        if is_baseline(manager)
-        else cache(lambda resource: manager.mutex(resource, ttl=TTL))
-    )
+def by_block(make: Callable[[str], Any], *, awaits: bool = False) -> Library:
+    """Run a whole empty block of a new lock object in place of `lock`, and nothing in place of `unlock`."""
 
-    def statement(resource: str) -> Iterator[None]:
+    def run(resource: str) -> bool:
         with make(resource):
-            yield
+            pass
+        return True
 
-    def enter(resource: str) -> Iterator[None]:
-        next(steps := statement(resource))
-        return steps
+    async def run_async(resource: str) -> bool:
+        async with make(resource):
+            pass
+        return True
 
-    return Library(enter, lambda steps: next(steps, None))
+    async def nothing(_: object) -> None:
+        pass
+
+    return Library(run_async, nothing, awaits=True) if awaits else Library(run, bool)
+
+
+def block(urls: Sequence[str], *, awaits: bool = False) -> Library:
+    """Run `with dlm.mutex(name)`."""
+    module = _import("redlock")
+    return by_block((module.AsyncRedlock if awaits else module.Redlock)(list(urls)).mutex, awaits=awaits)
+
+
+def redis_py_block(urls: Sequence[str], *, awaits: bool = False) -> Library:
+    """Run `with client.lock(name)` of redis-py."""
+    client = _import("redis.asyncio" if awaits else "redis").from_url(urls[0])
+    return by_block(partial(client.lock, timeout=TTL), awaits=awaits)
 
 
 def pottery(urls: Sequence[str]) -> Library:
@@ -635,12 +646,15 @@ def drive(work: Coroutine[Any, Any, T]) -> T:
 
 # ---- commands --------------------------------------------------------------------------------------------------------
 
-LIBRARIES = {
+LIBRARIES: dict[str, Callable[[Sequence[str]], Library]] = {
     "redlock": redlock,
     "redlock-asyncio": redlock_asyncio,
     "leases": leases,
     "leases-asyncio": leases_asyncio,
     "block": block,
+    "block-asyncio": partial(block, awaits=True),
+    "redis-py-block": redis_py_block,
+    "redis-py-block-asyncio": partial(redis_py_block, awaits=True),
     "pottery": pottery,
     "redis-py": redis_py,
     "python-redis-lock": python_redis_lock,

@@ -9,7 +9,7 @@
 False
 
 All managers that ``from_url("memory://")`` makes in a process use :meth:`MemoryServers.shared`. With pytest, the
-fixture ``redlock_servers`` gives these servers, and resets them before and after each test.
+fixture ``redlock_servers`` gives these servers. They are reset after each test, with or without it.
 """
 
 import contextlib
@@ -277,10 +277,14 @@ class MemoryServers(list[MemoryServer]):
 
     def reset(self) -> None:
         """Forget all locks, end all failures, and stop skipping waits. Leases that are renewed are lost."""
+        self._reset_except([])
+
+    def _reset_except(self, leases: list[Any]) -> None:
+        kept = {name for lease in leases if lease.remaining for name in lease._state.names}
         with self._world.mutex:
             for server in self:
-                server._values.clear()
-                server._readers.clear()
+                server._values = {name: value for name, value in server._values.items() if name in kept}
+                server._readers = {name: readers for name, readers in server._readers.items() if name in kept}
                 server.recover()
         self.skip_waits = False
         self.advance(0)
@@ -340,11 +344,16 @@ class _World:
             self._managers.add(manager._counters)
             self.prefixes.add(encode("prefix", manager.prefix))
 
+    def leases(self) -> list[Any]:
+        """Return the leases that are held on these servers."""
+        with self.mutex:
+            return [lease for manager in self._managers for lease in Registry.current().held(manager)]
+
     def advance(self, duration: Seconds) -> None:
         """:meth:`MemoryServers.advance`."""
         duration = seconds("seconds", duration)
         with self.mutex:
-            leases = [lease for manager in self._managers for lease in Registry.current().held(manager)]
+            leases = self.leases()
             aging = [lease for lease in leases if not self._is_extended(lease, duration)]
             self._moved += duration
         for lease in leases:

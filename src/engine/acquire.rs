@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{Either, FusedFuture, select};
+use futures_util::future::{Either, FusedFuture, pending, select};
 
 use crate::clock::Instant;
 use crate::engine::request::{
@@ -22,6 +22,9 @@ use crate::wire::script::Grant;
 
 /// How often a conclusive try is repeated at most, besides once for each permit.
 const MAX_REPEATS: usize = 3;
+
+/// After this time, a call for a lease finds out whether it waits for something that never expires.
+const LONG_WAIT: Duration = Duration::from_millis(1200);
 
 /// Asks for the lock, and waits and asks again for as long as `request.retry` allows. `Err` has the answers of each
 /// master in the last round that was not cut short.
@@ -99,7 +102,14 @@ impl Call {
     /// Waits and asks until the call holds the lock, or its time or its tries are used up.
     /// If others still hold it then, this asks who they are.
     pub async fn wait(mut self, masters: &Masters, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
-        let result = self.retry(masters, request, &mut cancel).await;
+        let warn = async {
+            masters.handle().sleep(LONG_WAIT).await;
+            if !request.holder.is_empty() {
+                inspect::warn_of_permanent_keys(masters, request);
+            }
+            pending().await
+        };
+        let result = select(pin!(self.retry(masters, request, &mut cancel)), pin!(warn)).await.factor_first().0;
         let is_contended = |votes: &Vec<Vote>| failure_reason(votes, request.quorum) == AcquireFailure::Contended;
         if result.as_ref().is_err_and(is_contended) && !request.holder.is_empty() && !cancel.is_terminated() {
             let holders = Box::pin(inspect::holders(masters, request)).await;

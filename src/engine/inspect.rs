@@ -7,15 +7,17 @@ use futures_util::future::{join, join_all, join3};
 use futures_util::{FutureExt, StreamExt};
 use redis::{Value, cmd};
 
-use crate::engine::exchange::{MAX_AT_ONCE, for_each_resource, tolerate_error};
+use crate::engine::exchange::{MAX_AT_ONCE, for_each_resource, has, tolerate_error};
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Entry, Request, Stored};
 use crate::engine::{Masters, queue};
-use crate::error::{Error, mentions};
+use crate::error::{Error, mentions, one_line};
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
+use crate::quorum::{self, Ownership};
 use crate::runtime::Handle;
+use crate::wire::lock_state::LockState;
 use crate::wire::script::{self, BadReply, Reply};
 use crate::wire::shared::{self, Action};
 
@@ -50,6 +52,56 @@ pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) 
         Ok(Known { entries: [entries, readers, held].concat(), waiting, failure })
     };
     join_all((0..masters.len()).map(look)).await
+}
+
+/// Asks whether a `quorum` has a lock now. Also returns what each master has answered.
+pub(super) async fn ownership(
+    masters: &Masters,
+    lock_state: &Arc<LockState>,
+    quorum: usize,
+) -> (Ownership, Vec<Result<bool, Error>>) {
+    let mut fanout = Fanout::new(quorum, vec![true; masters.len()], |&has_it| has_it);
+    for (index, master) in masters.iter().cloned().enumerate() {
+        let lock_state = Arc::clone(lock_state);
+        fanout.ask(index, async move {
+            master.check_role(&lock_state.resources[0]).await?;
+            has(&master, &lock_state, Purpose::Ask)
+                .await?
+                .ok_or_else(|| Error::Denied("it refuses to read the lock".into()))
+        });
+    }
+    let decide = |fanout: &Fanout<bool>| {
+        let shown = fanout.answers.iter().map(|answer| match answer {
+            Ok(true) => Ownership::Held,
+            Ok(false) => Ownership::Lost,
+            Err(_) => Ownership::Unknown,
+        });
+        quorum::ownership(&shown.collect::<Vec<_>>(), quorum)
+    };
+    fanout.take_until(|fanout| decide(fanout) != Ownership::Unknown).await;
+    let ownership = decide(&fanout);
+    masters.handle().spawn(fanout.rest.count().map(drop));
+    (ownership, fanout.answers)
+}
+
+/// Warns if a name for which a call waits holds something that never expires, such as the application's own data.
+pub(super) fn warn_of_permanent_keys(masters: &Masters, request: &Request) {
+    let Some(master) = masters.iter().find(|master| master.is_healthy()).cloned() else { return };
+    let Some(permit) = masters.try_holder_read_permit() else { return };
+    let names: Vec<_> = request.target.resources().iter().take(MAX_HOLDERS).cloned().collect();
+    let handle = masters.handle().clone();
+    masters.handle().spawn(async move {
+        for name in names {
+            let status = read::one(&master, &name, Tracking::Off, &handle).await;
+            if status.is_ok_and(|status| status.exists && status.expires_at.is_none()) {
+                let name = one_line(&String::from_utf8_lossy(&name));
+                let why =
+                    "that name holds data that never expires; give the lock another name, or the manager a prefix";
+                master.health().warn_of_wait(format!("waiting for lock '{name}', but {why}"));
+            }
+        }
+        drop(permit);
+    });
 }
 
 /// Asks who holds the lock that a call has waited for in vain. Returns what the masters say at once.

@@ -240,9 +240,6 @@ impl<'a> Waiter<'a> {
     pub(super) fn record_grant(&self) {
         let queue = &mut *lock(&self.queue);
         self.contention.remember(queue.is_contended, self.masters.handle().now());
-        if self.request.is_nested(self.masters.handle().now()) {
-            return; // it has passed the others, who keep their place
-        }
         if queue.target.is_shared() {
             // All readers that waited have asked together. Later ones must not pass writers as if they had waited, too.
             queue.ticket = None;

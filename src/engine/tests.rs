@@ -30,7 +30,6 @@ pub(super) fn request() -> Request {
         script: Arc::default(),
         holder: Vec::new(),
         fencing: false,
-        own_reads: Vec::new(),
         progress: Arc::default(),
     }
 }

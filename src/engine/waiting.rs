@@ -83,7 +83,7 @@ impl<'a> Waiting<'a> {
         if !self.schedule.try_continue() {
             return None;
         }
-        if !is_refused || !masters.may_queue(request) || request.is_nested(masters.handle().now()) {
+        if !is_refused || !masters.may_queue(request) {
             return self.pause_outside_queue(is_refused, cancel).await;
         }
         let round_trip = masters.iter().map(|master| master.round_trip_time()).max().unwrap_or_default();
@@ -91,17 +91,12 @@ impl<'a> Waiting<'a> {
         let permit = loop {
             let is_counted = matches!(request.retry, Retry::Count(_));
             let end = if is_counted { self.schedule.pause_ends_at } else { self.schedule.timeout_at };
-            let end = request.nested_from().map_or(end, |nested_from| nested_from.min(end));
             let over = select(masters.handle().sleep_until(end), &mut *cancel);
             if let Either::Right((permit, _)) = select(over, pin!(self.waiter.turn(pause, pause))).await {
                 break permit;
             }
             if cancel.is_terminated() {
                 return None;
-            }
-            if request.is_nested(masters.handle().now()) {
-                self.waiter.leave();
-                break None;
             }
             // Like redlock-py, `lock()` asks after each pause, unless it knows that this would be in vain.
             if is_counted && let Some(permit) = self.waiter.turn(pause, Duration::ZERO).now_or_never() {

@@ -121,11 +121,12 @@ struct Watch {
 }
 
 /// A server tracks a key until it is written. A waiter takes a single name that is free, but nobody may ever take the
-/// other permits of a semaphore, or the free names of a list. Nor may anybody set a gate again that has just gone.
+/// other permits of a semaphore, or the free names of a list. A reader's last reads may find the gate gone, or
+/// arrive after its own release.
 impl Drop for Watch {
     fn drop(&mut self) {
         let keys: Arc<[_]> = match &*self.target {
-            Target::Side(name, Role::Reader) => [Side::Writers.gate_of(name)].into(),
+            Target::Side(name, Role::Reader) => [name.clone(), Side::Writers.gate_of(name)].into(),
             target if target.names().len() > 1 => target.names().into(),
             _ => return,
         };

@@ -6,54 +6,39 @@ use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, select};
-use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
 use crate::engine::Masters;
-use crate::engine::acquire::Call;
-use crate::engine::request::{Cancel, Held, Request, Vote};
+use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
 use crate::runtime::{HostWaker, Source};
 use crate::wire::lock_state::LockState;
 
-type Acquired = Result<Held, Vec<Vote>>;
-
 /// How often the driver is asked to run an operation. If it panics, all its operations end, also those that have
 /// nothing to do with the panic. In threads of their own, hundreds of them could need more descriptors than there are.
 const TRIES: usize = 2;
 
 impl ProcessPool {
-    /// Takes a lock. This thread asks for it, and if others hold the lock, the driver waits for it.
-    ///
-    /// `on_end` gets the result in whichever thread has it first: this one may never run again if the process ends.
+    /// Has the driver run an `operation` that waits for a lock, or runs it in this thread if the driver cannot.
     ///
     /// Another thread ends the `wait` of this one by what `host_waker` returns. If that is `None`, a descriptor ends
     /// the wait.
-    pub fn acquire<E>(
+    pub fn wait_for_lock<T, E, F>(
         self: &Arc<Self>,
-        request: &Arc<Request>,
-        on_end: impl FnOnce(Acquired) + Clone + Send + 'static,
         host_waker: fn() -> Option<HostWaker>,
+        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
-    ) -> Completion<(), E> {
-        let ask = {
-            let request = Arc::clone(request);
-            let on_end = on_end.clone();
-            move |masters, cancel| begin(masters, request, cancel).map_ok(on_end)
-        };
-        let call = match self.perform(None, Duration::ZERO, host_waker, ask, &mut wait) {
-            Completion::Finished(Err(call)) => call,
-            ended => return ended.map(drop),
-        };
-        let request = Arc::clone(request);
-        let go_on = |masters: Arc<Masters>, cancel| async move { on_end(call.wait(&masters, &request, cancel).await) };
-        match self.run_on_driver(driver::current(), host_waker, go_on.clone(), &mut wait) {
-            Some(ended) => ended,
-            None => self.run(None, Duration::ZERO, go_on, wait),
-        }
+    ) -> Completion<T, E>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
+            .unwrap_or_else(|| self.run(None, Duration::ZERO, operation, wait))
     }
 
     /// Runs an `operation` that releases a lock. If threads wait for that lock, the driver runs it. The next `SET` then
@@ -195,12 +180,6 @@ impl<T> Posted<T> {
             }
         }
     }
-}
-
-/// Asks once. `Err` if others hold the lock and the caller may wait for it.
-async fn begin(masters: Arc<Masters>, request: Arc<Request>, mut cancel: Cancel) -> Result<Acquired, Call> {
-    let mut call = Call::new(&masters, &request);
-    call.begin(&masters, &request, &mut cancel).await.ok_or(call)
 }
 
 #[cfg(test)]

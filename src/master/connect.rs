@@ -316,6 +316,11 @@ async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
     ))
 }
 
+/// Asks whether a server that was a master at the login has become a replica.
+pub(super) async fn is_replica(connection: &Connection) -> Result<bool, Error> {
+    Ok(check_role(&ask_hello(connection).await?).is_err())
+}
+
 /// A replica answers a release with 0, without an error, and a sentinel does not know `SET`. In a cluster, a replica
 /// redirects both commands to the master of the key.
 fn check_role(hello: &Hello) -> Result<(), Error> {

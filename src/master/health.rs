@@ -307,8 +307,7 @@ impl Health {
         let same = |reported: &Error| std::mem::discriminant(reported) == std::mem::discriminant(error);
         if !record.reported.as_ref().is_some_and(same) {
             let level = if matches!(error, Error::Setup(_) | Error::Denied(_)) { Level::Error } else { Level::Warning };
-            self.event_log
-                .push(level, format!("{}; it does not count for a majority until it works", self.describe(error)));
+            self.event_log.push(level, format!("{}; it grants no locks until it works", self.describe(error)));
             record.reported = Some(error.clone());
         }
     }
@@ -393,10 +392,8 @@ impl Health {
     fn publish(&self, quarantine: Option<Quarantine>, now: Instant) {
         let Some(quarantine) = quarantine else { return };
         if quarantine.is_active(&self.guards, now) {
-            let message = format!(
-                "Redis at {} does not count for a majority until its old locks have expired: {}",
-                self.name, quarantine.reason
-            );
+            let message =
+                format!("Redis at {} is not used until its old locks have expired: {}", self.name, quarantine.reason);
             self.event_log.push(Level::Warning, message);
         } else if let QuarantineReason::Clock(_) = quarantine.reason {
             self.event_log
@@ -453,7 +450,7 @@ mod tests {
         for _ in 0..3 {
             health.failed(&Error::Timeout, at(0), at(0), &mut random);
         }
-        let warning = "no answer from Redis at a:1/0; it does not count for a majority until it works";
+        let warning = "no answer from Redis at a:1/0; it grants no locks until it works";
         assert_eq!(event_log.take(), [(Level::Warning, "server", warning.to_owned())]);
         assert_eq!(event_log.take(), []);
         health.answered();

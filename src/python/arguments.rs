@@ -177,11 +177,15 @@ impl Settings<'_, '_> {
         encode(name, value).or_else(|_| self.0.call_method1("_encode", (name, value))?.extract())
     }
 
+    pub(super) fn prefix(&self) -> PyResult<Vec<u8>> {
+        let prefix = self.0.getattr(intern!(self.0.py(), "prefix"))?;
+        if prefix.is_truthy()? { encode("prefix", &prefix) } else { Ok(Vec::new()) }
+    }
+
     /// The names of resources in Redis.
     pub(super) fn names(&self, resources: &[Py<PyAny>]) -> PyResult<Vec<Vec<u8>>> {
         let py = self.0.py();
-        let prefix = self.0.getattr(intern!(py, "prefix"))?;
-        let prefix = if prefix.is_truthy()? { encode("prefix", &prefix)? } else { Vec::new() };
+        let prefix = self.prefix()?;
         let prefixed = |name: Vec<u8>| if prefix.is_empty() { name } else { [&prefix[..], &name].concat() };
         resources.iter().map(|each| self.encode("resource", each.bind(py)).map(prefixed)).collect()
     }

@@ -129,8 +129,7 @@ impl Engine {
     /// Makes a lease of the grant of an operation, and gives it its first hold.
     fn lease(&self, py: Python<'_>, operation: &Operation, hold: &Hold) -> PyResult<Py<LeaseState>> {
         self.counts.wait.record(operation.job.elapsed());
-        let lease =
-            LeaseState::of(py, operation, hold.id(), Arc::clone(self.pool.current()), Arc::clone(&self.counts))?;
+        let lease = LeaseState::of(py, operation, hold.id, Arc::clone(self.pool.current()), Arc::clone(&self.counts))?;
         let lease = Py::new(py, lease)?;
         hold.attach(lease.clone_ref(py));
         Ok(lease)
@@ -150,18 +149,10 @@ fn run(
     host_waker: fn() -> Option<HostWaker>,
     wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> Completion<(), PyErr> {
-    if let Some(request) = job.rest() {
-        let job = Arc::clone(job);
-        return pool.acquire(
-            &request,
-            move |result| job.finish(Outcome::acquired(result, job.quorum)),
-            host_waker,
-            wait,
-        );
-    }
     let own = Arc::clone(job);
     let perform = |masters, cancel| own.perform(masters, cancel);
     match job.lock_state() {
+        _ if job.is_waiting() => pool.wait_for_lock(host_waker, perform, wait),
         Some(lock_state) if job.is_release() => pool.release(lock_state, answer_timeout, host_waker, perform, wait),
         other => pool.perform(other.map(|lock_state| &lock_state.key[..]), answer_timeout, host_waker, perform, wait),
     }

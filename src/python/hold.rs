@@ -5,7 +5,7 @@
 //! signal handler and no other thread sees half of a change.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -17,58 +17,93 @@ use crate::python::owner::{ContextToken, Runner};
 use crate::runtime::lock;
 
 /// The hold of one block or of one call of `acquire`. It exists before its lease, so an exception can always undo it.
-#[pyclass(frozen, module = "redlock._redlock")]
+#[pyclass(frozen, weakref, module = "redlock._redlock")]
 pub(super) struct Hold {
-    id: HoldId,
-    lease: Mutex<Option<Py<LeaseState>>>,
+    pub(super) id: HoldId,
+    state: Mutex<Option<Py<LeaseState>>>,
+    /// The `Lease` or `AsyncLease` of that state. It lives as long as the block.
+    lease: Mutex<Option<Py<PyAny>>>,
+    /// The address of the lock or lease whose `__exit__` knows this hold, or 0.
+    paired_with: AtomicUsize,
 }
 
 #[pymethods]
 impl Hold {
     #[new]
-    fn new(is_block: bool) -> Self {
+    pub(super) fn new(is_block: bool) -> Self {
         static LAST: AtomicU64 = AtomicU64::new(0);
-        Self { id: HoldId { number: LAST.fetch_add(1, Ordering::Relaxed) + 1, is_block }, lease: Mutex::default() }
+        let id = HoldId { number: LAST.fetch_add(1, Ordering::Relaxed) + 1, is_block };
+        Self { id, state: Mutex::default(), lease: Mutex::default(), paired_with: AtomicUsize::new(0) }
     }
 
-    /// The hold that an exit ends if it is called directly: the newest one.
+    /// The newest hold of a lease.
     #[staticmethod]
-    fn last_of(lease: Py<LeaseState>) -> Option<Self> {
-        let id = lease.get().with_holds(|holds| holds.last().copied())??;
-        Some(Self { id, lease: Mutex::new(Some(lease)) })
+    pub(super) fn last_of(lease: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
+        let state: Py<LeaseState> = lease.getattr(intern!(lease.py(), "_state"))?.extract()?;
+        let id = state.get().with_holds(|holds| holds.last().copied()).flatten();
+        let (state, lease) = (Some(state).into(), Some(lease.clone().unbind()).into());
+        Ok(id.map(|id| Self { id, state, lease, paired_with: AtomicUsize::new(0) }))
+    }
+
+    #[getter]
+    const fn is_block(&self) -> bool {
+        self.id.is_block
+    }
+
+    #[getter]
+    fn is_unpaired_block(&self) -> bool {
+        self.id.is_block && self.paired_with.load(Ordering::Relaxed) == 0
+    }
+
+    fn keep(&self, lease: Py<PyAny>) {
+        let _old = lock(&self.lease).replace(lease);
     }
 
     /// Takes the place of the last hold of a call of `acquire`. Returns `false` if there is none.
-    fn take_over(&self, lease: Py<LeaseState>) -> bool {
+    fn take_over(&self, state: Py<LeaseState>) -> bool {
         let replace = |holds: &mut Vec<HoldId>| holds.iter_mut().rfind(|id| !id.is_block).map(|id| *id = self.id);
-        let is_taken = lease.get().with_holds(replace).flatten().is_some();
-        *lock(&self.lease) = is_taken.then_some(lease);
+        let is_taken = state.get().with_holds(replace).flatten().is_some();
+        *lock(&self.state) = is_taken.then_some(state);
         is_taken
     }
 
     /// Ends this hold. Returns the release of its lease, if no hold is left and no release has ended.
-    fn end(&self, py: Python<'_>) -> Option<Operation> {
-        let lease = lock(&self.lease).as_ref()?.clone_ref(py);
-        lease.get().end_holds(py, |id| *id == self.id)
+    pub(super) fn end(&self, py: Python<'_>) -> Option<Operation> {
+        let state = lock(&self.state).take()?;
+        state.get().end_holds(py, |id| *id == self.id)
     }
 
     /// Ends a hold that its caller did not get, so `min_hold` does not apply. It can then be used again.
     fn undo(&self, py: Python<'_>) -> Option<Operation> {
-        let lease = lock(&self.lease).take()?;
-        if lease.get().with_holds(|holds| *holds == [self.id])? {
-            lease.get().reduce_min_hold(f64::INFINITY);
+        let state = lock(&self.state).as_ref()?.clone_ref(py);
+        if state.get().with_holds(|holds| *holds == [self.id])? {
+            state.get().reduce_min_hold(f64::INFINITY);
         }
-        lease.get().end_holds(py, |id| *id == self.id)
+        self.end(py)
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        self.lease.try_lock().map_or(Ok(()), |lease| visit.call(&*lease))
     }
 }
 
 impl Hold {
-    pub(super) const fn id(&self) -> HoldId {
-        self.id
+    pub(super) fn attach(&self, state: Py<LeaseState>) {
+        *lock(&self.state) = Some(state);
     }
 
-    pub(super) fn attach(&self, lease: Py<LeaseState>) {
-        *lock(&self.lease) = Some(lease);
+    /// Its lease and the state of that, while its block runs.
+    pub(super) fn held(&self, py: Python<'_>) -> Option<(Py<PyAny>, Py<LeaseState>)> {
+        Some((lock(&self.lease).as_ref()?.clone_ref(py), lock(&self.state).as_ref()?.clone_ref(py)))
+    }
+
+    pub(super) fn pair_with(&self, owner: &Bound<'_, PyAny>) {
+        self.paired_with.store(owner.as_ptr().addr(), Ordering::Relaxed);
+    }
+
+    /// Returns whether `owner` was entered for this hold, once.
+    pub(super) fn unpair_from(&self, owner: &Bound<'_, PyAny>) -> bool {
+        self.paired_with.swap(0, Ordering::Relaxed) == owner.as_ptr().addr()
     }
 }
 
@@ -146,7 +181,7 @@ impl Slot {
     }
 
     #[getter]
-    fn lease(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+    pub(super) fn lease(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         self.occupant(py).map(|occupant| occupant.get().lease.clone_ref(py))
     }
 

@@ -1,6 +1,7 @@
 //! The Python binding. It converts arguments and results, and detaches from the interpreter while a host waits.
 
 mod arguments;
+mod block;
 mod counters;
 mod credentials;
 mod debug_log;
@@ -14,6 +15,7 @@ mod operation;
 mod options;
 mod outcome;
 mod owner;
+mod spec;
 mod steps;
 mod waiting;
 
@@ -33,18 +35,20 @@ mod _redlock {
     #[pymodule_export]
     use super::lease::{Events, ExitGuard, LeaseState, finish, prepare_fork, resume_driver};
     #[pymodule_export]
-    use super::operation::{Operation, OwnRead};
+    use super::operation::Operation;
     #[pymodule_export]
     use super::outcome::Outcome;
     use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, pyfunction, script};
     #[pymodule_export]
     use super::{
         arguments::{encode, is_unchanged, milliseconds, seconds},
+        block::{Exit, ExitMethod, entering},
         counters::Counters,
         debug_log::sync,
         delegate::ClientCall,
         hold::{Hold, ReleaseMethod, Slot},
         options::Options,
+        spec::LockSpec,
         steps::Steps,
     };
 

@@ -24,7 +24,7 @@ const MAX_OWNER: usize = 256;
 pub(super) struct Options {
     pub(super) ttl: Duration,
     #[pyo3(get)]
-    timeout: Option<f64>,
+    timeout: f64,
     #[pyo3(get)]
     pub(super) renew: bool,
     pub(super) min_hold: Option<Duration>,
@@ -44,7 +44,7 @@ impl Options {
     fn new(options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
         let mut this = Self {
             ttl: DEFAULT_TTL,
-            timeout: None,
+            timeout: f64::INFINITY,
             renew: true,
             min_hold: None,
             max_hold: None,
@@ -67,7 +67,7 @@ impl Options {
                     this.ttl = seconds()?;
                     plain_ttl = (!value.is_instance_of::<PyDelta>()).then(|| value.clone());
                 }
-                "timeout" => this.timeout = time()?.map(|timeout| timeout.as_secs_f64()),
+                "timeout" => this.timeout = time()?.map_or(f64::INFINITY, |timeout| timeout.as_secs_f64()),
                 "renew" => this.renew = flag()?,
                 "min_hold" => this.min_hold = time()?,
                 "max_hold" => this.max_hold = time()?,

@@ -225,7 +225,7 @@ def test_command_does_not_start_without_the_requested_token(spawn):
     url = f"redis://u:pw@127.0.0.1:{server.port}"
     code, out, err = redlock_("--redis", url, "run", "--fencing", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no fencing tokens at a majority of the servers\n")
+    assert err.startswith("error: no fencing tokens\n")
 
 
 # -- when `redlock run` does not get the lock --------------------------------------------------------------------------

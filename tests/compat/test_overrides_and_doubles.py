@@ -472,7 +472,7 @@ DOWN = redis.ConnectionError("refused")
 
 
 def no_vote(server, why):
-    return f"cannot use Redis at {server}: {why}; it does not count for a majority until it works"
+    return f"cannot use Redis at {server}: {why}; it grants no locks until it works"
 
 
 @pytest.mark.parametrize(

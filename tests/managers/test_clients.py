@@ -307,3 +307,13 @@ def test_call_that_the_end_of_the_loop_cancels_leaves_no_key(steps):
 def test_both_unix_socket_schemes_work_for_clients_that_are_called(scheme):
     client = AsyncRedlock([f"{scheme}:///nowhere?encoding=latin-1"])._new_client(0)
     assert client.connection_pool.connection_kwargs["path"] == "/nowhere"
+
+
+def test_from_url_gives_each_url_the_options_of_redis_py(spawn):
+    servers = [spawn(password="p@ss word") for _ in range(2)]
+    urls = " ".join(f"redis://127.0.0.1:{server.port}" for server in servers)
+    assert Redlock.from_url(urls, password="p@ss word", prefix="app:").lock("a", TTL)
+    assert run(AsyncRedlock.from_url(urls, password="p@ss word").lock("b", TTL))
+    assert [server.keys() for server in servers] == [{b"app:a", b"b"}] * 2
+    with pytest.raises(ValueError, match="no_such_option"):
+        Redlock.from_url(urls, no_such_option="secret")

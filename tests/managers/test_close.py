@@ -62,14 +62,14 @@ def test_locks_outlive_close_and_can_be_released(face, servers):
         close(dlm)
         time.sleep(2)
         assert held(servers) == [lease.key] * 3
+    disconnected(servers)
     assert dlm.extend(lock, TTL)
     dlm.unlock(lock)
     nothing_left(servers)
-    disconnected(servers)
 
 
 @pytest.mark.parametrize("method", ["lock", "new mutex", "old mutex", "old semaphore"])
-def test_a_closed_manager_takes_no_lock(face, servers, method):
+def test_a_closed_manager_connects_again(face, servers, method):
     dlm = face(servers)
     calls = {
         "lock": lambda: dlm.lock("r", TTL),
@@ -78,8 +78,7 @@ def test_a_closed_manager_takes_no_lock(face, servers, method):
         "old semaphore": dlm.semaphore("r", 2).acquire,
     }
     close(dlm)
-    with pytest.raises(RuntimeError, match="is closed: make a new manager"):
-        calls[method]()
+    assert calls[method]()
 
 
 @pytest.mark.parametrize("is_released", [False, True])
@@ -191,3 +190,20 @@ def test_close_ends_the_connections_of_the_driver_after_a_burst_of_threads(maste
     refusal(dlm, 0, timeout=0.05)
     dlm.close()
     wait_until(lambda: not ids([server]), 2)
+
+
+def test_a_lifespan_may_run_twice_and_keeps_its_connection_each_time(masters):
+    (server,) = masters(1)
+    dlm = amanager([server])
+
+    async def lifespan():
+        async with dlm:
+            for _ in range(5):
+                async with dlm.mutex("r"):
+                    pass
+
+    for _ in range(2):
+        before = server.info("total_connections_received")
+        asyncio.run(lifespan())
+        assert server.info("total_connections_received") - before < 3
+        wait_until(lambda: server.info("connected_clients") == 1)

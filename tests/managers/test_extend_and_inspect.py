@@ -52,10 +52,9 @@ def test_extending_restores_a_valid_lock_on_a_master_that_lost_it(servers, dlm):
     lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[0].admin.delete("r")
     # The master's answer may come too late, after those of the quorum. So the test asks until it comes in time.
-    for _ in range(200):
+    deadline = time.monotonic() + PROMPT
+    while not held(servers)[0] and time.monotonic() < deadline:
         lock.extend()
-        if held(servers)[0]:
-            break
     assert held(servers) == [lock.key] * 3
 
 

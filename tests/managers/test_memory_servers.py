@@ -328,3 +328,26 @@ def test_program_can_import_redlock_before_it_starts_pytest(tmp_path):
     code = "import redlock, pytest; pytest.main(['-W', 'error', '--fixtures', '-p', 'no:cacheprovider'])"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, capture_output=True, text=True)
     assert "redlock_servers" in done.stdout
+
+
+@pytest.mark.once
+def test_each_test_starts_empty_without_taking_the_fixture(tmp_path):
+    source = """if True:
+        import pytest, redlock
+        dlm = redlock.Redlock.from_url("memory://")
+        @pytest.fixture(scope="module", autouse=True)
+        def keeps_its_lock():
+            with dlm.mutex("leader"):
+                yield
+        job = dlm.skip_if_locked("job", min_hold=60)(lambda: "done")
+        def test_first(): assert job()
+        def test_second(): assert job()
+    """
+    (tmp_path / "test_jobs.py").write_text(source)
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
+
+
+def test_options_for_connections_are_checked_in_memory_too(manager):
+    assert manager.from_url("memory://", password="secret", ssl_cert_reqs="none").quorum == 2
+    with pytest.raises(ValueError, match="prefx"):
+        manager.from_url("memory://", prefx="app:")

@@ -58,7 +58,7 @@ def test_evaluated_annotations_name_the_public_types():
 import typing, redlock
 from redlock import Lease, Lock, Mutex, Redlock
 assert typing.get_type_hints(Redlock.lock)["return"] == Lock | typing.Literal[False]
-assert typing.get_type_hints(Redlock.mutex)["return"] is Mutex
+assert typing.get_type_hints(Redlock.mutex)["return"].__args__[0] is Mutex
 assert typing.get_type_hints(Mutex.__enter__)["return"] is Lease
 assert typing.get_type_hints(redlock.AsyncRedlock.extend)["return"] == Lock | typing.Literal[False]
 assert typing.get_type_hints(Redlock.__init__)["clock_guard"] is bool

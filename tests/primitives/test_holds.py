@@ -133,15 +133,6 @@ def test_an_exit_that_was_pushed_ends_the_hold_that_was_acquired_for_it():
     assert not dlm.locked("s")
 
 
-def test_a_signal_at_the_end_of_a_long_block_does_not_keep_the_lock(alarm):
-    """The instruction of such a statement has a prefix in Python 3.10."""
-    mutex = Redlock(MemoryServers()).mutex("r")
-    source = "with mutex:\n" + "    x = 1\n" * 200 + "    alarm()\n    x = -1 in SLOW"
-    with pytest.raises(Interrupt):
-        exec(source, {"mutex": mutex, "alarm": alarm, "SLOW": SLOW})
-    assert not mutex.locked()
-
-
 def test_a_grant_that_was_forced_before_its_caller_got_it_does_not_end_the_next_lease():
     dlm, leases = Redlock(MemoryServers()), []
     mutex = dlm.mutex("r")

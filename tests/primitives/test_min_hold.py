@@ -107,7 +107,7 @@ def test_the_release_still_finds_a_loss(masters):
 
 
 def test_a_grant_that_no_caller_got_is_released_at_once(servers, monkeypatch):
-    monkeypatch.setattr(Lease, "_start_renewal", lambda *_: 1 / 0)
+    monkeypatch.setattr(Lease, "_activate", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         manager(servers).mutex("r", min_hold=100).acquire()
     nothing_left(servers)

@@ -189,7 +189,11 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     def interrupt(frame, event, _):
         """Raise where the interpreter runs signal handlers."""
         nonlocal left
-        is_ours = frame.f_code.co_filename.startswith(package)
+        # No handler runs between the return of `__enter__` and the body. `threading.Lock` relies on that, too.
+        is_ours = frame.f_code.co_filename.startswith(package) and (event, frame.f_code.co_name) != (
+            "return",
+            "__enter__",
+        )
         if event in {"call", "return", "c_return"} and is_ours and not is_in_finalizer(frame):
             left -= 1
             if left == 0:

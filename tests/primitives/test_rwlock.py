@@ -19,10 +19,11 @@ from types import SimpleNamespace
 import pytest
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock._core import reads
 from redlock._redlock import SHARED_MARKER, SHARED_SCRIPT
 from redlock.testing import MemoryServers
 from support.drivers import Own
-from support.locks import TTL, amanager, held, manager, nothing_left, occupy, take, warm
+from support.locks import PROMPT, TTL, amanager, held, manager, nothing_left, occupy, take, warm
 from support.loops import run
 from support.programs import Program
 from support.servers import wait_until
@@ -62,7 +63,8 @@ def pool():
 
 
 def can_read(dlm):
-    lease = dlm.rwlock("r").read.acquire(blocking=False)
+    """Whether a caller outside all blocks can."""
+    lease = contextvars.Context().run(dlm.rwlock("r").read.acquire, blocking=False)
     return bool(lease) and not lease.release()
 
 
@@ -253,8 +255,8 @@ def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     with client().rwlock("r", ttl=0.6).read:
         writer = waiting_writer(pool, client)
         time.sleep(2)  # longer than the gate's TTL
-        with pytest.raises(LockContended, match="'r' has a writer that"), client().rwlock("r", timeout=0.1).read:
-            pass
+        with pytest.raises(LockContended, match="'r' has a writer that"):
+            pool.submit(client().rwlock("r", timeout=0).read.acquire).result()
     writer.result()
     assert can_read(client())
 
@@ -271,11 +273,10 @@ def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(
         call.result()
 
 
-@pytest.mark.parametrize("handle", ["lease", "exit stack"])
-def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool, handle):
+def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
     read, writer, end = client().rwlock("r").read, None, time.monotonic() + 5
     while not (writer and writer.done()):
-        hand_on(read, pool, 0.1, handle)
+        pool.submit(lambda lease: time.sleep(0.1) or lease.release(), read.acquire())
         writer = writer or pool.submit(write, client())
         time.sleep(0.02)
         assert time.monotonic() < end
@@ -456,84 +457,39 @@ def test_a_nested_read_passes_a_waiting_writer_and_ends_by_itself(client, pool):
     assert dlm.stats().held == 0
 
 
-def test_a_nested_acquire_counts_as_a_read_after_the_read_around_it_has_ended(client, pool):
-    lock = client().rwlock("r", timeout=2)
-    outer, inner = lock.read.acquire(), lock.read.acquire()
-    outer.release()
-    writer = waiting_writer(pool, client)
-    with lock.read:
-        pass
-    with pytest.raises(RuntimeError, match="holds a read lock"):
-        lock.write.acquire()
-    inner.release()
-    writer.result()
-
-
-def test_a_caller_that_overlaps_its_own_reads_never_waits_for_a_writer(face, servers, pool):
-    read = face(servers).rwlock("r").read
-    leases = [read.acquire(), read.acquire()]
-    writer = waiting_writer(pool, lambda: process(servers))
-    for _ in range(3):
-        leases.pop(0).release()
-        leases.append(read.acquire(timeout=1))
-        assert leases[1]
-    for lease in leases:
-        lease.release()
-    writer.result()
-
-
-def hand_on(read, pool, seconds, handle="lease"):
-    stack = contextlib.ExitStack()
-    stack.callback(read.acquire().release) if handle == "lease" else stack.enter_context(read)
-    return pool.submit(lambda: time.sleep(seconds) or stack.close())
-
-
-@pytest.mark.parametrize("timeout", [None, 5])
-def test_a_caller_that_keeps_one_read_and_hands_another_on_may_acquire_again(face, servers, pool, timeout):
-    dlm = face(servers)
-    read = dlm.rwlock("r").read
-    kept = read.acquire()
-    hand_on(read, pool, 0.5).result()
-    writer = waiting_writer(pool, lambda: process(servers))
-    read.acquire(timeout=timeout).release()
-    assert not writer.done()
-    assert (dlm.stats().acquired, dlm.stats().contended) == (3, 0)
-    kept.release()
-    writer.result()
-
-
-@pytest.mark.parametrize("block", ["of the lock", "of a lease"])
-@pytest.mark.parametrize("handle", ["lease", "exit stack"])
-def test_a_caller_in_a_block_never_gives_way_although_it_has_handed_a_read_on(client, pool, block, handle):
+@pytest.mark.parametrize("block", ["of a lease that was handed on", "exit stack", "decorator"])
+def test_a_read_inside_any_kind_of_block_passes_at_once(client, pool, block):
     read = client().rwlock("r").read
-    worker = hand_on(read, pool, 0.5, handle)
-    with read if block == "of the lock" else read.acquire():
-        worker.result()
+    pool.submit(lambda lease: time.sleep(0.3) or lease.release(), read.acquire()).result()
+
+    def read_again():
         writer = waiting_writer(pool, client)
         read.acquire(blocking=False).release()
-    writer.result()
+        return writer.result
+
+    def within(lock):
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(lock)
+            return read_again()
+
+    if block.startswith("of a lease"):
+        pool.submit(within, read.acquire()).result()()
+    else:
+        (within(read) if block == "exit stack" else read(read_again)())()
+    assert reads._BLOCKS.get() == ()
 
 
-def test_a_caller_that_hands_its_reads_on_keeps_its_place_between_two_writers(servers, pool):
-    read, order = manager(servers).rwlock("r").read, []
-
-    def write_slowly(name):
-        with process(servers).rwlock("r").write:
-            order.append(name)
-            time.sleep(2)  # until the caller's reads are older than any that it has handed on
-
-    def write_next():
-        wait_until(lambda: order)
-        write_slowly("second")
-
-    workers = [hand_on(read, pool, seconds) for seconds in (1, 1.5)]
-    writers = [pool.submit(write_slowly, "first"), pool.submit(write_next)]
-    workers[0].result()
+def test_a_read_outside_a_block_waits_behind_the_writer_and_says_why(client, pool, caplog):
+    read = client().rwlock("r").read
     with read:
-        order.append("reader")
-    for call in (*workers, *writers):
-        call.result()
-    assert order == ["first", "reader", "second"]
+        outlives_block = contextvars.copy_context()
+    bare = read.acquire()
+    writer = waiting_writer(pool, client)
+    assert not outlives_block.run(read.acquire, blocking=False)
+    assert not read.acquire(timeout=0.05)
+    assert "acquire() opens none" in caplog.text
+    bare.release()
+    writer.result()
 
 
 @pytest.mark.every_kind
@@ -554,44 +510,12 @@ def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
             async with lock.read:
                 pass
 
-        (lease,) = await asyncio.gather(lock.read.acquire())  # acquired in another task
-        writer = await asyncio.to_thread(waiting_writer, pool, client)
-        await asyncio.gather(read(), read())
-        await lease.release()
+        async with lock.read:
+            writer = await asyncio.to_thread(waiting_writer, pool, client)
+            await asyncio.gather(read(), read())
         await asyncio.wrap_future(writer)
 
     run(main())
-
-
-@pytest.mark.parametrize("before", ["the read of its parent has ended", "it has handed another read on"])
-def test_a_task_that_reads_may_acquire_again(client, pool, before):
-    read = client(AsyncRedlock).rwlock("r").read
-
-    async def read_again():
-        writer = await asyncio.to_thread(waiting_writer, pool, client)
-        await (await read.acquire(timeout=1)).release()
-        return writer
-
-    async def release(lease):
-        await lease.release()
-
-    async def child():
-        lease = await read.acquire()
-        try:
-            return await read_again()
-        finally:
-            await lease.release()
-
-    async def main():
-        async with await read.acquire():
-            if "handed" in before:
-                await asyncio.create_task(release(await read.acquire()))
-                return await read_again()
-            task = asyncio.create_task(child())
-            await asyncio.sleep(0)
-        return await task
-
-    run(main()).result()
 
 
 def test_a_read_works_while_another_thread_imports_asyncio(client, monkeypatch):
@@ -599,9 +523,9 @@ def test_a_read_works_while_another_thread_imports_asyncio(client, monkeypatch):
     assert can_read(client())
 
 
-def test_a_reader_cannot_write(face, servers):
+def test_a_reader_cannot_write(servers):
     """Redisson 4796 blocks for ever, and Symfony deletes the read lock."""
-    dlm = face(servers)
+    dlm = manager(servers)
     with dlm.rwlock("r").read:
         with pytest.raises(RuntimeError, match="cannot write 'r': this thread or task holds a read lock"):
             dlm.rwlock("r").write.acquire()
@@ -613,6 +537,20 @@ def test_a_reader_cannot_write(face, servers):
     nothing_left(servers)
 
 
+def test_a_caller_may_write_after_it_has_handed_its_read_to_a_worker(servers, caplog):
+    rw, has_entered = manager(servers).rwlock("r", timeout=PROMPT), threading.Event()
+
+    def work(lease):
+        with lease:
+            has_entered.set()
+            time.sleep(0.2)
+
+    threading.Thread(target=work, args=[rw.read.acquire()]).start()
+    assert has_entered.wait(PROMPT)
+    with rw.write:
+        assert "holds it itself" not in caplog.text
+
+
 def test_a_task_that_a_reader_starts_may_wait_to_write(client):
     async def main():
         lock = client(AsyncRedlock).rwlock("r", timeout=5)
@@ -622,6 +560,8 @@ def test_a_task_that_a_reader_starts_may_wait_to_write(client):
             return "written"
 
         async with lock.read:
+            with pytest.raises(RuntimeError, match="holds a read lock"):
+                await update()
             task = asyncio.create_task(update())
             await asyncio.sleep(0.1)
         return await task

@@ -143,7 +143,6 @@ impl<'a> Harness<'a> {
             script: Arc::new(UnlockScript::default()),
             holder: Vec::new(),
             fencing: false,
-            own_reads: Vec::new(),
             progress: Arc::default(),
         }
     }

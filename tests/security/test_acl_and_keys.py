@@ -302,7 +302,7 @@ def test_the_documented_rights_suffice(masters, kind, said, rights):
         assert lock
         dlm.unlock(lock)
         assert server.keys() == set()
-    assert "does not count for a majority" not in said()
+    assert "grants no locks" not in said()
     log = denied(server)
     assert set(log) == expected_denials(kind, rights)
     assert set(log.values()) == {1}

@@ -67,7 +67,7 @@ def test_lock_and_unlock_reveal_no_password(spawn, said, capsys, form, state):
     lock = dlm.lock("r", TTL)
     dlm.unlock(lock or Lock(0, "r", b"key"))
     assert bool(lock) is (state == "right")
-    assert ("does not count for a majority" in said()) is (state != "right")
+    assert ("grants no locks" in said()) is (state != "right")
     everything = said() + shown(dlm) + repr(pickle.dumps(lock)) + "".join(capsys.readouterr())
     assert CANARY not in everything
     for client in dlm.servers:
@@ -139,7 +139,7 @@ def test_command_line_reveals_no_password(spawn, where):
             check=False,
         )
         assert done.returncode == 3
-        assert "no majority of the servers answered" in done.stderr
+        assert "the server did not answer" in done.stderr
         assert CANARY not in done.stdout + done.stderr
 
 

@@ -59,8 +59,7 @@ assert_type(Redlock.from_url("redis://a, redis://b"), Redlock)
 Redlock.from_url("redis://a", retry_count=3, retry_delay=SECOND, prefix="app:")
 Redlock.from_url("redis://a", restart_guard=1.5, clock_guard=True, min_replicas=1)
 Redlock.from_url(["redis://a"])  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-Redlock.from_url("redis://a", clock_guard="yes")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-Redlock.from_url("redis://a", ttl=30)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+Redlock.from_url("redis://a", password="secret", clock_guard=True)
 with Redlock.from_url("memory://") as entered:
     assert_type(entered, Redlock)
 entered.close()
@@ -90,9 +89,9 @@ manager.lock(resource=b"resource", ttl=1000)
 manager.lock(memoryview(b"resource"), 1000)
 manager.lock(5, 1000)
 manager.lock(1.5, 1000)
-manager.lock(None, 1000)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-manager.lock("resource", 100.0)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-manager.lock("resource")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+manager.lock(None, 1000)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.lock("resource", 100.0)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.lock("resource")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
 
 manager.unlock(lock)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 if lock:
@@ -157,13 +156,22 @@ manager.mutex(["a", b"b", 3], ttl=1.5, timeout=5)
 manager.mutex("name", ttl=SECOND, timeout=SECOND, min_hold=SECOND, max_hold=SECOND)
 manager.mutex("name", timeout=None, min_hold=None, max_hold=None, owner=None, on_lost=None)
 manager.mutex("name", reentrant=True, renew=True, fencing=True, owner="worker-7", on_lost=on_lost)
-manager.mutex("name", on_lost=lambda lost: assert_type(lost, Lease))
-manager.mutex("name", 30)  # type: ignore[arg-type, call-arg]  # pyright: ignore[reportCallIssue]
-manager.mutex("name", retry_count=3)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-manager.mutex("name", ttl=None)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-manager.mutex(("a", "b"))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-manager.mutex({"a"})  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-manager.mutex("name", on_lost=lambda: None)  # type: ignore[arg-type, misc]  # pyright: ignore[reportArgumentType]
+manager.mutex("name", on_lost=Lease.release)
+
+
+@manager.mutex("order", per=str)
+def pack(order_id: int) -> str:
+    with manager.mutex("name") as lease:
+        return str(assert_type(lease.owned(), bool))
+
+
+assert_type(pack(7), str)
+manager.mutex("name", 30)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.mutex("name", retry_count=3)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.mutex("name", ttl=None)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.mutex(("a", "b"))  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.mutex({"a"})  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.mutex("name", on_lost=lambda: None)  # type: ignore[arg-type, misc]  # pyright: ignore[reportCallIssue, reportArgumentType]
 
 mutex = manager.mutex("name")
 assert_type(mutex, Mutex)
@@ -196,9 +204,9 @@ if taken := semaphore.acquire(timeout=5):
     with taken as permit:
         assert_type(permit, Lease)
 release: object = semaphore.release  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue]
-manager.semaphore("name")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-manager.semaphore("name", 3, reentrant=True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-manager.semaphore(["a", "b"], 3)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+manager.semaphore("name")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.semaphore("name", 3, reentrant=True)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
+manager.semaphore(["a", "b"], 3)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
 
 # -- read-write locks --------------------------------------------------------------------------------------------------
 
@@ -336,7 +344,7 @@ async def mutexes(adlm: AsyncRedlock) -> None:
     lease.release()
     assert_type(await lease.release(), None)
     await adlm.unlock(lease)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    adlm.mutex("name", on_lost=lambda lost: assert_type(lost, AsyncLease))
+    adlm.mutex("name", on_lost=AsyncLease.release)
     adlm.mutex("name", on_lost=on_lost)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     manager.mutex("name", on_lost=told)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 

@@ -234,13 +234,16 @@ def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
     semaphore = dlm.semaphore("r", 300, ttl=3)
     leases = [semaphore.acquire() for _ in range(300)]
 
-    def cost(wait):
+    def cost():
         before, renewals = commands(server), dlm.stats().extended
-        wait()
+        time.sleep(2)
         return (commands(server) - before) / (dlm.stats().extended - renewals)
 
-    alone = cost(lambda: time.sleep(2))
-    assert cost(lambda: semaphore.acquire(timeout=2)) < 1.5 * alone
+    alone = cost()
+    with ThreadPoolExecutor() as threads:  # the end of the wait does not count, since it untracks each permit once
+        waiter = threads.submit(semaphore.acquire, timeout=2.5)
+        assert cost() < 1.5 * alone
+        assert not waiter.result()
     for lease in leases:
         lease.release()
 

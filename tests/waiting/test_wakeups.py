@@ -227,7 +227,7 @@ def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):
     lock = hold(servers)
     dlm = Redlock(as_user(servers, "-pttl"), 3, 0.01)
     assert dlm.lock("r", TTL) is False
-    assert "does not count for a majority" not in caplog.text
+    assert "grants no locks" not in caplog.text
     dlm.unlock(lock)
     assert dlm.lock("r", TTL)
 

@@ -127,7 +127,7 @@ def gather(options: argparse.Namespace) -> list[Facts]:
             manager = Redlock([url], retry_count=1, retry_delay=0.001)
             if facts.tls is not None:
                 servers.ask(manager, Operation.inspect(manager, [name], ()))  # this shows the engine the certificate
-                facts.is_delegated = manager._route().servers.calls_clients
+                facts.is_delegated = manager._route().servers.engine.has_delegates
             if not options.read_only:
                 facts.trial = _try_lock(manager, name, options.ttl)
         client.close()

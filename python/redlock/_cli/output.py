@@ -58,7 +58,7 @@ class Output:
 
     def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
         """Print that no majority answered, and the answer of each server. Return the exit code."""
-        self.error(NO_MAJORITY, servers, name=name)
+        self.error(NO_MAJORITY if len(servers) > 1 else "the server did not answer", servers, name=name)
         return OUTAGE
 
 

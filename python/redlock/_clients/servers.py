@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import Any
 
 from redlock._core.checks import NO_GUARDS, Guards
-from redlock._core.types import Item, Snapshot, world_of
+from redlock._core.types import Item, Snapshot, UrlWithOptions, world_of
 from redlock._redlock import Counters, Endpoint, Engine
 
 logger = logging.getLogger("redlock")
@@ -47,7 +47,7 @@ def with_hostname_check(url: str) -> str:
 def _plain_endpoint(item: object) -> Endpoint | None:
     """Return the endpoint of an item with only an address and a login, or ``None`` if redis-py must read it."""
     settings: Mapping[str, Any]
-    if isinstance(item, str) and (url := _PLAIN_URL.fullmatch(item)):
+    if isinstance(item, str) and not isinstance(item, UrlWithOptions) and (url := _PLAIN_URL.fullmatch(item)):
         settings = {name: value for name, value in url.groupdict().items() if value}
     elif isinstance(item, dict) and all(type(value) in _PLAIN_TYPES.get(name, ()) for name, value in item.items()):
         settings = item
@@ -84,6 +84,7 @@ class Servers:
         delegated: the indexes of the servers whose clients have methods or settings of their own.
         logins: the users and passwords in the clients' settings, to notice a change.
         providers: the credential providers.
+        scope: equal for all managers of this process whose locks are known to exclude each other.
         world: what they share if they are in memory; otherwise ``None``.
 
     Raises:
@@ -92,16 +93,18 @@ class Servers:
 
     clients: Any
     clusters: dict[int, Any]
+    counters: Counters
     delegated: list[int]
     engine: Engine
     logins: Snapshot
     names: list[str]
     providers: list[Any]
+    scope: object
     snapshot: Snapshot
     world: Any
 
     def __init__(self, found: Sequence[Endpoint | str], clients: Any, counters: Counters, guards: Guards) -> None:
-        self._counters = counters
+        self.counters = counters
         self.delegated = [index for index, each in enumerate(found) if isinstance(each, str)]
         self.world = world_of(clients or ())
         self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart, and have one clock
@@ -115,7 +118,8 @@ class Servers:
             for each, client in zip(found, clients or found, strict=True)
         ]
         self.names = [endpoint.address for endpoint in endpoints]
-        self.engine = Engine(endpoints, counters, self._guards)
+        self._endpoints, self.engine = endpoints, Engine(endpoints, counters, self._guards)
+        self.scope = self.world or (object() if self.delegated else frozenset(self.names))
         managers = {index: getattr(client, "nodes_manager", None) for index, client in enumerate(clients or ())}
         self.clusters = {index: nodes for index, nodes in managers.items() if nodes and index not in self.delegated}
         self.adopt(clients)
@@ -160,21 +164,17 @@ class Servers:
             logger.warning(text, host, extra={"redlock_event": "duplicate_server"})
         return servers
 
-    @property
-    def scope(self) -> object:
-        """Equal for all managers of this process whose locks are known to exclude each other."""
-        return self.world or self.engine.pool_id
+    def reopened(self) -> "Servers":
+        """Return the same servers with a new engine, which keeps its connections again."""
+        twin = copy.copy(self)
+        twin.engine = Engine(self._endpoints, self.counters, self._guards)
+        return twin
 
     def update_seeds(self) -> None:
         """Tell the engine which nodes the cluster clients know. All others may have left since its last call."""
         for index, nodes in self.clusters.items():
             known = (nodes.startup_nodes | nodes.nodes_cache).values()
             self.engine.set_seeds(index, [(node.host, int(node.port)) for node in known])
-
-    @property
-    def calls_clients(self) -> bool:
-        """Whether any client must be called, perhaps because rustls does not support its certificate."""
-        return self.clients is not None and self.engine.has_delegates
 
     def _native(self, values: Iterable[Any]) -> list[Any]:
         return [each for index, each in enumerate(values) if index not in self.delegated]
@@ -198,5 +198,5 @@ class Servers:
         if len(self.delegated) == len(clients):
             return self
         if not self._all_delegated:
-            self._all_delegated = Servers(["patched"] * len(clients), clients, self._counters, self._guards)
+            self._all_delegated = Servers(["patched"] * len(clients), clients, self.counters, self._guards)
         return self._all_delegated

@@ -1,14 +1,13 @@
 """Checks of what callers pass and return. The binding checks names and times: ``src/python/arguments.rs``."""
 
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import AsyncContextDecorator, ContextDecorator
 from datetime import timedelta
 from types import CoroutineType
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 
-from redlock._core.types import Names
-from redlock._redlock import encode, seconds
+from redlock._redlock import seconds
 
 T = TypeVar("T")
 
@@ -19,25 +18,14 @@ Guards: TypeAlias = tuple[int | None, bool, int]
 """``restart_guard``, ``clock_guard`` and ``min_replicas`` for the engine. The first is the longest TTL in use, in
 milliseconds (0: the longest of this program), or ``None``."""
 
+NO_TTL: Any = ...
 NO_GUARDS: Guards = (None, False, 0)
 
 
-def names_of(name: Names) -> Sequence[Any]:
-    """Return the names of a mutex, which has one name or a list of names.
-
-    Raises:
-        ValueError: no name, the same name twice, or one that cannot be encoded.
-        TypeError: a name of a type that cannot be sent. A tuple looks like one name in several parts, and is refused.
-    """
-    if isinstance(name, tuple):
-        raise TypeError(f"name must not be a tuple: {name!r:.80}; use a string, or a list for several locks")
-    if callable(name):
-        raise TypeError(f'name must be the name of the lock, not {name!r:.80}: write @dlm.mutex("name") or the like')
-    names = tuple(name) if isinstance(name, list) else (name,)
-    different = len({encode("name", each) for each in names})
-    if different == 0 or different < len(names):
-        raise ValueError(f"name: expected at least one name, and none twice, not {name!r:.200}")
-    return names
+def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
+    """Refuse a call of ``lock`` that is written for redis-py's method of that name."""
+    mistake = f"got an unexpected keyword argument {min(unknown)!r}" if unknown else "is missing its argument 'ttl'"
+    raise TypeError(f"lock(resource, ttl) {mistake}: for a with block, use mutex(name, ttl=..., timeout=...)")
 
 
 def suspending_kind(function: Callable[..., Any]) -> Literal["async", "a generator"] | None:

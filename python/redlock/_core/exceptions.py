@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from redlock._core.status import describe_holders
-from redlock._core.types import NotObtained, Reason
+from redlock._core.types import Encodable, NotObtained, Reason, as_text
 from redlock._redlock import Outcome
 
 
@@ -106,15 +106,24 @@ class MultipleRedlockException(Exception):
 _LOSSES: dict[Reason, str] = {
     "expired": "its time is over, or the servers no longer have it",
     "taken over": "another client holds it",
-    "unavailable": "no majority of the servers renewed it in time",
+    "unavailable": "Redis did not renew it in time",
     "forked": "it belongs to the parent process",
     "released": "it has been released",
 }
 
 
-def loss(name: Any, reason: Reason, details: str) -> LockLost:
+def shown(name: Any, prefix: Encodable) -> str:
+    """Return the name of a lock for messages. It has the manager's prefix, as ``redlock status`` needs it."""
+    if prefix and isinstance(name, list):
+        name = [as_text(prefix) + as_text(each) for each in name]
+    elif prefix:
+        name = as_text(prefix) + as_text(name)
+    return f"{name!r:.80}"
+
+
+def loss(name: Any, prefix: Encodable, reason: Reason, details: str) -> LockLost:
     """Return the exception for a lease that cannot be relied on."""
-    return LockLost(f"lock {name!r:.80} is not held: {_LOSSES[reason]} ({details})", name=name, reason=reason)
+    return LockLost(f"lock {shown(name, prefix)} is not held: {_LOSSES[reason]} ({details})", name=name, reason=reason)
 
 
 def refusal_reason(outcome: Outcome) -> NotObtained:
@@ -125,7 +134,11 @@ def refusal_reason(outcome: Outcome) -> NotObtained:
 
 
 def refusal(
-    name: Any, outcome: Outcome, message: str | None = None, obstacles: Iterable[tuple[str, str]] = ()
+    name: Any,
+    outcome: Outcome,
+    prefix: Encodable = "",
+    message: str | None = None,
+    obstacles: Iterable[tuple[str, str]] = (),
 ) -> CannotObtainLock:
     """Return the exception for a call that has failed.
 
@@ -136,16 +149,17 @@ def refusal(
     causes = describe_failures(outcome) or "the grants came after the ttl was over"
     kind: type[CannotObtainLock]
     if outcome.reason == "unfenced":
-        kind, what = FencingUnavailable, f"no fencing token for lock {name!r:.80}: {causes}"
+        kind, what = FencingUnavailable, f"no fencing token for lock {shown(name, prefix)}: {causes}"
     elif outcome.reason == "contended":
         holders = describe_holders(outcome)
         state = dict(obstacles).get(holders, f"is held by {holders}")
         if outcome.is_timeout and holders == "others":  # it may be free by now
             state = "was not granted in time: others held it, or were ahead in the queue"
-        kind, what = LockContended, f"lock {name!r:.80} {state}"
+        kind, what = LockContended, f"lock {shown(name, prefix)} {state}"
         what += f"; {causes}" if failed else ""
     else:
-        kind, what = QuorumUnavailable, f"cannot reach a majority of the Redis servers for lock {name!r:.80}: {causes}"
+        servers = "a majority of the Redis servers" if len(outcome.names) > 1 else "Redis"
+        kind, what = QuorumUnavailable, f"cannot reach {servers} for lock {shown(name, prefix)}: {causes}"
     return kind(message or what, name=name, reason=refusal_reason(outcome), servers=votes, failed=failed)
 
 

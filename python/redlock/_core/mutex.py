@@ -1,21 +1,12 @@
 """What the mutexes of threads and of asyncio have in common."""
 
-from typing import Any
-
-from redlock._core.block import Block
-from redlock._core.checks import names_of
 from redlock._core.exceptions import LockContended
 from redlock._core.primitive import BasePrimitive, L
-from redlock._redlock import Options, now
+from redlock._redlock import Hold, now
 
 
 class BaseMutex(BasePrimitive[L]):
     """A mutex has at most one lease at a time, also after a loss. So its ``release`` is never ambiguous."""
-
-    def __init__(self, manager: Any, name: Any, options: Options, *, reentrant: bool = False) -> None:
-        self._names = names_of(name)
-        super().__init__(manager, name, options, reentrant=reentrant)
-        self._let_go = self._slot.let_go
 
     def __repr__(self) -> str:
         """Show whether it is held through this object. This asks no server."""
@@ -28,17 +19,17 @@ class BaseMutex(BasePrimitive[L]):
         lease: L | None = self._slot.lease
         return lease
 
-    def _must_wait(self, deadline: float, block: Block | None) -> bool:  # noqa: ARG002
+    def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:  # noqa: ARG002
         """The servers would grant a lock that is lost, but its holder has to release this object first."""
-        if not (lease := self.lease) or not lease._check():
+        if not occupant._check():
             return False
         if now() >= deadline:
             message = f"lock {self.name!r:.80} is lost, but the holder of this mutex has not released it yet"
             raise LockContended(message, name=self.name, reason="contended")
-        lease._warn_of_waiter()
+        occupant._warn_of_waiter()
         return True
 
-    def _claim(self, lease: L, block: Block | None) -> bool:  # noqa: ARG002
+    def _claim(self, lease: L, hold: Hold) -> bool:  # noqa: ARG002
         if self._slot.claim(lease, lease._state):
             return True
         if holder := self.lease:

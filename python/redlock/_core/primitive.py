@@ -7,27 +7,24 @@ import logging
 import math
 import threading
 from collections.abc import Sequence
-from functools import partial
-from typing import Any, Generic, Literal, NoReturn, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, NoReturn, TypeVar
 
-from redlock._core.block import Block
-from redlock._core.exceptions import refusal
+from redlock._core import reads
+from redlock._core.exceptions import CannotObtainLock, refusal
 from redlock._core.lease import BaseLease
 from redlock._core.registry import Registry
-from redlock._core.types import Seconds, Unpicklable
-from redlock._redlock import Hold, Operation, Options, Outcome, OwnRead, Slot, now, seconds
+from redlock._core.route import BaseRoute, Manager
+from redlock._core.types import Encodable, Seconds, Unpicklable
+from redlock._redlock import Hold, LockSpec, Operation, Options, Outcome, Slot, now, seconds
 
 logger = logging.getLogger("redlock")
 
 L = TypeVar("L", bound=BaseLease)
-Role: TypeAlias = tuple[Literal["reader", "writer"], Sequence[OwnRead]] | None
 
 # The engine's longest timeout, in seconds. `threading` allows more.
 MAX_TIMEOUT = 1e9
 # Seconds between two looks at a mutex whose holder has lost its lease, but has not released it yet.
 POLL_INTERVAL = 0.01
-
-_SELF_HELD = "this thread or task holds it itself"
 
 
 class BasePrimitive(Unpicklable, Generic[L]):
@@ -40,27 +37,29 @@ class BasePrimitive(Unpicklable, Generic[L]):
     name: Any
 
     _blocks: bool  # whether a wait blocks the thread
-    _reads = False  # whether it shares the lock with other readers
+    _role: Literal["reader", "writer"] | None = None
     _obstacles: Sequence[tuple[str, str]] = ()  # for `refusal`
-    _reentry = "only one mutex object with reentrant=True can be entered again"  # for a caller that waits for itself
     _lease_class: type[L]
-    _names: Sequence[Any]
-    _permits: Sequence[Any] = ()
+    _permits: Sequence[Encodable] = ()
 
-    def __init__(self, manager: Any, name: Any, options: Options, *, reentrant: bool = False) -> None:
-        self.name, self._manager, self._options, self._slot = name, manager, options, Slot(reentrant)
-        self._check_supports(manager._route())
-        # This checks the names and the times.
-        Operation.acquire(manager, self._names, self._permits, options, 0, records_holder=False, role=None)
+    def __init__(self, manager: Manager[BaseRoute], name: Any, options: Options, *, reentrant: bool = False) -> None:
+        self.name, self._manager, self._options, self._is_reentrant = name, manager, options, reentrant
+        self._spec, self._slot = LockSpec(manager, name, self._permits, options, self._role), Slot(reentrant)
+        self._let_go = self._slot.let_go
+        if (route := manager._route()).servers.delegated:
+            self._check_supports(route)
 
     def __bool__(self) -> NoReturn:
         raise TypeError(f"{self!r} is a lock object, and not the result of taking it: use with, or call acquire")
 
-    def _timeout(self, blocking: bool = True, timeout: Seconds | None = None) -> float:  # noqa: FBT001, FBT002
+    def _timeout(self, blocking: object, timeout: Seconds | None) -> float:
         """Convert the arguments of ``threading.Lock.acquire`` to the seconds that a call may wait."""
+        if not isinstance(blocking, int) or blocking not in {0, 1}:
+            raise TypeError(
+                f"blocking must be True or False, not {blocking!r:.80}: for a time, use acquire(timeout=...)"
+            )
         if timeout is None or timeout == -1:
-            own = self._options.timeout
-            return 0.0 if not blocking else math.inf if own is None else own
+            return self._options.timeout if blocking else 0.0
         if not blocking:
             raise ValueError(f"can't specify a timeout for a non-blocking call: {timeout!r:.80}")
         if isinstance(timeout, (int, float)) and timeout > MAX_TIMEOUT:
@@ -69,69 +68,84 @@ class BasePrimitive(Unpicklable, Generic[L]):
             return math.inf
         return seconds("timeout", timeout)
 
-    def _check_supports(self, route: Any) -> None:
+    def _check_supports(self, route: BaseRoute) -> None:
         route.check_supports(self.name, self._options)
+        servers = route.servers
+        if self._role and (not servers.world or route.overridden):
+            why = f"the own methods of the client for {servers.names[servers.delegated[0]]} are called"
+            raise NotImplementedError(f"no read-write lock for {self.name!r:.80}: {why}; pass a URL or a plain client")
 
-    @staticmethod
-    def _current_caller() -> Any:
-        """Return what a read-write lock has to know about the caller. A coroutine may later run in another task."""
-
-    def _role(self, route: Any, caller: Any, timeout: float) -> Role:
-        """Return the side of a read-write lock that this caller takes, and the reads that it has already."""
-
-    def _record(self, lease: L, caller: Any, block: Block | None) -> None:
-        """Record who has acquired a lease of a read-write lock."""
-
-    def _acquisition(self, route: Any, timeout: float, deadline: float, role: Role) -> Operation:
-        """Return the operation that takes the lock. Log a warning if its caller would wait for itself."""
-        self._check_supports(route)
-        manager = self._manager
+    def _acquisition(self, route: BaseRoute, timeout: float, deadline: float) -> Operation:
+        """Return the operation that takes the lock."""
+        if route.servers.delegated:  # a test may have patched a client since this object was made
+            self._check_supports(route)
         timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one try, however long it takes
-        records_holder = manager._records_holder
-        operation = Operation.acquire(manager, self._names, self._permits, self._options, timeout, records_holder, role)
-        if timeout and self._is_self_held(route, operation):
-            logger.warning("waiting for lock %.80r, but %s (%s)", self.name, _SELF_HELD, self._reentry)
-        elif timeout:
+        open_reads = reads.open_names(route.servers.scope) if self._role == "reader" else ()
+        return self._spec.acquisition(self._manager, timeout, open_reads)
+
+    def _before_wait(self, route: BaseRoute, operation: Operation) -> None:
+        """Warn if the caller is about to wait for itself, or have a long wait for this process logged."""
+        if cause := self._self_deadlock(route, operation):
+            logger.warning("waiting for lock %.80r, but %s", self.name, cause)
+        else:
             Registry.current().watch_for_deadlock(route.servers.scope, operation)
-        return operation
 
-    def _is_self_held(self, route: Any, operation: Operation) -> bool:
-        is_held = partial(
-            Registry.current().is_held_by_caller, route.servers.scope, blocks=self._blocks, reads=self._reads
-        )
-        return all(map(is_held, operation.permit_names)) if self._permits else any(map(is_held, operation.names))
+    def _self_deadlock(self, route: BaseRoute, operation: Operation) -> str | None:
+        """Return why the caller's own leases keep the lock from it, and the remedy, if they do.
 
-    def _lease_of(self, route: Any, operation: Operation, outcome: Outcome, hold: Hold) -> L:
+        Raises:
+            RuntimeError: a reader wants to write. Two such callers would wait for each other.
+        """
+        names, registry, scope = operation.permit_names or operation.names, Registry.current(), route.servers.scope
+        own = [
+            each for name in names for each in registry.leases_on(scope, name) if each.is_held_by_caller(self._blocks)
+        ]
+        if names[0] not in reads.open_names(scope):  # such a read was handed on, and another caller's block ends it
+            own = [each for each in own if not (each.is_read and each.is_in_block)]
+        if len(own) < (len(self._permits) or 1):
+            return None
+        remedy = "only one mutex object with reentrant=True can be entered again"
+        if not own[0].is_held_by_caller(blocks=False):
+            remedy = "the holder is a coroutine, and this wait blocks its event loop: use AsyncRedlock and async with"
+        elif own[0].is_read and self._role == "writer":
+            remedy = "release it first, or take the write lock from the start"
+            # Another manager may stand for another process in a test.
+            if any(each._state is own[0] for each in registry.held(route.servers.counters)):
+                raise RuntimeError(
+                    f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}"
+                )
+        elif own[0].is_read and self._role == "reader":
+            if names[0] in reads.open_names(scope):
+                return None
+            remedy = "a read passes a waiting writer only inside a with block, and acquire() opens none"
+        elif self._role:
+            remedy = "a writer cannot take the lock again, not even for reading"
+        return f"this thread or task holds it itself ({remedy})"
+
+    def _refusal(self, route: BaseRoute, operation: Operation, outcome: Outcome) -> CannotObtainLock:
+        cause = outcome.reason == "contended" and self._self_deadlock(route, operation)
+        message = f"cannot take lock {self.name!r:.80}: {cause}" if cause else None
+        return refusal(self.name, outcome, self._manager.prefix, message, self._obstacles)
+
+    def _lease_of(self, route: BaseRoute, operation: Operation, outcome: Outcome, hold: Hold) -> L:
         """Make the lease of a grant.
 
         Raises:
             CannotObtainLock: there is no grant.
         """
         if outcome.reason:
-            if outcome.reason == "contended" and self._is_self_held(route, operation):
-                raise refusal(self.name, outcome, f"cannot take lock {self.name!r:.80}: {_SELF_HELD} ({self._reentry})")
-            raise refusal(self.name, outcome, obstacles=self._obstacles)
+            raise self._refusal(route, operation, outcome)
         state = route.servers.engine.lease(operation, hold)
         name = state.resources[0] if self._permits else self.name
         return self._lease_class(route, state, name, outcome.token, self._options)
 
-    def _must_wait(self, deadline: float, block: Block | None) -> bool:
-        """Whether the caller has to pause before it may ask the servers."""
+    def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:
+        """Whether the caller has to pause before it may ask the servers, since this lease is in the slot."""
         raise NotImplementedError
 
-    def _claim(self, lease: L, block: Block | None) -> bool:
+    def _claim(self, lease: L, hold: Hold) -> bool:
         """Record a new lease. Return ``False`` if it has to be given back."""
         raise NotImplementedError
-
-    def _hand_out(self, lease: L, block: Block | None, *, is_new: bool) -> L:
-        """Make a lease ready for its caller."""
-        if is_new:
-            lease._activate()
-        if block:
-            block.begin(lease)
-        else:
-            lease.ensure()
-        return lease
 
 
 def may_return_false(blocking: bool, timeout: Seconds | None) -> bool:  # noqa: FBT001

@@ -8,9 +8,10 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Sequence
 from fnmatch import fnmatchcase
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 from redlock._core.exceptions import check_available
+from redlock._core.route import BaseRoute, Manager
 from redlock._core.semaphore import MAX_PERMITS, permit_names, split_permit
 from redlock._core.status import (
     RELEASED,
@@ -34,14 +35,14 @@ logger = logging.getLogger("redlock")
 _MAX_LEASE_DELETES = 3
 
 
-def locked(manager: Any, name: object, names: Sequence[Encodable]) -> Query[bool]:
+def locked(manager: Manager[BaseRoute], name: object, names: Sequence[Encodable]) -> Query[bool]:
     """Find out whether one holder has any of ``names`` on a majority. ``name`` is for errors."""
     found = yield Operation.inspect(manager, names, ())
     check_available(name, found)
     return any(each.servers >= manager.quorum for each in holders_by_name(found.entries, manager.quorum).values())
 
 
-def status(manager: Any, name: Encodable) -> Query[LockStatus | None]:
+def status(manager: Manager[BaseRoute], name: Encodable) -> Query[LockStatus | None]:
     """:meth:`Redlock.status`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
@@ -50,7 +51,9 @@ def status(manager: Any, name: Encodable) -> Query[LockStatus | None]:
     return LockStatus._of(name, holders, found.waiting[0]) if holders else None
 
 
-def locks(manager: Any, pattern: str | bytes, on_progress: Callable[[int], object] | None) -> Query[list[LockStatus]]:
+def locks(
+    manager: Manager[BaseRoute], pattern: str | bytes, on_progress: Callable[[int], object] | None
+) -> Query[list[LockStatus]]:
     """:meth:`Redlock.locks`."""
     if not isinstance(pattern, (str, bytes)):
         raise TypeError(f"pattern must be a str such as 'orders:*', not {type(pattern).__name__}: {pattern!r:.80}")
@@ -82,7 +85,7 @@ def locks(manager: Any, pattern: str | bytes, on_progress: Callable[[int], objec
     return sorted(listed, key=oldest_first)
 
 
-def force_release(manager: Any, name: Encodable) -> Query[bool]:
+def force_release(manager: Manager[BaseRoute], name: Encodable) -> Query[bool]:
     """:meth:`Redlock.force_release`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
@@ -111,7 +114,7 @@ def force_release(manager: Any, name: Encodable) -> Query[bool]:
     return bool(forced)
 
 
-def _inspect_permits(manager: Any, name: Encodable) -> Operation:
+def _inspect_permits(manager: Manager[BaseRoute], name: Encodable) -> Operation:
     """Return the operation that reads a lock and all permits that it may have, or the one permit that is named."""
     stem, permit = split_permit(encode("name", name))
     if permit is None:
@@ -119,7 +122,7 @@ def _inspect_permits(manager: Any, name: Encodable) -> Operation:
     return Operation.inspect(manager, [name if permit > 1 else _name(stem)], ())
 
 
-def _holders(manager: Any, found: Outcome) -> list[tuple[bytes, Holder]]:
+def _holders(manager: Manager[BaseRoute], found: Outcome) -> list[tuple[bytes, Holder]]:
     """Return the holders of each name that is not free at a majority of the servers, and the name of their lock."""
     prefix, used = encode("prefix", manager.prefix or ""), Counter(e[0] for e in found.entries if e[2] != "reader")
     readers, listed = readers_by_name(found.entries, manager.quorum), []

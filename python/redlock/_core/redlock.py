@@ -1,5 +1,6 @@
 """What the managers of threads and of asyncio have in common: their settings, and everything that does not wait."""
 
+import inspect
 import logging
 import os
 import sys
@@ -13,7 +14,7 @@ from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
 from redlock._core.stats import Histogram, ServerStats, Stats
-from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Settings, Unpack, Unpicklable, as_text
+from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Unpicklable, UrlWithOptions, as_text
 from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode, majority, random_key
 from redlock.instrumentation import Hook
 
@@ -84,7 +85,7 @@ class BaseRedlock(Unpicklable):
             min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
                 for which they have 125 ms. See ``WAIT`` in the Redis documentation.
             prefix: put this before each name in Redis, for example ``"app:"``. Locks and exceptions have the name
-                that you passed, but a log message may show it with the prefix.
+                that you passed. Their messages show it with the prefix, as the command ``redlock`` needs it.
 
         Raises:
             Warning: a server that cannot be used or guarded, or one that is listed twice.
@@ -110,13 +111,14 @@ class BaseRedlock(Unpicklable):
         self.retry_delay = retry_delay or self.default_retry_delay
 
     @classmethod
-    def from_url(cls, urls: str, **settings: Unpack[Settings]) -> Self:
+    def from_url(cls, urls: str, **settings: Any) -> Self:
         """Make a manager from the URL of a server, or from those of several. Nothing connects yet.
 
         Args:
             urls: one URL, or several that are separated by whitespace or commas. ``memory://`` stands for three servers
                 in memory, which all such managers of the process share: see :mod:`redlock.testing`.
-            **settings: the other arguments of the constructor.
+            **settings: the other arguments of the constructor, and redis-py's options for connections, such as
+                ``password``. Those apply to each URL that does not set them itself, as in ``redis.from_url``.
 
         Returns:
             The manager.
@@ -127,8 +129,12 @@ class BaseRedlock(Unpicklable):
         """
         if not isinstance(urls, str):
             raise TypeError(f"urls must be a str such as 'redis://localhost:6379', not {type(urls).__name__}")
-        items: list[Any] = _Items(map(with_hostname_check, split_urls(urls)))
-        del urls  # error trackers show the variables of every frame
+        own = {*inspect.signature(cls).parameters, *inspect.signature(BaseRedlock).parameters} if settings else set()
+        options = {name: settings.pop(name) for name in settings.keys() - own}
+        if options and urls.strip() == "memory://":  # a wrong option must fail in tests, too
+            cls.from_url("rediss://localhost", **options, **settings)
+        items: list[Any] = _Items(_item_of(url, options) for url in split_urls(urls))
+        urls, options = "", {}  # error trackers show the variables of every frame
         if not items:
             raise ValueError("urls is empty: expected a URL such as 'redis://localhost:6379'")
         if len(items) > 1 and not all("://" in each for each in items):  # the other part may end with a password
@@ -231,9 +237,9 @@ class BaseRedlock(Unpicklable):
         """Whether this server's client is made here. The others belong to the caller."""
         return isinstance(self._items[server], (str, bytes, Mapping))
 
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise RuntimeError(f"{self!r} is closed: make a new manager to take a lock")
+    def _reopen(self) -> None:
+        """Keep connections again after ``close``. Leases from before still close theirs."""
+        self._servers, self._is_closed = self._servers.reopened(), False
 
     def _encode(self, name: str, value: Any) -> bytes:
         """Return a resource or a key as bytes. Overridden methods may accept any type, and get the object itself."""
@@ -262,6 +268,16 @@ class BaseRedlock(Unpicklable):
 
 
 _GET_UNIQUE_ID = BaseRedlock.get_unique_id
+
+
+def _item_of(url: str, options: Mapping[str, Any]) -> str:
+    """Return the item of a connection list for one URL of ``from_url``."""
+    if "ssl_check_hostname" not in options and options.get("ssl_cert_reqs", "required") not in {None, 0, "none"}:
+        url = with_hostname_check(url)
+    if options:
+        url = UrlWithOptions(url)
+        url.options = options
+    return url
 
 
 def lock_of(resource: Encodable, operation: Operation, outcome: Outcome) -> Lock | Literal[False]:

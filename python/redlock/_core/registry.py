@@ -11,14 +11,14 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import ref
 
 from redlock._redlock import (
-    SHARED_SUFFIX,
     Counters,
     Events,
     ExitGuard,
+    LeaseState,
     Operation,
     close_unused,
     forget_parents,
@@ -38,7 +38,20 @@ DEADLOCK_WARNING_DELAY = 5.0
 _Place = tuple[object, bytes]  # the servers, and a name in Redis
 
 
-class _Entry(ref[Any]):
+class Registered(Protocol):
+    """What the registry needs of a lease, whose own module imports this one."""
+
+    name: Any
+    _state: LeaseState
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which it is valid."""
+
+    def _on_event(self, event: str) -> None: ...
+
+
+class _Entry(ref[Registered]):
     """A weak reference to a lease, and what is needed when it is garbage."""
 
     __slots__ = ("counters", "name", "number", "places", "state")
@@ -47,7 +60,7 @@ class _Entry(ref[Any]):
     name: Any
     number: int
     places: tuple[_Place, ...]
-    state: ref[Any]
+    state: ref[LeaseState]
 
 
 class _Wait(NamedTuple):
@@ -83,7 +96,7 @@ class Registry:
         pid = os.getpid()
         return _REGISTRIES.get(pid) or _REGISTRIES.setdefault(pid, Registry())
 
-    def add(self, lease: Any, counters: Counters, scope: object) -> int:
+    def add(self, lease: Registered, counters: Counters, scope: object) -> int:
         """Add a lease of the manager with these ``counters``, and return its number. ``scope`` names its servers."""
         entry = _Entry(lease, self._on_garbage)
         entry.number, entry.name, entry.counters = next(self._numbers), lease.name, counters
@@ -105,18 +118,9 @@ class Registry:
                 if not entries:
                     self._by_place.pop(place, None)
 
-    def is_held_by_caller(self, scope: object, name: bytes, *, blocks: bool, reads: bool) -> bool:
-        """Whether the caller has a lease on this name in Redis, or a task has one whose thread it ``blocks``.
-
-        If the caller only ``reads``, the lease of another read is not in its way.
-        """
-        for entry in reversed(self._entries_at((scope, name))):
-            if lease := entry():
-                if reads and lease.key.endswith(SHARED_SUFFIX):
-                    return False
-                if lease._state.is_held_by_caller(blocks):
-                    return True
-        return False
+    def leases_on(self, scope: object, name: bytes) -> list[LeaseState]:
+        """Return the leases of this process on one name in Redis."""
+        return [state for entry in self._entries_at((scope, name)) if (state := entry.state())]
 
     def watch_for_deadlock(self, scope: object, operation: Operation) -> None:
         """Have a long wait logged if it is for a read of this process, or for a holder that may be the caller's parent.
@@ -127,8 +131,8 @@ class Registry:
         for name in operation.names:
             entries = self._entries_at((scope, name))
             lease = entries[-1]() if entries and self._renewed else None
-            if lease and (lease.key.endswith(SHARED_SUFFIX) or lease._state.may_be_held_by_ancestor()):
-                self._waits.append(_Wait(ref(operation), now(), (scope, name), lease._number))
+            if lease and (lease._state.is_read or lease._state.may_be_held_by_ancestor()):
+                self._waits.append(_Wait(ref(operation), now(), (scope, name), entries[-1].number))
 
     def _entries_at(self, place: _Place) -> list[_Entry]:
         """Return the leases on one name, the oldest first."""
@@ -145,12 +149,12 @@ class Registry:
                 events.append((entries[0].number, "deadlock"))
         return events
 
-    def held(self, counters: Counters) -> list[Any]:
+    def held(self, counters: Counters) -> list[Registered]:
         """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""
         leases = [entry() for entry in self._entries.copy().values() if entry.counters is counters]
         return [lease for lease in leases if lease and lease.remaining]
 
-    def _drop(self, is_finalizing: Callable[[], bool], entry: Any) -> None:
+    def _drop(self, is_finalizing: Callable[[], bool], entry: _Entry) -> None:
         if is_finalizing() or entry.number not in self._entries:
             return
         self.remove(entry.number)

@@ -2,15 +2,30 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from redlock._clients.delegate import check_not_overridden
 from redlock._clients.servers import Servers
 from redlock._core.exceptions import FencingUnavailable, failures, refusal_reason
-from redlock._redlock import Operation, Options
+from redlock._core.types import Encodable
+from redlock._redlock import Operation, Options, Outcome
 from redlock.instrumentation import Call, Hook, reported
 
 _SUCCESSES = {"acquire": "acquired", "extend": "extended", "release": "released"}
+
+
+Route_co = TypeVar("Route_co", bound="BaseRoute", covariant=True)
+
+
+class Manager(Protocol[Route_co]):
+    """What routes, locks and leases need of a manager, whose own module imports theirs."""
+
+    hooks: Sequence[Hook]
+    prefix: Encodable
+    quorum: int
+
+    def _route(self) -> Route_co: ...
+    def _log_release(self, operation: Operation, outcome: Outcome) -> Outcome: ...
 
 
 class BaseRoute:
@@ -25,11 +40,13 @@ class BaseRoute:
 
     __slots__ = ("hooks", "manager", "overridden", "servers")
 
-    manager: Any
+    manager: "Manager[BaseRoute]"
     servers: Servers
     overridden: Mapping[str, Callable[..., Any]]
 
-    def __init__(self, manager: Any, servers: Servers, overridden: Mapping[str, Callable[..., Any]]) -> None:
+    def __init__(
+        self, manager: "Manager[BaseRoute]", servers: Servers, overridden: Mapping[str, Callable[..., Any]]
+    ) -> None:
         self.manager, self.servers, self.overridden = manager, servers, overridden
         self.hooks: Sequence[Hook] = manager.hooks
         if servers.clusters:
@@ -38,6 +55,10 @@ class BaseRoute:
     def client(self, server: int) -> Any:
         """Return the client through which a delegate asks the server with this index."""
         return self.servers.clients[server]
+
+    def perform_in_background(self, operation: Operation) -> None:
+        """Start an operation for which no caller waits."""
+        raise NotImplementedError
 
     def check_supports(self, name: object, options: Options) -> None:
         """Refuse options that the caller's own clients and methods cannot carry out.

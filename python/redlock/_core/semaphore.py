@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Sequence
-from typing import Any
 
-from redlock._core.block import Block
 from redlock._core.primitive import BasePrimitive, L
+from redlock._core.route import BaseRoute, Manager
 from redlock._core.types import Encodable
-from redlock._redlock import Options, encode
+from redlock._redlock import Hold, Options, encode
 
 # Each try reads all permits, and the first waiters watch all of them.
 MAX_PERMITS = 1000
@@ -16,23 +15,23 @@ MAX_PERMITS = 1000
 class BaseSemaphore(BasePrimitive[L]):
     """A semaphore hands out leases, and keeps none of them. Each is released through its own handle."""
 
-    def __init__(self, manager: Any, name: Encodable, permits: int, options: Options) -> None:
+    def __init__(self, manager: Manager[BaseRoute], name: Encodable, permits: int, options: Options) -> None:
         names = permit_names(name, permits)
-        self._names, self._permits = names[:1], names if permits > 1 else ()
+        self._permits = names if permits > 1 else ()
         super().__init__(manager, name, options)
 
     def __repr__(self) -> str:
         return f"<redlock.{type(self).__name__} object {self.name!r:.80}, permits={len(self._permits) or 1}>"
 
-    def _must_wait(self, deadline: float, block: Block | None) -> bool:  # noqa: ARG002
+    def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:  # noqa: ARG002
         """An exit that is called directly cannot tell which permit is its own. So only one block may begin that way."""
-        if block and not block.is_paired and self._slot.lease:
+        if hold.is_unpaired_block:
             remedy = "use with or an ExitStack, or keep the lease that acquire returns"
             raise RuntimeError(f"{self!r} was entered by a direct call, and is entered again in this way: {remedy}")
         return False
 
-    def _claim(self, lease: L, block: Block | None) -> bool:
-        return not block or block.is_paired or self._slot.claim(lease, lease._state)
+    def _claim(self, lease: L, hold: Hold) -> bool:
+        return not hold.is_unpaired_block or self._slot.claim(lease, lease._state)
 
 
 def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Protocol, TypeAlias, TypedDict
+from uuid import UUID
 
 if TYPE_CHECKING:
     from typing_extensions import Self as Self  # noqa: PLC0414 - exports it
@@ -35,6 +36,9 @@ else:
 Encodable: TypeAlias = str | bytes | memoryview | int | float
 """The types that redis-py encodes, for resources and keys."""
 
+Per: TypeAlias = Callable[..., str | int | UUID]
+"""Gets the arguments of a decorated call, and returns the last part of the name of its lock."""
+
 Milliseconds: TypeAlias = int | timedelta
 """A ttl in the calls of redlock-py. A number is in milliseconds."""
 
@@ -60,15 +64,12 @@ class LockOptions(TypedDict, total=False):
     owner: str | None
 
 
-class Settings(TypedDict, total=False):
-    """The settings of a manager. The constructor of :class:`redlock.Redlock` describes them."""
+class UrlWithOptions(str):
+    """A URL, and the keyword arguments with which redis-py's ``from_url`` is to read it."""
 
-    retry_count: float | None
-    retry_delay: Seconds | None
-    restart_guard: bool | Seconds
-    clock_guard: bool
-    min_replicas: int
-    prefix: Encodable
+    __slots__ = ("options",)
+
+    options: Mapping[str, Any]
 
 
 class Unpicklable:

@@ -1,13 +1,14 @@
 """The loss of a lease, for threads."""
 
 import math
+from collections.abc import Callable
 
 from redlock._core.loss import BaseLoss
 from redlock._core.types import Seconds
 from redlock._redlock import now, seconds
 
 
-class Loss(BaseLoss):
+class Loss(BaseLoss[Callable[[float], None]]):
     """The loss of a lease as an event, with the methods of a :class:`threading.Event` that wait.
 
     It is set when the lease is found to be lost, and at the latest when it has expired by the local clock.
@@ -26,5 +27,5 @@ class Loss(BaseLoss):
             timeout = math.inf if timeout is None else seconds("timeout", timeout)
         end, lease = now() + timeout, self._lease
         while lease._check() is None and (left := end - now()) > 0:
-            lease._ended.wait(min(left, lease._state.remaining))  # if the lease was extended meanwhile, wait again
+            self._wait_for_end(left)  # if the lease was extended meanwhile, wait again
         return self.is_set()

@@ -1,7 +1,7 @@
 """The mutex, for threads."""
 
 from redlock._core import queries
-from redlock._core.block import release_method
+from redlock._core.lease import release_method
 from redlock._core.mutex import BaseMutex
 from redlock._core.types import Seconds
 from redlock._redlock import Operation
@@ -56,7 +56,9 @@ class Mutex(BaseMutex[Lease], Primitive):
         Raises:
             QuorumUnavailable: no majority of the servers answered.
         """
-        return bool(self.lease or self._manager._route().query(queries.locked(self._manager, self.name, self._names)))
+        return bool(
+            self.lease or self._manager._route().query(queries.locked(self._manager, self.name, self._spec.resources))
+        )
 
     @staticmethod
     def _finish_release(ended: tuple[Lease, Operation | None]) -> None:

@@ -1,17 +1,17 @@
 """What the mutexes and semaphores of threads have in common: the wait for a lease, the block and the decorator."""
 
-import functools
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
-from redlock._core.block import Block, exit_method
-from redlock._core.checks import check_finished, check_plain_function
 from redlock._core.exceptions import LockContended
 from redlock._core.primitive import POLL_INTERVAL, BasePrimitive, may_return_false
+from redlock._core.route import Manager
 from redlock._core.types import Seconds
-from redlock._redlock import Hold, now
-from redlock._threads.lease import Lease, end_block
+from redlock._redlock import ExitMethod, Hold, entering, now
+from redlock._threads.decorator import Decorator
+from redlock._threads.lease import BlockExit, Lease
+from redlock._threads.route import Route
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -21,6 +21,7 @@ class Primitive(BasePrimitive[Lease]):
     """A mutex or a semaphore for threads."""
 
     _blocks = True
+    _manager: Manager[Route]
     _lease_class = Lease
 
     def __enter__(self) -> Lease:
@@ -32,33 +33,31 @@ class Primitive(BasePrimitive[Lease]):
             FencingUnavailable: no majority of the servers runs the scripts of ``fencing``.
             LockLost: at the end of the block, if the lock was not held all the time and the body raised nothing.
         """
-        block = Block.entering(self)
-        return self._take(block.hold, self._timeout(), block)
+        hold = entering(self)
+        try:
+            return self._take(hold, self._options.timeout)
+        except BaseException:
+            hold.undo()  # Python 3.10 may run a signal handler as that call returns; the driver then sends the release
+            raise
 
     if TYPE_CHECKING:
 
         def __exit__(self, *error: object) -> None: ...
 
     else:
-        __exit__ = exit_method(
-            lambda block, self, _, error, __: end_block(block.leaving(self, self._slot.lease), error)
-        )
+        __exit__ = ExitMethod(BlockExit)
 
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+    def __call__(self, function: Callable[P, R] | None = None) -> Callable[P, R]:
         """Decorate a function, so that each call runs in a ``with`` block of this lock.
 
         Raises:
             TypeError: the function is async or a generator function, or a call returns a coroutine, a generator, a
                 future, or the result of a ``@contextmanager``. All of these would run after the release.
+            ValueError: braces in the name hold a parameter of the function. Use ``per`` for a lock for each argument.
         """
-        check_plain_function(function)
-
-        @functools.wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self:
-                return check_finished(function, function(*args, **kwargs))
-
-        return wrapper
+        if function is None:
+            raise TypeError(f"{self!r} is not called: leave out the parentheses, as in `with rw.read:`")
+        return Decorator(lambda _: self, self.name)(function)
 
     def _acquire(self, blocking: bool, timeout: Seconds | None) -> Lease | None:  # noqa: FBT001
         try:
@@ -68,23 +67,24 @@ class Primitive(BasePrimitive[Lease]):
                 return None
             raise
 
-    def _take(self, hold: Hold, timeout: float, block: Block | None = None) -> Lease:
+    def _take(self, hold: Hold, timeout: float) -> Lease:
         """Get a lease for ``hold``. Whatever is raised, and whenever, no lock is left behind."""
-        deadline, route, caller = now() + timeout, self._manager._route(), self._current_caller()
+        deadline, route = now() + timeout, self._manager._route()
         lease: Lease | None = None
         operation = None
         try:
-            if lease := self._slot.reenter(hold):
-                return self._hand_out(lease, block, is_new=False)
-            while True:
-                while self._must_wait(deadline, block):
+            lease = self._slot.reenter(hold)
+            while not lease:
+                while (occupant := self._slot.lease) and self._must_wait(occupant, deadline, hold):
                     time.sleep(POLL_INTERVAL)
-                operation = self._acquisition(route, timeout, deadline, self._role(route, caller, timeout))
-                lease = self._lease_of(route, operation, route.run(operation), hold)
-                self._record(lease, caller, block)
-                if self._claim(lease, block):
-                    return self._hand_out(lease, block, is_new=True)
-                lease._send(hold.undo())
+                operation = self._acquisition(route, timeout, deadline)
+                lease = self._lease_of(route, operation, route.run(operation, before_wait=self._before_wait), hold)
+                if self._claim(lease, hold):
+                    lease._activate()
+                else:
+                    lease._send(hold.undo())
+                    lease = None
+            lease._begin(hold)
         except BaseException:
             release = hold.undo()
             if lease and release:
@@ -92,3 +92,4 @@ class Primitive(BasePrimitive[Lease]):
             else:
                 route.perform(release or (operation and operation.cleanup()))
             raise
+        return lease

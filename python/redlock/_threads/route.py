@@ -1,6 +1,7 @@
 """Runs operations in the calling thread."""
 
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 from redlock._clients.delegate import Delegate
@@ -16,14 +17,22 @@ class Route(BaseRoute):
 
     __slots__ = ()
 
-    def run(self, operation: Operation, *, is_reported: bool = True) -> Outcome:
+    def run(
+        self,
+        operation: Operation,
+        *,
+        before_wait: Callable[[BaseRoute, Operation], None] | None = None,
+        is_reported: bool = True,
+    ) -> Outcome:
         """Run an operation within the hooks. Whatever raises or takes too long, no lock is left behind."""
         try:
             if self.hooks and is_reported:
                 with self.reported(operation):
-                    self.run(operation, is_reported=False)
+                    self.run(operation, before_wait=before_wait, is_reported=False)
             else:
                 while step := operation.next_step():
+                    if before_wait and step.is_waiting:
+                        before_wait(self, step)
                     self.perform(step)
             outcome = self.servers.engine.outcome(operation)
             if outcome.reason:
@@ -35,8 +44,7 @@ class Route(BaseRoute):
 
     def release(self, operation: Operation) -> Outcome:
         """Run a release, and log the servers on which it has failed."""
-        outcome: Outcome = self.manager._log_release(operation, self.run(operation))
-        return outcome
+        return self.manager._log_release(operation, self.run(operation))
 
     def query(self, steps: Query[R]) -> R:
         """Run the operations of a query, and return its result."""
@@ -56,7 +64,7 @@ class Route(BaseRoute):
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
         """
         servers = self.servers
-        if operation and (servers.calls_clients or self.overridden):
+        if operation and (servers.engine.has_delegates or self.overridden):
             delegate = Delegate(self, operation)
             delegate.run()
             if delegate.errors:

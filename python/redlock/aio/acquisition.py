@@ -1,4 +1,4 @@
-"""The result of ``acquire`` before it is awaited."""
+"""The results of ``acquire`` and ``__aexit__`` before they are awaited."""
 
 from collections.abc import Coroutine, Generator
 from typing import Any, NoReturn, TypeVar
@@ -6,27 +6,31 @@ from typing import Any, NoReturn, TypeVar
 T = TypeVar("T")
 
 
-class Acquisition(Coroutine[Any, Any, T]):
-    """A coroutine that refuses to be true, so that ``if mutex.acquire():`` does not run its body without the lock."""
+class CoroutineWrapper(Coroutine[Any, Any, T]):
+    """Behaves as the coroutine that it is given."""
 
-    def __init__(self, acquiring: Coroutine[Any, Any, T]) -> None:
-        self._acquiring = acquiring
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self._coroutine = coroutine
 
     def __await__(self) -> Generator[Any, None, T]:
-        return self._acquiring.__await__()
-
-    def __bool__(self) -> NoReturn:
-        self._acquiring.close()
-        raise TypeError("acquire() holds no lock yet: await it")
+        return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:
         """Continue the coroutine until it waits."""
-        return self._acquiring.send(value)
+        return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:
         """Raise an exception where the coroutine waits."""
-        return self._acquiring.throw(*error)
+        return self._coroutine.throw(*error)
 
     def close(self) -> None:
         """End the coroutine where it waits."""
-        self._acquiring.close()
+        self._coroutine.close()
+
+
+class Acquisition(CoroutineWrapper[T]):
+    """A coroutine that refuses to be true, so that ``if mutex.acquire():`` does not run its body without the lock."""
+
+    def __bool__(self) -> NoReturn:
+        self.close()
+        raise TypeError("acquire() holds no lock yet: await it")

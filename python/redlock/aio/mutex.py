@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Coroutine
 from typing import Any
 
-from redlock._core.block import release_method
+from redlock._core.lease import release_method
 from redlock._core.mutex import BaseMutex
 from redlock._core.types import Seconds
 from redlock._redlock import Operation
@@ -27,10 +27,10 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
     def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> Coroutine[Any, Any, bool]:  # noqa: FBT001, FBT002
         """:meth:`Mutex.acquire` for asyncio: await it. If it is cancelled, it leaves no lock behind."""
 
-        async def acquire(caller: Any) -> bool:
-            return await self._acquire(blocking, timeout, caller) is not None
+        async def acquire() -> bool:
+            return await self._acquire(blocking, timeout) is not None
 
-        return Acquisition(acquire(self._current_caller()))
+        return Acquisition(acquire())
 
     @release_method
     def release(self) -> Awaitable[None]:

@@ -1,14 +1,18 @@
 """Runs operations in the running event loop."""
 
 import asyncio
-from collections.abc import Awaitable
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
 
 from redlock._clients.delegate import Delegate
 from redlock._core.queries import Query, R
-from redlock._core.route import BaseRoute
+from redlock._core.route import BaseRoute, Manager
 from redlock._redlock import Operation, Outcome
 from redlock.aio.loop_host import LoopHost
+
+
+class _AsyncManager(Manager["AsyncRoute"], Protocol):
+    def _loop_client(self, index: int) -> Any: ...
 
 
 class AsyncRoute(BaseRoute):
@@ -16,8 +20,15 @@ class AsyncRoute(BaseRoute):
 
     __slots__ = ()
 
+    manager: _AsyncManager
+
     async def run(
-        self, operation: Operation, started: Awaitable[None] | None = None, *, is_reported: bool = True
+        self,
+        operation: Operation,
+        started: Awaitable[None] | None = None,
+        *,
+        before_wait: Callable[[BaseRoute, Operation], None] | None = None,
+        is_reported: bool = True,
     ) -> Outcome:
         """Run an operation within the hooks. Whatever raises or takes too long, no lock is left behind.
 
@@ -26,11 +37,13 @@ class AsyncRoute(BaseRoute):
         try:
             if self.hooks and is_reported:
                 with self.reported(operation):
-                    await self.run(operation, started, is_reported=False)
+                    await self.run(operation, started, before_wait=before_wait, is_reported=False)
             elif started:
                 await started
             else:
                 while step := operation.next_step():
+                    if before_wait and step.is_waiting:
+                        before_wait(self, step)
                     await self.perform(step)
             outcome = self.servers.engine.outcome(operation)
             if outcome.reason:
@@ -45,8 +58,7 @@ class AsyncRoute(BaseRoute):
 
     async def release(self, operation: Operation) -> Outcome:
         """Run a release, and log the servers on which it has failed."""
-        outcome: Outcome = self.manager._log_release(operation, await self.run(operation))
-        return outcome
+        return self.manager._log_release(operation, await self.run(operation))
 
     async def query(self, steps: Query[R]) -> R:
         """Run the operations of a query, and return its result."""
@@ -78,7 +90,7 @@ class AsyncRoute(BaseRoute):
         return LoopHost.of(self.servers.engine).start_now(release, self._delegate(release))
 
     def _delegate(self, operation: Operation) -> Delegate | None:
-        return Delegate(self, operation) if self.overridden or self.servers.calls_clients else None
+        return Delegate(self, operation) if self.overridden or self.servers.engine.has_delegates else None
 
     def client(self, server: int) -> Any:
         """Return the asyncio client of a server. Servers in memory need no event loop."""

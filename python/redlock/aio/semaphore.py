@@ -20,4 +20,4 @@ class AsyncSemaphore(BaseSemaphore[AsyncLease], AsyncPrimitive):
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> Coroutine[Any, Any, AsyncLease | None]:  # noqa: FBT001, FBT002
         """:meth:`Semaphore.acquire` for asyncio: await it. If it is cancelled, it leaves no lock behind."""
-        return Acquisition(self._acquire(blocking, timeout, self._current_caller()))
+        return Acquisition(self._acquire(blocking, timeout))

@@ -27,7 +27,7 @@ import redis.sentinel
 
 from redlock._clients.redis_py.logins import SharedProvider
 from redlock._core.checks import is_pipeline
-from redlock._core.types import InMemory, Item, SupportsSetEval
+from redlock._core.types import InMemory, Item, SupportsSetEval, UrlWithOptions
 from redlock._redlock import Endpoint
 
 S = TypeVar("S")
@@ -99,7 +99,7 @@ def connect(items: Iterable[S], make: Callable[[S], SupportsSetEval]) -> list[Su
     return [_or_warning(make, item, _secrets_of(item)) for item in items]
 
 
-def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None = None) -> SupportsSetEval:
+def client(item: Item, kind: Any = None, from_url: Callable[..., Any] | None = None) -> SupportsSetEval:
     """Return the client for one item.
 
     Args:
@@ -114,12 +114,12 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if isinstance(item, bytes):
         item = item.decode()
     if isinstance(item, str):
-        item = _redis_py_url(item)
+        item, options = _redis_py_url(item), _options_of(item)
         if _SEVERAL_URLS.search(item):
             raise ValueError("a URL names several servers: use from_url, or pass a list with one item for each server")
         if _is_sentinel_url(item):
-            return _sentinel_client(item)
-        found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(item)
+            return _sentinel_client(item, options)
+        found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(item, **options)
         return found
     if isinstance(item, Mapping):
         made: SupportsSetEval = (kind or redis_module().StrictRedis)(**_with_shared_provider(item))
@@ -132,6 +132,10 @@ def client(item: Item, kind: Any = None, from_url: Callable[[str], Any] | None =
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
         raise TypeError(f"a server is a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
+
+
+def _options_of(url: str) -> Mapping[str, Any]:
+    return _with_shared_provider(url.options) if isinstance(url, UrlWithOptions) else {}
 
 
 def _with_shared_provider(settings: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -199,7 +203,7 @@ def _is_sentinel_url(text: str) -> bool:
     return _redis_py_url(text).startswith(("redis+sentinel://", "rediss+sentinel://"))
 
 
-def _sentinel_client(url: str) -> SupportsSetEval:
+def _sentinel_client(url: str, given: Mapping[str, Any]) -> SupportsSetEval:
     """Return redis-py's client for a master behind Sentinel.
 
     Raises:
@@ -211,7 +215,7 @@ def _sentinel_client(url: str) -> SupportsSetEval:
             "a sentinel URL is redis+sentinel://[user:password@]host:port,host:port/service[/db][?options]"
         )
     scheme, login, hosts, service, db, query = found.groups(default="")
-    options = _parse_url(f"{scheme}://{login}@localhost/{db}{query}")
+    options = dict(given) | _parse_url(f"{scheme}://{login}@localhost/{db}{query}")
     for name in ("host", "connection_class"):
         options.pop(name, None)
     if scheme == "rediss":
@@ -246,7 +250,7 @@ def async_client(item: Item) -> Any:
     if _is_async(item) or isinstance(item, InMemory):
         return item
     if isinstance(item, str) and not _is_sentinel_url(item):
-        return redis.asyncio.Redis.from_url(_redis_py_url(item))
+        return redis.asyncio.Redis.from_url(_redis_py_url(item), **_options_of(item))
     if isinstance(item, Mapping):
         return redis.asyncio.Redis(**_with_shared_provider(item))
     what = "redis+sentinel URL" if isinstance(item, str) else type(item).__qualname__

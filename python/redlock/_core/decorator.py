@@ -1,0 +1,69 @@
+"""What the decorators of threads and of asyncio have in common: which lock a call takes."""
+
+import contextlib
+import inspect
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from uuid import UUID
+
+from redlock._core.types import Per
+from redlock._redlock import encode
+
+L = TypeVar("L")
+
+# A field of a format string, and the variable with which it begins.
+_FIELD = re.compile(r"\{(\w+)(?:[.\[!:][^{}]*)?\}")
+
+
+class BaseDecorator(Generic[L]):
+    """Runs each call of a function under a lock.
+
+    Args:
+        make: makes the lock for a name.
+        name: the name of the lock.
+        per: gets the arguments of each call, and returns what to add to the name; ``None``: all calls share one lock.
+        skips: whether a call returns ``None`` if others hold the lock.
+    """
+
+    def __init__(self, make: Callable[[Any], L], name: Any, per: Per | None = None, *, skips: bool = False) -> None:
+        self._make, self._name, self._per, self._skips = make, name, per, skips
+        self._lock = make(name)  # this checks the name and the options
+        if per is not None and not callable(per):
+            raise TypeError(f"per must be a function of the call's arguments, not {per!r:.80}")
+        if per and (isinstance(name, list) or getattr(self._lock, "_is_reentrant", False)):
+            raise TypeError(
+                f"per= takes a new lock with one name for each call: no list and no reentrant=True ({name!r:.80})"
+            )
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError(f"this lock on {self._name!r:.80} is only a decorator: for a block, pass mutex the whole name")
+
+    if not TYPE_CHECKING:  # so type checkers refuse these calls, too
+        acquire = __enter__ = __exit__ = __aenter__ = __aexit__ = _refuse
+
+    def _check_name(self, function: Callable[..., object]) -> None:
+        """Refuse a name that is meant as a template. Other braces are the hash tag of a cluster."""
+        parameters: Any = ()
+        with contextlib.suppress(ValueError):  # some built-in functions have no signature
+            parameters = inspect.signature(function).parameters
+        for name in self._name if isinstance(self._name, list) else [self._name]:
+            text = encode("name", name).decode(errors="replace")
+            fields = [found for found in _FIELD.finditer(text) if found[1] in parameters]
+            if fields:
+                name_part, rest = text[: fields[0].start()].rstrip(":"), text[fields[0].start() :]
+                arguments = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())
+                result = fields[0][1] if rest == f"{{{fields[0][1]}}}" else f"f{rest!r}"
+                remedy = f'"{name_part}", per=lambda {arguments}: {result}'
+                raise ValueError(f"{name!r:.80} is not filled in, so all calls would share it: write ({remedy})")
+
+    def _lock_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> L:
+        """Return the lock of one call. Other types than these are refused: their text may differ between processes."""
+        if not self._per:
+            return self._lock
+        part: object = self._per(*args, **kwargs)
+        if isinstance(part, bool) or not isinstance(part, (str, int, UUID)):
+            raise TypeError(f"per must return a str, an int or a UUID, not {type(part).__name__}: {part!r:.80}")
+        part = int(part) if isinstance(part, int) else str(part) if isinstance(part, UUID) else part
+        name = encode("name", self._name) + b":" + encode("per", part)
+        return self._make(name.decode() if isinstance(self._name, str) else name)

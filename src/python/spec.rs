@@ -1,0 +1,111 @@
+//! `_redlock.LockSpec`: the names and the options of a lock object, checked once for all its acquisitions.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::{PyList, PyTuple};
+
+use crate::engine::request::{Request, Retry, Role, Target};
+use crate::key;
+use crate::lease::Ttl;
+use crate::python::arguments::{Object, Settings, encode, shown, whole_ms};
+use crate::python::operation::{LeaseTerms, Operation, request};
+use crate::python::options::Options;
+
+/// The longest pause of a reader that polls, whatever its `retry_delay` is. Its gate stops all writers meanwhile.
+const MAX_READER_PAUSE: Duration = Duration::from_millis(200);
+
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct LockSpec {
+    /// The caller's own objects for the names, and for the permits of a semaphore that has several.
+    #[pyo3(get)]
+    resources: Vec<Py<PyAny>>,
+    permits: Vec<Py<PyAny>>,
+    /// The permits, or else the names, without the manager's prefix.
+    encoded: Vec<Vec<u8>>,
+    role: Option<Role>,
+    grant_ttl: Ttl,
+    terms: LeaseTerms,
+    fencing: bool,
+    owner: Vec<u8>,
+}
+
+#[pymethods]
+impl LockSpec {
+    #[new]
+    fn new(
+        manager: Object<'_, '_>,
+        name: Object<'_, '_>,
+        permits: Vec<Py<PyAny>>,
+        options: &Options,
+        role: Option<&str>,
+    ) -> PyResult<Self> {
+        let resources = resources_of(name)?;
+        let names = if permits.is_empty() { &resources } else { &permits };
+        let encoded = names.iter().map(|each| encode("name", each.bind(name.py()))).collect::<PyResult<Vec<_>>>()?;
+        if encoded.is_empty() || encoded.iter().collect::<HashSet<_>>().len() < encoded.len() {
+            return Err(PyValueError::new_err(format!(
+                "name: expected at least one name, and none twice, not {}",
+                shown(name)
+            )));
+        }
+        let settings = Settings(manager);
+        let mut ttl = settings.usable_ttl("ttl", whole_ms(options.ttl))?;
+        if let Some(max_hold) = options.max_hold {
+            ttl = settings.usable_ttl("max_hold", ttl.ms.min(whole_ms(max_hold)))?;
+        }
+        let terms = LeaseTerms { ttl, min_hold: options.min_hold.unwrap_or_default(), max_hold: options.max_hold };
+        if let Some(min_hold) = options.min_hold {
+            let least = settings.ttl(whole_ms(min_hold))?;
+            ttl = settings.ttl(ttl.ms.max(least.ms + least.drift_ms))?;
+        }
+        let role = role.map(|role| if role == "writer" { Role::Writer } else { Role::Reader });
+        let owner = options.owner.clone();
+        Ok(Self { resources, permits, encoded, role, grant_ttl: ttl, terms, fencing: options.fencing, owner })
+    }
+
+    /// The operation that takes the lock. `open_reads` are the names of the read blocks around the caller.
+    #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
+    fn acquisition(&self, manager: Object<'_, '_>, timeout: f64, open_reads: Vec<Vec<u8>>) -> PyResult<Operation> {
+        let py = manager.py();
+        let prefix = Settings(manager).prefix()?;
+        let names: Vec<_> = self.encoded.iter().map(|name| [&prefix[..], name].concat()).collect();
+        let target = match self.role {
+            Some(Role::Reader) if open_reads.contains(&names[0]) => Target::Side(names.concat(), Role::NestedReader),
+            Some(role) => Target::Side(names.concat(), role),
+            None if self.permits.is_empty() => Target::All(names),
+            None => Target::Any(names),
+        };
+        let retry = match Duration::try_from_secs_f64(timeout).unwrap_or(Duration::MAX) {
+            Duration::ZERO => Retry::Never,
+            timeout => Retry::Until(timeout),
+        };
+        let mut request = Request { fencing: self.fencing, ..request(manager, target, self.grant_ttl, retry)? };
+        if !self.owner.is_empty() || manager.getattr(intern!(py, "_records_holder"))?.is_truthy()? {
+            request.holder =
+                key::holder(&self.owner, manager.getattr(intern!(py, "_host"))?.extract()?, std::process::id());
+        }
+        if request.target.is_shared() {
+            request.retry_delay = request.retry_delay.min(MAX_READER_PAUSE);
+        }
+        let copy = |objects: &[Py<PyAny>]| objects.iter().map(|each| each.clone_ref(py)).collect();
+        Ok(Operation::for_lease(request, self.terms, copy(&self.resources), copy(&self.permits)))
+    }
+}
+
+/// The names of a mutex, which has one name or a list. A tuple looks like one name in several parts, and is refused.
+fn resources_of(name: Object<'_, '_>) -> PyResult<Vec<Py<PyAny>>> {
+    let mistake = if name.is_instance_of::<PyList>() {
+        return name.extract();
+    } else if name.is_instance_of::<PyTuple>() {
+        format!("name must not be a tuple: {}; use a string, or a list for several locks", shown(name))
+    } else if name.is_callable() {
+        format!("name must be the name of the lock, not {}: write @dlm.mutex(\"name\") or the like", shown(name))
+    } else {
+        return Ok(vec![name.clone().unbind()]);
+    };
+    Err(PyTypeError::new_err(mistake))
+}
