@@ -57,7 +57,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from redlock.aio import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore
+    from redlock._asyncio import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore
 else:
 
     def __getattr__(name: str) -> object:
@@ -65,7 +65,7 @@ else:
         if name == "redis":
             return import_module("redis")
         if name in __all__:
-            return getattr(import_module("redlock.aio"), name)
+            return getattr(import_module("redlock._asyncio"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:

@@ -1,4 +1,4 @@
-//! `_redlock.LoopSession`: the part of the asyncio host that is in Rust. The other part is in `aio/loop_host.py`: it has the
+//! `_redlock.LoopSession`: the part of the asyncio host that is in Rust. The other part is in `_asyncio/loop_host.py`: it has the
 //! event loop watch one descriptor and one deadline.
 
 use std::collections::HashMap;

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from redlock import CannotObtainLock, LockLost, Redlock
-from redlock.aio.loop_host import _Call
+from redlock._asyncio.loop_host import _Call
 from support.drivers import Own
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 

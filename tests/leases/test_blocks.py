@@ -189,7 +189,7 @@ def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(maste
     source = f"""
         import asyncio, ctypes, redis
         from redlock import AsyncRedlock as Async
-        from redlock.aio import loop_host
+        from redlock._asyncio import loop_host
         urls, stall = sys.argv[1:], lambda: ctypes.PyDLL(None).usleep(1_500_000)  # holds the GIL
         redis.from_url(urls[0]).set("r", "another", px=800)
         if "asyncio" in {acquire!r}:  # the loop is blocked between the grant and the next step of the task

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from unittest import mock
 
 from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore, Redlock
-from redlock.aio.loss import AsyncLoss
+from redlock._asyncio.loss import AsyncLoss
 
 from .drivers import own_client
 from .locks import Place, amanager

@@ -7,7 +7,7 @@ import importlib.util
 from typing import TYPE_CHECKING, Any, TypeVar
 from unittest import mock
 
-from redlock.aio.loop_host import LoopHost
+from redlock._asyncio.loop_host import LoopHost
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine

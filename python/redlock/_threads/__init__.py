@@ -1,1 +1,1 @@
-"""The interface for threads and greenlets. :mod:`redlock.aio` has the same files for asyncio."""
+"""The interface for threads and greenlets. :mod:`redlock._asyncio` has the same files for asyncio."""

@@ -5,6 +5,13 @@ import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, overload
 
+from redlock._asyncio.decorator import AsyncDecorator
+from redlock._asyncio.lease import AsyncLease
+from redlock._asyncio.loop_host import LoopHost
+from redlock._asyncio.mutex import AsyncMutex
+from redlock._asyncio.route import AsyncRoute
+from redlock._asyncio.rwlock import AsyncRWLock
+from redlock._asyncio.semaphore import AsyncSemaphore
 from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
 from redlock._core.checks import NO_TTL, refuse_lock_arguments
@@ -22,13 +29,6 @@ from redlock._core.types import (
     Unpack,
 )
 from redlock._redlock import Operation, Options, is_unchanged
-from redlock.aio.decorator import AsyncDecorator
-from redlock.aio.lease import AsyncLease
-from redlock.aio.loop_host import LoopHost
-from redlock.aio.mutex import AsyncMutex
-from redlock.aio.route import AsyncRoute
-from redlock.aio.rwlock import AsyncRWLock
-from redlock.aio.semaphore import AsyncSemaphore
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -9,9 +9,9 @@ from contextvars import Context
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
+from redlock._asyncio.watching_thread import WatchingThread
 from redlock._clients.delegate import Delegate
 from redlock._redlock import ClientCall, Engine, LoopSession, Operation, close_unused, now
-from redlock.aio.watching_thread import WatchingThread
 
 # Seconds for which a cancelled caller waits until its lock is released. That takes a round trip, and the engine itself
 # stops waiting for servers that do not answer sooner than this.

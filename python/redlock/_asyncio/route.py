@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
+from redlock._asyncio.loop_host import LoopHost
 from redlock._clients.delegate import Delegate
 from redlock._core.queries import Query, R
 from redlock._core.route import BaseRoute, Manager
 from redlock._redlock import Operation, Outcome
-from redlock.aio.loop_host import LoopHost
 
 
 class _AsyncManager(Manager["AsyncRoute"], Protocol):

@@ -3,11 +3,11 @@
 from collections.abc import Coroutine
 from typing import Any
 
+from redlock._asyncio.acquisition import Acquisition
+from redlock._asyncio.lease import AsyncLease
+from redlock._asyncio.primitive import AsyncPrimitive
 from redlock._core.semaphore import BaseSemaphore
 from redlock._core.types import Seconds
-from redlock.aio.acquisition import Acquisition
-from redlock.aio.lease import AsyncLease
-from redlock.aio.primitive import AsyncPrimitive
 
 
 class AsyncSemaphore(BaseSemaphore[AsyncLease], AsyncPrimitive):

@@ -9,15 +9,15 @@ from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakMethod
 
+from redlock._asyncio.acquisition import CoroutineWrapper
+from redlock._asyncio.cancel_scope import CancelScope
+from redlock._asyncio.loss import AsyncLoss
+from redlock._asyncio.route import AsyncRoute
+from redlock._asyncio.watching_thread import call_if_alive
 from redlock._core.lease import BaseLease, release_method
 from redlock._core.registry import MAX_WAIT
 from redlock._core.types import Seconds, Self
 from redlock._redlock import Exit, ExitMethod, Hold, Operation, entering
-from redlock.aio.acquisition import CoroutineWrapper
-from redlock.aio.cancel_scope import CancelScope
-from redlock.aio.loss import AsyncLoss
-from redlock.aio.route import AsyncRoute
-from redlock.aio.watching_thread import call_if_alive
 
 logger: logging.Logger = logging.getLogger("redlock")
 

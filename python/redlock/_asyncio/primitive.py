@@ -4,14 +4,14 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from redlock._asyncio.decorator import AsyncDecorator
+from redlock._asyncio.lease import AsyncBlockExit, AsyncLease
+from redlock._asyncio.route import AsyncRoute
 from redlock._core.exceptions import LockContended
 from redlock._core.primitive import POLL_INTERVAL, BasePrimitive, may_return_false
 from redlock._core.route import Manager
 from redlock._core.types import Seconds
 from redlock._redlock import ExitMethod, Hold, entering, now
-from redlock.aio.decorator import AsyncDecorator
-from redlock.aio.lease import AsyncBlockExit, AsyncLease
-from redlock.aio.route import AsyncRoute
 
 if TYPE_CHECKING:
     from types import CoroutineType  # pyright accepts no other result of `__aenter__` in an `AsyncExitStack`

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Coroutine
 from typing import Any
 
+from redlock._asyncio.acquisition import Acquisition
+from redlock._asyncio.lease import AsyncLease
+from redlock._asyncio.primitive import AsyncPrimitive
 from redlock._core.lease import release_method
 from redlock._core.mutex import BaseMutex
 from redlock._core.types import Seconds
 from redlock._redlock import Operation
-from redlock.aio.acquisition import Acquisition
-from redlock.aio.lease import AsyncLease
-from redlock.aio.primitive import AsyncPrimitive
 
 
 class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):

@@ -1,9 +1,9 @@
 """The read-write lock, for asyncio."""
 
+from redlock._asyncio.lease import AsyncLease
+from redlock._asyncio.mutex import AsyncMutex
+from redlock._asyncio.semaphore import AsyncSemaphore
 from redlock._core.rwlock import BaseReader, BaseRWLock, BaseWriter
-from redlock.aio.lease import AsyncLease
-from redlock.aio.mutex import AsyncMutex
-from redlock.aio.semaphore import AsyncSemaphore
 
 
 class AsyncReader(BaseReader[AsyncLease], AsyncSemaphore):
