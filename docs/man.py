@@ -7,7 +7,7 @@ from pathlib import Path
 
 from argparse_manpage.manpage import Manpage  # type: ignore[import-untyped]
 
-from redlock._cli.parser import build, subcommands
+from redlock.cli.parser import build, subcommands
 
 
 def main(directory: Path) -> None:

@@ -8,9 +8,8 @@ import json
 
 import pytest
 
-from redlock._cli import checks
-from redlock._cli.facts import Facts
-from redlock.cli import main
+from redlock.cli import checks, main
+from redlock.cli.facts import Facts
 from support.servers import Server, ServerKind, wait_until
 from support.topology import Cluster, Watched
 

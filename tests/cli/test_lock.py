@@ -14,9 +14,8 @@ import time
 import pytest
 
 import redlock
-from redlock._cli import parser
-from redlock._cli.servers import manager
-from redlock.cli import main
+from redlock.cli import main, parser
+from redlock.cli.servers import manager
 from support.command import WORDS, Command, command, environment, redlock_, urls
 from support.locks import PROMPT, held, nothing_left
 from support.scripted import NIL

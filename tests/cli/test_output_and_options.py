@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from redlock._cli import durations, output, parser
-from redlock._cli.checks import CHECKS
+from redlock.cli import durations, output, parser
+from redlock.cli.checks import CHECKS
 from support.command import WORDS, command, environment, redlock_, urls
 from support.locks import held, nothing_left
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from redlock._cli import status
+from redlock.cli import status
 from support.command import command, urls
 from support.locks import TTL, manager, nothing_left, warm
 from support.servers import wait_until

@@ -1,4 +1,4 @@
-"""The entry point of the command ``redlock``, under the name that it has in redlock-py.
+"""The command ``redlock``. Only :func:`main` is public, under the name that it has in redlock-py.
 
 If redlock-py is installed after this library, it replaces ``redlock/__init__.py`` and adds ``redlock/cli.py``. Python
 prefers a package to a module of the same name. So this package still starts, and can say what has happened.
@@ -7,7 +7,7 @@ prefers a package to a module of the same name. So this package still starts, an
 import sys
 
 import redlock
-from redlock._cli import REINSTALL
+from redlock.cli.reinstall import REINSTALL
 
 __all__ = ["main"]
 
@@ -18,4 +18,4 @@ if "AsyncRedlock" not in getattr(redlock, "__all__", ()):
     )
     sys.exit(2)  # what `redlock doctor` returns if something is wrong
 
-from redlock._cli.main import main
+from redlock.cli.dispatch import main

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from redlock._cli.durations import percentile
 from redlock._core.types import Self
+from redlock.cli.durations import percentile
 from redlock.demo.servers import Server
 from redlock.demo.workers import Section
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import ZERO_OR_MORE
 from typing import TYPE_CHECKING, Any
 
-from redlock._cli.output import DONE
-from redlock._cli.parser import build, subcommands
+from redlock.cli.output import DONE
+from redlock.cli.parser import build, subcommands
 
 if TYPE_CHECKING:
     import argparse

@@ -1,4 +1,4 @@
-"""What the command ``redlock`` does: one module per group of subcommands, imported when one of them is called."""
+"""The advice for an installation that redlock-py has overwritten. This must work there, so it imports nothing."""
 
 REINSTALL = (
     "run `pip uninstall redlock-py redlock redlock-rs`, and install redlock-rs again. "

@@ -13,9 +13,9 @@ import signal
 import sys
 
 from redlock import CannotObtainLock
-from redlock._cli import parser as _parser
-from redlock._cli.output import NOT_DONE, USAGE, CannotWriteError, Output, as_in_shells, write
-from redlock._cli.process import end_by
+from redlock.cli import parser as _parser
+from redlock.cli.output import NOT_DONE, USAGE, CannotWriteError, Output, as_in_shells, write
+from redlock.cli.process import end_by
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -121,5 +121,5 @@ def _call(options: argparse.Namespace) -> int:
         return demo.main(options.others)
     module, name = options.function.split(".")
     # Import only what this subcommand needs: `lock` in a script should not wait for the imports of `doctor`.
-    code: int = getattr(importlib.import_module(f"redlock._cli.{module}"), name)(options)
+    code: int = getattr(importlib.import_module(f"redlock.cli.{module}"), name)(options)
     return code

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redlock._cli.checks import CHECKS, judge
-from redlock._cli.durations import format_duration, percentile
-from redlock._cli.facts import gather
-from redlock._cli.output import DONE, Output, colorize, table, use_color
 from redlock._core.types import printable
+from redlock.cli.checks import CHECKS, judge
+from redlock.cli.durations import format_duration, percentile
+from redlock.cli.facts import gather
+from redlock.cli.output import DONE, Output, colorize, table, use_color
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
     from typing import Any
 
-    from redlock._cli.checks import Finding
-    from redlock._cli.facts import Facts
+    from redlock.cli.checks import Finding
+    from redlock.cli.facts import Facts
 
 WARNED, WRONG = 1, 2
 _COLORS = {"wrong": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"}

@@ -15,11 +15,11 @@ import redis
 from redis.connection import SSLConnection
 
 from redlock import Redlock
-from redlock._cli import servers
-from redlock._cli.probes import probes
 from redlock._clients.redis_py import error_text
 from redlock._clients.redis_py.clients import name_of
 from redlock._redlock import Operation
+from redlock.cli import servers
+from redlock.cli.probes import probes
 
 if TYPE_CHECKING:
     import argparse

@@ -7,17 +7,17 @@ from collections import defaultdict
 from importlib import metadata
 from typing import TYPE_CHECKING, NamedTuple
 
-from redlock._cli import REINSTALL
-from redlock._cli.durations import format_duration, percentile
-from redlock._cli.facts import RELEASING
 from redlock._redlock import majority
+from redlock.cli.durations import format_duration, percentile
+from redlock.cli.facts import RELEASING
+from redlock.cli.reinstall import REINSTALL
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator, Sequence
     from typing import Literal
 
-    from redlock._cli.facts import Facts
+    from redlock.cli.facts import Facts
 
     Level = Literal["ok", "unknown", "warning", "wrong"]
 

@@ -7,12 +7,12 @@ from contextlib import suppress
 from datetime import timedelta
 
 from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable
-from redlock._cli import servers
-from redlock._cli.output import CONTENDED, DONE, NOT_DONE, Output, votes
-from redlock._cli.process import ended_late
-from redlock._cli.status import as_json, describe, has_several
 from redlock._core.primitive import MAX_TIMEOUT
 from redlock._redlock import Operation, milliseconds, now, seconds
+from redlock.cli import servers
+from redlock.cli.output import CONTENDED, DONE, NOT_DONE, Output, votes
+from redlock.cli.process import ended_late
+from redlock.cli.status import as_json, describe, has_several
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ import re
 import textwrap
 
 from redlock import __version__
-from redlock._cli import durations
+from redlock.cli import durations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

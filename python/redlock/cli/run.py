@@ -10,20 +10,20 @@ from math import inf
 from typing import TYPE_CHECKING, Any, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
-from redlock._cli import servers
-from redlock._cli.locks import acquired, wait_for
-from redlock._cli.output import CONTENDED, OUTAGE, USAGE, Output, as_in_shells, votes
-from redlock._cli.process import POLL, Command, Signals, Terminal, guarded, is_foreign, send, terminate
-from redlock._cli.status import describe_holder
 from redlock._core.types import digest
 from redlock._redlock import now
+from redlock.cli import servers
+from redlock.cli.locks import acquired, wait_for
+from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, as_in_shells, votes
+from redlock.cli.process import POLL, Command, Signals, Terminal, guarded, is_foreign, send, terminate
+from redlock.cli.status import describe_holder
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
 
     from redlock import Lease, Redlock
-    from redlock._cli.process import Guard
+    from redlock.cli.process import Guard
 
 LOST = 76
 NOT_FOUND, NOT_RUNNABLE = 127, 126  # as in shells

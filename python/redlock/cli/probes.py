@@ -9,8 +9,8 @@ from redis.backoff import NoBackoff
 from redis.connection import AbstractConnection
 from redis.retry import Retry
 
-from redlock._cli.servers import checked
 from redlock._clients.redis_py.clients import client, connect
+from redlock.cli.servers import checked
 
 
 def probes(given: list[str], timeout: float) -> list[Any]:

@@ -7,10 +7,10 @@ import sys
 import time
 
 from redlock import QuorumUnavailable
-from redlock._cli import servers
-from redlock._cli.durations import format_duration
-from redlock._cli.output import DONE, NOT_DONE, Output, table, use_color
 from redlock._core.types import printable
+from redlock.cli import servers
+from redlock.cli.durations import format_duration
+from redlock.cli.output import DONE, NOT_DONE, Output, table, use_color
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
