@@ -31,8 +31,8 @@ repos:
         files: ^\.github/
         pass_filenames: false
       - id: figures
-        name: docs/figures.py
-        entry: .venv/bin/python docs/figures.py
+        name: docs/scripts/figures.py
+        entry: .venv/bin/python docs/scripts/figures.py
         language: system
         files: ^docs/(figures\.py|img/)
         pass_filenames: false

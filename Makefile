@@ -44,7 +44,7 @@ demo: .venv/.engine ## five real servers, two of them broken on purpose, for twe
 	@$(BIN)/redlock demo
 
 demo-picture: release # docs/img/demo.svg, from a real run
-	$(BIN)/python docs/demo.py
+	$(BIN)/python docs/scripts/demo.py
 
 test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on real servers
 	@.ci/total test-python test-rust
@@ -92,12 +92,12 @@ fuzz: $(TOOLS)/bin/cargo-fuzz # random replies and random settings of masters, f
 docs: docs-site docs-rust ## this project's site, into target/site, and the engine's reference, into target/doc
 
 docs-site: .venvs/docs/.installed # fails on any warning, for example about a dead link
-	$(BIN)/python docs/figures.py
+	$(BIN)/python docs/scripts/figures.py
 	NO_MKDOCS_2_WARNING=1 .venvs/docs/bin/mkdocs build
 	! grep -rohE '(src|<link[^>]+href)="?(https?:)?//' target/site --include=*.html | grep -v canonical # nothing from other hosts
 
 man: dev # man pages of the command, into target/man
-	$(BIN)/python docs/man.py target/man
+	$(BIN)/python docs/scripts/man.py target/man
 
 docs-rust:
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --document-private-items
@@ -127,7 +127,7 @@ lint-actions: .venvs/actionlint/.installed # the workflows of GitHub Actions; ne
 
 lint-words: .venv/.check # spelling
 	$(BIN)/codespell --ignore-words-list=asend,optin,wronly --skip='*.so,__pycache__,tests/fuzz_corpus,tests/vendor' \
-		*.md *.toml .ci .github benches docs examples python src tests
+		*.md *.toml .ci .github benches docs python src tests
 
 # These run in a copy of the package with mistakes that the simulation must find: tests/simulation/planted.diff.
 RUST_TESTS := cargo test --locked --quiet --features planted-bugs --manifest-path target/planted/Cargo.toml --target-dir target
@@ -185,10 +185,10 @@ sim-docs: planted # the tables of docs/simulation.md
 	WRITE_DOCS=1 PLANTED_SEEDS=500 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
 
 chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
-	$(BIN)/python tests/chaos.py --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
-	$(BIN)/python tests/chaos.py --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED)) --distance 0.07
-	$(BIN)/python tests/chaos_failover.py $(if $(FAILOVERS),--failovers $(FAILOVERS))
-	$(BIN)/python tests/chaos_cluster.py $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
+	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
+	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED)) --distance 0.07
+	PYTHONPATH=tests $(BIN)/python -m chaos.failover $(if $(FAILOVERS),--failovers $(FAILOVERS))
+	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
 test-install: .venv/.engine # the wheel and the sdist, installed in an empty home directory; needs the right to mount
 	.ci/install

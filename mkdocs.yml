@@ -44,7 +44,7 @@ extra:
   generator: false
 
 extra_css: [site.css]
-hooks: [docs/hooks.py]
+hooks: [docs/scripts/hooks.py]
 
 nav:
   - Tutorial:
@@ -127,7 +127,7 @@ plugins:
           options:
             docstring_style: google
             docstring_options: {returns_multiple_items: false}
-            extensions: [docs/hooks.py]
+            extensions: [docs/scripts/hooks.py]
             docstring_section_style: list
             filters: ["!^_"]
             heading_level: 2
@@ -135,7 +135,7 @@ plugins:
             line_length: 88
             separate_signature: true
             show_bases: false
-            show_docstring_attributes: false # docs/hooks.py shows them with the attributes
+            show_docstring_attributes: false # docs/scripts/hooks.py shows them with the attributes
             show_if_no_docstring: true
             show_labels: false
             show_signature_annotations: true

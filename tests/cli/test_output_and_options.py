@@ -284,7 +284,7 @@ def test_every_subcommand_has_a_help_text(run):
 @pytest.mark.check
 def test_every_subcommand_has_a_man_page(run, tmp_path):
     root = Path(__file__).parents[2]
-    subprocess.run([sys.executable, root / "docs" / "man.py", tmp_path], check=True)
+    subprocess.run([sys.executable, root / "docs" / "scripts" / "man.py", tmp_path], check=True)
     for name in parser.subcommands(parser.build()):
         page = re.sub(r"\\(f.|[,/])?", "", (tmp_path / f"redlock-{name}.1").read_text())
         assert f"\nredlock-{name} - " in page

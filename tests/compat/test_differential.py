@@ -20,8 +20,8 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-HERE = Path(__file__).parents[1]
-DEFAULT = HERE.parent / ".venvs" / "redlock-py" / "bin" / "python"
+HERE = Path(__file__).parent
+DEFAULT = HERE.parents[1] / ".venvs" / "redlock-py" / "bin" / "python"
 
 
 @pytest.fixture(scope="module")

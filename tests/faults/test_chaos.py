@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from chaos import PERMITS, Chaos, overlapping_writes
-from chaos_failover import measure
+from chaos.failover import measure
+from chaos.random_faults import PERMITS, Chaos, overlapping_writes
 
 
 @pytest.mark.once

@@ -188,7 +188,7 @@ def test_the_reference_defines_each_type_that_it_shows(reference):
 
 
 def test_the_figures_match_the_output_of_their_script(tmp_path):
-    subprocess.run([sys.executable, ROOT / "docs" / "figures.py", tmp_path], check=True)
+    subprocess.run([sys.executable, ROOT / "docs" / "scripts" / "figures.py", tmp_path], check=True)
     made = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert made
     assert made == {name: (ROOT / "docs" / "img" / name).read_text() for name in made}

@@ -4,7 +4,7 @@ In the first phase, slots move and every node is replaced. In the second, master
 through the same changes, each with its own names. The exit code is 1 if redlock-rs has any fault in the first phase,
 if a contender gets no lock, or if fencing tokens do not increase. It needs valkey-cli or redis-cli on the PATH.
 
-    python tests/chaos_cluster.py --seconds 60
+    PYTHONPATH=tests python -m chaos.cluster --seconds 60
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from redis.crc import key_slot
 
-from chaos_failover import REDLOCK_PY, eventually, measure
+from chaos.failover import REDLOCK_PY, eventually, measure
 from support.servers import Server, ServerKind
 from support.topology import Cluster
 

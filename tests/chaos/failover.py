@@ -3,7 +3,7 @@
 All contenders go through the same failovers, each with its own lock. For each, one process lives for the whole run,
 and competes with a series of new ones. The exit code is 1 if `min_replicas` with `restart_guard` has an overlap.
 
-    python tests/chaos_failover.py --failovers 50
+    PYTHONPATH=tests python -m chaos.failover --failovers 50
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 TTL = 4  # seconds
 SAFE = "`min_replicas=1`, `restart_guard`"
 CONTENDERS = {"redlock-py": "redlock-py", "redis-py `Lock`": "redis-py", "redlock-rs": "defaults", SAFE: "guarded"}
-REDLOCK_PY = Path(__file__).parents[1] / ".venvs/redlock-py/bin/python"
+REDLOCK_PY = Path(__file__).parents[2] / ".venvs/redlock-py/bin/python"
 
 WORKER = """
 import logging, os, random, sys, time

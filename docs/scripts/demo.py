@@ -46,7 +46,7 @@ def draw(frame: str) -> str:
 def main() -> None:
     """Draw the end of the phase in which one master is killed and another one is frozen."""
     *_, last = (frame for frame in frames() if "one killed, one frozen ◂" in frame)
-    (Path(__file__).parent / "img" / "demo.svg").write_text(draw(last))
+    (Path(__file__).parents[1] / "img" / "demo.svg").write_text(draw(last))
 
 
 if __name__ == "__main__":

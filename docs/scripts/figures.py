@@ -235,7 +235,7 @@ FIGURES = {f"{draw.__name__}.svg": draw for draw in (one_round, majorities, leas
 
 def main() -> None:
     """Write all figures."""
-    directory = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parent / "img"
+    directory = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parents[1] / "img"
     directory.mkdir(exist_ok=True)
     for name, draw in FIGURES.items():
         (directory / name).write_text(str(draw()))

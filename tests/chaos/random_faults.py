@@ -14,7 +14,7 @@ holders than permits, or if a writer overlaps anybody.
 
 One more process runs blocks whose TTL outlasts all faults. Each `LockLost` there is a false alarm, and a bug.
 
-    python tests/chaos.py --seconds 300 --seed 7
+    PYTHONPATH=tests python -m chaos.random_faults --seconds 300 --seed 7
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes the man pages of `redlock`, one for each subcommand, from its parser: `docs/man.py DIRECTORY`."""
+"""Writes the man pages of `redlock`, one for each subcommand, from its parser: `docs/scripts/man.py DIRECTORY`."""
 
 from __future__ import annotations
 
