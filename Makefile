@@ -181,7 +181,7 @@ mutants: $(TOOLS)/bin/cargo-mutants | .venv/bin/python # find changes to the eng
 model: planted # check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
 
-sim-docs: planted # the tables of docs/simulation.md
+sim-docs: planted # the tables of docs/internals/simulation.md
 	WRITE_DOCS=1 PLANTED_SEEDS=500 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
 
 chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)

@@ -95,15 +95,15 @@ nav:
   - Internals:
       - The code:
           - Design: design.md
-          - Timeouts, connections and threads: runtime.md
-          - Commands that are sent: commands.md
-          - The protocol of fencing tokens: fencing-protocol.md
+          - Timeouts, connections and threads: internals/runtime.md
+          - Commands that are sent: internals/commands.md
+          - The protocol of fencing tokens: internals/fencing-protocol.md
       - The evidence:
-          - Simulation: simulation.md
-          - Failovers in detail: failover-details.md
-          - The debate about Redlock: kleppmann.md
-          - All measurements: measurements.md
-          - Beside other stores: stores.md
+          - Simulation: internals/simulation.md
+          - Failovers in detail: internals/failover-details.md
+          - The debate about Redlock: internals/kleppmann.md
+          - All measurements: internals/measurements.md
+          - Beside other stores: internals/stores.md
 
 markdown_extensions:
   - admonition

@@ -60,9 +60,9 @@ def performance(results: Results) -> str:
 
 
 def appendix(results: Results) -> str:
-    """Return the section of docs/measurements.md, with all measurements."""
+    """Return the section of docs/internals/measurements.md, with all measurements."""
     facts = _folded("Machine and versions", markdown([("", "measured on and with"), *results.machine.items()]))
-    images = [f"![{alt}](img/{name}.svg){{ .plot }}" for name, alt in ALT.items()]
+    images = [f"![{alt}](../img/{name}.svg){{ .plot }}" for name, alt in ALT.items()]
     return "\n\n".join([markdown(ratios(results)), *images, facts, *_sections(results.records)])
 
 
@@ -111,7 +111,7 @@ def main() -> None:
     draw(results.of_this_revision(), IMAGES)
     insert(ROOT / "README.md", readme(results.of_this_revision()))
     insert(ROOT / "docs" / "performance.md", performance(results.of_this_revision()))
-    insert(ROOT / "docs" / "measurements.md", appendix(results))
+    insert(ROOT / "docs" / "internals/measurements.md", appendix(results))
     print(f"The tables and plots of the documents are now those of {path}")
 
 

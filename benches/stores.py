@@ -1,4 +1,4 @@
-"""`make bench-stores`: compares this lock with those of other stores, for docs/stores.md."""
+"""`make bench-stores`: compares this lock with those of other stores, for docs/internals/stores.md."""
 
 from __future__ import annotations
 
@@ -267,7 +267,7 @@ def _outage(bench: Bench, store: Store) -> float:
 
 
 def main() -> None:
-    """Measure, print, and write the table of docs/stores.md."""
+    """Measure, print, and write the table of docs/internals/stores.md."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     parser = argparse.ArgumentParser(prog="benches.stores", description="This lock beside those of other stores.")
     parser.add_argument("--environments", type=Path, default=".venvs", help="of the other libraries")
@@ -286,7 +286,7 @@ def main() -> None:
             print(plain([tuple(rows[0]), tuple(rows[-1].values())]), flush=True)
     table = [tuple(rows[0]), *(tuple(row.values()) for row in rows)]
     if not (options.quick or options.only):
-        insert(HERE.parent / "docs" / "stores.md", f"{markdown(table)}\n\n{_measured_on(bench.kind)}")
+        insert(HERE.parent / "docs" / "internals/stores.md", f"{markdown(table)}\n\n{_measured_on(bench.kind)}")
 
 
 def _measured_on(kind: ServerKind) -> str:

@@ -1,5 +1,5 @@
 //! Model checks of fencing tokens, and of the queue of waiting clients. Each test covers all states within its bounds,
-//! or the first [`MAX_STATES`]. See `docs/fencing-protocol.md` and `docs/simulation.md`.
+//! or the first [`MAX_STATES`]. See `docs/internals/fencing-protocol.md` and `docs/internals/simulation.md`.
 //!
 //! `LARGE=1` uses the bounds that need minutes (`make model`).
 #![allow(clippy::print_stdout, reason = "a report")]

@@ -4,7 +4,7 @@
 //! is proposed to all masters together with the lock. A master accepts it if it is greater than its fence. The token is
 //! valid if a strict majority has accepted it. Two majorities have a master in common, and each master accepts only
 //! greater values. So every token is greater than all tokens before, whatever the clocks show: they only make it likely
-//! that the first proposal is accepted. See `docs/fencing-protocol.md`.
+//! that the first proposal is accepted. See `docs/internals/fencing-protocol.md`.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -160,7 +160,7 @@ def contending(name: str, group: Watched) -> Iterator[list[Interval]]:
 
 
 def main() -> int:
-    """Run the failovers, and print the table of docs/failover-details.md."""
+    """Run the failovers, and print the table of docs/internals/failover-details.md."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--failovers", type=int, default=50)
     count = parser.parse_args().failovers

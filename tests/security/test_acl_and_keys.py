@@ -1,4 +1,4 @@
-"""Secrets, rights and commands: the promises of docs/security.md and docs/commands.md, tested on real servers.
+"""Secrets, rights and commands: the promises of docs/security.md and docs/internals/commands.md.
 
 `test_secrets.py` looks for a password in the places where redlock-py showed it. This file checks all others.
 """
@@ -264,7 +264,9 @@ def test_a_server_error_cannot_forge_lines_in_the_log(scripted, caplog, text):
 
 # -- rights ------------------------------------------------------------------------------------------------------------
 
-DOCUMENT = "".join((Path(__file__).parents[2] / "docs" / page).read_text() for page in ("security.md", "commands.md"))
+DOCUMENT = "".join(
+    (Path(__file__).parents[2] / "docs" / page).read_text() for page in ("security.md", "internals/commands.md")
+)
 RULES = {
     "+set +get +del +eval": list(ServerKind),
     "+set +get +del +eval +evalsha": list(ServerKind),

@@ -140,7 +140,7 @@ fn into_docs(name: &str, table: &str) {
     if std::env::var_os("WRITE_DOCS").is_none() {
         return;
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/simulation.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/simulation.md");
     let text = std::fs::read_to_string(path).unwrap();
     let (begin, end) = (format!("<!-- {name}: begin -->\n"), format!("<!-- {name}: end -->"));
     let (before, rest) = text.split_once(&begin).unwrap();
