@@ -21,6 +21,7 @@ pub mod error;
 pub mod host;
 pub mod key;
 pub mod lease;
+pub mod lock_state;
 pub mod master;
 pub mod net;
 pub mod os;

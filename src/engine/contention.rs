@@ -8,8 +8,8 @@ use tokio::sync::Notify;
 
 use crate::clock::Instant;
 use crate::engine::request::queue_name;
+use crate::lock_state::PoolId;
 use crate::runtime::lock;
-use crate::wire::lock_state::PoolId;
 
 /// How long contention is remembered. The other clients may be in other processes.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(10);

@@ -9,11 +9,11 @@ use redis::Value;
 use crate::clock::Instant;
 use crate::engine::exchange::{MAX_AT_ONCE, for_each_index};
 use crate::error::Error;
+use crate::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::RELEASE_TIMEOUT;
 use crate::runtime::Handle;
-use crate::wire::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Extension, Release, Reply};
 

@@ -13,11 +13,11 @@ use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Entry, Request, Stored};
 use crate::engine::{Masters, queue};
 use crate::error::{Error, mentions, one_line};
+use crate::lock_state::LockState;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Ownership};
 use crate::runtime::Handle;
-use crate::wire::lock_state::LockState;
 use crate::wire::script::{self, BadReply, Reply};
 use crate::wire::shared::{self, Action};
 

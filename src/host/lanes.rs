@@ -15,8 +15,8 @@ use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
+use crate::lock_state::LockState;
 use crate::runtime::{HostWaker, Source};
-use crate::wire::lock_state::LockState;
 
 /// How often the driver is asked to run an operation. If it panics, all its operations end, also those that have
 /// nothing to do with the panic. In threads of their own, hundreds of them could need more descriptors than there are.

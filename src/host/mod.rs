@@ -9,10 +9,10 @@ pub mod poller;
 #[cfg(any(windows, test))]
 pub mod poller_thread;
 pub mod pool;
+pub mod pool_cache;
 mod resolve;
 #[cfg(all(test, feature = "schedules"))]
 mod schedules;
-pub mod shared;
 
 #[cfg(windows)]
 pub use poller_thread as poller;

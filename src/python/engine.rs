@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, SessionSource};
 use crate::host::pool::ProcessPool;
-use crate::host::shared::{self, SharedPool};
+use crate::host::pool_cache::{self, SharedPool};
 use crate::master::health::Summary;
 use crate::master::quarantine::Guards;
 use crate::os::{Pid, getpid};
@@ -17,7 +17,7 @@ use crate::python::debug_log;
 use crate::python::endpoint::Endpoint;
 use crate::python::hold::Hold;
 use crate::python::lease::LeaseState;
-use crate::python::operation::{Job, Operation};
+use crate::python::operation::{NativeOperation, Operation};
 use crate::python::outcome::Outcome;
 use crate::python::waiting::{self, Caller};
 use crate::quorum::DEFAULT_TIMEOUT;
@@ -144,7 +144,7 @@ impl Engine {
 /// Runs a job in this thread, or in the driver while it waits for a lock. See [`ProcessPool::perform`].
 fn run(
     pool: &Arc<ProcessPool>,
-    job: &Arc<Job>,
+    job: &Arc<NativeOperation>,
     answer_timeout: Duration,
     host_waker: fn() -> Option<HostWaker>,
     wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
@@ -161,7 +161,7 @@ fn run(
 /// Drops what belongs to the parent process, in a child that was just forked.
 #[pyfunction]
 pub(super) fn forget_parents() {
-    shared::forget_parents();
+    pool_cache::forget_parents();
     driver::forget_parents();
 }
 
@@ -170,5 +170,5 @@ pub(super) fn forget_parents() {
 #[pyfunction]
 #[pyo3(signature = (*, used_too = false))]
 pub(super) fn close_unused(py: Python<'_>, used_too: bool) {
-    py.detach(|| if used_too { shared::forget_all() } else { shared::close_all_unused() });
+    py.detach(|| if used_too { pool_cache::forget_all() } else { pool_cache::close_all_unused() });
 }

@@ -21,7 +21,7 @@ use crate::python::credentials;
 use crate::python::debug_log;
 use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
 use crate::python::engine::Engine;
-use crate::python::operation::{Job, Operation};
+use crate::python::operation::{NativeOperation, Operation};
 use crate::runtime::{Source, lock};
 
 /// If a turn is late by more than this, the event loop was busy with something else.
@@ -39,7 +39,7 @@ struct State {
     session: Session,
     finished: Arc<Mutex<Finished>>,
     /// The operations in progress, and what cancels each of them.
-    running: HashMap<u64, (Arc<Job>, Option<oneshot::Sender<()>>)>,
+    running: HashMap<u64, (Arc<NativeOperation>, Option<oneshot::Sender<()>>)>,
     last_operation: u64,
     last_turn: Instant,
     due: Option<Instant>,
@@ -147,7 +147,7 @@ impl State {
         }
     }
 
-    fn start(&mut self, pool: &Arc<ProcessPool>, job: Arc<Job>, delegate: Option<Arc<PyDelegate>>) -> u64 {
+    fn start(&mut self, pool: &Arc<ProcessPool>, job: Arc<NativeOperation>, delegate: Option<Arc<PyDelegate>>) -> u64 {
         self.last_operation += 1;
         let number = self.last_operation;
         let (cancel, cancelled) = oneshot::channel();

@@ -5,7 +5,7 @@ use redlock::clock::Instant;
 use redlock::engine::extend::{self, extend};
 use redlock::engine::release::{self, Subject};
 use redlock::error::Error;
-use redlock::wire::lock_state::{LockEvent, LockState, MasterEvent};
+use redlock::lock_state::{LockEvent, LockState, MasterEvent};
 use redlock::wire::script::Release;
 
 const MS: Duration = Duration::from_millis(1);

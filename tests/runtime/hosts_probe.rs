@@ -26,10 +26,10 @@ use redlock::host::blocking::{self, Completion};
 use redlock::host::driver;
 use redlock::host::pool::Pool;
 use redlock::lease::{Lease, Reason, Ttl};
+use redlock::lock_state::LockState;
 use redlock::master::endpoint::Endpoint;
 use redlock::master::quarantine::Guards;
 use redlock::quorum;
-use redlock::wire::lock_state::LockState;
 
 const TTL: Ttl = Ttl { ms: 10_000, drift_ms: 102 };
 const SHORT_TTL: Ttl = Ttl { ms: 900, drift_ms: 11 };

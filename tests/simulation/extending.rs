@@ -11,8 +11,8 @@ use redlock::engine::extend::{Answer, ExtendRequest, Extended, extend};
 use redlock::engine::renew::{ExtendError, SharedLease};
 use redlock::engine::request::Held;
 use redlock::lease::{Lease, Reason, Ttl};
+use redlock::lock_state::LockState;
 use redlock::quorum;
-use redlock::wire::lock_state::LockState;
 use redlock::wire::script::Extension as Said;
 use tokio::sync::oneshot;
 
