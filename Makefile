@@ -173,7 +173,7 @@ soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; F
 		$(SOAK) --test simulation no_world_breaks_a_rule -- --nocapture
 
 # The rules, and the engine that follows them.
-MUTATED ?= src/{backoff,key,lease,quorum}.rs src/{engine,wire}/*.rs
+MUTATED ?= src/{backoff,key,lease,lock_state,quorum}.rs src/{engine,engine/waiting,wire}/*.rs
 
 mutants: $(TOOLS)/bin/cargo-mutants | .venv/bin/python # find changes to the engine that no test notices; MUTATED=file for one file
 	PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" $(BIN)/python tests/simulation/mutants.py $(MUTATED)

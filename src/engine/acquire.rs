@@ -12,8 +12,8 @@ use crate::engine::request::{
     AcquireFailure, Cancel, Held, Request, Retry, Target, Vote, failure_reason, lacks_fencing_quorum,
 };
 use crate::engine::round::{RoundPlan, round};
-use crate::engine::waiting::{Try, Waiting};
-use crate::engine::{Masters, inspect, permits, queue};
+use crate::engine::waiting::{Try, Waiting, queue};
+use crate::engine::{Masters, inspect, permits};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;

@@ -7,11 +7,12 @@ use futures_util::future::{join, join_all, join3};
 use futures_util::{FutureExt, StreamExt};
 use redis::{Value, cmd};
 
+use crate::engine::Masters;
 use crate::engine::exchange::{MAX_AT_ONCE, for_each_resource, has, tolerate_error};
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Entry, Request, Stored};
-use crate::engine::{Masters, queue};
+use crate::engine::waiting::queue;
 use crate::error::{Error, mentions, one_line};
 use crate::lock_state::LockState;
 use crate::master::connection::Connection;

@@ -80,9 +80,14 @@ def test_rust_modules_use_only_lower_layers():
     TopologicalSorter(graph).prepare()  # raises CycleError if modules of one layer use each other
 
 
-@pytest.mark.parametrize("folder", ["python", "host", "engine", "master", "wire", "net/tls", "runtime"])
+@pytest.mark.parametrize(
+    "folder", ["python", "host", "engine", "engine/waiting", "master", "wire", "net/tls", "runtime"]
+)
 def test_rust_files_of_a_folder_have_no_cycle(folder):
     files = {path.stem: rust_code(path) for path in (REPOSITORY / "src" / folder).glob("*.rs")}
+    for module in (REPOSITORY / "src" / folder).glob("*/mod.rs"):  # a subfolder counts as one file
+        name, code = module.parent.name, "".join(map(rust_code, module.parent.glob("*.rs")))
+        files[name] = code.replace(f"::{name}::", " ")
     siblings = rf"\b(?:super|crate::{folder.replace('/', '::')})::(\w+|{{[^}}]*}})"
     graph = {name: re.findall(r"\w+", " ".join(re.findall(siblings, code))) for name, code in files.items()}
     assert any(files.keys() & used for used in graph.values())

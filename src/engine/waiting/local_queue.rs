@@ -23,12 +23,12 @@ use rand::seq::IndexedRandom;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::WaiterGuard;
-use crate::engine::gate::{self, Gate};
-use crate::engine::monitor::Monitor;
-use crate::engine::queue::{self, Place, Rank};
 use crate::engine::read::Tracking;
 use crate::engine::request::{AcquireFailure, Request, Role, Target, Vote, failure_reason};
-use crate::engine::watch::{self, Availability, View};
+use crate::engine::waiting::gate::{self, Gate};
+use crate::engine::waiting::monitor::Monitor;
+use crate::engine::waiting::queue::{self, Place, Rank};
+use crate::engine::waiting::watch::{self, Availability, View};
 use crate::error::Error;
 use crate::runtime::{Sleep, lock};
 use crate::wire::shared::Side;
@@ -64,7 +64,7 @@ struct Cohort {
 }
 
 /// One call. It keeps its number if it leaves the queue for a while.
-pub(super) struct Waiter<'a> {
+pub(in crate::engine) struct Waiter<'a> {
     masters: &'a Masters,
     request: &'a Request,
     queue: Arc<Mutex<LocalQueue>>,
@@ -237,7 +237,7 @@ impl<'a> Waiter<'a> {
 
     /// Records that this call has got the lock. If that ends the turn, the process goes to the end of the queue. If
     /// the call has met no other client, the next one asks at once.
-    pub(super) fn record_grant(&self) {
+    pub(in crate::engine) fn record_grant(&self) {
         let queue = &mut *lock(&self.queue);
         self.contention.remember(queue.is_contended, self.masters.handle().now());
         if queue.target.is_shared() {
@@ -259,7 +259,7 @@ impl<'a> Waiter<'a> {
     }
 
     /// Whether a call that has never asked may conclude that others hold the lock, or are ahead of it.
-    pub(super) fn is_behind_others(&self) -> bool {
+    pub(in crate::engine) fn is_behind_others(&self) -> bool {
         let queue = lock(&self.queue);
         let is_held = |view: &mut View| view.availability(self.request.quorum) == Availability::Held;
         let others = queue.asking + queue.waiting.keys().filter(|&&number| number != self.number).take(1).count();

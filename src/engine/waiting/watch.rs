@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::monitor::{Monitor, Shared};
 use crate::engine::read::{self, KeyStatus, Tracking};
 use crate::engine::request::{Role, Target};
+use crate::engine::waiting::monitor::{Monitor, Shared};
 use crate::error::Error;
 use crate::wire::shared::Side;
 

@@ -1,7 +1,16 @@
 //! Decides when a call makes its next try, and when it gives up.
 //!
-//! A call that was refused waits in the [local queue](super::local_queue) until it is its turn. A call that has found
+//! A call that was refused waits in the [local queue](local_queue) until it is its turn. A call that has found
 //! no quorum pauses outside the queue, so that it does not hold up those that can reach one.
+//!
+//! A local queue has one ticket in the [`queue`] of all processes, and one [`watch`] of the lock. Each of the two is a
+//! task that publishes its state through a [`monitor`]. A writer also closes the [`gate`] for readers.
+
+mod gate;
+mod local_queue;
+mod monitor;
+pub(super) mod queue;
+mod watch;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,8 +21,8 @@ use futures_util::future::{Either, FusedFuture, select};
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::local_queue::Waiter;
 use crate::engine::request::{AcquireFailure, Cancel, Request, Retry, Vote, failure_reason};
+use crate::engine::waiting::local_queue::Waiter;
 use crate::quorum::DEFAULT_TIMEOUT;
 use crate::wire::script::Grant;
 

@@ -20,10 +20,10 @@ use tokio::sync::oneshot;
 use crate::engine::Masters;
 use crate::engine::contention::Probe;
 use crate::engine::exchange::tolerate_error;
-use crate::engine::monitor::{Monitor, Shared};
 use crate::engine::read::{self, KeyStatus, Tracking};
 use crate::engine::request::{Request, Target};
-use crate::engine::watch::NOTIFICATION_TIMEOUT;
+use crate::engine::waiting::monitor::{Monitor, Shared};
+use crate::engine::waiting::watch::NOTIFICATION_TIMEOUT;
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::Connection;
@@ -103,13 +103,13 @@ pub(super) fn join_queue(masters: Arc<Masters>, target: Arc<Target>, quorum: usi
 }
 
 /// How many processes wait for `resource` in the queue on this master. 0 if the master does not say.
-pub(super) async fn length(master: &Arc<Master>, resource: &[u8], handle: &Handle) -> u64 {
+pub(in crate::engine) async fn length(master: &Arc<Master>, resource: &[u8], handle: &Handle) -> u64 {
     let queue = WaitQueue::new(master, resource, handle);
     queue.ask(&queue.list, cmd("LLEN").arg(&queue.list)).await.unwrap_or_default()
 }
 
 /// Whether a new call has to expect others ahead of it. Without a queue, only those of this process count.
-pub(super) fn has_waiters(masters: &Masters, request: &Request) -> bool {
+pub(in crate::engine) fn has_waiters(masters: &Masters, request: &Request) -> bool {
     let name = request.target.queue_name();
     masters.contention.is_contended(&name, masters.handle().now())
         && (masters.contention.released(&name).is_some()
@@ -118,7 +118,7 @@ pub(super) fn has_waiters(masters: &Masters, request: &Request) -> bool {
 
 /// Asks now and then whether others wait for a lock that was granted at once. No caller waits for the answer: it is for
 /// the next call, which then joins the queue. Otherwise a loop would always win, since it needs no notification.
-pub(super) fn probe(masters: &Masters, request: &Request) {
+pub(in crate::engine) fn probe(masters: &Masters, request: &Request) {
     let name = request.target.queue_name();
     if !masters.contention.claim_queue_probe(&name, masters.handle().now()) {
         return;
