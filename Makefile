@@ -127,7 +127,7 @@ lint-actions: .venvs/actionlint/.installed # the workflows of GitHub Actions; ne
 
 lint-words: .venv/.check # spelling
 	$(BIN)/codespell --ignore-words-list=asend,optin,wronly --skip='*.so,__pycache__,tests/fuzz_corpus,tests/vendor' \
-		*.md *.toml .ci .github benches docs python src tests
+		*.md *.toml .ci .github benches docs examples python src tests
 
 # These run in a copy of the package with mistakes that the simulation must find: tests/simulation/planted.diff.
 RUST_TESTS := cargo test --locked --quiet --features planted-bugs --manifest-path target/planted/Cargo.toml --target-dir target

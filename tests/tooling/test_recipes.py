@@ -12,7 +12,6 @@ import signal
 import socket
 import subprocess
 import sys
-import textwrap
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -115,8 +114,6 @@ def kill(server, pid, name):
 
 
 ORDERS = """
-is_charged = lambda order: record.sismember("charged", order)
-mark_charged = lambda order: record.sadd("charged", order)
 charge = work
 
 from celery.signals import task_retry, task_success
@@ -151,7 +148,7 @@ def test_celery_charges_an_order_once_although_its_task_is_sent_four_times(serve
 def test_fastapi_lets_one_request_work_even_for_longer_than_the_ttl(server, tmp_path, endpoint):
     work = "import asyncio\nprint_invoice = work\nasync def send(order): await asyncio.to_thread(work)"
     code = example("fastapi.md", "def send_order") + example("fastapi.md", "def print_order")
-    module(tmp_path / "api.py", work, code.replace("timeout=0", "timeout=0, ttl=3"))
+    module(tmp_path / "api.py", code.replace("timeout=0", "timeout=0, ttl=3"), work)
     uvicorn, path = ("uvicorn", "--fd={}", "api:app"), f"/orders/7/{endpoint}"
     with ThreadPoolExecutor() as threads, serving(tmp_path, *uvicorn) as one, serving(tmp_path, *uvicorn) as other:
         slow = threads.submit(one.post, path)
@@ -221,8 +218,9 @@ def test_apscheduler_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
 
 def test_forked_workers_take_turns_around_a_django_transaction(server, tmp_path):
     settings = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}}"
+    settings += "\nDATABASES['default']['ATOMIC_REQUESTS'] = True"
     module(tmp_path / "settings.py", settings, "ALLOWED_HOSTS, ROOT_URLCONF = ['*'], 'shop'")
-    module(tmp_path / "shop.py", SHOP.format(textwrap.indent(example("leases.md", "transaction.atomic"), "    ")))
+    module(tmp_path / "shop.py", SHOP.format(example("leases.md", "transaction.atomic")))
     words = ("gunicorn", "--workers=2", "--preload", "--no-control-socket", "--bind=fd://{}", "shop:application")
     with ThreadPoolExecutor() as threads, serving(tmp_path, *words) as browser:
         answers = [threads.submit(browser.get, "/ship")]
@@ -244,19 +242,17 @@ from django.urls import path
 from redlock import Redlock
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
-dlm, order = Redlock.from_url(os.environ["REDIS_URL"]), SimpleNamespace(pk=7, save=work)
+dlm, order = Redlock.from_url(os.environ["REDIS_URL"]), SimpleNamespace(pk=7, save=lambda: transaction.on_commit(work))
 
-def view(request):
 {}
-    return HttpResponse()
 
-urlpatterns = [path("ship", view)]
+urlpatterns = [path("ship", ship)]
 application = get_wsgi_application()
 """
 
 
 def test_one_of_three_processes_leads_and_another_takes_over_when_it_is_killed(server, tmp_path):
-    module(tmp_path / "leader.py", "do_one_step = work", example("leader.md", "do_one_step"))
+    module(tmp_path / "leader.py", example("leader.md", "do_one_step").replace("time.sleep(1)", "work()"))
     with running(tmp_path, "leader"), running(tmp_path, "leader"), running(tmp_path, "leader"):
         first = told(server, "begun")
         wait_until(lambda: manager([server]).status("leader").waiting == 2, LONG)
@@ -264,6 +260,31 @@ def test_one_of_three_processes_leads_and_another_takes_over_when_it_is_killed(s
         assert told(server, "begun") != first
         wait_until(lambda: manager([server]).status("leader").waiting == 1, LONG)
         assert runs_and_overlaps(server) == (2, 0)
+
+
+def test_a_leader_that_is_terminated_releases_its_lock(server):
+    with running(DOCS.parent / "examples", "leader", stdout=subprocess.PIPE) as leader:
+        assert b"is the leader" in leader.stdout.readline()
+        leader.terminate()
+        leader.communicate(timeout=LONG)
+    assert server.get("leader") is None
+
+
+METRICS = """
+from prometheus_client import CollectorRegistry, make_wsgi_app, multiprocess
+
+with dlm.mutex("invoices"):
+    multiprocess.MultiProcessCollector(registry := CollectorRegistry())
+application = make_wsgi_app(registry)
+"""
+
+
+def test_prometheus_gets_the_locks_of_all_workers(server, tmp_path, monkeypatch):
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    module(tmp_path / "shop.py", example("monitoring.md", "prometheus_client"), METRICS)
+    words = ("gunicorn", "--workers=3", "--no-control-socket", "--bind=fd://{}", "shop:application")
+    with serving(tmp_path, *words) as browser:
+        wait_until(lambda: 'redlock_calls_total{outcome="acquired"} 3.0' in browser.get("/").text, LONG)
 
 
 def test_the_unit_tests_of_the_guide_pass_without_a_server(tmp_path, monkeypatch):

@@ -1,0 +1,33 @@
+"""Run `celery --app celery_task worker`, and then twice:
+
+celery --app celery_task call celery_task.charge_order --args '[7]'
+"""
+
+import os
+
+from celery import Celery
+from redis import Redis
+
+from redlock import CannotObtainLock, LockLost, Redlock
+
+URL = os.environ.get("REDIS_URL", "redis://localhost:6379")
+app = Celery("shop", broker=URL)
+dlm = Redlock.from_url(URL)
+database = Redis.from_url(URL)
+
+
+def charge(order_id):
+    print("charging order", order_id)
+
+
+@app.task(bind=True, acks_late=True, reject_on_worker_lost=True, max_retries=None)
+def charge_order(self, order_id):
+    try:
+        with dlm.mutex(f"order:{order_id}", timeout=0, max_hold=600) as lease:
+            if database.sismember("charged", order_id):  # read this while you hold the lock
+                return
+            lease.ensure(5)
+            charge(order_id)
+            database.sadd("charged", order_id)  # commit this before the block ends
+    except (CannotObtainLock, LockLost) as error:
+        raise self.retry(exc=error, countdown=5) from error

@@ -1,0 +1,31 @@
+"""Run `python leader.py` in several terminals. One process leads, and another takes over when you stop it."""
+
+import os
+import signal
+import sys
+import time
+
+from redlock import LockLost, Redlock
+
+dlm = Redlock.from_url(os.environ.get("REDIS_URL", "redis://localhost:6379"))
+
+
+def do_one_step():
+    print(os.getpid(), "is the leader", flush=True)
+    time.sleep(1)
+
+
+def main():
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # ends the block, so that it releases the lock
+    while True:
+        try:
+            with dlm.mutex("leader", ttl=10) as lease:
+                while True:
+                    lease.ensure(2)  # longer than one step takes, and less than half the ttl
+                    do_one_step()
+        except LockLost as error:
+            print("no longer the leader:", error.reason)
+
+
+if __name__ == "__main__":
+    main()
