@@ -33,7 +33,7 @@ CLOCK_SAMPLES = 5
 RELEASING = ("delifeq", "delex", "eval")  # ways to release a lock, the best first
 
 # The commands that locks need, with examples of their arguments. `{name}` is the name of the lock.
-NEEDED = {
+NEEDED: dict[str, tuple[str, ...]] = {
     "set": ("SET", "{name}", "doctor", "NX", "PX", "1000"),
     "get": ("GET", "{name}"),
     "del": ("DEL", "{name}"),

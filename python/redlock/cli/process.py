@@ -155,7 +155,8 @@ class Terminal:
     """
 
     def __init__(self) -> None:
-        self.is_ours = self.is_in_use = False
+        self.is_ours: bool = False
+        self.is_in_use: bool = False
         with contextlib.suppress(OSError):  # it is not the terminal of this session
             if os.isatty(0):
                 in_background = os.tcgetpgrp(0) != os.getpgrp()
@@ -204,10 +205,10 @@ class Command:
 
     def __init__(self, words: list[str], environment: dict[str, str], terminal: Terminal) -> None:
         self._terminal = terminal
-        self.is_stopped = False
+        self.is_stopped: bool = False
         self.exit_code: int | None = None
         try:
-            self.group = _spawn(words, environment, terminal)
+            self.group: int = _spawn(words, environment, terminal)
         except OSError as error:
             if error.errno != errno.ENOEXEC:
                 raise
