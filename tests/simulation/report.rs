@@ -64,18 +64,18 @@ mod planted_bugs {
 
     /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
     const SHOWN_BY: [(Bug, u64); 12] = [
-        (Bug::AcceptEqual, 1_797_840_700_652_219_982),
+        (Bug::AcceptEqual, 1_797_840_700_652_220_210),
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
-        (Bug::TrustPushes, 1_797_840_700_652_220_954),
+        (Bug::TrustPushes, 1_798_280_400_000_000_343),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
-        (Bug::LastTtlWins, 1_797_840_700_652_219_673),
-        (Bug::ShunHung, 1_797_840_700_652_220_909),
-        (Bug::TrustsLateGrants, 1_798_280_400_000_002_866),
+        (Bug::LastTtlWins, 1_797_840_700_652_219_913),
+        (Bug::ShunHung, 1_798_280_400_000_001_009),
+        (Bug::TrustsLateGrants, 1_798_280_400_000_036_526),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),
         (Bug::AwaitsAll, 1_798_280_400_000_005_889),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_002_952),
+        (Bug::ShortReadCutsLong, 1_798_280_400_000_001_159),
         (Bug::AnyReaderFrees, 1_798_280_400_000_000_011),
-        (Bug::NoGate, 1_798_280_400_000_000_299),
+        (Bug::NoGate, 1_798_280_400_000_000_179),
     ];
 
     pub fn bug_from_environment() -> Option<Bug> {
