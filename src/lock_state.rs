@@ -1,4 +1,13 @@
 //! The lock that one attempt asks for, and what is known about it at each master.
+//!
+//! These rules keep the commands on different connections from conflicting:
+//!
+//! - A release never overtakes its `SET`. While a master has not answered the `SET`, it gets the release over the
+//!   same connection. If another thread or an event loop is using this connection, the release waits for the answer.
+//! - A released lock is not sent to any other master.
+//! - A release never undoes an extension. When a connection is closed, each `SET` without an answer is followed by
+//!   its release. But an extension over another connection may have found the lock on that master, and counted the
+//!   master for its quorum. Whichever came first wins: either the master is not counted, or the release is not sent.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,8 @@
 //! Takes a lock: one round, or several until one succeeds.
+//!
+//! No wait is silent. A call logs a warning when a round has found no quorum, or when a quorum has been silent for
+//! 700 ms. It does so once for each outage. If a quorum refuses the login or the certificate, a mutex raises at once.
+//! `lock()` then keeps redlock-py's `False` and its timing, since programs call it in loops without a pause.
 
 use std::pin::pin;
 use std::sync::Arc;

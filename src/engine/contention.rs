@@ -1,4 +1,14 @@
 //! Tracks who else wants a lock, as far as this process knows. A new caller cannot learn that from the masters.
+//!
+//! - If a client has met others at a name in the last ten seconds, it joins the queue before it asks for this name
+//!   again. Otherwise it would always win after its own release. If the timeout ends before it has learned anything,
+//!   it makes one try all the same. So a free lock that nobody waits for is granted, however short the timeout, and
+//!   silent masters are not taken for contention.
+//! - A call also joins the queue without a first try if as many calls of its process are making theirs as can be
+//!   granted. Otherwise the refusals of a burst would delay all answers.
+//! - A client that takes a name again and again without waiting asks whether there is a queue: after a grant, at most
+//!   ten times a second, and without waiting for the answer. If there is one, its next call joins it. Calls that may
+//!   not wait, and the first two calls of a new process, can still pass the queue.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,8 @@
 //! The blocking host. It runs an operation from beginning to end in the calling thread.
+//!
+//! It waits with `poll(2)`, without the GIL. A signal ends the wait, and Python runs its signal handlers, so Ctrl-C
+//! works at once. No wait is longer than 250 ms, because `poll` does not notice that the machine was suspended, or
+//! that another thread has set an exception for this one.
 
 use std::sync::Arc;
 use std::time::Duration;

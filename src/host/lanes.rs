@@ -1,6 +1,9 @@
 //! The two lanes of blocking callers. A caller does in its own thread what takes only a round trip. While it waits for
 //! a lock, the thread of the driver works for it. There all waiting callers share one session, so that a waiting thread
 //! costs no connection.
+//!
+//! Only the main thread and greenlets wait for a descriptor of their own. Signals must be able to interrupt the main
+//! thread, and gevent and eventlet switch greenlets in `select`.
 
 use std::iter;
 use std::sync::Arc;

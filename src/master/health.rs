@@ -1,4 +1,8 @@
 //! What all sessions know about a master: whether it answers, and what there is to log about it.
+//!
+//! A master that did not answer is suspect. Calls do not wait for it if the other masters are a quorum. Only one call
+//! from time to time does, to find out whether it answers again. If the others are not a quorum, each call waits for
+//! all masters until its deadline. If many calls wait for the same missing answer, this counts as one failure.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

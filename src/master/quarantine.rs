@@ -2,6 +2,9 @@
 //!
 //! Source: "Performance, crash recovery and fsync" in the Redis documentation. A master that has restarted must give no
 //! votes for longer than the longest TTL in use.
+//!
+//! The restart guard refuses a cluster. It judges the server that grants a lock. In a cluster, the node that has lost
+//! the lock can give its slot to another node and leave, and then no node shows what has happened.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! Passes the engine's requests to `redlock._clients.delegate.Delegate`, and its replies back.
+//!
+//! The engine says which command goes to which master, and `_clients/delegate.py` calls the client and returns the
+//! reply. So Python counts no vote and chooses no pause. A thread makes these calls between two turns of the engine.
+//! An event loop makes each in a task. The binding holds a release back until its `set` has returned.
 
 use std::collections::HashMap;
 use std::future::poll_fn;

@@ -3,6 +3,13 @@
 //! Each `with` block and each call of `acquire` has one hold on a lease. A lease has several holds only if a reentrant
 //! mutex is entered again, and it is released with its last hold. Each method changes the state in one step, so no
 //! signal handler and no other thread sees half of a change.
+//!
+//! - A mutex has at most one lease, also after a loss. Callers that share it wait in the engine as all others do. If
+//!   one of them gets a grant while the mutex still has a lease, that lease is lost. The caller gives its grant back,
+//!   and waits until the holder has let go.
+//! - Letting go is one step in Rust, and it happens before any Python code in which a signal handler could raise. If
+//!   the holder has not sent the release 200 ms later, the driver does. A block also ends if its event loop is
+//!   closed.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -1,4 +1,7 @@
 //! Lets an operation that cannot do without an answer put off the default timeouts of its session.
+//!
+//! A timeout waits only for the operations that were undecided when it became due, or a busy session would never
+//! replace a dead connection. One that began later can lose a try by this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

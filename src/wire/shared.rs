@@ -1,4 +1,4 @@
-//! The script by which readers share a lock, and by which those who wait stop the other side. See `docs/design.md`.
+//! The script by which readers share a lock, and by which those who wait stop the other side.
 //!
 //! All readers together hold the ordinary lock, with the value [`MARKER`]. More keys are in its slot:
 //!
@@ -13,6 +13,11 @@
 //! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves. A
 //! renewal begins with `PEXPIRE`: a server whose memory is full runs a script only if its first write
 //! needs no memory.
+//!
+//! Sharing is safe because a reader's quorum and a writer's have a master in common. There the key has one value, and
+//! the marker outlives each reader's deadline. Readers are not counted, so they cannot exceed a limit by using
+//! different quorums. A reader's key ends with `::rlshared`, and so does the marker. No writer's key may end that
+//! way.
 
 use std::time::Duration;
 

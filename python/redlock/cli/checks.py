@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     Level = Literal["ok", "unknown", "warning", "wrong"]
 
-# How long a round waits for a server that does not answer; see docs/design.md.
+# How long a round waits for a server that does not answer; see src/engine/round.rs.
 ROUND_TIMEOUT_MS = 500
 CLOCK_WARNING_MS, CLOCK_WRONG_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
 

@@ -2,6 +2,11 @@
 //! that this one does not starve.
 //!
 //! The gate only advises, so its errors are ignored. If a master misses its removal, it expires there.
+//!
+//! Whoever has waited longer goes first. Readers that cannot get a ticket poll, and would miss the moment between two
+//! writers. So they set a gate of their own, which each writer checks in the same round trip as its `SET`. Such a
+//! reader, and a writer with two tickets ahead of it, understate their wait a little. So two callers never stop each
+//! other for long.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};

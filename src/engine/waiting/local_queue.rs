@@ -9,6 +9,12 @@
 //!
 //! Readers do not wait for their turn: they all ask as soon as no writer holds the lock or its [gate]. Their ticket only
 //! makes later writers wait. If they have none, a gate of their own does that.
+//!
+//! A try that has begun gets 500 ms for its answers, even if the call's timeout ends meanwhile. Under overload, each
+//! call gets its turn just before its timeout, so without this rule and the shared ticket no call would be served.
+//!
+//! A queue would be too slow for a large semaphore, so a process that sees two or more free permits takes one without
+//! waiting for its turn. The last one is left for the first in the queue.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

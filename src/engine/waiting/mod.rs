@@ -5,6 +5,10 @@
 //!
 //! A local queue has one ticket in the [`queue`] of all processes, and one [`watch`] of the lock. Each of the two is a
 //! task that publishes its state through a [`monitor`]. A writer also closes the [`gate`] for readers.
+//!
+//! `lock()` has the timing of redlock-py. Its last try is no earlier than `(retry_count − 1) × retry_delay`, and
+//! `False` comes after `retry_count × retry_delay`. Programs choose their tries to outlast a holder, and call it in
+//! loops without a pause. A release before the last try still wakes it early.
 
 mod gate;
 mod local_queue;

@@ -7,6 +7,15 @@
 //!
 //! The queue is a list of tickets on one master. The first in line is at the left end. Each ticket also has a key with
 //! a short TTL, which shows that its owner is alive.
+//!
+//! - The second process asks if the lock stays free for four round trips, in case the first one is dead. The ticket
+//!   says how far away the first one is, so that the second gives it enough time.
+//! - A process further behind looks at the lock every 0.4 s. If that is free and the queue stands still, it acts as
+//!   the second.
+//! - A process that finds no quorum gives up its place, so that it does not delay those that can reach one.
+//! - There are only plain commands and no scripts, so the nodes of a cluster can store the keys wherever they belong.
+//!
+//! `tests/model/queue.rs` checks the rules of the tickets in every state of three clients.
 
 use std::future::pending;
 use std::sync::Arc;
