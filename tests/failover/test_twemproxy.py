@@ -81,7 +81,7 @@ def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy)
         time.sleep(1.1)
         server.admin.delete("r")
         server.freeze()
-        (thaw := threading.Timer(0.6, server.thaw)).start()
+        (thaw := threading.Timer(0.4, server.thaw)).start()  # the proxy gives up the read, but not the release
     thaw.join()
 
 
