@@ -48,9 +48,10 @@ def test_acquiring_100_000_names_in_one_call_leaves_no_key(masters):
     warm(dlm, servers)
     names = [f"r{number}" for number in range(100_000)]
     with contextlib.suppress(CannotObtainLock):
-        take(dlm, names, ttl=TTL_SECONDS, renew=False, timeout=0).release()
+        take(dlm, names, ttl=600, renew=False, timeout=0).release()
+    # The call returns after a second, so the driver sends most of the 300,000 releases.
     # If a server needs longer than a round, it gets its releases over a connection that the client has given up.
-    wait_until(lambda: [server.admin.dbsize() for server in servers] == [0, 0, 0], what="the end of all keys")
+    wait_until(lambda: [server.admin.dbsize() for server in servers] == [0, 0, 0], 60, what="the end of all keys")
     nothing_left(servers)
 
 
