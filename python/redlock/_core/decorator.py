@@ -49,11 +49,10 @@ class BaseDecorator(Generic[L]):
             parameters = inspect.signature(function).parameters
         for name in self._name if isinstance(self._name, list) else [self._name]:
             text = encode("name", name).decode(errors="replace")
-            fields = [found for found in _FIELD.finditer(text) if found[1] in parameters]
-            if fields:
-                name_part, rest = text[: fields[0].start()].rstrip(":"), text[fields[0].start() :]
+            if field := next((found for found in _FIELD.finditer(text) if found[1] in parameters), None):
+                name_part, rest = text[: field.start()].rstrip(":"), text[field.start() :]
                 arguments = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())
-                result = fields[0][1] if rest == f"{{{fields[0][1]}}}" else f"f{rest!r}"
+                result = field[1] if rest == f"{{{field[1]}}}" else f"f{rest!r}"
                 remedy = f'"{name_part}", per=lambda {arguments}: {result}'
                 raise ValueError(f"{name!r:.80} is not filled in, so all calls would share it: write ({remedy})")
 

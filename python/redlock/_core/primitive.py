@@ -100,7 +100,8 @@ class BasePrimitive(Unpicklable, Generic[L]):
         own = [
             each for name in names for each in registry.leases_on(scope, name) if each.is_held_by_caller(self._blocks)
         ]
-        if names[0] not in reads.open_names(scope):  # such a read was handed on, and another caller's block ends it
+        is_in_read_block = names[0] in reads.open_names(scope)
+        if not is_in_read_block:  # then a read in a block was handed on, and another caller ends it
             own = [each for each in own if not (each.is_read and each.is_in_block)]
         if len(own) < (len(self._permits) or 1):
             return None
@@ -115,7 +116,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
                     f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}"
                 )
         elif own[0].is_read and self._role == "reader":
-            if names[0] in reads.open_names(scope):
+            if is_in_read_block:
                 return None
             remedy = "a read passes a waiting writer only inside a with block, and acquire() opens none"
         elif self._role:
