@@ -26,7 +26,7 @@ FACE := $(shell find python -name '*.py' -o -name '*.pyi' -o -name 'py.typed')
 WHEEL := target/wheels/.built
 TOOLS := target/tools
 # The libraries that the benchmark compares with, each in its own environment.
-PEERS := $(patsubst %,.venvs/%/.installed,aioredlock glasslion pottery python-redis-lock redis-py redlock-py)
+PEERS := $(patsubst %,.venvs/%/.installed,pottery python-redis-lock redis-py redlock-py)
 # What the Python tests need. Some of them compare with redlock-py.
 TESTABLE := .venv/.engine .venv/.test .venvs/redlock-py/.installed
 # This does not depend on the number of processors, since the tests mostly wait.
@@ -64,17 +64,10 @@ fmt: .venv/.check ## format all sources
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix-only --exit-zero --quiet
 
-bench: release .venv/.check $(PEERS) .venvs/baseline/.installed ## compare with other libraries, raw sockets and a fixed commit; QUICK=1 for a short run
-	@PYTHONPATH=tests $(BIN)/python -m benches $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
+bench: release .venv/.check $(PEERS) ## compare with other libraries; ONLY=free, outage, contention or load for one scenario
+	@PYTHONPATH=tests $(BIN)/python -m benches $(ONLY)
 
-bench-resources: release # threads, descriptors and the servers' memory over SECONDS=n (600 otherwise)
-	@PYTHONPATH=tests $(BIN)/python -m benches.resources $(SECONDS)
-
-bench-stores: release .venv/.check $(patsubst %,.venvs/%/.installed,stores redis-py python-redis-lock) # compare with PostgreSQL, etcd and ZooKeeper
-	@type etcd && ls /usr/share/java/zookeeper.jar # if this fails, install the Debian packages etcd-server and zookeeper
-	@PYTHONPATH=tests $(BIN)/python -m benches.stores $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)")
-
-bench-docs: .venvs/plots/.installed # tables and plots of the documentation, from the newest results of `bench`
+bench-docs: .venvs/plots/.installed # the tables and the plot of the documentation, from the last whole `bench`
 	@.venvs/plots/bin/python -m benches.docs
 
 audit: .venv/.check .venvs/audit/.installed $(TOOLS)/bin/cargo-deny # licences, sources and known vulnerabilities of all dependencies
@@ -245,16 +238,9 @@ $(WHEEL): .venv/.build $(RUST) $(FACE) README.md LICENSE
 	$(BIN)/maturin build --release --locked --quiet --out $(@D)
 	touch $@
 
-.venvs/baseline/.installed: | $(UV) # the fixed commit that the benchmark compares with
-	$(UV) venv --quiet --clear --python $(BIN)/python $(@D)
-	$(INSTALL) --python $(@D) "git+file://$(CURDIR)@3664e01"
-	touch $@
-
-# An environment for one dependency group. All use the interpreter of .venv, except for one that needs an older Python.
-GROUP_PYTHON = $(BIN)/python
-.venvs/aioredlock/.installed: GROUP_PYTHON = $(shell .ci/pythons | head -n 1)
+# An environment for one dependency group.
 .venvs/%/.installed: pyproject.toml | $(UV)
-	$(UV) venv --quiet --clear --python $(GROUP_PYTHON) $(@D)
+	$(UV) venv --quiet --clear --python $(BIN)/python $(@D)
 	$(INSTALL) --python $(@D) --group $*
 	touch $@
 

@@ -102,7 +102,6 @@ nav:
           - Simulation: internals/simulation.md
           - Failovers in detail: internals/failover-details.md
           - The debate about Redlock: internals/kleppmann.md
-          - All measurements: internals/measurements.md
           - Beside other stores: internals/stores.md
 
 markdown_extensions:

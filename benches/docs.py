@@ -1,118 +1,78 @@
-"""`make bench-docs`: the tables and plots of the documents, from the newest results."""
+"""`make bench-docs`: writes the results of the last whole run into the README and docs/performance.md."""
 
 from __future__ import annotations
 
-import argparse
-import textwrap
-from itertools import groupby
+import io
+import json
+import re
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from .plots import draw
-from .records import Record, Results
-from .tables import contended, insert, markdown, ratios, summary, table, title
+import matplotlib as mpl
+from matplotlib.figure import Figure
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from .results import OURS, RESULTS, Cell, Row
 
-HERE = Path(__file__).parent
-ROOT = HERE.parent
-IMAGES = ROOT / "docs" / "img"
-ALT = {
-    "faults": "Lock and unlock with one server slow, hung or dead: milliseconds for each library.",
-    "crowd": "Pairs a second by the number of threads that share one manager, for each library.",
-    "waiters": "Grants a second of one lock by the number of threads that want it, for each library.",
-    "hand-over": "From the unlock until a waiting process holds the lock: milliseconds for each library.",
-}
-NOTES = {
-    "waiters": """\
-Each waiter holds the lock for 2 ms and asks again at once. "Each got" has the grants of the waiters with the fewest and
-with the most of them. Commands are counted on all servers, with those that scripts run.""",
-    "loop": """\
-The block is empty, and each caller asks again at once. Our callers in a process share one manager. "Each got" has the
-grants of the callers with the fewest and with the most of them.""",
-    "load": """\
-The capacity is one grant for each measured round trip. The loads follow each other in the same processes, and each is
-measured after its first timeout has passed. The wait is that of the requests that were served. After the highest load,
-the requests go on at half the capacity.""",
-    "leases": """\
-Each lease is renewed at every third of its TTL. The way to each server leads through a proxy in a process of its own,
-which shares the processors with what is measured. CPU is that of the process that holds the leases, for a renewal.
-Of the bytes by which it grew for a lease, those beside Python's objects are the engine's and the allocators'.""",
-}
-CONTENDED = """\
-This table shows how often one contended lock is granted to four processes, over a network with a round trip of 10 ms.
-Under overload, four requests arrive for each round trip, and each waits for a second at most."""
-FREE = """\
-This table shows how long `lock` and `unlock` take when the servers are on the same machine."""
+ROOT = Path(__file__).parents[1]
+README_LIBRARIES = [OURS, "redlock-py", "redis-py", "python-redis-lock", "PostgreSQL"]
+README_ROWS = [
+    "`lock` and `unlock`, a local server",
+    "`lock` and `unlock`, three servers",
+    "An empty `with` block, a local server",
+    "The end of a block, if one of three servers hangs",
+    "The end of a block, if the only server hangs",
+    "Grants a second to 4 processes of 5 callers",
+    "Grants a second to 12 processes of 1 caller",
+]
+COLORS = "#D55E00", "#E69F00", "#0072B2", "#009E73", "#CC79A7"  # Wong's palette, which suits color-blind readers
+# Lines and text suit light and dark pages.
+INK = ":root{color:#2b2b2b}text{fill:currentColor}@media(prefers-color-scheme:dark){:root{color:#e4e4e4}}"
 
 
-def readme(results: Results) -> str:
-    """Return the section of the README."""
-    return "\n\n".join(
-        [CONTENDED, markdown(contended(results)), FREE, markdown(summary(results)), _machine_line(results)]
-    )
+def table(rows: list[Row], libraries: list[str]) -> str:
+    """Return a Markdown table with a column for each of these libraries."""
+    lines = [["", *libraries], ["---", *["--:"] * len(libraries)]]
+    lines += [[title, *(cells[name].text if name in cells else "" for name in libraries)] for title, cells, _ in rows]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def performance(results: Results) -> str:
-    """Return the section of docs/performance.md. The page itself has the two main plots."""
-    return f"{markdown(contended(results))}\n\nAll figures on this page are from one run on {results.machine['cpu']}."
+def plot(rows: list[Row]) -> str:
+    """Return an SVG of the grants by the load. It is narrow, so that a phone can show it."""
+    figure = Figure(figsize=(4.4, 4.2), layout="constrained")
+    axis, loads = figure.subplots(), [row.load for row in rows]
+    for name, color in zip(rows[0].cells, COLORS, strict=True):
+        axis.plot(loads, [row.cells[name].value for row in rows], "o-", color=color, label=name)
+    axis.set(xlabel="requests a second", ylabel="grants a second (more is better)", xticks=loads, ylim=(0, None))
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.grid(alpha=0.3)
+    figure.legend(frameon=False, loc="outside lower center", ncols=2)
+    image = io.StringIO()
+    with mpl.rc_context({"svg.hashsalt": OURS, "svg.fonttype": "none"}):  # the same results give the same text
+        figure.savefig(image, format="svg", metadata={"Date": None, "Creator": None}, transparent=True)
+    return image.getvalue().replace("#000000", "currentColor").replace("</style>", f"{INK}</style>", 1)
 
 
-def appendix(results: Results) -> str:
-    """Return the section of docs/internals/measurements.md, with all measurements."""
-    facts = _folded("Machine and versions", markdown([("", "measured on and with"), *results.machine.items()]))
-    images = [f"![{alt}](../img/{name}.svg){{ .plot }}" for name, alt in ALT.items()]
-    return "\n\n".join([markdown(ratios(results)), *images, facts, *_sections(results.records)])
-
-
-def _folded(heading: str, *parts: str) -> str:
-    return "\n\n".join([f'<details markdown="1">\n<summary>{heading}</summary>', *filter(None, parts), "</details>"])
-
-
-def _sections(records: Iterable[Record]) -> Iterator[str]:
-    """Return each table, folded. The first table of a scenario has a note that explains it."""
-    notes = dict(NOTES)
-    for group in _tables(records):
-        yield _folded(_heading(group[0]), notes.pop(group[0].scenario, ""), markdown(table(group)))
-
-
-def _tables(records: Iterable[Record]) -> list[list[Record]]:
-    return [list(group) for _, group in groupby(records, title)]
-
-
-def _heading(record: Record) -> str:
-    text = title(record)
-    return text[0].upper() + text[1:]
-
-
-def _machine_line(results: Results) -> str:
-    facts = results.machine
-    text = (
-        "These are medians. The last column is the time from a release until the next process holds the lock. Measured "
-        f"on one machine ({facts['cpu']}, {facts['python']}, {facts['server']}): [Performance] has all results."
-    )
-    return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)
-
-
-def _newest() -> Path:
-    found = sorted((HERE / "results").glob("*.json"))
-    if not found:
-        raise SystemExit("no results: run `make bench` first")
-    return found[-1]
+def insert(page: str, mark: str, text: str) -> None:
+    """Replace the text between `<!-- bench: MARK -->` and the next `<!-- bench: end -->`."""
+    begin, end = f"<!-- bench: {mark} -->", "<!-- bench: end -->"
+    before, after = re.split(f"{begin}.*?{end}", (ROOT / page).read_text(), flags=re.DOTALL)
+    (ROOT / page).write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}")
 
 
 def main() -> None:
-    """Write the tables and the plots into the documents."""
-    parser = argparse.ArgumentParser(prog="benches.docs", description="Tables and plots for the documents.")
-    parser.add_argument("results", type=Path, nargs="?", help="a JSON of a whole `make bench` (default: the newest)")
-    path = parser.parse_args().results or _newest()
-    results = Results.load(path)
-    draw(results.of_this_revision(), IMAGES)
-    insert(ROOT / "README.md", readme(results.of_this_revision()))
-    insert(ROOT / "docs" / "performance.md", performance(results.of_this_revision()))
-    insert(ROOT / "docs" / "internals/measurements.md", appendix(results))
-    print(f"The tables and plots of the documents are now those of {path}")
+    """Write the tables and the plot."""
+    if not RESULTS.exists():
+        raise SystemExit("There are no results. Run `make bench` first.")
+    results = json.loads(RESULTS.read_text())
+    tables = {
+        scenario: [Row(title, {name: Cell(*cells[name]) for name in cells}, load) for title, cells, load in rows]
+        for scenario, rows in results["tables"].items()
+    }
+    (ROOT / "docs/img/load.svg").write_text(plot(tables.pop("load")))
+    for scenario, rows in tables.items():
+        insert("docs/performance.md", scenario, table(rows, list({name: 0 for row in rows for name in row.cells})))
+    insert("docs/performance.md", "run", f"All figures are from one run of {results['run']}.")
+    by_title = {row.title: row for rows in tables.values() for row in rows}
+    insert("README.md", "summary", table([by_title[title] for title in README_ROWS], README_LIBRARIES))
 
 
 if __name__ == "__main__":

@@ -53,7 +53,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How much later than the first waiter the second one asks for the lock: this many round trips of the slower of both.
 ///
-/// Measured by the benchmark `waiters`: without a minimum, a grant costs 30 commands. With 5 ms or 25 ms it costs 26.
+/// Measured with four processes: without a minimum, a grant costs 30 commands. With 5 ms or 25 ms it costs 26.
 /// With 5 ms, the second waiter passes the first whenever a busy machine delays one answer.
 const DELAY_ROUND_TRIPS: u32 = 4;
 const MIN_DELAY: Duration = Duration::from_millis(25);

@@ -1,7 +1,6 @@
-"""Delays the connection to a master. It is a process of its own, so that it does not slow the benchmark down.
+"""Delays the connections to a server. It is a process of its own, so that it does not slow the benchmark down.
 
-`wire.py PORT` prints the port on which it listens. Each line of its input sets the delay in each direction, in seconds.
-It ends when its input ends.
+`delay.py PORT SECONDS` prints the port on which it listens, and delays each direction. It ends when its input ends.
 """
 
 from __future__ import annotations
@@ -24,35 +23,22 @@ class PreciseSelector(selectors.DefaultSelector):
         return super().select(0)
 
 
-class Wire:
-    """Passes bytes on to a port, in their order.
+class Proxy:
+    """Passes bytes to a server's ``port`` and back, each after a ``delay`` in seconds."""
 
-    Args:
-        port: the port of the master.
-    """
-
-    def __init__(self, port: int) -> None:
-        self._port, self._delay = port, 0.0
+    def __init__(self, port: int, delay: float) -> None:
+        self._port, self._delay = port, delay
 
     async def run(self) -> None:
         """Serve until standard input ends."""
         server = await asyncio.start_server(self._serve, "127.0.0.1", 0, backlog=1024)
         print(server.sockets[0].getsockname()[1], flush=True)
-        loop, end = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(sys.stdin.fileno(), self._obey, end)
-        await end.wait()
-
-    def _obey(self, end: asyncio.Event) -> None:
-        line = sys.stdin.readline()
-        if line:
-            self._delay = float(line)
-        else:
-            end.set()
+        await asyncio.to_thread(sys.stdin.read)
 
     async def _serve(self, near_in: asyncio.StreamReader, near_out: asyncio.StreamWriter) -> None:
         try:
             far_in, far_out = await asyncio.open_connection("127.0.0.1", self._port)
-        except OSError:  # the master is being restarted
+        except OSError:  # the server was killed
             near_out.close()
             return
         for writer in (near_out, far_out):
@@ -78,5 +64,4 @@ def _deliver(sink: asyncio.StreamWriter, data: bytes) -> None:
 
 
 if __name__ == "__main__":
-    wire_loop = asyncio.SelectorEventLoop(PreciseSelector())
-    wire_loop.run_until_complete(Wire(int(sys.argv[1])).run())
+    asyncio.SelectorEventLoop(PreciseSelector()).run_until_complete(Proxy(int(sys.argv[1]), float(sys.argv[2])).run())

@@ -1,0 +1,134 @@
+"""The measurements. Each scenario yields rows of a table, and compares the libraries of a row within one run."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import statistics
+import time
+from typing import TYPE_CHECKING, Any
+
+from .processes import Library, deploy
+from .results import OURS, Cell, Row, duration
+from .worker import TTL, Call
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+MUTEXES = Library(OURS, "mutex"), Library(f"{OURS} asyncio", "async_mutex")
+LOCKS = Library(OURS, "lock"), Library(f"{OURS} asyncio", "async_lock")
+REDLOCK_PY = Library("redlock-py", "lock", ".venvs/redlock-py")
+POTTERY = Library("pottery", "pottery", ".venvs/pottery")
+ONE_SERVER = (
+    Library("redis-py", "redis_py", ".venvs/redis-py"),
+    Library("python-redis-lock", "python_redis_lock", ".venvs/python-redis-lock"),
+)
+POSTGRES = Library("PostgreSQL", "postgres")
+
+ROUND_TRIP = 0.01  # seconds
+WARM_UP = 1.0  # seconds in which callers connect and queues fill
+TURNS, TURN = 20, 0.06  # how often, and for how many seconds, each library takes a free lock
+WINDOW = 4.0  # seconds in which grants are counted
+RATES = 50, 100, 200, 400  # requests a second; a lock can serve one in each round trip
+TIMEOUT = 1  # seconds for which each of these requests waits
+
+
+def free() -> Iterator[Row]:
+    """Measure how long one caller needs to take a free lock and to release it."""
+    for servers, round_trip, where in (
+        (1, 0, "a local server"),
+        (3, 0, "three local servers"),
+        (1, ROUND_TRIP, "one server"),
+        (3, ROUND_TRIP, "three servers"),
+    ):
+        yield Row(f"`lock` and `unlock`, {where}", _take_turns([*LOCKS, REDLOCK_PY], servers, round_trip))
+        blocks = [*MUTEXES, POTTERY, *([*ONE_SERVER, POSTGRES] if servers == 1 else [])]
+        yield Row(f"An empty `with` block, {where}", _take_turns(blocks, servers, round_trip))
+
+
+def _take_turns(libraries: list[Library], servers: int, round_trip: float) -> dict[str, Cell]:
+    """Let the libraries take short turns, so that other load on the machine affects all of them."""
+    times: dict[str, list[float]] = {library.name: [] for library in libraries}
+    with contextlib.ExitStack() as stack:
+        workers = {each.name: stack.enter_context(deploy(each, servers, round_trip)).workers[0] for each in libraries}
+        for worker in workers.values():
+            worker.ask("prepare", 1, "free", TTL)
+            worker.ask("loop", TURN)
+        for name, worker in [*workers.items()] * TURNS:
+            (calls,) = worker.ask("loop", TURN)
+            times[name] += [ended - asked for asked, held, ended in calls if held]
+    return {name: duration(statistics.median(sample)) for name, sample in times.items()}
+
+
+def outage() -> Iterator[Row]:
+    """Measure the end of a block during which a server has failed."""
+    for fault, verb in ("freeze", "hangs"), ("kill", "is killed"):
+        for servers, which in (3, "one of three servers"), (1, "the only server"):
+            libraries = *MUTEXES, REDLOCK_PY, POTTERY, *(ONE_SERVER if servers == 1 else ())
+            cells = {each.name: sorted(_end_block(each, servers, fault) for _ in range(3))[1] for each in libraries}
+            yield Row(f"The end of a block, if {which} {verb}", cells)
+
+
+def _end_block(library: Library, servers: int, fault: str) -> Cell:
+    with deploy(library, servers, ROUND_TRIP) as ((worker,), (server, *_)):
+        worker.ask("prepare", 1, "outage", TTL)
+        worker.ask("loop", TURN)
+        worker.ask("enter")
+        time.sleep(0.3)  # after so long, a mutex also reads its lock before the release
+        getattr(server, fault)()
+        try:
+            seconds, has_raised = worker.ask("exit", timeout=TTL)
+        except TimeoutError:
+            return Cell(TTL, f"over {TTL} s")
+    return duration(seconds, "raises after " if has_raised else "")
+
+
+def contention() -> Iterator[Row]:
+    """Count the grants of one lock whose callers ask again at once."""
+    for processes, callers, servers, who in (
+        (4, 5, 1, "4 processes of 5 callers"),
+        (12, 1, 1, "12 processes of 1 caller"),
+        (4, 5, 3, "4 processes of 5 callers, three servers"),
+    ):
+        rates, shares = {}, {}
+        for library in (*MUTEXES, *ONE_SERVER, POSTGRES) if servers == 1 else MUTEXES:
+            with deploy(library, servers, ROUND_TRIP, processes) as deployment:
+                deployment.ask_all("prepare", callers, "contended", TTL)
+                begin = time.perf_counter() + WARM_UP
+                grants = _grants(deployment.ask_all("loop", WARM_UP + WINDOW), begin)
+            rates[library.name] = _rate(grants)
+            shares[library.name] = Cell(min(grants), f"{min(grants)} to {max(grants)}")
+        yield Row(f"Grants a second to {who}", rates)
+        yield Row(f"Grants for each caller, {who}", shares)
+
+
+def load() -> Iterator[Row]:
+    """Count the grants of one lock whose requests arrive from four processes at fixed rates."""
+    processes = 4
+    for rate in RATES:
+        cells = {}
+        for library in (*MUTEXES, *ONE_SERVER, POSTGRES):
+            with deploy(library, 1, ROUND_TRIP, processes) as deployment:
+                # There are more callers than can wait at once, since a call ends a little after its timeout.
+                deployment.ask_all("prepare", math.ceil(1.2 * rate * TIMEOUT / processes), "loaded", TIMEOUT)
+                begin = time.perf_counter() + 0.3  # the threads start meanwhile
+                times = [begin + number / rate for number in range(round(rate * (WARM_UP + WINDOW)))]
+                for number, worker in enumerate(deployment.workers):
+                    worker.send("offer", times[number::processes])
+                answers = [worker.receive() for worker in deployment.workers]
+            cells[library.name] = _rate(_grants(answers, begin + WARM_UP))
+        yield Row(f"Grants a second for {rate} requests a second", cells, rate)
+
+
+def _grants(answers: list[Any], begin: float) -> list[int]:
+    """Count for each caller the grants within the window that starts at ``begin``."""
+    callers = [calls for answer in answers for calls in answer]
+    return [sum(begin <= (Call(*call).held or 0) < begin + WINDOW for call in calls) for calls in callers]
+
+
+def _rate(grants: list[int]) -> Cell:
+    rate = sum(grants) / WINDOW
+    return Cell(rate, f"{rate:.0f}")
+
+
+SCENARIOS = {scenario.__name__: scenario for scenario in (free, outage, contention, load)}
