@@ -9,10 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 import pytest
 
 from redlock._redlock import close_unused, finish
-from support.drivers import KINDS as MANAGERS
-from support.drivers import Driver
-from support.faces import Face, Interface, asyncio_face
-from support.locks import manager
+from support.interface import Interface
 from support.loop import RIG
 from support.loops import KINDS as LOOPS
 from support.proxy import Proxy
@@ -127,26 +124,10 @@ def servers(masters: Masters) -> list[Server]:
     return masters(3)
 
 
-@pytest.fixture(params=MANAGERS)
-def driver(request: pytest.FixtureRequest) -> Driver:
-    """Calls managers of each kind in turn."""
-    return Driver(request.param)
-
-
-@pytest.fixture(params=["sync", *LOOPS])
-def face(request: pytest.FixtureRequest) -> Iterator[Face]:
-    """Makes managers for threads and for asyncio in turn. All of them block, as `Redlock` does."""
-    if request.param == "sync":
-        yield manager
-    else:
-        with asyncio_face(request.param) as made:
-            yield made
-
-
-@pytest.fixture(params=["threads", "asyncio"])
+@pytest.fixture(params=["threads", *LOOPS])
 def interface(request: pytest.FixtureRequest) -> Iterator[Interface]:
-    """Like `face`, for masters that are not URLs."""
-    made = Interface(is_async=request.param == "asyncio")
+    """Makes managers for threads and for each event loop in turn. All of them block, as `Redlock` does."""
+    made = Interface(request.param)
     yield made
     made.close()
 

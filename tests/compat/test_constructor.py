@@ -26,7 +26,7 @@ import redlock
 import redlock.cli
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
 from redlock._clients.redis_py import clients as redis_py_clients
-from support.drivers import Own
+from support.clients import Own
 from support.locks import TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until

@@ -25,7 +25,7 @@ import pytest
 import redis
 
 from redlock import Lock, MultipleRedlockException, Redlock
-from support.drivers import Own
+from support.clients import Own
 from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until

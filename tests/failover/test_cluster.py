@@ -93,7 +93,7 @@ def test_a_manager_has_one_connection_to_each_cluster_node(cluster):
 
 def test_nodes_of_one_cluster_that_are_listed_as_servers_are_a_mistake_with_a_name(interface, cluster, caplog):
     """They have only one vote together, and would never reach a majority."""
-    dlm = interface.manager([node.url for node in cluster.nodes])
+    dlm = interface.redlock([node.url for node in cluster.nodes])
     with pytest.raises(QuorumUnavailable, match="a cluster is one server, so list one node only"):
         dlm.mutex("r").acquire()
     assert dlm.lock("r", TTL) is False
@@ -113,10 +113,10 @@ def test_a_user_with_a_prefix_gets_fencing_tokens_without_the_map_of_the_slots(c
 
 
 @pytest.mark.parametrize("timeout", [0, 5])
-def test_a_semaphore_has_the_permits_of_the_shards_that_answer(face, kind, timeout):
+def test_a_semaphore_has_the_permits_of_the_shards_that_answer(interface, kind, timeout):
     cluster = Cluster(kind, node_timeout=60_000)
     try:
-        semaphore = face([cluster]).semaphore("r", 12)
+        semaphore = interface.manager([cluster]).semaphore("r", 12)
         semaphore.acquire().release()
         cluster.nodes[1].freeze()
         for _ in range(10):
@@ -167,10 +167,10 @@ def test_a_lock_follows_its_slot_to_another_cluster_node(cluster):
 
 
 @pytest.mark.every_kind
-def test_locks_work_on_both_sides_of_an_open_slot(face, cluster):
+def test_locks_work_on_both_sides_of_an_open_slot(interface, cluster):
     """One key stays, one has moved, and one is new. Each is in one place only, so others are refused."""
     target, source, _ = cluster.nodes
-    tag, dlm, other = cluster.key_at(source), face([cluster]), manager([cluster], retry_count=1)
+    tag, dlm, other = cluster.key_at(source), interface.manager([cluster]), manager([cluster], retry_count=1)
     names = [f"{{{tag}}}.{word}" for word in ("stays", "moved", "new")]
     leases = [take(dlm, name, ttl=0.9) for name in names[:2]]
     cluster.begin_migration(tag, target)

@@ -9,7 +9,6 @@ import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, QuorumUnavailable, Redlock
 from support.command import redlock_
-from support.drivers import Driver
 from support.locks import PROMPT, TTL, TTL_SECONDS, atake, occupy, take
 from support.scripted import NIL, Act
 from support.servers import wait_until
@@ -33,21 +32,18 @@ def manager(*places):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("fencing", [False, True])
-@pytest.mark.parametrize("host", ["engine", "async engine"])
-def test_a_grant_counts_only_if_the_replica_has_it(pair, host, fencing):
+def test_a_grant_counts_only_if_the_replica_has_it(pair, interface, fencing):
     master, replica = pair
 
-    def calls(dlm):
-        mutex = dlm.mutex("a", ttl=TTL_SECONDS, timeout=PROMPT, fencing=fencing, renew=False)
-        yield mutex.acquire()
-        assert replica.get("a") == mutex.lease.key
-        replica.freeze()
-        with pytest.raises(QuorumUnavailable, match=TOO_FEW):
-            yield dlm.mutex("b", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False).acquire()
-        yield mutex.release()
-        assert master.admin.mget("a", "b") == [None, None]
-
-    Driver(host)([master], calls, min_replicas=1)
+    dlm = interface.manager([master], min_replicas=1)
+    mutex = dlm.mutex("a", ttl=TTL_SECONDS, timeout=PROMPT, fencing=fencing, renew=False)
+    mutex.acquire()
+    assert replica.get("a") == mutex.lease.key
+    replica.freeze()
+    with pytest.raises(QuorumUnavailable, match=TOO_FEW):
+        dlm.mutex("b", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False).acquire()
+    mutex.release()
+    assert master.admin.mget("a", "b") == [None, None]
 
 
 def test_a_refusal_needs_no_replica(spawn):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 
@@ -10,7 +11,7 @@ import redis
 from redis.sentinel import Sentinel as RedisPySentinel
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.faces import asyncio_face
+from support.interface import Interface
 from support.locks import PROMPT, TTL, held, manager
 from support.proxy import Mode
 from support.scripted import NIL, OK, Act, address_of
@@ -297,9 +298,9 @@ def test_listing_the_same_sentinel_service_twice_raises_a_warning():
 @pytest.mark.every_kind
 def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, through):
     old, deaf = watched.master, through(watched.sentinels[1])
-    with asyncio_face("asyncio") as amanager:
+    with contextlib.closing(Interface("asyncio")) as in_loop:
         releasing = Redlock([sentinel_url(watched.sentinels[2])])
-        managers = [manager([watched], retry_count=1), amanager([watched]), Redlock([sentinel_url(deaf)])]
+        managers = [manager([watched], retry_count=1), in_loop.manager([watched]), Redlock([sentinel_url(deaf)])]
         assert all(dlm.lock(number, TTL) for number, dlm in enumerate(managers))
         before = releasing.lock("before", TTL)
         wait_until(lambda: watched.replica.get("before"))

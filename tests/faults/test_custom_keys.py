@@ -10,6 +10,7 @@ import pytest
 import redis.asyncio
 
 from redlock import AsyncRedlock, Lock
+from support.clients import also_through_delegates
 from support.locks import TTL, held, manager, nothing_left, patient, warm
 from support.servers import wait_until
 
@@ -36,14 +37,13 @@ def stays_locked(server):
     assert server.get("r") == KEY
 
 
-def test_a_refused_try_does_not_release_the_holders_lock(driver, servers):
-    def calls(dlm):
-        lock = yield with_one_key(dlm).lock("r", TTL)
-        for _ in range(3):
-            assert not (yield dlm.lock("r", TTL))
-        yield dlm.unlock(lock)
-
-    driver(servers, calls)
+@also_through_delegates
+def test_a_refused_try_does_not_release_the_holders_lock(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates)
+    lock = with_one_key(dlm).lock("r", TTL)
+    for _ in range(3):
+        assert not dlm.lock("r", TTL)
+    dlm.unlock(lock)
     nothing_left(servers)
 
 
@@ -59,14 +59,13 @@ def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, throug
 
 
 @pytest.mark.parametrize("through_copy", [False, True])
-def test_an_extension_counts_for_the_lock_that_was_extended(driver, servers, through_copy):
-    def calls(dlm):
-        lock = yield with_one_key(dlm).lock("r", 1000)
-        assert (yield dlm.extend(Lock(*lock) if through_copy else lock, TTL))
-        time.sleep(1)
-        yield dlm.unlock(lock)
-
-    driver(servers[:1], calls)
+@also_through_delegates
+def test_an_extension_counts_for_the_lock_that_was_extended(interface, delegates, servers, through_copy):
+    dlm = interface.manager(servers[:1], delegates=delegates)
+    lock = with_one_key(dlm).lock("r", 1000)
+    assert dlm.extend(Lock(*lock) if through_copy else lock, TTL)
+    time.sleep(1)
+    dlm.unlock(lock)
     nothing_left(servers)
 
 
@@ -120,18 +119,17 @@ def test_a_cancelled_try_releases_its_grant(masters, through, is_native):
     asyncio.run(main())
 
 
-def test_unlock_releases_a_lock_that_the_caller_has_prolonged_itself(driver, masters):
+@also_through_delegates
+def test_unlock_releases_a_lock_that_the_caller_has_prolonged_itself(interface, delegates, masters):
     (server,) = masters(1)
 
-    def calls(dlm):
-        dlm.get_unique_id = lambda: uuid.uuid4().hex
-        lock = yield dlm.lock("r", 500)
-        assert type(lock) is Lock
-        assert server.admin.pexpire("r", TTL)
-        time.sleep(0.6)
-        yield dlm.unlock(lock)
-
-    driver([server], calls)
+    dlm = interface.manager([server], delegates=delegates)
+    dlm.get_unique_id = lambda: uuid.uuid4().hex
+    lock = dlm.lock("r", 500)
+    assert type(lock) is Lock
+    assert server.admin.pexpire("r", TTL)
+    time.sleep(0.6)
+    dlm.unlock(lock)
     assert not server.get("r")
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from redlock import CannotObtainLock, LockLost, Redlock
 from redlock._asyncio.loop_host import _Call
-from support.drivers import Own
+from support.clients import Own
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 
 pytestmark = pytest.mark.once

@@ -8,11 +8,11 @@ pytestmark = pytest.mark.once
 
 
 @pytest.mark.parametrize("fencing", [False, True])
-def test_a_lease_works_on_a_server_that_is_always_slow(face, masters, through, fencing):
+def test_a_lease_works_on_a_server_that_is_always_slow(interface, masters, through, fencing):
     servers = masters(1)
     proxy = through(servers[0])
     proxy.delay = 0.6
-    with face([proxy]).mutex("r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False) as lease:
+    with interface.manager([proxy]).mutex("r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False) as lease:
         lease.extend(3 * TTL_SECONDS)
         assert servers[0].admin.pttl("r") > TTL
     assert held(servers) == [None]

@@ -357,7 +357,7 @@ def test_an_asyncio_lease_without_the_rights_raises_fencing_unavailable(servers)
         asyncio.run(main())
 
 
-def test_a_proxy_may_refuse_keys_of_two_slots_in_its_own_words(face, scripted):
+def test_a_proxy_may_refuse_keys_of_two_slots_in_its_own_words(interface, scripted):
     def proxy(command):
         if command.name.startswith("EVAL") and command.words[2] == b"2":
             if b"{r}" not in command.words[4]:
@@ -365,5 +365,5 @@ def test_a_proxy_may_refuse_keys_of_two_slots_in_its_own_words(face, scripted):
             return b"*3\r\n:1\r\n:1\r\n$1\r\n0\r\n"
         return b":1\r\n" if command.name.startswith(("EVAL", "DEL")) else None
 
-    with face([scripted(proxy)]).mutex("r", fencing=True, timeout=0) as lease:
+    with interface.manager([scripted(proxy)]).mutex("r", fencing=True, timeout=0) as lease:
         assert lease.token

@@ -22,8 +22,8 @@ from support.servers import wait_until
 # -- the beginning and the end -----------------------------------------------------------------------------------------
 
 
-def test_released_lease_starts_no_second_block(face, servers):
-    lease = take(face(servers), "r", ttl=TTL_SECONDS, renew=False)
+def test_released_lease_starts_no_second_block(interface, servers):
+    lease = take(interface.manager(servers), "r", ttl=TTL_SECONDS, renew=False)
     with lease:
         pass
     with pytest.raises(LockLost) as caught, lease:
@@ -31,15 +31,15 @@ def test_released_lease_starts_no_second_block(face, servers):
     assert caught.value.reason == "released"
 
 
-def test_expired_lease_starts_no_block(face, servers):
-    lease = take(face(servers), "r", ttl=0.3, renew=False)
+def test_expired_lease_starts_no_block(interface, servers):
+    lease = take(interface.manager(servers), "r", ttl=0.3, renew=False)
     time.sleep(0.3)
     with pytest.raises(LockLost, match=r"ttl 0\.3 s"), lease:
         pytest.fail("the block ran")
 
 
-def test_lease_has_one_block_at_a_time(face, servers):
-    with face(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+def test_lease_has_one_block_at_a_time(interface, servers):
+    with interface.manager(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(RuntimeError, match="already in a with block"), lease:
             pytest.fail("its end would release the lock of the outer block")
         assert lease.remaining
@@ -47,7 +47,7 @@ def test_lease_has_one_block_at_a_time(face, servers):
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
 def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(servers, is_async):
-    """Only a real statement knows when its block began, so this does not use `face`."""
+    """Only a real statement knows when its block began, so this does not use `interface`."""
 
     def block():
         with manager(servers).mutex("r", ttl=0.29, renew=False):
@@ -62,16 +62,19 @@ def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(servers, is_async
     assert 0.5 <= float(re.search(r"the block ran for ([\d.]+) s", str(caught.value))[1]) < PROMPT
 
 
-def test_block_whose_lease_is_released_in_it_raises(face, servers):
-    with pytest.raises(LockLost) as caught, face(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+def test_block_whose_lease_is_released_in_it_raises(interface, servers):
+    with (
+        pytest.raises(LockLost) as caught,
+        interface.manager(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease,
+    ):
         lease.release()
     assert caught.value.reason == "released"
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, count, caplog):
+def test_loss_that_only_the_release_sees_is_reported_everywhere(interface, masters, count, caplog):
     servers, told = masters(count), []
-    dlm, other = face(servers), manager(servers)
+    dlm, other = interface.manager(servers), manager(servers)
     with pytest.raises(LockLost), dlm.mutex("r", ttl=30, on_lost=told.append) as lease:
         wait_until(lambda: all(held(servers)))
         assert other.force_release("r")
@@ -81,17 +84,17 @@ def test_loss_that_only_the_release_sees_is_reported_everywhere(face, masters, c
     assert caplog.text.count("is lost") == 1
 
 
-def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(face, servers):
+def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(interface, servers):
     servers[2].kill()  # its pending repair keeps one state for both releases
-    dlm = face(servers)
+    dlm = interface.manager(servers)
     with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         assert dlm.force_release("r")
         assert manager(servers).lock("r", TTL)
 
 
-def test_release_waits_for_the_server_that_decides_whether_the_lock_was_lost(face, servers, through):
+def test_release_waits_for_the_server_that_decides_whether_the_lock_was_lost(interface, servers, through):
     slow = through(servers[2])
-    with pytest.raises(LockLost), face([*servers[:2], slow]).mutex("r", ttl=TTL_SECONDS, renew=False):
+    with pytest.raises(LockLost), interface.manager([*servers[:2], slow]).mutex("r", ttl=TTL_SECONDS, renew=False):
         wait_until(lambda: all(held(servers)))
         occupy(servers[1:])
         slow.delay = 0.1
@@ -108,8 +111,8 @@ def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
 # -- a loss is one event -----------------------------------------------------------------------------------------------
 
 
-def test_lost_is_true_only_after_a_loss(face, servers):
-    dlm = face(servers)
+def test_lost_is_true_only_after_a_loss(interface, servers):
+    dlm = interface.manager(servers)
     healthy, expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False), take(dlm, "s", ttl=0.3, renew=False)
     time.sleep(0.3)
     assert (bool(healthy.lost), bool(expired.lost)) == (False, True)
@@ -117,8 +120,8 @@ def test_lost_is_true_only_after_a_loss(face, servers):
     assert not healthy.lost
 
 
-def test_stats_count_a_lease_that_has_expired_unseen(face, servers):
-    dlm = face(servers)
+def test_stats_count_a_lease_that_has_expired_unseen(interface, servers):
+    dlm = interface.manager(servers)
     lease = take(dlm, "r", ttl=0.3, renew=False)
     time.sleep(0.3)
     assert (dlm.stats().held, dlm.stats().lost) == (0, 1)
@@ -272,8 +275,8 @@ def test_acquisition_that_is_not_awaited_is_not_true(servers):
 # -- units -------------------------------------------------------------------------------------------------------------
 
 
-def test_each_duration_may_be_a_timedelta(face, servers):
-    dlm, second = face(servers), timedelta(seconds=1)
+def test_each_duration_may_be_a_timedelta(interface, servers):
+    dlm, second = interface.manager(servers), timedelta(seconds=1)
     lease = take(dlm, "r", ttl=20 * second, timeout=second, max_hold=60 * second)
     assert 15 < lease.remaining < 20
     lease.extend(40 * second)

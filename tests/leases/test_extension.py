@@ -12,8 +12,8 @@ import pytest
 from redlock import AsyncRedlock, Lock, LockLost, Redlock
 from redlock._redlock import now
 from redlock.testing import MemoryServers
-from support.drivers import AsyncOwn, Own
-from support.faces import Blocking
+from support.clients import AsyncOwn, Own
+from support.interface import Blocking
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, flush, held, manager, nothing_left, occupy, take, warm
 from support.loop import LoopThread
 from support.servers import ServerKind, wait_until
@@ -25,8 +25,8 @@ LONG = 600  # seconds
 
 
 @pytest.fixture
-def dlm(servers, face):
-    made = face(servers)
+def dlm(servers, interface):
+    made = interface.manager(servers)
     warm(made, servers)
     return made
 
@@ -193,10 +193,10 @@ def test_expired_lease_cannot_be_extended(servers, dlm):
     wait_until(lambda: held(servers) == [None] * 3)
 
 
-def test_extension_fails_if_the_answers_arrive_after_the_deadline(servers, through, face):
+def test_extension_fails_if_the_answers_arrive_after_the_deadline(servers, through, interface):
     """The extension reaches the servers in time, but their answers arrive after the old deadline."""
     proxies = [through(server) for server in servers]
-    dlm = face(proxies)
+    dlm = interface.manager(proxies)
     warm(dlm, servers)
     lease = take(dlm, "r", ttl=SHORT, renew=False)
     for proxy in proxies:
@@ -218,9 +218,9 @@ def test_extend_rejects_a_ttl_that_would_delete_the_key(servers, dlm, ttl, error
         assert held(servers) == [lease.key] * 3
 
 
-def test_a_plain_lock_is_extended_by_any_manager(servers, face, dlm):
+def test_a_plain_lock_is_extended_by_any_manager(servers, interface, dlm):
     lock = dlm.lock("r", 500)
-    other = face(servers)
+    other = interface.manager(servers)
     longer = other.extend(pickle.loads(pickle.dumps(lock)), TTL)
     assert isinstance(longer, Lock)
     assert (longer.resource, longer.key) == ("r", lock.key)
@@ -269,8 +269,8 @@ def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through)
 
 
 @pytest.mark.every_kind
-def test_renewal_does_not_undo_an_extension_by_another_manager(servers, face):
-    dlm = face(servers)
+def test_renewal_does_not_undo_an_extension_by_another_manager(servers, interface):
+    dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=2) as lease:
         assert manager(servers).extend(Lock(0, "r", lease.key), 1000 * LONG)
         wait_until(lambda: dlm.stats().extended >= 2)
@@ -278,9 +278,9 @@ def test_renewal_does_not_undo_an_extension_by_another_manager(servers, face):
 
 
 @pytest.mark.every_kind
-def test_lease_is_renewed_at_maxmemory(spawn, face):
+def test_lease_is_renewed_at_maxmemory(spawn, interface):
     server = spawn("--maxmemory-policy", "noeviction")
-    with face([server]).mutex("r", ttl=1.5) as lease:
+    with interface.manager([server]).mutex("r", ttl=1.5) as lease:
         server.admin.config_set("maxmemory", 1)
         time.sleep(2)
         assert not lease.lost.is_set()
@@ -288,10 +288,10 @@ def test_lease_is_renewed_at_maxmemory(spawn, face):
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_lease_keeps_its_first_ttl_without_scripts(spawn, face, caplog):
+def test_lease_keeps_its_first_ttl_without_scripts(spawn, interface, caplog):
     server = spawn()
     server.admin.execute_command("ACL SETUSER", "locker", "on", ">pw", "~*", "+set", "+delifeq")
-    dlm = face([SimpleNamespace(url=server.url.replace("://", "://locker:pw@"))])
+    dlm = interface.manager([SimpleNamespace(url=server.url.replace("://", "://locker:pw@"))])
     with dlm.mutex("r", ttl=1.5) as lease:
         for ttl in (1, LONG):
             with pytest.raises(ValueError, match=f"by {ttl}s: the servers forbid scripts"):
@@ -322,6 +322,6 @@ def test_max_hold_caps_an_extension(setting):
         assert 30 >= kept() >= lease.remaining > 20
 
 
-def test_max_hold_must_leave_some_validity(servers, face):
+def test_max_hold_must_leave_some_validity(servers, interface):
     with pytest.raises(ValueError, match="max_hold must leave some validity; it is 0 ms"):
-        face(servers).mutex("r", ttl=TTL_SECONDS, max_hold=0)
+        interface.manager(servers).mutex("r", ttl=TTL_SECONDS, max_hold=0)

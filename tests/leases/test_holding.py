@@ -11,7 +11,7 @@ import pytest
 
 from redlock import CannotObtainLock, Lease, LockContended, LockLost, QuorumUnavailable
 from redlock._redlock import now
-from support.faces import Blocking
+from support.interface import Blocking
 from support.locks import (
     PROMPT,
     TTL,
@@ -30,8 +30,8 @@ SHORT = 0.5  # seconds: a lease that expires within a test
 
 
 @pytest.fixture
-def dlm(servers, face):
-    made = face(servers)
+def dlm(servers, interface):
+    made = interface.manager(servers)
     warm(made, servers)
     return made
 
@@ -158,10 +158,10 @@ def test_acquire_keeps_trying_until_its_timeout(servers, dlm):
 
 
 @pytest.mark.parametrize("timeout", [0.05, 0.1, 0.15])
-def test_timeout_in_the_middle_of_a_round_is_not_reported_as_an_outage(servers, through, face, timeout):
+def test_timeout_in_the_middle_of_a_round_is_not_reported_as_an_outage(servers, through, interface, timeout):
     """The timeout ends the last round before any server has answered."""
     proxies = [through(server) for server in servers]
-    dlm = face(proxies)
+    dlm = interface.manager(proxies)
     getattr(dlm, "_own", dlm).retry_delay = 0.001
     warm(dlm, servers)
     occupy(servers)
@@ -177,9 +177,9 @@ def test_contention_is_reported_as_such_with_one_server_down(servers, dlm):
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_contention_is_reported_as_such_with_an_even_number_of_servers(masters, face, count):
+def test_contention_is_reported_as_such_with_an_even_number_of_servers(masters, interface, count):
     servers = masters(count)
-    dlm = face(servers)
+    dlm = interface.manager(servers)
     warm(dlm, servers)
     occupy(servers)
     assert all(refusal(dlm, timeout=0).reason == "contended" for _ in range(20))
@@ -204,10 +204,10 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
 
 
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
-def test_outage_takes_precedence_over_contention(servers, face, through, fail):
+def test_outage_takes_precedence_over_contention(servers, interface, through, fail):
     """With one server left, no client can get the lock. Later attempts, which know the failed servers, say the same."""
     survivor = through(servers[0])
-    dlm = face([survivor, *servers[1:]])
+    dlm = interface.manager([survivor, *servers[1:]])
     warm(dlm, servers)
     survivor.delay = 0.15  # otherwise its refusal and one failure may decide a round before the other failure is known
     occupy(servers[:1])

@@ -19,8 +19,8 @@ LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive 
 
 
 @pytest.mark.parametrize("renew", [True, False])
-def test_dropped_lease_expires_with_a_warning(face, servers, caplog, renew):
-    dlm = face(servers)
+def test_dropped_lease_expires_with_a_warning(interface, servers, caplog, renew):
+    dlm = interface.manager(servers)
     end = time.monotonic() + take(dlm, "r", ttl=1.5, renew=renew).remaining - 0.3
     wait_until(lambda: gc.collect() is None or "was dropped" in caplog.text)
     assert [record.levelno for record in caplog.records if "was dropped" in record.message] == [logging.WARNING]

@@ -34,7 +34,7 @@ BOUND = 2.5
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_a_near_server_may_fail_although_another_is_far_away(interface, servers, through, caplog, fault, block):
     far = through(servers[2])
-    dlm = interface.manager([servers[0].url, servers[1].url, far.url])
+    dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
     warm(dlm, servers)
     far.delay = far.delay_requests = 0.035
     with dlm.mutex("r"):
@@ -50,7 +50,7 @@ def test_a_near_server_may_fail_although_another_is_far_away(interface, servers,
 def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, through):
     far = through(servers[2])
     far.delay = far.delay_requests = 0.035
-    dlm = interface.manager([servers[0].url, servers[1].url, far.url])
+    dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
     all_inside = threading.Barrier(16, action=servers[0].kill)
 
     def work(name):
@@ -67,7 +67,7 @@ def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, thro
 @pytest.mark.parametrize("fault, repair", [("kill", "start"), ("freeze", "thaw")])
 def test_a_block_ends_without_its_only_server(interface, spawn, caplog, fault, repair, lock, block):
     server = spawn(aof=True)
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     with LOCKS[lock](dlm) as lease:
         time.sleep(block)
         getattr(server, fault)()
@@ -82,7 +82,7 @@ def test_a_block_ends_without_its_only_server(interface, spawn, caplog, fault, r
 
 def test_a_release_through_the_callers_client_goes_on_in_the_background(interface, spawn, caplog):
     server = spawn(aof=True)
-    lease = take(interface.manager(interface.clients([server])))
+    lease = take(interface.redlock(interface.clients([server])))
     server.kill()
     lease.release()
     assert WARNING in caplog.text
@@ -92,7 +92,7 @@ def test_a_release_through_the_callers_client_goes_on_in_the_background(interfac
 
 def test_servers_in_memory_get_the_release_when_they_recover(interface):
     (server,) = servers = MemoryServers(1)
-    dlm = interface.manager(servers)
+    dlm = interface.redlock(servers)
     with dlm.mutex("r"):
         server.fail()
     assert dlm.stats().unanswered_releases == 1
@@ -115,7 +115,7 @@ def test_the_driver_completes_the_release_of_an_event_loop_that_has_stopped(spaw
 
 def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
     far = through(servers[2])
-    dlm = interface.manager([servers[0].url, servers[1].url, far.url])
+    dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
     warm(dlm, servers)
     far.delay = 0.03
 
@@ -129,7 +129,7 @@ def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
 
 
 def test_a_hung_server_does_not_delay_a_block_that_another_server_has_refused(interface, servers):
-    dlm = interface.manager([server.url for server in servers])
+    dlm = interface.redlock([server.url for server in servers])
     warm(dlm, servers)
     occupy(servers[2:])
     with dlm.mutex("r"):
@@ -141,7 +141,7 @@ def test_a_hung_server_does_not_delay_a_block_that_another_server_has_refused(in
 @pytest.mark.every_kind
 def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, masters):
     (server,) = masters(1)
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     take(dlm, "first").release()
     with server.client() as client, client.monitor() as monitor:
         with dlm.mutex("r"):
@@ -157,7 +157,7 @@ def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, 
 def test_a_login_that_is_refused_for_a_moment_is_no_loss(interface, spawn, block):
     server = spawn()
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">token", "~*", "+@all")
-    with interface.manager([server.url.replace("//", "//app:token@")]).mutex("r"):
+    with interface.redlock([server.url.replace("//", "//app:token@")]).mutex("r"):
         time.sleep(block)
         server.admin.execute_command("ACL", "SETUSER", "app", "off")
         server.admin.client_kill_filter(user="app")
@@ -179,7 +179,7 @@ def test_the_new_primary_decides_whether_a_failover_has_lost_the_lock(interface,
     old, new = spawn(), spawn()
     proxy = through(old)
     outcome = pytest.raises(LockLost) if is_lost else contextlib.nullcontext()
-    with outcome, interface.manager([proxy.url]).mutex("r") as lease:
+    with outcome, interface.redlock([proxy.url]).mutex("r") as lease:
         time.sleep(block)
         occupy([new], value="another" if is_lost else lease.key)
         fail_over(proxy, old, new, delay)
@@ -209,7 +209,7 @@ def test_the_new_primary_gets_the_release_before_the_process_ends(spawn, through
 @pytest.mark.parametrize("lock", ["mutex", "permit", "read"])
 def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silent(interface, masters, caplog, lock):
     (server,) = masters(1)
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     warm(dlm, [server])
     server.freeze()
     with ThreadPoolExecutor() as threads:
@@ -228,7 +228,7 @@ def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silen
 def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, masters, through, block):
     (server,) = masters(1)
     proxy = through(server)
-    with interface.manager([proxy.url]).mutex("r"):
+    with interface.redlock([proxy.url]).mutex("r"):
         time.sleep(block)
         proxy.stop()
         threading.Timer(0.2, proxy.accept).start()
@@ -236,7 +236,7 @@ def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, m
 
 
 def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(interface, servers, caplog):
-    with interface.manager(interface.clients(servers, socket_timeout=1)).mutex("r"):
+    with interface.redlock(interface.clients(servers, socket_timeout=1)).mutex("r"):
         servers[0].freeze()
     assert WARNING not in caplog.text
     servers[0].thaw()

@@ -15,7 +15,7 @@ from support.servers import wait_until
 def test_a_loss_that_it_finds_makes_the_lease_lost(interface, masters, in_memory, side):
     (server,) = servers = MemoryServers(1) if in_memory else masters(1)
     client = server if in_memory else server.admin
-    lock = getattr(interface.manager(servers if in_memory else [server.url]).rwlock("r"), side)
+    lock = getattr(interface.redlock(servers if in_memory else [server.url]).rwlock("r"), side)
     with lock as lease:
         before = client.pttl("r")
         assert lease.owned() is True
@@ -28,7 +28,7 @@ def test_a_loss_that_it_finds_makes_the_lease_lost(interface, masters, in_memory
 
 
 def test_answers_that_do_not_decide_are_no_loss(interface, servers):
-    dlm = interface.manager([server.url for server in servers])
+    dlm = interface.redlock([server.url for server in servers])
     warm(dlm, servers)
     with dlm.mutex("r") as lease:
         wait_until(lambda: all(held(servers)))
@@ -43,7 +43,7 @@ def test_answers_that_do_not_decide_are_no_loss(interface, servers):
 def test_a_replica_confirms_nothing(interface, spawn, through):
     old, new = spawn(), spawn()
     proxy = through(old)
-    lease = take(interface.manager([proxy.url]))
+    lease = take(interface.redlock([proxy.url]))
     old.admin.replicaof("127.0.0.1", 1)
     proxy.target = new.host, new.port
     assert not lease.owned()

@@ -22,7 +22,7 @@ import pytest
 
 from redlock import LockLost, QuorumUnavailable
 from redlock._redlock import now
-from support.faces import Blocking
+from support.interface import Blocking
 from support.locks import PROMPT, TTL, TTL_SECONDS, flush, held, manager, nothing_left, occupy, take, warm
 from support.programs import Program, run
 from support.servers import Server, wait_until
@@ -34,8 +34,8 @@ LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive 
 
 
 @pytest.fixture
-def dlm(servers, face):
-    made = face(servers)
+def dlm(servers, interface):
+    made = interface.manager(servers)
     warm(made, servers)
     return made
 
@@ -77,9 +77,9 @@ def test_a_slow_holder_keeps_its_lease(servers, dlm):
     nothing_left(servers)
 
 
-def test_lease_is_renewed_while_c_code_holds_the_gil(servers, face):
+def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
     """Neither a thread of Python nor an event loop runs meanwhile."""
-    with face(servers).mutex("r", ttl=0.9) as lease:
+    with interface.manager(servers).mutex("r", ttl=0.9) as lease:
         ctypes.PyDLL(None).usleep(2_700_000)  # it does not release the GIL
         lease.ensure(0.9 / 4)
         assert held(servers) == [lease.key] * 3
@@ -111,10 +111,10 @@ def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
     assert not lease.lost
 
 
-def test_many_leases_are_renewed_in_parallel(servers, through, face):
+def test_many_leases_are_renewed_in_parallel(servers, through, interface):
     """One after another, at 20 ms each, the renewals would take longer than the TTL."""
     proxies = [through(server) for server in servers]
-    dlm = face(proxies)
+    dlm = interface.manager(proxies)
     warm(dlm, servers)
     leases = [take(dlm, f"r{number}", ttl=2.7) for number in range(200)]
     for proxy in proxies:
@@ -171,7 +171,7 @@ def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
 
 
 @pytest.mark.linux("/proc")
-def test_driver_thread_runs_only_while_it_is_needed(servers, face):
+def test_driver_thread_runs_only_while_it_is_needed(servers, interface):
     def is_there():
         names = []
         for task in Path("/proc/self/task").iterdir():
@@ -179,7 +179,7 @@ def test_driver_thread_runs_only_while_it_is_needed(servers, face):
                 names.append((task / "comm").read_text().strip())
         return "redlock-driver" in names
 
-    dlm = face(servers)
+    dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         pass
     wait_until(lambda: not is_there())
@@ -328,9 +328,9 @@ def test_lease_is_not_renewed_after_its_release(servers, dlm):
 
 
 @pytest.mark.parametrize("renew", [True, False])
-def test_release_waits_for_an_extension_in_progress(servers, through, face, renew):
+def test_release_waits_for_an_extension_in_progress(servers, through, interface, renew):
     proxies = [through(server) for server in servers]
-    dlm = face(proxies)
+    dlm = interface.manager(proxies)
     warm(dlm, servers)
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
     for proxy in proxies:

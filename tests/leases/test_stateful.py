@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, Redlock
-from support.faces import Blocking
+from support.interface import Blocking
 from support.locks import held, take
 from support.loop import LoopThread
 from support.servers import wait_until

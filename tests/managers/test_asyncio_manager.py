@@ -26,7 +26,7 @@ import redis.asyncio
 import redlock
 from redlock import AsyncRedlock, CannotObtainLock, Lock, LockContended
 from redlock._redlock import close_unused
-from support.drivers import Own
+from support.clients import Own
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, held, is_held, manager, nothing_left
 from support.loops import KINDS, Turns, new_loop, run
 from support.programs import Program

@@ -30,7 +30,7 @@ def stores(how, servers):
 @pytest.fixture
 def dlm(how, servers, stores, interface):
     urls, own = [server.url for server in servers], interface.clients(servers, decode_responses=how == "mixed")
-    made = interface.manager({"URLs": urls, "own methods": own, "mixed": [*urls[:2], own[2]], "memory": stores}[how])
+    made = interface.redlock({"URLs": urls, "own methods": own, "mixed": [*urls[:2], own[2]], "memory": stores}[how])
     assert is_native(made) == (how == "URLs")
     return made
 
@@ -56,7 +56,7 @@ def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
     stats = dlm.stats()
     assert (stats.acquired, stats.contended, stats.extended, stats.released) == (1, 1, 1, 1)
     calls = []
-    dlm._own.hooks = [calls.append]
+    dlm.hooks = [calls.append]
     assert dlm.extend(lock, TTL) is False
     dlm.unlock(lock)
     assert [call.outcome for call in calls] == ["expired", "expired"]
@@ -137,7 +137,7 @@ def test_waiting_callers_hold_the_lock_one_at_a_time(dlm):
             steps.append(number)
 
     steps = []
-    dlm._own.retry_delay = 0.02
+    dlm.retry_delay = 0.02
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(12)))
     assert steps[::2] == steps[1::2]
@@ -157,9 +157,9 @@ def test_fencing_tokens_grow_or_are_refused(dlm, how):
 
 
 def test_keys_and_unlock_script_of_the_caller_are_used(dlm, how, stores):
-    dlm._own.get_unique_id = lambda: "mine"
+    dlm.get_unique_id = lambda: "mine"
     if how != "memory":
-        dlm._own.unlock_script = 'return redis.call("append", KEYS[1], " no more")'
+        dlm.unlock_script = 'return redis.call("append", KEYS[1], " no more")'
     lock = dlm.lock("own", TTL)
     all_have(stores, b"mine", "own")
     dlm.unlock(dlm.extend(lock, TTL))

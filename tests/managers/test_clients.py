@@ -16,7 +16,7 @@ import valkey.asyncio
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
 from redlock._threads.primitive import Primitive
 from redlock.testing import MemoryServers
-from support.drivers import AsyncOwn, Own
+from support.clients import AsyncOwn, Own
 from support.locks import TTL, TTL_SECONDS, atake, held, is_native, manager, nothing_left, occupy, refusal, take
 from support.loops import run
 from support.programs import run as run_program
@@ -32,7 +32,7 @@ def subclass(request, interface):
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_client_whose_settings_can_be_read_does_not_wait_for_a_minority(servers, interface, subclass, fault):
-    dlm = interface.manager([subclass(host=server.host, port=server.port) for server in servers])
+    dlm = interface.redlock([subclass(host=server.host, port=server.port) for server in servers])
     assert is_native(dlm)
     getattr(servers[0], fault)()
     take(dlm, "x", ttl=3, renew=False, timeout=1).release()
@@ -43,7 +43,7 @@ def test_client_whose_settings_can_be_read_does_not_wait_for_a_minority(servers,
 def test_tls_settings_are_read(servers, interface, subclass, fronts, authority, other_authority):
     port = fronts(servers[0], authority.server).port
     for trusted in (other_authority, authority):
-        dlm = interface.manager([subclass(host="127.0.0.1", port=port, ssl=True, ssl_ca_certs=trusted.ca)])
+        dlm = interface.redlock([subclass(host="127.0.0.1", port=port, ssl=True, ssl_ca_certs=trusted.ca)])
         assert is_native(dlm)
         if trusted is authority:
             take(dlm, timeout=0).release()
@@ -57,13 +57,13 @@ def test_patched_method_is_called(interface, subclass, method, where):
     client = subclass(port=1)
     target = {"library": subclass.__base__, "subclass": subclass, "instance": client}[where]
     with mock.patch.object(target, method, interface.mock(return_value=True)):
-        assert interface.manager([client]).lock("r", TTL)
-    assert is_native(interface.manager([client]))
+        assert interface.redlock([client]).lock("r", TTL)
+    assert is_native(interface.redlock([client]))
 
 
 def test_client_needs_only_set_and_eval_but_cannot_inspect_then(interface):
     client = SimpleNamespace(set=interface.mock(return_value=True), eval=interface.mock(return_value=1))
-    dlm = interface.manager([client])
+    dlm = interface.redlock([client])
     dlm.unlock(lock := dlm.lock("r", TTL))
     client.set.assert_called_once_with("r", lock.key, nx=True, px=TTL)
     client.eval.assert_called_once_with(dlm.unlock_script, 1, "r", lock.key)
@@ -80,7 +80,7 @@ def test_set_that_raises_after_it_was_carried_out_leaves_no_key(servers, interfa
 
     clients = interface.clients(servers)
     clients[0].set = set_and_raise
-    dlm = interface.manager(clients)
+    dlm = interface.redlock(clients)
     if error is ZeroDivisionError:
         with pytest.raises(error):
             dlm.lock("r", TTL)

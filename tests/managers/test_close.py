@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from redlock import AsyncRedlock, Redlock
-from support.drivers import Own
+from support.clients import Own
 from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, manager, nothing_left, refusal, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
@@ -30,8 +30,8 @@ def disconnected(servers, timeout=4):
     wait_until(lambda: not ids(servers), timeout)  # after five seconds the driver would end anyway
 
 
-def test_close_ends_the_connections_of_callers_waiters_and_renewals(face, servers):
-    dlm = face(servers)
+def test_close_ends_the_connections_of_callers_waiters_and_renewals(interface, servers):
+    dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=1.5):
         refusal(dlm, timeout=0.1)
         wait_until(lambda: dlm.stats().extended)
@@ -40,9 +40,9 @@ def test_close_ends_the_connections_of_callers_waiters_and_renewals(face, server
     close(dlm)
 
 
-def test_connections_stay_until_the_last_manager_is_closed(face, masters):
+def test_connections_stay_until_the_last_manager_is_closed(interface, masters):
     servers = masters(1)
-    one, other, last = face(servers), face(servers), manager(servers)
+    one, other, last = interface.manager(servers), interface.manager(servers), manager(servers)
     warm(one, servers)
     before = ids(servers)
     close(one)
@@ -55,8 +55,8 @@ def test_connections_stay_until_the_last_manager_is_closed(face, masters):
     disconnected(servers)
 
 
-def test_locks_outlive_close_and_can_be_released(face, servers):
-    dlm = face(servers)
+def test_locks_outlive_close_and_can_be_released(interface, servers):
+    dlm = interface.manager(servers)
     lock, lease = dlm.lock("plain", TTL), take(dlm, "r", ttl=1.5)
     with lease:
         close(dlm)
@@ -69,8 +69,8 @@ def test_locks_outlive_close_and_can_be_released(face, servers):
 
 
 @pytest.mark.parametrize("method", ["lock", "new mutex", "old mutex", "old semaphore"])
-def test_a_closed_manager_connects_again(face, servers, method):
-    dlm = face(servers)
+def test_a_closed_manager_connects_again(interface, servers, method):
+    dlm = interface.manager(servers)
     calls = {
         "lock": lambda: dlm.lock("r", TTL),
         "new mutex": lambda: take(dlm),
@@ -82,9 +82,9 @@ def test_a_closed_manager_connects_again(face, servers, method):
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_a_slow_master_gets_what_is_pending(face, servers, through, is_released):
+def test_a_slow_master_gets_what_is_pending(interface, servers, through, is_released):
     slow = through(servers[0])
-    dlm = face([slow, *servers[1:]])
+    dlm = interface.manager([slow, *servers[1:]])
     warm(dlm, servers)
     slow.delay = 0.2
     lock = dlm.lock("r", TTL)
@@ -95,8 +95,8 @@ def test_a_slow_master_gets_what_is_pending(face, servers, through, is_released)
     assert held(servers) == [None if is_released else lock.key] * 3
 
 
-def test_a_frozen_master_gets_its_release_after_close(face, servers):
-    dlm = face(servers)
+def test_a_frozen_master_gets_its_release_after_close(interface, servers):
+    dlm = interface.manager(servers)
     warm(dlm, servers)
     servers[0].freeze()
     dlm.unlock(dlm.lock("r", TTL))
@@ -106,9 +106,9 @@ def test_a_frozen_master_gets_its_release_after_close(face, servers):
     nothing_left(servers)
 
 
-def test_a_master_that_never_answers_loses_its_connection(face, servers, through):
+def test_a_master_that_never_answers_loses_its_connection(interface, servers, through):
     silent = through(servers[0])
-    dlm = face([silent, *servers[1:]], retry_count=1)
+    dlm = interface.manager([silent, *servers[1:]], retry_count=1)
     warm(dlm, servers)
     # The answer to the last release must have passed the proxy. Otherwise the manager goes on trying that release.
     with redis.Redis.from_url(silent.url) as client:
@@ -143,10 +143,10 @@ def test_only_the_managers_own_clients_are_closed(servers, client_class):
 
 @pytest.mark.linux("/proc")
 @pytest.mark.parametrize("closes", [False, True])
-def test_a_manager_for_each_block_needs_few_descriptors(face, servers, closes):
+def test_a_manager_for_each_block_needs_few_descriptors(interface, servers, closes):
     counts = []
     for _ in range(60):
-        dlm = face(servers)
+        dlm = interface.manager(servers)
         with dlm.mutex("r", ttl=TTL_SECONDS):
             counts.append(len(os.listdir("/proc/self/fd")))  # noqa: PTH208
         if closes:

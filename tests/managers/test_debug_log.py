@@ -18,9 +18,9 @@ from support.servers import wait_until
 pytestmark = pytest.mark.once
 
 
-def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(face, spawn, caplog):
+def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(interface, spawn, caplog):
     server = spawn(password="hunter2")
-    dlm = face([server])
+    dlm = interface.manager([server])
     assert dlm.lock("before", TTL)
     with caplog.at_level(logging.DEBUG, "redlock"):
         server.restart()
@@ -34,20 +34,20 @@ def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(face, s
         assert text not in caplog.text
 
 
-def test_renewals_and_repairs_are_logged_without_a_further_call(face, servers, caplog):
-    with face(servers).mutex("r", ttl=3):
+def test_renewals_and_repairs_are_logged_without_a_further_call(interface, servers, caplog):
+    with interface.manager(servers).mutex("r", ttl=3):
         caplog.set_level(logging.DEBUG, "redlock")
         wait_until(lambda: 'renew "r"' in caplog.text and 'extend "r": extended' in caplog.text)
         servers[0].admin.delete("r")
         wait_until(lambda: f'repair lock "r": server {servers[0].host}:{servers[0].port}' in caplog.text)
 
 
-def test_a_call_that_waits_logs_its_rounds(face, masters, caplog):
+def test_a_call_that_waits_logs_its_rounds(interface, masters, caplog):
     (server,) = masters(1)
     server.admin.set("r", "another")
     caplog.set_level(logging.DEBUG, "redlock")
     waiter = threading.Thread(
-        target=lambda: take(face([server]), "r", ttl=TTL_SECONDS, renew=False, timeout=30).release()
+        target=lambda: take(interface.manager([server]), "r", ttl=TTL_SECONDS, renew=False, timeout=30).release()
     )
     waiter.start()
     wait_until(lambda: "Refused" in caplog.text)

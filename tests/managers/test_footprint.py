@@ -38,7 +38,7 @@ def use_everything(dlm, server, name):
 @pytest.mark.every_kind
 def test_no_call_leaves_keys_tracking_entries_or_connections(interface, spawn):
     server = spawn()
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     for number in range(12):
         use_everything(dlm, server, f"order:{number}")
     server.admin.delete(*(key for key in server.admin.keys("*:False*") if server.admin.pttl(key) > 6000))

@@ -43,8 +43,8 @@ def hold_permits(dlm, name, permits, keep):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("fencing", [False, True])
-def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(face, servers, fencing):
-    dlm = face(servers)
+def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(interface, servers, fencing):
+    dlm = interface.manager(servers)
     warm(dlm, servers)
     assert dlm.status("r") is None
     before = time.time()
@@ -68,16 +68,16 @@ def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(face, se
 
 
 @pytest.mark.parametrize("owner", ["worker-7", "wörker: a/b", "x" * 256])
-def test_an_owner_is_recorded_besides_the_process(face, servers, owner):
-    with face(servers).mutex("r", owner=owner):
+def test_an_owner_is_recorded_besides_the_process(interface, servers, owner):
+    with interface.manager(servers).mutex("r", owner=owner):
         status = manager(servers).status("r")
         assert (status.owner, str(status.holders[0])) == (owner, f"{owner} ({ME})")
 
 
-def test_the_time_is_that_of_the_grant_and_not_of_the_call(face, servers):
+def test_the_time_is_that_of_the_grant_and_not_of_the_call(interface, servers):
     manager(servers).lock("r", 500)
     start = datetime.now(timezone.utc)
-    with face(servers).mutex("r"):
+    with interface.manager(servers).mutex("r"):
         assert (manager(servers).status("r").since - start).total_seconds() > 0.3
 
 
@@ -99,15 +99,15 @@ def test_a_forked_child_records_its_own_process(servers):
     assert programs.run(source, *(server.url for server in servers)) == "True\n"
 
 
-def test_lock_keeps_its_keys_and_has_no_known_holder(face, servers):
-    dlm = face(servers)
+def test_lock_keeps_its_keys_and_has_no_known_holder(interface, servers):
+    dlm = interface.manager(servers)
     assert len(dlm.lock("r", TTL).key) == 22
     status = dlm.status("r")
     assert (status.owner, status.since, status.holders[0].state) == (None, None, "held")
 
 
-def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(face, servers):
-    dlm = face(servers)
+def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(interface, servers):
+    dlm = interface.manager(servers)
     servers[0].admin.set("r", "k" * 22, px=TTL)
     assert dlm.status("r") is None
     assert dlm.locks() == []
@@ -144,8 +144,8 @@ def test_the_waiting_threads_of_a_process_count_as_one(servers):
         assert [dlm.status("r").waiting, dlm.locks()[0].waiting] == [1, 1]
 
 
-def test_a_name_that_only_min_hold_keeps_is_recognisable(face, servers):
-    dlm = face(servers)
+def test_a_name_that_only_min_hold_keeps_is_recognisable(interface, servers):
+    dlm = interface.manager(servers)
     with dlm.mutex("r", min_hold=60):
         assert dlm.status("r").holders[0].state == "held"
     assert [(each.owner, each.holders[0].state) for each in (dlm.status("r"), *dlm.locks())] == [(ME, "min_hold")] * 2
@@ -165,10 +165,10 @@ def test_a_name_that_only_min_hold_keeps_is_recognisable(face, servers):
     ],
     ids=["Redisson", "redis-py", "empty", "IBAN", "mentions a key", "large"],
 )
-def test_a_foreign_key_is_held_and_contended_but_is_not_listed_or_deleted(face, servers, write, found):
+def test_a_foreign_key_is_held_and_contended_but_is_not_listed_or_deleted(interface, servers, write, found):
     for server in servers:
         server.admin.execute_command(*write)
-    dlm = face(servers)
+    dlm = interface.manager(servers)
     (holder,) = dlm.status("r").holders
     assert (holder.state, holder.type, holder.digest) == ("foreign", found, None)
     assert dlm.locked("r")
@@ -196,8 +196,8 @@ def test_a_value_without_a_ttl_is_no_lock_whatever_its_form(servers):
 
 
 @pytest.mark.parametrize("permits, keep", [(3, [2, 3]), (3, [1, 3]), (200, [150, 200])])
-def test_a_semaphore_is_one_entry_and_is_released_as_a_whole(face, servers, permits, keep):
-    leases, dlm = hold_permits(manager(servers), "exports", permits, keep), face(servers)
+def test_a_semaphore_is_one_entry_and_is_released_as_a_whole(interface, servers, permits, keep):
+    leases, dlm = hold_permits(manager(servers), "exports", permits, keep), interface.manager(servers)
     (listed,) = dlm.locks("exports")
     for status in (listed, dlm.status("exports")):
         assert (status.name, sorted(holder.permit for holder in status.holders)) == ("exports", keep)
@@ -248,13 +248,13 @@ def test_a_user_with_the_rights_to_some_permits_releases_these(spawn):
 
 
 @pytest.mark.every_kind
-def test_the_locks_are_listed_among_other_keys_with_the_oldest_first(face, servers):
+def test_the_locks_are_listed_among_other_keys_with_the_oldest_first(interface, servers):
     for server in servers:
         pipeline = server.admin.pipeline(transaction=False)
         for number in range(2500):
             pipeline.set(f"cache:{number}", f"value {number}", px=600_000)
         pipeline.rpush("list", 1).execute()
-    dlm, counts = face(servers), []
+    dlm, counts = interface.manager(servers), []
     assert dlm.lock("a plain one", TTL)
     leases = [(time.sleep(0.002), hold(dlm, name, fencing=True)) for name in ("z", b"\xff", "a")]
     assert [each.name for each in dlm.locks(on_progress=counts.append)] == ["z", b"\xff", "a", "a plain one"]
@@ -281,8 +281,8 @@ def test_a_pattern_of_another_type_is_refused():
         Redlock(MemoryServers()).locks(["a"])
 
 
-def test_listing_goes_on_without_a_server_that_hangs(face, servers):
-    dlm = face(servers)
+def test_listing_goes_on_without_a_server_that_hangs(interface, servers):
+    dlm = interface.manager(servers)
     warm(dlm, servers)
     with dlm.mutex("r"):
         servers[0].freeze()
@@ -291,10 +291,13 @@ def test_listing_goes_on_without_a_server_that_hangs(face, servers):
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_all_shards_of_a_cluster_are_listed(face, kind, shards):
+def test_all_shards_of_a_cluster_are_listed(interface, kind, shards):
     cluster = Cluster(kind, shards)
     try:
-        dlm, names = face([SimpleNamespace(url=cluster.add_nodes(1)[0].url)]), [f"r{number}" for number in range(20)]
+        dlm, names = (
+            interface.manager([SimpleNamespace(url=cluster.add_nodes(1)[0].url)]),
+            [f"r{number}" for number in range(20)],
+        )
         assert all(manager([cluster]).lock(name, TTL) for name in names)
         leases = hold_permits(manager([cluster]), "s", 5, [2, 5])
         assert {each.name: len(each.holders) for each in dlm.locks()} == {**dict.fromkeys(names, 1), "s": 2}
@@ -317,7 +320,7 @@ def test_a_user_sees_the_locks_that_it_may_read(spawn, rights):
 
 
 def test_servers_in_memory_and_clients_with_their_own_methods_are_listed(interface, spawn):
-    memory = interface.manager(in_memory := MemoryServers())
+    memory = interface.redlock(in_memory := MemoryServers())
     with memory.mutex("r", owner="me"):
         assert [each.owner for each in (memory.status("r"), *memory.locks())] == ["me", "me"]
         with ThreadPoolExecutor() as pool:
@@ -340,21 +343,21 @@ def test_servers_in_memory_and_clients_with_their_own_methods_are_listed(interfa
 
 
 @pytest.mark.parametrize("permits", [1, 3])
-def test_a_call_that_gives_up_names_the_holder_and_its_age(face, servers, permits):
+def test_a_call_that_gives_up_names_the_holder_and_its_age(interface, servers, permits):
     semaphore = manager(servers).semaphore("r", permits, owner="worker-7")
     with ThreadPoolExecutor(1) as pool:  # this thread would be told that it waits for itself
         leases = [pool.submit(semaphore.acquire).result() for _ in range(permits)]
     text = rf"lock 'r' is held by worker-7 \({ME}\) for \d+\.\d s{' and by others' * (permits > 1)}$"
-    with pytest.raises(LockContended, match=text), face(servers).semaphore("r", permits, timeout=0.2):
+    with pytest.raises(LockContended, match=text), interface.manager(servers).semaphore("r", permits, timeout=0.2):
         pass
     for lease in leases:
         lease.release()
 
 
-def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(face, masters, through):
+def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    dlm = face([SimpleNamespace(url=f"{proxy.url}?socket_timeout=30")])
+    dlm = interface.manager([SimpleNamespace(url=f"{proxy.url}?socket_timeout=30")])
     with manager([server]).mutex("r"), ThreadPoolExecutor() as pool:
         error = pool.submit(refusal, dlm, timeout=0.9)
         wait_until(lambda: manager([server]).status("r").waiting)

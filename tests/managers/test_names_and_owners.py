@@ -8,25 +8,24 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
-from support.drivers import Driver
+from support.clients import also_through_delegates
 from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left, take
 from support.servers import wait_until
 
 # -- owner -------------------------------------------------------------------------------------------------------------
 
 
-def test_each_acquire_with_an_owner_has_its_own_key(driver, servers):
+@also_through_delegates
+def test_each_acquire_with_an_owner_has_its_own_key(interface, delegates, servers):
     """Otherwise the release of one attempt could delete the lock of the next."""
 
-    def calls(dlm):
-        keys = set()
-        for _ in range(3):
-            lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="me")
-            keys.add(lease.key)
-            yield lease.release()
-        assert len(keys) == 3
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    keys = set()
+    for _ in range(3):
+        lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False, owner="me")
+        keys.add(lease.key)
+        lease.release()
+    assert len(keys) == 3
 
 
 @pytest.mark.parametrize(
@@ -44,21 +43,20 @@ def test_an_invalid_owner_is_rejected(make, owner, kind, text):
         make(["redis://h"]).mutex("r", owner=owner)
 
 
-def test_a_mutex_excludes_callers_whose_get_unique_id_repeats(driver, servers):
+@also_through_delegates
+def test_a_mutex_excludes_callers_whose_get_unique_id_repeats(interface, delegates, servers):
     """If they shared a key, the release after a refused try would delete the holder's lock."""
 
-    def calls(dlm):
-        dlm.get_unique_id = lambda: "host:1"
-        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False)
-        other = manager(servers)
-        other.get_unique_id = dlm.get_unique_id
-        for _ in range(2):
-            with pytest.raises(LockContended), other.mutex("r", timeout=0):
-                pass
-        assert not other.lock("r", TTL)
-        yield lease.release()
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    dlm.get_unique_id = lambda: "host:1"
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    other = manager(servers)
+    other.get_unique_id = dlm.get_unique_id
+    for _ in range(2):
+        with pytest.raises(LockContended), other.mutex("r", timeout=0):
+            pass
+    assert not other.lock("r", TTL)
+    lease.release()
     nothing_left(servers)
 
 
@@ -72,48 +70,45 @@ def test_a_mutex_waits_in_the_queue_although_get_unique_id_is_overridden(masters
     waiter.result()
 
 
-def test_asyncio_manager_uses_the_keys_of_an_overridden_get_unique_id(masters):
+@pytest.mark.parametrize("interface", ["asyncio"], indirect=True)
+def test_asyncio_manager_uses_the_keys_of_an_overridden_get_unique_id(interface, masters):
     class Own(AsyncRedlock):
         def get_unique_id(self):
             self.made = getattr(self, "made", 0) + 1
             return f"key-{self.made}"
 
     servers = masters(3)
-    driver = Driver("async engine")
     for server in servers:
         server.admin.set("taken", "another", px=TTL)
 
-    def calls(dlm):
-        dlm.__class__ = Own
-        lock = yield dlm.lock("r", TTL)
-        assert lock.key == "key-1"
-        assert b"key-1" in held(servers)
-        assert not (yield dlm.lock("taken", TTL))
-        assert dlm.made == 1 + dlm.retry_count
-        yield dlm.unlock(lock)
-
-    driver(servers, calls)
+    dlm = interface.manager(servers)
+    dlm.__class__ = Own
+    lock = dlm.lock("r", TTL)
+    assert lock.key == "key-1"
+    assert b"key-1" in held(servers)
+    assert not dlm.lock("taken", TTL)
+    assert dlm.made == 1 + dlm.retry_count
+    dlm.unlock(lock)
     wait_until(lambda: held(servers) == [None] * 3)
 
 
 # -- prefix ------------------------------------------------------------------------------------------------------------
 
 
-def test_prefix_is_added_to_names_in_redis_only(driver, servers):
-    def calls(dlm):
-        lock = yield dlm.lock("r", TTL)
-        assert lock.resource == "r"
-        assert held(servers, "app:r").count(lock.key) >= 2
-        assert held(servers, "r") == [None] * 3
-        assert (yield dlm.locked("r"))
-        assert (yield dlm.extend(lock, TTL)).resource == "r"
-        yield dlm.unlock(lock)
-        lease = yield driver.take(dlm, ["a", "b"], ttl=TTL_SECONDS, renew=False)
-        assert held(servers, "app:a").count(lease.key) >= 2
-        yield lease.extend()
-        yield lease.release()
-
-    driver(servers, calls, prefix="app:")
+@also_through_delegates
+def test_prefix_is_added_to_names_in_redis_only(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates, prefix="app:")
+    lock = dlm.lock("r", TTL)
+    assert lock.resource == "r"
+    assert held(servers, "app:r").count(lock.key) >= 2
+    assert held(servers, "r") == [None] * 3
+    assert dlm.locked("r")
+    assert dlm.extend(lock, TTL).resource == "r"
+    dlm.unlock(lock)
+    lease = take(dlm, ["a", "b"], ttl=TTL_SECONDS, renew=False)
+    assert held(servers, "app:a").count(lease.key) >= 2
+    lease.extend()
+    lease.release()
     nothing_left(servers)
 
 
@@ -134,32 +129,32 @@ def test_a_prefix_of_the_wrong_type_is_rejected(make):
 # -- force_release -----------------------------------------------------------------------------------------------------
 
 
-def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(driver, servers):
+@also_through_delegates
+def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(interface, delegates, servers):
     manager(servers).lock("r", TTL)
     wait_until(lambda: None not in held(servers))
 
-    def calls(dlm):
-        assert (yield dlm.force_release("r")) is True
-        assert (yield dlm.force_release("r")) is False
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    assert dlm.force_release("r") is True
+    assert dlm.force_release("r") is False
     nothing_left(servers)
 
 
-def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(driver, servers, through, caplog):
+@also_through_delegates
+def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(
+    interface, delegates, servers, through, caplog
+):
     manager(servers).lock("r", TTL)
     wait_until(lambda: None not in held(servers))
     slow = through(servers[2])
     slow.delay_requests = 0.02
 
-    def calls(dlm):
-        assert (yield dlm.force_release("r"))
-        keys = held(servers)
-        assert keys[:2] == [None] * 2
-        # A pause of the machine can make the slow server miss its timeout. Then the call rightly goes on without it.
-        assert keys[2] is None or "no answer from Redis" in caplog.text
-
-    driver([*servers[:2], slow], calls)
+    dlm = interface.manager([*servers[:2], slow], delegates=delegates)
+    assert dlm.force_release("r")
+    keys = held(servers)
+    assert keys[:2] == [None] * 2
+    # A pause of the machine can make the slow server miss its timeout. Then the call rightly goes on without it.
+    assert keys[2] is None or "no answer from Redis" in caplog.text
 
 
 def test_a_forced_release_spares_a_successor_with_the_same_key(masters):
@@ -192,18 +187,16 @@ def test_a_forced_release_of_a_lease_is_repeated_and_warns_if_it_has_no_effect(m
     assert ("still has the same key" in caplog.text) == is_left
 
 
-def test_extend_raises_lock_lost_after_a_forced_release(driver, servers):
-    def calls(dlm):
-        lease = yield driver.take(dlm, "r", ttl=TTL_SECONDS, renew=False)
-        while None in held(servers):
-            yield dlm.locked("r")  # an event loop must run, or the last master never gets the lock
-        assert manager(servers).force_release("r")
-        with pytest.raises(LockLost):
-            yield lease.extend()
-        with pytest.raises(LockLost):
-            yield lease.release()
-
-    driver(servers, calls)
+@also_through_delegates
+def test_extend_raises_lock_lost_after_a_forced_release(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    wait_until(lambda: None not in held(servers))
+    assert manager(servers).force_release("r")
+    with pytest.raises(LockLost):
+        lease.extend()
+    with pytest.raises(LockLost):
+        lease.release()
     nothing_left(servers)
 
 
@@ -215,13 +208,12 @@ def test_renewal_does_not_restore_a_lock_after_a_forced_release(servers):
         assert held(servers) == [None] * 3
 
 
-def test_force_release_without_a_quorum_raises_quorum_unavailable(driver, servers):
+@also_through_delegates
+def test_force_release_without_a_quorum_raises_quorum_unavailable(interface, delegates, servers):
     manager(servers).lock("r", TTL)
     for server in servers[1:]:
         server.kill()
 
-    def calls(dlm):
-        with pytest.raises(QuorumUnavailable):
-            yield dlm.force_release("r")
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    with pytest.raises(QuorumUnavailable):
+        dlm.force_release("r")

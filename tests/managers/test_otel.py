@@ -19,6 +19,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from redlock import CannotObtainLock, Lock, LockContended, QuorumUnavailable, Redlock, otel
 from support import loops
+from support.clients import also_through_delegates
 from support.locks import TTL, TTL_SECONDS, amanager, atake, manager, nothing_left, take, warm
 from support.scripted import NIL
 from support.servers import wait_until
@@ -281,50 +282,47 @@ def test_hook_is_called_for_every_operation(servers, make):
     ]
 
 
-def test_lock_that_expires_while_a_hook_runs_is_refused(servers, driver):
+@also_through_delegates
+def test_lock_that_expires_while_a_hook_runs_is_refused(servers, interface, delegates):
     @contextlib.contextmanager
     def slow(call):
         yield
         time.sleep(0.3)
 
-    def calls(dlm):
-        lock = yield dlm.lock("a", TTL)
-        dlm.hooks = [slow]
-        assert (yield dlm.lock("r", 100)) is False
-        with pytest.raises(CannotObtainLock):
-            yield driver.take(dlm, "r", ttl=0.1, renew=False, timeout=0)
-        assert (yield dlm.extend(lock, 100)) is False
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    lock = dlm.lock("a", TTL)
+    dlm.hooks = [slow]
+    assert dlm.lock("r", 100) is False
+    with pytest.raises(CannotObtainLock):
+        take(dlm, "r", ttl=0.1, renew=False, timeout=0)
+    assert dlm.extend(lock, 100) is False
 
 
-def test_hook_that_raises_before_a_release_leaves_no_lock(servers, driver):
+@also_through_delegates
+def test_hook_that_raises_before_a_release_leaves_no_lock(servers, interface, delegates):
     def hook(call):
         if call.operation == "release":
             raise ZeroDivisionError
 
-    def calls(dlm):
-        dlm.hooks = [hook]  # a lease keeps the hooks of its grant
-        lock = yield dlm.lock("a", TTL)
-        lease = yield driver.take(dlm, "b", ttl=TTL_SECONDS, renew=False)
-        kept = yield driver.take(dlm, "c", ttl=TTL_SECONDS)
-        for release in (lambda: dlm.unlock(lock), lease.release, kept.release):
-            with pytest.raises(ZeroDivisionError):
-                yield release()
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    dlm.hooks = [hook]  # a lease keeps the hooks of its grant
+    lock = dlm.lock("a", TTL)
+    lease = take(dlm, "b", ttl=TTL_SECONDS, renew=False)
+    kept = take(dlm, "c", ttl=TTL_SECONDS)
+    for release in (lambda: dlm.unlock(lock), lease.release, kept.release):
+        with pytest.raises(ZeroDivisionError):
+            release()
     nothing_left(servers)
 
 
-def test_hook_cannot_swallow_an_exception_of_the_operation(servers, driver):
-    def calls(dlm):
-        dlm.hooks = [lambda _: contextlib.suppress(TypeError)]
-        with pytest.raises(TypeError):
-            yield dlm.lock(None, TTL)
-        with pytest.raises(TypeError):
-            yield dlm.unlock(Lock(0, None, b"key"))
-
-    driver(servers, calls)
+@also_through_delegates
+def test_hook_cannot_swallow_an_exception_of_the_operation(servers, interface, delegates):
+    dlm = interface.manager(servers, delegates=delegates)
+    dlm.hooks = [lambda _: contextlib.suppress(TypeError)]
+    with pytest.raises(TypeError):
+        dlm.lock(None, TTL)
+    with pytest.raises(TypeError):
+        dlm.unlock(Lock(0, None, b"key"))
 
 
 def test_hooks_of_the_class_apply_to_all_managers(servers, monkeypatch):

@@ -7,7 +7,8 @@ import math
 import pytest
 
 from redlock import CannotObtainLock, Lock, LockContended, QuorumUnavailable
-from support.locks import TTL, TTL_SECONDS, held, nothing_left, occupy
+from support.clients import also_through_delegates
+from support.locks import TTL, TTL_SECONDS, held, nothing_left, occupy, take
 from support.scripted import Late
 from support.servers import wait_until
 
@@ -27,155 +28,144 @@ def ending(call):
     return call.outcome, list(call.failed)
 
 
-def test_successful_lock_is_reported_and_counted(driver, servers):
-    def calls(dlm):
-        seen = watch(dlm)
-        lock = yield dlm.lock("r", TTL)
-        assert ending(seen[-1]) == ("acquired", [])
-        assert isinstance(lock, Lock)
-        assert lock.resource == "r"
-        assert 0 < lock.validity < TTL
-        assert held(servers).count(lock.key) >= 2
-        yield dlm.unlock(lock)
-        assert (dlm.stats().acquired, dlm.stats().released) == (1, 1)
-
-    driver(servers, calls)
+@also_through_delegates
+def test_successful_lock_is_reported_and_counted(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates)
+    seen = watch(dlm)
+    lock = dlm.lock("r", TTL)
+    assert ending(seen[-1]) == ("acquired", [])
+    assert isinstance(lock, Lock)
+    assert lock.resource == "r"
+    assert 0 < lock.validity < TTL
+    assert held(servers).count(lock.key) >= 2
+    dlm.unlock(lock)
+    assert (dlm.stats().acquired, dlm.stats().released) == (1, 1)
     nothing_left(servers)
 
 
-def test_mutex_reports_a_lock_held_by_others_as_contended(driver, servers):
+@also_through_delegates
+def test_mutex_reports_a_lock_held_by_others_as_contended(interface, delegates, servers):
     occupy(servers)
 
-    def calls(dlm):
-        with pytest.raises(LockContended) as caught:
-            yield dlm.mutex("r", timeout=0).acquire()
-        error = caught.value
-        assert (error.name, error.reason, list(error.failed)) == ("r", "contended", [])
-        assert [server for server, _ in error.servers] == names(servers)
-        votes = [vote for _, vote in error.servers]
-        # If the votes may have been split, another round follows, which ends with the refusal of its first server.
-        assert votes.count("refused") >= 2 or sorted(votes) == ["not asked", "not asked", "refused"]
-        assert (dlm.stats().contended, dlm.stats().unavailable) == (1, 0)
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    with pytest.raises(LockContended) as caught:
+        dlm.mutex("r", timeout=0).acquire()
+    error = caught.value
+    assert (error.name, error.reason, list(error.failed)) == ("r", "contended", [])
+    assert [server for server, _ in error.servers] == names(servers)
+    votes = [vote for _, vote in error.servers]
+    # If the votes may have been split, another round follows, which ends with the refusal of its first server.
+    assert votes.count("refused") >= 2 or sorted(votes) == ["not asked", "not asked", "refused"]
+    assert (dlm.stats().contended, dlm.stats().unavailable) == (1, 0)
 
 
-def test_lock_can_retry_until_the_lock_is_free(driver, servers):
+@also_through_delegates
+def test_lock_can_retry_until_the_lock_is_free(interface, delegates, servers):
     occupy(servers)
 
-    def calls(dlm):
-        dlm.retry_count, dlm.retry_delay = 2, 0.001
-        assert (yield dlm.lock("r", TTL)) is False
-        for server in servers:
-            server.admin.pexpire("r", 200)
-        dlm.retry_count, dlm.retry_delay = math.inf, 0.01
-        assert (yield dlm.lock("r", TTL))
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    dlm.retry_count, dlm.retry_delay = 2, 0.001
+    assert dlm.lock("r", TTL) is False
+    for server in servers:
+        server.admin.pexpire("r", 200)
+    dlm.retry_count, dlm.retry_delay = math.inf, 0.01
+    assert dlm.lock("r", TTL)
 
 
-def test_calls_during_an_outage_name_the_failed_servers(driver, servers):
+@also_through_delegates
+def test_calls_during_an_outage_name_the_failed_servers(interface, delegates, servers):
     lock = Lock(0, "r", b"key")
     for server in servers[:2]:
         server.kill()
 
-    def calls(dlm):
-        seen = watch(dlm)
-        with pytest.raises(QuorumUnavailable) as caught:
-            yield dlm.mutex("r", timeout=0).acquire()
-        error = caught.value
-        assert error.reason == "unavailable"
-        assert [server for server, _ in error.servers] == names(servers)
-        assert set(error.failed) < set(error.servers)
-        yield dlm.unlock(lock)
-        assert (yield dlm.extend(lock, TTL)) is False
-        assert [call.outcome for call in seen] == ["unavailable"] * 3
-        for each in (error, *seen):
-            assert [server for server, _ in each.failed] == names(servers)[:2]
-            assert all(why for _, why in each.failed)
-        assert dlm.stats().unavailable == 1
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    seen = watch(dlm)
+    with pytest.raises(QuorumUnavailable) as caught:
+        dlm.mutex("r", timeout=0).acquire()
+    error = caught.value
+    assert error.reason == "unavailable"
+    assert [server for server, _ in error.servers] == names(servers)
+    assert set(error.failed) < set(error.servers)
+    dlm.unlock(lock)
+    assert dlm.extend(lock, TTL) is False
+    assert [call.outcome for call in seen] == ["unavailable"] * 3
+    for each in (error, *seen):
+        assert [server for server, _ in each.failed] == names(servers)[:2]
+        assert all(why for _, why in each.failed)
+    assert dlm.stats().unavailable == 1
     nothing_left(servers[2:])
 
 
-def test_calls_succeed_while_a_minority_is_down(driver, servers):
+@also_through_delegates
+def test_calls_succeed_while_a_minority_is_down(interface, delegates, servers):
     servers[0].kill()
 
-    def calls(dlm):
-        seen = watch(dlm)
-        lock = yield dlm.lock("r", TTL)
-        wait_until(lambda: held(servers[1:]) == [lock.key] * 2)
-        assert (yield dlm.extend(lock, TTL))
-        yield dlm.unlock(lock)
-        assert [call.outcome for call in seen] == ["acquired", "extended", "released"]
-        # The lock was never sent to this server, but only the engine knows that.
-        assert [server for server, _ in seen[-1].failed] in ([], names(servers)[:1])
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    seen = watch(dlm)
+    lock = dlm.lock("r", TTL)
+    wait_until(lambda: held(servers[1:]) == [lock.key] * 2)
+    assert dlm.extend(lock, TTL)
+    dlm.unlock(lock)
+    assert [call.outcome for call in seen] == ["acquired", "extended", "released"]
+    # The lock was never sent to this server, but only the engine knows that.
+    assert [server for server, _ in seen[-1].failed] in ([], names(servers)[:1])
 
 
-@pytest.mark.parametrize("driver", ["clients"], indirect=True)  # otherwise the engine stops waiting earlier
-def test_mutex_reports_a_majority_that_grants_too_late(driver, scripted):
+@pytest.mark.parametrize("interface", ["threads"], indirect=True)  # otherwise the engine stops waiting earlier
+def test_mutex_reports_a_majority_that_grants_too_late(interface, scripted):
     server = scripted(lambda command: Late(0.2, b"+OK\r\n") if command.name == "SET" else None)
 
-    def calls(dlm):
-        with pytest.raises(CannotObtainLock, match="the grants came after the ttl was over"):
-            yield dlm.mutex("r", ttl=0.1, renew=False, timeout=0).acquire()
-
-    driver([server], calls)
+    dlm = interface.manager([server], delegates=True)
+    with pytest.raises(CannotObtainLock, match="the grants came after the ttl was over"):
+        dlm.mutex("r", ttl=0.1, renew=False, timeout=0).acquire()
 
 
-def test_unlock_reports_whether_the_lock_was_held(driver, servers):
-    def calls(dlm):
-        yield dlm.locked("r")  # connects to all servers
-        lock = yield dlm.lock("r", TTL)
-        wait_until(lambda: held(servers) == [lock.key] * 3)
-        seen = watch(dlm)
-        yield dlm.unlock(lock._replace(key=b"wrong"))
-        assert held(servers) == [lock.key] * 3
-        yield dlm.unlock(lock)
-        nothing_left(servers)
-        yield dlm.unlock(lock)
-        assert list(map(ending, seen)) == [("expired", []), ("released", []), ("expired", [])]
-        assert dlm.stats().released == 1
+@also_through_delegates
+def test_unlock_reports_whether_the_lock_was_held(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates)
+    dlm.locked("r")  # connects to all servers
+    lock = dlm.lock("r", TTL)
+    wait_until(lambda: held(servers) == [lock.key] * 3)
+    seen = watch(dlm)
+    dlm.unlock(lock._replace(key=b"wrong"))
+    assert held(servers) == [lock.key] * 3
+    dlm.unlock(lock)
+    nothing_left(servers)
+    dlm.unlock(lock)
+    assert list(map(ending, seen)) == [("expired", []), ("released", []), ("expired", [])]
+    assert dlm.stats().released == 1
 
-    driver(servers, calls)
 
-
-def test_unlock_succeeds_if_only_a_minority_had_the_lock(driver, servers):
+@also_through_delegates
+def test_unlock_succeeds_if_only_a_minority_had_the_lock(interface, delegates, servers):
     servers[0].admin.set("r", "key", px=TTL)
     servers[2].kill()  # the other two are now the majority, so the release waits for both
 
-    def calls(dlm):
-        seen = watch(dlm)
-        yield dlm.unlock(Lock(0, "r", "key"))
-        assert [call.outcome for call in seen] == ["released"]
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    seen = watch(dlm)
+    dlm.unlock(Lock(0, "r", "key"))
+    assert [call.outcome for call in seen] == ["released"]
     nothing_left(servers[:2])
 
 
-def test_extend_returns_the_lock_with_its_new_validity(driver, servers):
-    def calls(dlm):
-        lock = yield dlm.lock("r", TTL)
-        longer = yield dlm.extend(lock, 2 * TTL)
-        assert TTL < longer.validity < 2 * TTL
-        assert (longer.resource, longer.key) == ("r", lock.key)
-        wait_until(lambda: sum(server.admin.pttl("r") > TTL for server in servers) >= 2)
+@also_through_delegates
+def test_extend_returns_the_lock_with_its_new_validity(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates)
+    lock = dlm.lock("r", TTL)
+    longer = dlm.extend(lock, 2 * TTL)
+    assert TTL < longer.validity < 2 * TTL
+    assert (longer.resource, longer.key) == ("r", lock.key)
+    wait_until(lambda: sum(server.admin.pttl("r") > TTL for server in servers) >= 2)
 
-    driver(servers, calls)
 
-
-def test_extend_reports_whether_the_lock_expired_or_was_taken(driver, servers):
-    def calls(dlm):
-        seen = watch(dlm)
-        assert (yield dlm.extend(Lock(0, "r", b"key"), TTL)) is False
-        occupy(servers)
-        assert (yield dlm.extend(Lock(0, "r", b"key"), TTL)) is False
-        assert list(map(ending, seen)) == [("expired", []), ("taken over", [])]
-
-    driver(servers, calls)
+@also_through_delegates
+def test_extend_reports_whether_the_lock_expired_or_was_taken(interface, delegates, servers):
+    dlm = interface.manager(servers, delegates=delegates)
+    seen = watch(dlm)
+    assert dlm.extend(Lock(0, "r", b"key"), TTL) is False
+    occupy(servers)
+    assert dlm.extend(Lock(0, "r", b"key"), TTL) is False
+    assert list(map(ending, seen)) == [("expired", []), ("taken over", [])]
     assert held(servers) == [b"another"] * 3
 
 
@@ -199,15 +189,14 @@ def test_extend_reports_whether_the_lock_expired_or_was_taken(driver, servers):
         (lambda dlm, lease: dlm.extend(lease, TTL), AttributeError, "resource"),
     ],
 )
-def test_bad_input_raises_and_sends_nothing(driver, masters, call, error, text):
+@also_through_delegates
+def test_bad_input_raises_and_sends_nothing(interface, delegates, masters, call, error, text):
     servers = masters(1)
 
-    def calls(dlm):
-        lease = yield driver.take(dlm, "lease", ttl=TTL_SECONDS, renew=False)
-        with pytest.raises(error, match=text):
-            yield call(dlm, lease)
-        assert servers[0].keys() == {b"lease"}
-        lease.ensure(TTL_SECONDS / 2)
-        yield lease.release()
-
-    driver(servers, calls)
+    dlm = interface.manager(servers, delegates=delegates)
+    lease = take(dlm, "lease", ttl=TTL_SECONDS, renew=False)
+    with pytest.raises(error, match=text):
+        call(dlm, lease)
+    assert servers[0].keys() == {b"lease"}
+    lease.ensure(TTL_SECONDS / 2)
+    lease.release()

@@ -347,10 +347,10 @@ def test_manager_can_be_deleted_during_a_slow_login(masters, through):
         proxies[0].delay = 0.0
 
 
-def test_locks_that_are_left_to_expire_share_a_few_connections_to_a_distant_master(servers, through, face):
+def test_locks_that_are_left_to_expire_share_a_few_connections_to_a_distant_master(servers, through, interface):
     far = through(servers[0])
     far.delay = 0.1
-    dlm, locks = face([far, *servers[1:]]), []
+    dlm, locks = interface.manager([far, *servers[1:]]), []
     before = len(servers[1].connections())
     end = time.monotonic() + 4
     while time.monotonic() < end:

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from redlock import LockLost, QuorumUnavailable, Redlock
-from support.drivers import Own
+from support.clients import Own
 from support.locks import amanager, held, manager, nothing_left, occupy, patient, take, warm
 from support.loop import free_port
 from support.loops import run
@@ -65,10 +65,10 @@ def test_a_call_without_a_majority_warns_while_it_waits(outage, call):
     assert warning.endswith("; still waiting for lock 'invoices'")
 
 
-def test_a_waiter_warns_once_for_each_outage(face, masters, caplog):
+def test_a_waiter_warns_once_for_each_outage(interface, masters, caplog):
     (server,) = masters(1)
     occupy([server])
-    waiter = threading.Thread(target=lambda: take(face([server]), timeout=30).release())
+    waiter = threading.Thread(target=lambda: take(interface.manager([server]), timeout=30).release())
     waiter.start()
     wait_until(lambda: server.admin.llen("r::rlqueue"))
     assert not caplog.records
@@ -81,9 +81,9 @@ def test_a_waiter_warns_once_for_each_outage(face, masters, caplog):
 
 
 @pytest.mark.parametrize("call", ["release", "extend"])
-def test_a_holder_warns_while_it_waits_for_its_server(face, masters, caplog, call):
+def test_a_holder_warns_while_it_waits_for_its_server(interface, masters, caplog, call):
     (server,) = masters(1)
-    lease = take(face([server]))
+    lease = take(interface.manager([server]))
     server.freeze()
     (caller := threading.Thread(target=getattr(lease, call))).start()
     wait_until(lambda: f"Redis at 127.0.0.1:{server.port}/0; still waiting to {call} lock" in caplog.text, timeout=4)
@@ -115,16 +115,16 @@ def test_a_caller_warns_if_it_blocks_the_thread_of_the_holder(servers, caplog):
     assert caplog.text.count("holds it itself") == 3
 
 
-def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(face, servers, caplog):
+def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(interface, servers, caplog):
     occupy(servers)
     servers[0].kill()
-    assert not face(servers).mutex("r").acquire(timeout=1)
+    assert not interface.manager(servers).mutex("r").acquire(timeout=1)
     assert "still waiting" not in caplog.text
 
 
 def test_a_wrong_password_ends_a_wait_at_once_but_lock_returns_false(interface, spawn, caplog):
     server = spawn(password="right")
-    dlm = interface.manager([f"redis://:wrong@127.0.0.1:{server.port}"])
+    dlm = interface.redlock([f"redis://:wrong@127.0.0.1:{server.port}"])
     with pytest.raises(QuorumUnavailable, match=rf"127.0.0.1:{server.port}/0: it refused the login: WRONGPASS"):
         dlm.mutex("r").acquire()
     assert dlm.lock("r", 1000) is False
@@ -153,10 +153,10 @@ def test_lock_returns_its_true_validity_after_a_slow_log_handler(servers):
 
 @pytest.mark.parametrize("block", [0, 1.3])
 @pytest.mark.parametrize("delay", [0.08, 0.4])
-def test_a_late_answer_to_the_release_is_no_loss(face, masters, through, block, delay):
+def test_a_late_answer_to_the_release_is_no_loss(interface, masters, through, block, delay):
     (server,) = masters(1)
     proxy = through(server)
-    with face([proxy]).mutex("r") as lease:
+    with interface.manager([proxy]).mutex("r") as lease:
         time.sleep(block)
         proxy.delay = delay
         threading.Timer(0.02, setattr, (proxy, "delay", 0)).start()
@@ -174,7 +174,7 @@ LOCKS = {
 
 @pytest.mark.parametrize("lock", LOCKS)
 @pytest.mark.parametrize("then", ["reset", "close"])
-def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, masters, through, then, lock):
+def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(interface, masters, through, then, lock):
     (server,) = masters(1)
     proxy = through(server)
 
@@ -183,7 +183,7 @@ def test_a_release_that_is_repeated_after_its_answer_was_lost_is_no_loss(face, m
         proxy.mode = Mode.PASS
         getattr(proxy, then)()
 
-    with LOCKS[lock](face([proxy])) as lease:
+    with LOCKS[lock](interface.manager([proxy])) as lease:
         proxy.mode = Mode.SWALLOW_REPLIES
         (cutter := threading.Thread(target=cut)).start()
     cutter.join()
@@ -243,10 +243,10 @@ def test_a_release_in_a_finally_does_not_replace_an_interrupt(masters):
         run(in_task(amanager(places).mutex("s", ttl=3)))
 
 
-def test_a_lock_that_expires_between_its_read_and_its_release_was_held(face, masters, through):
+def test_a_lock_that_expires_between_its_read_and_its_release_was_held(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    with face([patient(proxy)]).mutex("r", ttl=1.5, renew=False) as lease:
+    with interface.manager([patient(proxy)]).mutex("r", ttl=1.5, renew=False) as lease:
         time.sleep(lease.remaining - 0.3)
         proxy.delay = 0.4
     assert not lease.lost
@@ -291,30 +291,30 @@ def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_
 
 
 @pytest.mark.parametrize("delay", [0, 0.06])
-def test_a_loss_is_found_although_the_idle_connection_is_dead(face, masters, through, delay):
+def test_a_loss_is_found_although_the_idle_connection_is_dead(interface, masters, through, delay):
     (server,) = masters(1)
     proxy = through(server)
     proxy.delay = delay
-    with pytest.raises(LockLost), face([proxy]).mutex("r"):
+    with pytest.raises(LockLost), interface.manager([proxy]).mutex("r"):
         time.sleep(1.1)
         occupy([server])
         proxy.forget()
 
 
-def test_a_loss_is_found_although_no_connection_may_be_made_beside_the_dead_one(face, masters, through):
+def test_a_loss_is_found_although_no_connection_may_be_made_beside_the_dead_one(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    with pytest.raises(LockLost), face([SimpleNamespace(url=f"{proxy.url}?max_connections=1")]).mutex("r"):
+    with pytest.raises(LockLost), interface.manager([SimpleNamespace(url=f"{proxy.url}?max_connections=1")]).mutex("r"):
         time.sleep(0.4)
         occupy([server])
         proxy.forget()
 
 
 @pytest.mark.parametrize("block", [0.4, 1.1])
-def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, masters, through, block):
+def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(interface, masters, through, block):
     (server,) = masters(1)
     proxy = through(server)
-    dlm = face([proxy])
+    dlm = interface.manager([proxy])
 
     def reset_after(sent):  # as a host does after a reboot
         wait_until(lambda: proxy.sent > sent)
@@ -330,8 +330,8 @@ def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(face, 
 
 
 @pytest.mark.parametrize("block", [0, 0.4])
-def test_a_loss_is_found_although_the_server_that_decides_is_late(face, servers, block):
-    dlm = face(servers)
+def test_a_loss_is_found_although_the_server_that_decides_is_late(interface, servers, block):
+    dlm = interface.manager(servers)
     warm(dlm, servers)
     with pytest.raises(LockLost), dlm.mutex("r"):
         wait_until(lambda: all(held(servers)))
@@ -342,10 +342,10 @@ def test_a_loss_is_found_although_the_server_that_decides_is_late(face, servers,
     thaw.join()
 
 
-def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(face, masters, through):
+def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    dlm = face([proxy])
+    dlm = interface.manager([proxy])
     with pytest.raises(LockLost), dlm.mutex("r"):
         time.sleep(0.4)
         occupy([server])
@@ -357,10 +357,10 @@ def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(fa
     back.join()
 
 
-def test_a_loss_is_found_although_a_new_connection_takes_long(face, masters, through):
+def test_a_loss_is_found_although_a_new_connection_takes_long(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    with pytest.raises(LockLost), face([proxy]).mutex("r"):
+    with pytest.raises(LockLost), interface.manager([proxy]).mutex("r"):
         time.sleep(1.1)
         occupy([server])
         proxy.forget()
@@ -402,19 +402,19 @@ def test_a_loss_is_found_although_the_driver_sends_the_release_as_well(masters, 
             proxy.delay = 0.04
 
 
-def test_a_loss_is_found_although_the_answer_is_read_after_the_validity(face, masters, through):
+def test_a_loss_is_found_although_the_answer_is_read_after_the_validity(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    with pytest.raises(LockLost), face([proxy]).mutex("r", ttl=1, renew=False) as lease:
+    with pytest.raises(LockLost), interface.manager([proxy]).mutex("r", ttl=1, renew=False) as lease:
         occupy([server])
         time.sleep(max(0, lease.remaining - 0.3))
         proxy.delay = 0.4
 
 
 @pytest.mark.parametrize("then", ["ends at once", "ends later", "is extended"])
-def test_a_loss_is_found_although_the_name_is_now_of_another_type(face, masters, then):
+def test_a_loss_is_found_although_the_name_is_now_of_another_type(interface, masters, then):
     (server,) = masters(1)
-    with pytest.raises(LockLost), face([server]).mutex("r") as lease:
+    with pytest.raises(LockLost), interface.manager([server]).mutex("r") as lease:
         server.admin.pipeline().delete("r").hset("r", "redisson", 1).execute()
         if then == "ends later":
             time.sleep(0.3)
@@ -466,10 +466,10 @@ def test_a_client_that_cannot_read_the_lock_raises_no_alarm(masters, caplog, rea
 
 
 @pytest.mark.parametrize("names", [["lost", "other"], ["other", "lost"]])
-def test_the_loss_of_one_name_is_found_although_the_release_of_another_fails(face, masters, names):
+def test_the_loss_of_one_name_is_found_although_the_release_of_another_fails(interface, masters, names):
     (server,) = masters(1)
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")
-    dlm = face([SimpleNamespace(url=server.url.replace("//", "//app:secret@"))])
+    dlm = interface.manager([SimpleNamespace(url=server.url.replace("//", "//app:secret@"))])
     with pytest.raises(LockLost), dlm.mutex(names):
         server.admin.delete("lost")
         server.admin.execute_command("ACL", "SETUSER", "app", "resetkeys", "~lost*")
@@ -604,9 +604,9 @@ def test_a_binary_key_is_no_loss_for_a_client_that_decodes_replies(masters):
 
 @pytest.mark.parametrize("delay", [0, 0.002])
 @pytest.mark.parametrize("block", [0, 0.4])
-def test_one_server_that_forgets_is_no_loss_although_another_voted_late(face, servers, through, delay, block):
+def test_one_server_that_forgets_is_no_loss_although_another_voted_late(interface, servers, through, delay, block):
     slow = through(servers[2])
-    dlm = face([*servers[:2], slow])
+    dlm = interface.manager([*servers[:2], slow])
     warm(dlm, servers)
     slow.delay = delay
     with dlm.mutex("r") as lease:

@@ -24,8 +24,8 @@ from support.servers import wait_until
 # -- whose hold ends ---------------------------------------------------------------------------------------------------
 
 
-def test_a_permit_is_released_through_its_own_lease(face, servers):
-    semaphore = face(servers).semaphore("r", 2)
+def test_a_permit_is_released_through_its_own_lease(interface, servers):
+    semaphore = interface.manager(servers).semaphore("r", 2)
     outer, inner = semaphore.acquire(), semaphore.acquire()
     inner.release()
     inner.release()
@@ -102,7 +102,7 @@ def test_async_exit_stacks_that_close_in_any_order_release_their_own_permits():
 
 
 def test_a_semaphore_refuses_a_second_block_whose_exit_would_have_to_guess(interface):
-    semaphore = interface.manager(MemoryServers()).semaphore("r", 3)
+    semaphore = interface.redlock(MemoryServers()).semaphore("r", 3)
     lease = semaphore.__enter__()
     with pytest.raises(RuntimeError, match="keep the lease that acquire returns"):
         semaphore.__enter__()
@@ -434,7 +434,7 @@ def test_a_client_gets_the_same_name_of_a_permit_in_each_call(interface, servers
         own_set, own_eval = client.set, client.eval
         client.set = lambda name, *rest, own=own_set, **options: own(f"app:{name}", *rest, **options)
         client.eval = lambda script, count, name, *rest, own=own_eval: own(script, count, f"app:{name}", *rest)
-    semaphore = interface.manager(clients).semaphore("r", 2)
+    semaphore = interface.redlock(clients).semaphore("r", 2)
     leases = [semaphore.acquire(), semaphore.acquire()]
     wait_until(lambda: servers[0].keys() == {b"app:r", b"app:r::rlpermit:2"})
     for lease in leases:

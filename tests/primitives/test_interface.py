@@ -70,9 +70,9 @@ def test_all_managers_in_memory_share_the_servers_of_the_fixture(redlock_servers
 # -- seconds -----------------------------------------------------------------------------------------------------------
 
 
-def test_times_are_seconds_and_an_extension_leaves_the_renewals_as_they_are(face, masters):
+def test_times_are_seconds_and_an_extension_leaves_the_renewals_as_they_are(interface, masters):
     (server,) = masters(1)
-    dlm = face([server])
+    dlm = interface.manager([server])
     with dlm.mutex("r", ttl=30) as lease:
         assert 20_000 < server.admin.pttl("r") <= 30_000
         lease.extend(60)

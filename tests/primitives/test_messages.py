@@ -12,9 +12,9 @@ from support.locks import occupy, take
 
 
 def test_calls_in_the_style_of_other_libraries_are_explained(interface):
-    dlm = interface.manager(MemoryServers())
+    dlm = interface.redlock(MemoryServers())
     with pytest.raises(TypeError, match="leave out the parentheses"):
-        dlm._own.rwlock("r").read()
+        dlm.rwlock("r").read()
     for options in ({}, {"timeout": 10}):
         with pytest.raises(TypeError, match=r"use mutex\(name"):
             dlm.lock("a", **options)
@@ -42,14 +42,14 @@ def test_two_coroutines_that_take_a_mutex_for_threads_are_told_of_asyncredlock(c
 def test_a_wait_for_data_that_never_expires_is_not_silent(interface, masters, caplog, lock, is_data):
     (server,) = masters(1)
     server.admin.hset("r", "total", 7) if is_data else occupy([server])
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     assert not (dlm.mutex("r") if lock == "mutex" else dlm.rwlock("r").read).acquire(timeout=2)
     assert caplog.text.count("holds data that never expires") == is_data
 
 
 def test_a_message_shows_the_name_with_its_prefix(interface):
-    dlm = interface.manager(servers := MemoryServers(1))
-    dlm._own.prefix = "lock:"
+    dlm = interface.redlock(servers := MemoryServers(1))
+    dlm.prefix = "lock:"
     with pytest.raises(LockLost, match="'lock:invoices'"), dlm.mutex("invoices"):
         servers[0].set("lock:invoices", "another", px=9000)
     with pytest.raises(LockContended, match="'lock:invoices'") as caught:
@@ -59,7 +59,7 @@ def test_a_message_shows_the_name_with_its_prefix(interface):
 
 def test_with_one_server_no_message_speaks_of_a_majority(interface, masters, caplog):
     (server,) = masters(1)
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     with dlm.mutex("r") as lease:
         server.kill()
         with pytest.raises(LockLost) as lost:

@@ -23,8 +23,8 @@ def left(servers):
 
 
 @pytest.mark.parametrize("ttl", [3, 600])
-def test_a_release_leaves_the_rest_of_the_time(servers, face, ttl):
-    dlm, start = face(servers), time.monotonic()
+def test_a_release_leaves_the_rest_of_the_time(servers, interface, ttl):
+    dlm, start = interface.manager(servers), time.monotonic()
     lease = take(dlm, ttl=ttl, min_hold=100)
     lease.extend()
     time.sleep(0.1)

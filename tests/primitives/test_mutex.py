@@ -212,9 +212,9 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     assert moment > 20
 
 
-def test_a_single_try_at_a_held_lock_is_one_round(face, servers):
+def test_a_single_try_at_a_held_lock_is_one_round(interface, servers):
     occupy(servers)
-    mutex = face(servers).mutex("r")
+    mutex = interface.manager(servers).mutex("r")
     for server in servers:
         server.admin.config_resetstat()
     assert not any(mutex.acquire(timeout=0) for _ in range(30))

@@ -22,7 +22,7 @@ from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Re
 from redlock._core import reads
 from redlock._redlock import SHARED_MARKER, SHARED_SCRIPT
 from redlock.testing import MemoryServers
-from support.drivers import Own
+from support.clients import Own
 from support.locks import PROMPT, TTL, amanager, held, manager, nothing_left, occupy, take, warm
 from support.loops import run
 from support.programs import Program
@@ -88,9 +88,9 @@ def waiting_writer(pool, client, **terms):
 # -- exclusion ---------------------------------------------------------------------------------------------------------
 
 
-def test_readers_share_the_lock_and_exclude_all_writers(face, servers):
+def test_readers_share_the_lock_and_exclude_all_writers(interface, servers):
     other = manager(servers)
-    with face(servers).rwlock("r").read as first, face(servers).rwlock("r").read as second:
+    with interface.manager(servers).rwlock("r").read as first, interface.manager(servers).rwlock("r").read as second:
         assert (first.name, first.token) == ("r", None)
         assert first.key != second.key
         assert not can_write(other)
@@ -149,9 +149,9 @@ def test_nobody_overlaps_a_writer_and_nobody_starves(client, pool):
 # -- deadlines ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_read_is_renewed(face, servers):
+def test_a_read_is_renewed(interface, servers):
     """Redisson 1604."""
-    with face(servers).rwlock("r", ttl=0.6).read:
+    with interface.manager(servers).rwlock("r", ttl=0.6).read:
         time.sleep(1.5)
         assert not can_write(manager(servers))
 
@@ -613,9 +613,9 @@ def test_a_read_that_is_dropped_expires(servers, caplog):
 
 @pytest.mark.parametrize("block", [0, 0.3])
 @pytest.mark.parametrize("then", ["nothing", "a writer", "another reader"])
-def test_a_reader_learns_that_the_lock_was_deleted(face, masters, then, block):
+def test_a_reader_learns_that_the_lock_was_deleted(interface, masters, then, block):
     (server,) = masters(1)
-    with contextlib.ExitStack() as others, pytest.raises(LockLost), face([server]).rwlock("r").read:
+    with contextlib.ExitStack() as others, pytest.raises(LockLost), interface.manager([server]).rwlock("r").read:
         server.admin.delete("r")
         if then != "nothing":
             others.enter_context(
@@ -687,8 +687,8 @@ def test_force_release_deletes_a_marker_whose_readers_are_gone(masters):
 
 
 @pytest.mark.parametrize("option", [{"fencing": True}, {"min_hold": 0.1}])
-def test_some_options_are_only_for_writers(face, servers, option):
-    lock = face(servers).rwlock("r", **option)
+def test_some_options_are_only_for_writers(interface, servers, option):
+    lock = interface.manager(servers).rwlock("r", **option)
     with pytest.raises(ValueError, match=f"{next(iter(option))} is only for writers"):
         _ = lock.read
     with lock.write as lease:

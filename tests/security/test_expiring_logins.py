@@ -101,7 +101,7 @@ def test_the_applications_client_goes_on_logging_in_with_a_shared_provider(serve
 
 def test_a_new_password_in_the_pools_settings_is_used_by_the_next_connection(interface, server):
     first, client = (redis.Redis(port=server.port, username="app", password="first") for _ in range(2))
-    dlm, sharing = interface.manager([first]), interface.manager([client])
+    dlm, sharing = interface.redlock([first]), interface.redlock([client])
     with first, client:
         with dlm.mutex("r", ttl=2):
             first.connection_pool.connection_kwargs["password"] = "second"
@@ -116,7 +116,7 @@ def test_a_new_password_in_the_pools_settings_is_used_by_the_next_connection(int
 
 def test_a_standby_goes_on_waiting_while_its_token_is_refused(interface, server, caplog):
     tokens = LocalTokens(server)
-    dlm = interface.manager([{"port": server.port, "credential_provider": entra_id(tokens)}])
+    dlm = interface.redlock([{"port": server.port, "credential_provider": entra_id(tokens)}])
     occupy([server])
     with ThreadPoolExecutor() as threads:
         standby = threads.submit(take, dlm, timeout=20)

@@ -41,7 +41,7 @@ def assert_refused(interface, masters):
 
     def check(places, urls, reason, db=0):
         (willing,) = masters(1)
-        mutex = interface.manager([*urls, willing.url]).mutex("r")
+        mutex = interface.redlock([*urls, willing.url]).mutex("r")
         with pytest.raises(QuorumUnavailable) as caught:
             start(mutex.acquire).result(AT_ONCE)
         failed = dict(caught.value.failed)
@@ -132,7 +132,7 @@ def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password
     server = spawn(password=password)
     wait_until(lambda: server.info("connected_clients") == 1)
     server.admin.config_set("maxclients", 1)
-    mutex = interface.manager([f"{server.url}?protocol={protocol}"]).mutex("r")
+    mutex = interface.redlock([f"{server.url}?protocol={protocol}"]).mutex("r")
     call = start(mutex.acquire)
     wait_until(lambda: call.done() or server.info("rejected_connections") >= 3, PROMPT)
     assert not call.done()
@@ -152,7 +152,7 @@ def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password
 )
 def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface, scripted, caplog, reply):
     server = scripted(lambda _: reply)
-    mutex = interface.manager([f"redis://:canary@{server.host}:{server.port}?protocol=2"]).mutex("r")
+    mutex = interface.redlock([f"redis://:canary@{server.host}:{server.port}?protocol=2"]).mutex("r")
     call = start(mutex.acquire)
     wait_until(lambda: call.done() or server.connections >= 3, PROMPT)
     assert not call.done()

@@ -172,5 +172,5 @@ def test_a_reply_to_a_login_is_not_quoted(interface, scripted, caplog, code, is_
     proxy = scripted(lambda _: b"-%s Secret is no password\r\n" % code)
     items = [{"port": proxy.port, "password": "Secret"}] if is_native else interface.clients([proxy], password="Secret")
     with pytest.raises(QuorumUnavailable) as caught:
-        interface.manager(items).mutex("r").acquire(timeout=0)
+        interface.redlock(items).mutex("r").acquire(timeout=0)
     assert "Secret" not in f"{caught.value} {caplog.text}"

@@ -202,13 +202,13 @@ FIRST_CALLS = {
 def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interface, trusting, logged, first):
     place = trusting("version 1")
     assert redis_py_accepts(place)
-    assert FIRST_CALLS[first](interface.manager([place]))
-    assert interface.manager([place]).lock("r", TTL)
+    assert FIRST_CALLS[first](interface.redlock([place]))
+    assert interface.redlock([place]).lock("r", TTL)
     assert logged().count(FALLBACK) == 1
 
 
 def test_a_lease_is_renewed_at_a_server_that_rustls_cannot_check_beside_one_that_it_can(interface, trusting, spawn):
-    dlm = interface.manager([trusting("SHA-512"), spawn().url])
+    dlm = interface.redlock([trusting("SHA-512"), spawn().url])
     with dlm.mutex("r", ttl=2, timeout=10):
         wait_until(lambda: dlm.stats().extended > 1)
 

@@ -25,7 +25,7 @@ def leave_tickets(server, count):
 @pytest.mark.parametrize("dead, lock", [(2, "mutex"), (100, "mutex"), (8, "permit"), (8, "write")])
 def test_dead_waiters_do_not_add_up(interface, masters, dead, lock):
     (server,) = masters(1)
-    dlm = interface.manager([server.url])
+    dlm = interface.redlock([server.url])
     locks = {"mutex": dlm.mutex("r"), "permit": dlm.semaphore("r", 2), "write": dlm.rwlock("r").write}
     leave_tickets(server, dead)
     with ThreadPoolExecutor() as threads:
@@ -42,7 +42,7 @@ def test_a_call_that_gives_up_behind_them_does_not_say_that_the_lock_is_held(int
     (server,) = masters(1)
     leave_tickets(server, 2)
     with ThreadPoolExecutor() as threads:
-        waiter = threads.submit(take, interface.manager([server.url]), timeout=0.45)
+        waiter = threads.submit(take, interface.redlock([server.url]), timeout=0.45)
         wait_until(lambda: server.admin.llen("r::rlqueue") > 2)
         server.admin.delete("r")
         with pytest.raises(LockContended, match="were ahead in the queue"):

@@ -43,10 +43,10 @@ def commands(server):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_calls_are_served_although_each_gets_its_turn_just_before_its_timeout(masters, through, face, count):
+def test_calls_are_served_although_each_gets_its_turn_just_before_its_timeout(masters, through, interface, count):
     """Four requests come for each round trip, so at most a quarter can be served."""
     servers = masters(count)
-    dlm = face(far(through, servers, 0.08))
+    dlm = interface.manager(far(through, servers, 0.08))
     warm(dlm, servers)
 
     def request():
@@ -129,8 +129,8 @@ def test_permits_that_cannot_be_read_are_not_granted_one_for_each_pause(masters)
 
 
 @pytest.mark.parametrize("timeout", [1e-6, 0.01, 0.06])
-def test_a_free_lock_is_granted_however_short_the_timeout(servers, through, face, timeout):
-    dlm = face(far(through, servers, 0.04))
+def test_a_free_lock_is_granted_however_short_the_timeout(servers, through, interface, timeout):
+    dlm = interface.manager(far(through, servers, 0.04))
     occupy(servers, ttl=500)
     take(dlm, timeout=PROMPT).release()  # now it expects other waiters, and joins the queue before it asks
     take(dlm, timeout=timeout).release()

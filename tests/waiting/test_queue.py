@@ -89,9 +89,9 @@ def test_waiters_are_served_in_the_order_in_which_they_came(servers, through):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through, face, count):
+def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through, interface, count):
     servers, order = masters(count), []
-    dlm, proxies = face(servers), [through(server) for server in servers]
+    dlm, proxies = interface.manager(servers), [through(server) for server in servers]
     for proxy in proxies:
         proxy.delay = 0.1  # so that it does not win by chance
     warm(dlm, servers)
@@ -106,9 +106,9 @@ def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through
     assert order.index("waiter") <= 4
 
 
-def test_no_call_waits_to_learn_whether_there_is_a_queue(scripted, face):
+def test_no_call_waits_to_learn_whether_there_is_a_queue(scripted, interface):
     master = scripted(lambda command: Act.SILENCE if command.name == "PEXPIRE" else None)
-    dlm = face([SimpleNamespace(url=f"{master.url}?socket_timeout=600")])
+    dlm = interface.manager([SimpleNamespace(url=f"{master.url}?socket_timeout=600")])
     dlm.unlock(dlm.lock("r", TTL))
     time.sleep(0.15)
     assert not master.named("PEXPIRE")
@@ -117,17 +117,17 @@ def test_no_call_waits_to_learn_whether_there_is_a_queue(scripted, face):
 
 
 @pytest.mark.every_kind
-def test_hand_overs_leave_no_tracked_keys_on_the_server(spawn, face):
+def test_hand_overs_leave_no_tracked_keys_on_the_server(spawn, interface):
     server = spawn()
 
     def take_turns(name):
-        dlm = face([SimpleNamespace(url=f"{server.url}?client_name={name}")])
+        dlm = interface.manager([SimpleNamespace(url=f"{server.url}?client_name={name}")])
         for _ in range(30):
             with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
                 time.sleep(0.005)
 
     with ThreadPoolExecutor(4) as threads:
-        with face([server]).mutex("r", ttl=TTL_SECONDS, renew=False):
+        with interface.manager([server]).mutex("r", ttl=TTL_SECONDS, renew=False):
             turns = threads.map(take_turns, range(4))
             wait_until(lambda: waiting([server]) == 4)
         list(turns)

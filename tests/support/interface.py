@@ -1,25 +1,22 @@
-"""One face for both managers: an `AsyncRedlock` gets the blocking methods of `Redlock`, and so do its leases."""
+"""Lets one test cover threads and asyncio: an `AsyncRedlock` and its leases get the blocking methods of `Redlock`."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore, Redlock
 from redlock._asyncio.loss import AsyncLoss
 
-from .drivers import own_client
-from .locks import Place, amanager
+from .clients import own_client
 from .loop import LoopThread
 from .loops import LONGEST, new_loop
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-Face: TypeAlias = Callable[[Iterable[Place]], Any]  # makes a manager of these masters
+    from .locks import Place
 
 BLOCKED = AsyncLease, AsyncLoss, AsyncMutex, AsyncRWLock, AsyncSemaphore
 
@@ -33,7 +30,10 @@ class Blocking:
     """
 
     def __init__(self, own: Any, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
-        self._own, self._run = own, run
+        vars(self).update(_own=own, _run=run)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._own, name, value)
 
     def __repr__(self) -> str:
         return repr(self._own)
@@ -62,44 +62,51 @@ class Blocking:
 
 
 class Interface:
-    """Makes blocking managers of any masters, and clients for them, either for threads or for asyncio."""
+    """Makes blocking managers, and clients for them.
 
-    def __init__(self, *, is_async: bool) -> None:
-        self.is_async, self.mock = is_async, mock.AsyncMock if is_async else mock.Mock
+    Args:
+        kind: "threads", or the kind of an event loop, which then runs in a thread.
+    """
+
+    def __init__(self, kind: str) -> None:
+        self.is_async = kind != "threads"
+        self.mock = mock.AsyncMock if self.is_async else mock.Mock
         self._loop = LoopThread()
-        self._loop._started()  # now: threads that call at once would each start a loop
-        self._made: list[Any] = []
+        self._loop.new_loop = functools.partial(new_loop, kind)
+        self._errors: list[dict[str, Any]] = []
+        self._clients: list[Any] = []
+        self._managers: weakref.WeakSet[Any] = weakref.WeakSet()  # a test may drop its manager
+        if self.is_async:
+            self._loop._started().set_exception_handler(lambda _, context: self._errors.append(context))
 
     def clients(self, places: Iterable[Place], **options: Any) -> list[Any]:
         """Clients whose own methods are called."""
         clients = [own_client(place, is_async=self.is_async, **options) for place in places]
-        self._made += clients
+        self._clients += clients
         return clients
 
-    def manager(self, items: list[Any]) -> Any:
-        """A manager with the default pauses."""
-        self._made.append((AsyncRedlock if self.is_async else Redlock)(items))
-        return Blocking(self._made[-1], functools.partial(self._loop.run, timeout=LONGEST))
+    def redlock(self, *args: Any, **options: Any) -> Any:
+        """A manager, from the arguments of `Redlock`."""
+        made = (AsyncRedlock if self.is_async else Redlock)(*args, **options)
+        self._managers.add(made)
+        return Blocking(made, functools.partial(self._loop.run, timeout=LONGEST)) if self.is_async else made
+
+    def manager(
+        self,
+        places: Iterable[Place],
+        retry_count: float = 3,
+        retry_delay: float = 0.02,
+        *,
+        delegates: bool = False,
+        **options: Any,
+    ) -> Any:
+        """A manager of these masters, with short pauses. With ``delegates``, it calls `clients`."""
+        items = self.clients(places) if delegates else [place.url for place in places]
+        return self.redlock(items, retry_count, retry_delay, **options)
 
     def close(self) -> None:
-        """Close all that was made."""
-        for each in reversed(self._made):
+        """Close all that was made. Errors that have reached only the loop's exception handler fail the test."""
+        for each in [*self._managers, *self._clients]:
             self._loop.run(each.aclose()) if self.is_async else each.close()
         self._loop.stop()
-
-
-@contextlib.contextmanager
-def asyncio_face(kind: str) -> Iterator[Face]:
-    """Run a loop in a thread, and make managers that use it.
-
-    Errors that reach only the loop's exception handler fail the test, too.
-    """
-    loop, thread = new_loop(kind), LoopThread()
-    errors: list[dict[str, Any]] = []
-    loop.set_exception_handler(lambda _, context: errors.append(context))
-    thread.new_loop = lambda: loop
-    run = functools.partial(thread.run, timeout=LONGEST)
-    yield lambda places, **options: Blocking(amanager(places, **options), run)
-    thread.stop()
-    loop.close()  # a thread that the test has never used does not close it
-    assert errors == []
+        assert self._errors == []

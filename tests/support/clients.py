@@ -1,0 +1,39 @@
+"""Clients that override a method, so that the library uses them as delegates."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import redis
+import redis.asyncio
+from redis.asyncio.retry import Retry as AsyncRetry
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+if TYPE_CHECKING:
+    from .locks import Place
+
+
+# Runs a test on the engine's own connections, and through such clients. See `Interface.manager`.
+also_through_delegates = pytest.mark.parametrize("delegates", [False, True], ids=["native", "delegates"])
+
+
+class _OwnSet:
+    def set(self, *args: Any, **options: Any) -> Any:
+        return super().set(*args, **options)  # type: ignore[misc]
+
+
+class Own(_OwnSet, redis.Redis):
+    """A client that overrides a method, so the engine has to call it."""
+
+
+class AsyncOwn(_OwnSet, redis.asyncio.Redis):  # type: ignore[misc]
+    """The same for asyncio."""
+
+
+def own_client(place: Place, *, is_async: bool, **options: Any) -> Any:
+    """Such a client without retries. By default, redis-py retries for many seconds."""
+    if is_async:
+        return AsyncOwn.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
+    return Own.from_url(place.url, retry=Retry(NoBackoff(), 0), **options)
