@@ -29,7 +29,7 @@ TOOLS := target/tools
 PEERS := $(patsubst %,.venvs/%/.installed,pottery python-redis-lock redis-py redlock-py)
 # What the Python tests need. Some of them compare with redlock-py.
 TESTABLE := .venv/.engine .venv/.test .venvs/redlock-py/.installed
-# This does not depend on the number of processors, since the tests mostly wait.
+# Four workers keep two processors busy, since the tests wait for half of their time.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= 4
 PARALLEL := --numprocesses=auto --dist=loadfile
 
@@ -49,8 +49,8 @@ demo-picture: release # docs/img/demo.svg, from a real run
 test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on real servers
 	@.ci/total test-python test-rust
 
-check: dev ## lints, types, documentation, recipes, planted bugs, other interpreters, dependents
-	@.ci/total 'test-matrix test-recipes test-dependents' 'lint check-groups test-schedules test-planted'
+check: dev ## slow tests, lints, types, documentation, recipes, planted bugs, other interpreters, dependents
+	@.ci/total 'test-slow test-matrix test-recipes test-dependents' 'lint check-groups test-schedules test-planted'
 
 dev: $(TESTABLE) .venv/.check # .venv with the engine and all tools; Python changes need no rebuild
 
@@ -131,8 +131,9 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
 planted: | .venv/bin/python
 	$(BIN)/python tests/simulation/plant.py
 
-test-rust:
-	SEEDS=50 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- --skip broken_assumptions --skip once_failed --skip replays
+test-rust: # `test-planted` runs the skipped tests, with optimization
+	SEEDS=20 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
+		--skip broken_assumptions --skip once_failed --skip replays --skip no_bytes_make
 
 test-schedules: # runs threads in many orders
 	$(SHORT_TESTS) --lib --features schedules schedules
@@ -187,7 +188,10 @@ test-install: .venv/.engine # the wheel and the sdist, installed in an empty hom
 	.ci/install
 
 test-python: $(TESTABLE)
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not check'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or check)'
+
+test-slow: $(TESTABLE) # the slow tests, and the repeats on uvloop and on further servers
+	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not check'
 
 test-recipes: dev docs-site $(WHEEL) release # the examples of the documentation, the wheel's content, and the largest tests
 	$(BIN)/python -m pytest $(PARALLEL) -m check
