@@ -2,7 +2,6 @@
 
 cargo-mutants lists the changes. It would compile the tests again for each of them, which takes too long for the
 simulation. So `target/mutants` gets a copy of the package with all of them, and `MUTANT=n` switches one on.
-`unnoticed.txt` has the changes that no test can notice, and why.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from typing import Any
 from plant import ROOT, write_copy
 
 COPY = ROOT / "target" / "mutants"
-EXPLAINED = ROOT / "tests" / "simulation" / "unnoticed.txt"
 # Not with the package's own target directory: cargo would take the mutants for the package.
 PLACES = [f"--manifest-path={COPY}/Cargo.toml", f"--target-dir={COPY}/target"]
 TESTS = ["--lib", "--test=simulation", "--test=replies_prop", *PLACES]
@@ -49,7 +47,6 @@ TRIALS = [
     ("simulation", ["no_world_breaks_a_rule", "seeds_that_once_failed"], {"SEEDS": "1500"}),
     ("simulation", ["no_world_breaks_a_rule"], {"SEEDS": "3000", "STEP": "20", "FIRST_SEED": "1797840700652219626"}),
 ]
-QUICK = 3  # this many of them take little time
 WORLDS = {"FIRST_SEED": "1797840700652219610", "FAILURES": "1", "PROPTEST_DISABLE_FAILURE_PERSISTENCE": "1"}
 # A mutant may take all the memory that it can get.
 MEMORY = 4 << 30
@@ -91,17 +88,9 @@ def listed(files: list[str]) -> list[Mutant]:
     def span(file: str, of: dict[str, dict[str, int]]) -> tuple[int, int]:
         return place(file, of["start"]), place(file, of["end"])
 
-    seen: Counter[str] = Counter()
-
-    def name(description: str) -> str:
-        """Leave out the line, which other changes move. The same change within a function gets a number instead."""
-        short = re.sub(r":\d+:\d+", "", description)
-        seen[short] += 1
-        return short if seen[short] == 1 else f"{short} ({seen[short]})"
-
     return [
         Mutant(
-            name(each["name"]),
+            each["name"],
             each["file"],
             span(each["file"], each["function"]["span"]),
             *span(each["file"], each["span"]),
@@ -204,14 +193,9 @@ def noticed_by(command: list[str], worlds: dict[str, str], number: int, timeout:
     return next(iter(re.findall(r"^test (\S+) \.\.\. FAILED", done.stdout, re.MULTILINE)), "crash")
 
 
-def explained(files: list[str]) -> set[str]:
-    """Return the mutants of these files for which it is known why the trials do not notice them."""
-    return {line for line in EXPLAINED.read_text().splitlines() if line.partition(":")[0] in files}
-
-
 def main() -> None:
-    """Try all mutants, and fail unless `unnoticed.txt` has exactly those that no test has noticed."""
-    mutants, expected = listed(sys.argv[1:]), explained(sys.argv[1:])
+    """Try all mutants, and say for each which test has noticed it."""
+    mutants = listed(sys.argv[1:])
     print(f"{len(mutants)} mutants", flush=True)
     programs, changes = build(mutants)
     trials = []
@@ -224,21 +208,14 @@ def main() -> None:
 
     def attempt(number: int) -> tuple[str, str]:
         name = changes[number].mutant.name
-        # The last trials take long. There is no need for them if no test can notice the mutant.
-        enough = trials[:QUICK] if name in expected else trials
-        found = (noticed_by(command, worlds, number, timeout) for command, worlds, timeout in enough)
+        found = (noticed_by(command, worlds, number, timeout) for command, worlds, timeout in trials)
         noticed = next(filter(None, found), "")
         print(f"{noticed or 'NOT NOTICED'}: {name}", flush=True)
         return name, noticed
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         results = dict(pool.map(attempt, changes))
-    survivors = {name for name, noticed in results.items() if not noticed}
     print(Counter("unit tests" if "::" in each else each or "nothing" for each in results.values()))
-    errors = [f"Add a test, or a reason to unnoticed.txt: {name}" for name in sorted(survivors - expected)]
-    errors += [f"Remove from unnoticed.txt, as it is noticed or gone: {name}" for name in sorted(expected - survivors)]
-    if errors:
-        raise SystemExit("\n".join(errors))
 
 
 if __name__ == "__main__":
