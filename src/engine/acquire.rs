@@ -12,10 +12,11 @@ use std::time::Duration;
 use futures_util::future::{Either, FusedFuture, pending, select};
 
 use crate::clock::Instant;
+use crate::engine::attempt::RoundPlan;
 use crate::engine::request::{
     AcquireFailure, Cancel, Held, Request, Retry, Target, Vote, failure_reason, lacks_fencing_quorum,
 };
-use crate::engine::round::{RoundPlan, round};
+use crate::engine::round::round;
 use crate::engine::waiting::{Try, Waiting, queue};
 use crate::engine::{Masters, inspect, permits};
 use crate::error::Error;

@@ -81,7 +81,7 @@ def test_rust_modules_use_only_lower_layers():
 
 
 @pytest.mark.parametrize(
-    "folder", ["python", "host", "engine", "engine/waiting", "master", "wire", "net/tls", "runtime"]
+    "folder", ["python", "host", "host/driver", "engine", "engine/waiting", "master", "wire", "net/tls", "runtime"]
 )
 def test_rust_files_of_a_folder_have_no_cycle(folder):
     files = {path.stem: rust_code(path) for path in (REPOSITORY / "src" / folder).glob("*.rs")}

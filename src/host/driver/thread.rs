@@ -1,58 +1,28 @@
-//! The background lane: one thread per process. It renews the leases of all managers without the interpreter.
-//!
-//! The thread exists only while there is a lease to renew or to release, a repair to run, or a caller that waits for a
-//! lock. It has sessions of its own. It drives the same engine as the callers' threads, and never waits for one of
-//! them.
-//!
-//! - It never attaches to the interpreter. If it waited for the GIL, it could lose the leases that it must extend. So
-//!   it puts events into a list, and a Python thread handles them (`python/redlock/_core/registry.py`): it reports
-//!   losses, writes the log, and calls the methods of clients that the engine cannot replace.
-//! - It blocks all signals. A signal that it received would not interrupt the thread that waits for it.
-//! - It stops for `os.fork` only if the process has no other threads, since Python would warn of it. Any other fork
-//!   may happen while the driver holds a mutex. So a child never uses the driver of its parent, but makes its own
-//!   (`src/host/per_process.rs`). It closes its copies of the parent's connections without sending anything, and the
-//!   parent's leases are `"forked"` there.
-//! - If it panics, or if the system cannot start its thread again after a fork, all holders are told that their
-//!   leases are lost. The next lease starts it again.
-//! - At the end of the process, the driver cancels all waits first. It then releases the leases, and the grants whose
-//!   callers will never run again.
+//! The thread of the driver, and the mailbox through which other threads start it, give it jobs and end it.
 
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::pin::pin;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, select};
-use tokio::sync::{Notify, SetOnce, oneshot};
+use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
-use crate::engine::release::{Subject, release};
-use crate::engine::renew::{SharedLease, keep};
-use crate::engine::repair;
-use crate::engine::request::Cancel;
-use crate::engine::{Masters, Session};
-use crate::host::per_process::PerProcess;
+use crate::engine::Session;
+use crate::host::driver::job::{Job, Operation, SessionSource, Task};
+use crate::host::driver::session::DriverSession;
 use crate::host::{System, blocking};
-use crate::lease::{Reason, Step};
-use crate::lock_state::LockState;
-use crate::master::health::EventLog;
 use crate::os;
-use crate::quorum::Ownership;
 use crate::runtime::{HostWaker, Source};
 use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
-use crate::sync::{Condvar, Mutex, TaskCounter, lock};
+use crate::sync::{Condvar, Mutex, lock};
 
 /// The longest wait. The clock may jump during a wait, and new leases that are due later are picked up at its end. In
 /// tests it is much longer, to show that everything else ends the wait itself.
 const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
-
-/// How long a holder has for its own release, before the driver sends it as well.
-const RELEASE_GRACE: Duration = Duration::from_millis(200);
 
 /// How soon the thread looks for jobs again after it has found some. So a busy caller need not wake it for each job.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
@@ -64,9 +34,6 @@ const EXIT_TIMEOUT_FACTOR: u32 = 5;
 /// If a wait ends this much too late, that is not the masters' fault: the process was stopped, or had no processor.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// How long the thread stays for an open pool with nothing to do, so that the next lease need not start another.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long the system may still list a thread that has ended, at most. It does not list the threads of shuttle.
 const THREAD_EXIT_TIMEOUT: Duration =
     if cfg!(all(test, feature = "schedules")) { Duration::ZERO } else { Duration::from_millis(10) };
@@ -75,118 +42,9 @@ const THREAD_EXIT_TIMEOUT: Duration =
 /// 100 levels. Without optimization, 512 KiB are too little for that.
 const STACK_SIZE: usize = 2 * 1024 * 1024;
 
-/// Where the driver gets its sessions to the masters of one manager.
-pub trait SessionSource: Send + Sync {
-    /// Makes a session for one caller, which may keep it for as long as it likes.
-    fn new_session(&self) -> Session;
-
-    /// Lends the session that still waits for an answer about `key`, if there is one and no caller works on it. A
-    /// release in another session could overtake the `SET` that it undoes.
-    fn lend_awaiting(&self, key: &[u8]) -> Option<Session>;
-
-    /// Takes back a session that is not used for now.
-    fn take_back(self: Arc<Self>, session: Session);
-
-    /// Whether sessions that have nothing to do must be closed.
-    fn is_closed(&self) -> bool;
-
-    /// The events that are to be logged.
-    fn event_log(&self) -> &EventLog;
-}
-
-/// Renews a lease from now on, until it ends.
-///
-/// # Errors
-///
-/// The thread cannot be started.
-pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
-    let now = BootClock.now();
-    let due = match lease.with(|state| state.next(now)) {
-        Step::Wait(at) => at,
-        Step::Renew(_) | Step::Lose(_) => now,
-        Step::Over => return Ok(()),
-    };
-    current().post(Job { pool, task: Task::Renew(Renewal::new(lease)) }, due)
-}
-
-/// Runs the repairs that calls in this process have queued.
-///
-/// # Errors
-///
-/// The thread cannot be started.
-pub(super) fn run_repairs(pool: Arc<dyn SessionSource>) -> io::Result<()> {
-    current().post(Job { pool, task: Task::Repair }, Instant::default())
-}
-
-/// Closes a session of a closed pool when its masters have answered, or at once if the thread cannot be started.
-pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
-    _ = current().post(Job { pool, task: Task::Flush(Some(session)) }, Instant::default());
-}
-
-/// Releases a lease that its holder has let go, unless the holder has sent the release within `RELEASE_GRACE`. A signal
-/// may interrupt the holder, or its event loop may stop. If the thread cannot be started, the holder is on its own.
-pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
-    let due = BootClock.now().after(RELEASE_GRACE);
-    _ = current().post(Job { pool, task: Task::EnsureRelease(lease, due) }, due);
-}
-
-/// Calls `work` at the instant `due`, unless `cancelled` is set or the process ends before.
-pub(super) fn run_later(
-    pool: Arc<dyn SessionSource>,
-    due: Instant,
-    cancelled: Arc<SetOnce<()>>,
-    work: impl FnOnce() + Send + 'static,
-) {
-    _ = current().post(Job { pool, task: Task::Later(due, cancelled, Box::new(work)) }, due);
-}
-
-/// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.
-pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
-    let operation =
-        |masters: Arc<Masters>| async move { drop(release(&masters, &lock_state, Subject::Lock).await) }.boxed();
-    _ = current().run(pool, Box::new(|masters, _| operation(masters)), oneshot::channel().1);
-}
-
-/// Ends all waits for locks, releases the leases that are renewed or let go, and sends pending locks and releases, since
-/// the process is about to end. This waits for each next answer for `answer_timeout` at most, and for five times that in all.
-pub fn finish(answer_timeout: Duration) {
-    current().finish(answer_timeout);
-}
-
-/// Ends the thread, since the process is about to fork. Then the child finds no mutex locked, and the interpreter has
-/// no other thread to warn of. The work of the thread is kept until [`resume`].
-pub fn pause() {
-    current().pause();
-}
-
-/// Starts the thread again after the process has forked.
-///
-/// # Errors
-///
-/// The thread cannot be started. All its leases are lost, and the callers that wait go on in their own threads.
-pub fn resume() -> io::Result<()> {
-    current().resume()
-}
-
-/// Closes the connections that the driver of the parent process has left, in a child that was just forked.
-pub fn forget_parents() {
-    for mut mailbox in DRIVERS.before().filter_map(|driver| driver.mailbox.try_lock().ok()) {
-        for source in mailbox.sources.drain(..).filter_map(|source| source.upgrade()) {
-            source.close_inherited();
-        }
-    }
-}
-
-static DRIVERS: PerProcess<Arc<Driver>> = PerProcess::new();
-
-/// The driver of this process.
-pub(super) fn current() -> &'static Arc<Driver> {
-    DRIVERS.current()
-}
-
 /// What the driver of one process shares with those who give it work.
 #[derive(Default)]
-pub(super) struct Driver {
+pub(in crate::host) struct Driver {
     mailbox: Mutex<Mailbox>,
     /// Signals that the thread has ended, or that the number of its tasks has changed.
     progress: Condvar,
@@ -208,14 +66,14 @@ struct Mailbox {
     /// Whether the thread must end and leave its work behind.
     pauses: bool,
     /// This work. The next thread goes on with it.
-    left: Option<Lanes>,
+    left: Option<DriverThread>,
     /// The descriptors that the thread waits for. A forked child closes its copies.
     sources: Vec<Weak<Source>>,
     /// When the thread looks for jobs again.
     wakes_at: Instant,
     finish: Finish,
     /// How many tasks are left, while the process is about to end.
-    workers: usize,
+    foreground: usize,
 }
 
 impl Mailbox {
@@ -240,45 +98,6 @@ enum Finish {
     Begun,
 }
 
-struct Job {
-    pool: Arc<dyn SessionSource>,
-    task: Task,
-}
-
-/// An operation for which a caller waits in its own thread.
-pub(super) type Operation = Box<dyn FnOnce(Arc<Masters>, Cancel) -> BoxFuture<'static, ()> + Send>;
-
-enum Task {
-    Run(Operation, oneshot::Receiver<()>),
-    Renew(Renewal),
-    Release(Arc<SharedLease>),
-    EnsureRelease(Arc<SharedLease>, Instant),
-    Later(Instant, Arc<SetOnce<()>>, Box<dyn FnOnce() + Send>),
-    Repair,
-    Flush(Option<Session>),
-}
-
-/// A lease that is to be renewed. If this is dropped while it is renewed, the lease is lost: the thread has panicked,
-/// or cannot be started again after a fork.
-struct Renewal {
-    lease: Arc<SharedLease>,
-    is_renewed: bool,
-}
-
-impl Renewal {
-    const fn new(lease: Arc<SharedLease>) -> Self {
-        Self { lease, is_renewed: false }
-    }
-}
-
-impl Drop for Renewal {
-    fn drop(&mut self) {
-        if self.is_renewed {
-            self.lease.lose(Reason::Unavailable);
-        }
-    }
-}
-
 impl Driver {
     /// Runs `operation` in the session that all waiting callers of this process share. It is cancelled when the sender
     /// of `cancelled` is used or dropped, and when the process ends.
@@ -286,7 +105,7 @@ impl Driver {
     /// # Errors
     ///
     /// The thread cannot be started.
-    pub(super) fn run(
+    pub(in crate::host) fn run(
         self: &Arc<Self>,
         pool: Arc<dyn SessionSource>,
         operation: Operation,
@@ -296,12 +115,12 @@ impl Driver {
     }
 
     /// Has the thread look at its sessions now, if there is a thread.
-    pub(super) fn wake(&self) {
+    pub(in crate::host) fn wake(&self) {
         lock(&self.mailbox).wake();
     }
 
     /// Gives the thread a job that is due at `due`. This does not wake the thread if it will look for jobs in time.
-    fn post(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
+    pub(super) fn post(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
         if mailbox.host_waker.is_none() {
             self.start(&mut mailbox)?;
@@ -319,22 +138,22 @@ impl Driver {
     ///
     /// The thread blocks all signals, since they are for the interpreter's threads, which wait for them.
     fn start(self: &Arc<Self>, mailbox: &mut Mailbox) -> io::Result<()> {
-        let lanes = match mailbox.left.take() {
-            Some(lanes) => lanes,
-            None => Lanes::new(self)?,
+        let thread = match mailbox.left.take() {
+            Some(thread) => thread,
+            None => DriverThread::new(self)?,
         };
         #[cfg(test)]
         if self.is_refused.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let host_waker = Arc::clone(&lanes.host_waker);
+        let host_waker = Arc::clone(&thread.host_waker);
         let builder = thread::Builder::new().name("redlock-driver".into()).stack_size(STACK_SIZE);
-        mailbox.thread = Some(os::without_signals(|| builder.spawn(move || lanes.run()))??);
+        mailbox.thread = Some(os::without_signals(|| builder.spawn(move || thread.run()))??);
         mailbox.host_waker = Some(host_waker);
         Ok(())
     }
 
-    pub(super) fn pause(&self) {
+    pub(in crate::host) fn pause(&self) {
         let mut mailbox = lock(&self.mailbox);
         let Some(thread) = mailbox.thread.take() else { return };
         mailbox.pauses = mailbox.host_waker.is_some();
@@ -350,13 +169,13 @@ impl Driver {
         }
     }
 
-    pub(super) fn resume(self: &Arc<Self>) -> io::Result<()> {
+    pub(in crate::host) fn resume(self: &Arc<Self>) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
         // If a job has arrived meanwhile, it has started a thread, which has taken over the remaining work.
         if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
-    pub(super) fn finish(&self, answer_timeout: Duration) {
+    pub(in crate::host) fn finish(&self, answer_timeout: Duration) {
         let mut mailbox = lock(&self.mailbox);
         if !mailbox.is_in_use() {
             return;
@@ -366,8 +185,8 @@ impl Driver {
         let end = BootClock.now().after(answer_timeout * EXIT_TIMEOUT_FACTOR);
         let mut goes_on = true;
         while goes_on {
-            let before = mailbox.workers;
-            let waits = |mailbox: &mut Mailbox| mailbox.is_in_use() && mailbox.workers == before;
+            let before = mailbox.foreground;
+            let waits = |mailbox: &mut Mailbox| mailbox.is_in_use() && mailbox.foreground == before;
             let waited =
                 self.progress.wait_timeout_while(mailbox, answer_timeout.min(end.since(BootClock.now())), waits);
             let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -375,6 +194,14 @@ impl Driver {
             mailbox = after;
         }
         mailbox.finish = Finish::No;
+    }
+
+    /// Closes a forked child's copies of the connections, unless the parent held the mailbox during the fork.
+    pub(super) fn close_inherited(&self) {
+        let Ok(mut mailbox) = self.mailbox.try_lock() else { return };
+        for source in mailbox.sources.drain(..).filter_map(|source| source.upgrade()) {
+            source.close_inherited();
+        }
     }
 
     /// Whether the thread may wait until `deadline`. It may not if there is something to do now.
@@ -387,36 +214,16 @@ impl Driver {
 }
 
 /// The sessions that the thread drives.
-struct Lanes {
+struct DriverThread {
     driver: Arc<Driver>,
     host_waker: HostWaker,
     wake_session: Session,
-    list: Vec<Lane>,
+    sessions: Vec<DriverSession>,
     /// Until when further jobs are expected, because there have just been some.
     busy_until: Instant,
 }
 
-/// One session, and the leases that are renewed or released in it.
-struct Lane {
-    pool: Arc<dyn SessionSource>,
-    session: Session,
-    leases: Vec<Weak<SharedLease>>,
-    /// The tasks that have to end before the process does.
-    workers: TaskCounter,
-    /// All other tasks.
-    background: TaskCounter,
-    /// Cancels the operations for which callers wait.
-    cancel_all: Arc<Notify>,
-    /// Whether the session belongs to the manager's pool, and must go back there.
-    is_lent: bool,
-    /// How long the session is kept when it has nothing to do. After a lease, another one often follows. After a repair
-    /// the thread does not stay, since a process that forks would be warned of it.
-    idle_timeout: Duration,
-    idle_since: Option<Instant>,
-    has_notified: bool,
-}
-
-impl Lanes {
+impl DriverThread {
     fn new(driver: &Arc<Driver>) -> io::Result<Self> {
         let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
         let socket_waker = wake_session.handle().effects().host_waker(wake_session.handle())?;
@@ -431,7 +238,7 @@ impl Lanes {
             driver: Arc::clone(driver),
             host_waker,
             wake_session,
-            list: Vec::new(),
+            sessions: Vec::new(),
             busy_until: Instant::default(),
         })
     }
@@ -444,15 +251,15 @@ impl Lanes {
         let driver = Arc::clone(&self.driver);
         loop {
             if catch_unwind(AssertUnwindSafe(|| self.attend())).is_err() {
-                self.list.clear();
+                self.sessions.clear();
             }
             let mut mailbox = lock(&driver.mailbox);
-            if mailbox.jobs.is_empty() && (mailbox.pauses || self.list.is_empty()) {
+            if mailbox.jobs.is_empty() && (mailbox.pauses || self.sessions.is_empty()) {
                 // Do not start a thread for idle connections after the fork: the interpreter would warn of it.
-                self.list.retain(|lane| lane.idle_since.is_none());
+                self.sessions.retain(|driven| driven.idle_since.is_none());
                 mailbox.host_waker = None;
                 mailbox.pauses = false;
-                mailbox.left = (!self.list.is_empty()).then_some(self);
+                mailbox.left = (!self.sessions.is_empty()).then_some(self);
                 break;
             }
         }
@@ -462,7 +269,7 @@ impl Lanes {
     fn attend(&mut self) {
         self.wait();
         self.start_jobs();
-        self.list.iter_mut().for_each(Lane::turn);
+        self.sessions.iter_mut().for_each(DriverSession::turn);
         self.sweep();
     }
 
@@ -482,8 +289,8 @@ impl Lanes {
             self.begin(job);
         }
         if is_asked {
-            self.list.iter_mut().for_each(Lane::turn); // an operation can be cancelled only after it has begun
-            for job in self.list.iter_mut().flat_map(Lane::finish).collect::<Vec<_>>() {
+            self.sessions.iter_mut().for_each(DriverSession::turn); // an operation can be cancelled only after it has begun
+            for job in self.sessions.iter_mut().flat_map(DriverSession::finish).collect::<Vec<_>>() {
                 self.begin(job);
             }
         }
@@ -506,30 +313,31 @@ impl Lanes {
             Task::Run(..) | Task::EnsureRelease(..) | Task::Later(..) | Task::Repair => None,
         };
         let is_lent = awaiting.is_some();
-        let known = self.list.iter_mut().find(|lane| !is_lent && !lane.is_lent && Arc::ptr_eq(&lane.pool, &pool));
-        if let Some(lane) = known {
-            return lane.begin(task);
+        let known =
+            self.sessions.iter_mut().find(|driven| !is_lent && !driven.is_lent && Arc::ptr_eq(&driven.pool, &pool));
+        if let Some(driven) = known {
+            return driven.begin(task);
         }
         let session = awaiting.unwrap_or_else(|| pool.new_session());
-        let mut lane = Lane::new(pool, session, is_lent, &self.host_waker);
-        lane.begin(task);
-        self.list.push(lane);
+        let mut driven = DriverSession::new(pool, session, is_lent, &self.host_waker);
+        driven.begin(task);
+        self.sessions.push(driven);
     }
 
     /// Gives sessions back, and closes those that have had nothing to do for long.
     fn sweep(&mut self) {
         let now = BootClock.now();
         let is_finishing = lock(&self.driver.mailbox).finish != Finish::No;
-        for mut lane in std::mem::take(&mut self.list) {
-            if lane.try_continue(now, is_finishing) {
-                self.list.push(lane);
-            } else if lane.is_lent {
-                lane.pool.take_back(lane.session);
+        for mut driven in std::mem::take(&mut self.sessions) {
+            if driven.try_continue(now, is_finishing) {
+                self.sessions.push(driven);
+            } else if driven.is_lent {
+                driven.pool.take_back(driven.session);
             }
         }
         if is_finishing {
-            lock(&self.driver.mailbox).workers =
-                self.list.iter().map(|lane| lane.workers() + lane.session.pending()).sum();
+            lock(&self.driver.mailbox).foreground =
+                self.sessions.iter().map(|driven| driven.foreground() + driven.session.pending()).sum();
             self.driver.progress.notify_all();
         }
     }
@@ -546,7 +354,7 @@ impl Lanes {
         _ = blocking::poll_then(&sources, timeout, woke);
         let late = BootClock.now().since(now.after(timeout));
         if late > STALL_THRESHOLD {
-            self.list.iter().for_each(|lane| lane.session.record_stall(late));
+            self.sessions.iter().for_each(|driven| driven.session.record_stall(late));
         }
         self.wake_session.turn();
     }
@@ -555,128 +363,12 @@ impl Lanes {
     fn awaited(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
         let mut sources = self.wake_session.wait().sources;
         let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_WAIT) };
-        for lane in &self.list {
-            let wait = lane.session.wait();
+        for driven in &self.sessions {
+            let wait = driven.session.wait();
             sources.extend(wait.sources);
-            deadline = deadline.min(wait.deadline.unwrap_or(deadline)).min(lane.closes_at());
+            deadline = deadline.min(wait.deadline.unwrap_or(deadline)).min(driven.closes_at());
         }
         (sources, deadline)
-    }
-}
-
-impl Lane {
-    fn new(pool: Arc<dyn SessionSource>, session: Session, is_lent: bool, host_waker: &HostWaker) -> Self {
-        // A session keeps its waker. If it is lent, other threads drive it later, so it gets one of its own.
-        session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
-        let (leases, workers, background, cancel_all) = Default::default();
-        let idle_timeout = Duration::ZERO;
-        let idle_since = None;
-        Self {
-            pool,
-            session,
-            leases,
-            workers,
-            background,
-            cancel_all,
-            is_lent,
-            idle_timeout,
-            idle_since,
-            has_notified: false,
-        }
-    }
-
-    fn begin(&mut self, task: Task) {
-        let workers = self.workers.enter();
-        let background = self.background.enter();
-        match task {
-            Task::Run(operation, cancelled) => {
-                let cancel_all = Arc::clone(&self.cancel_all);
-                let (cancel, cancel_of_operation) = oneshot::channel::<()>();
-                self.idle_timeout = IDLE_TIMEOUT;
-                self.session.spawn(|_| async move {
-                    select(cancelled, pin!(cancel_all.notified())).await;
-                    drop(cancel);
-                });
-                self.session.spawn(|masters| operation(masters, cancel_of_operation.fuse()).map(|()| drop(workers)));
-            }
-            Task::EnsureRelease(lease, due) => {
-                self.leases.push(Arc::downgrade(&lease));
-                self.idle_timeout = IDLE_TIMEOUT;
-                self.session.spawn(|masters| async move {
-                    lease.ensure_release(&masters, due).await;
-                    drop(background);
-                });
-            }
-            Task::Renew(mut renewal) => {
-                self.leases.push(Arc::downgrade(&renewal.lease));
-                self.idle_timeout = IDLE_TIMEOUT;
-                self.session.spawn(|masters| async move {
-                    keep(masters, Arc::clone(&renewal.lease)).await;
-                    renewal.is_renewed = false;
-                    drop((renewal, workers));
-                });
-            }
-            Task::Release(lease) => self.session.spawn(|masters| async move {
-                // The process ends, so no holder is left to be told of a loss.
-                lease.begin_release(masters.handle().now());
-                release(&masters, lease.lock_state(), Subject::Lock).await;
-                lease.with(|state| state.end_release(Ownership::Unknown));
-                drop(workers);
-            }),
-            Task::Later(due, cancelled, work) => self.session.spawn(|masters| async move {
-                select(masters.handle().sleep_until(due), pin!(cancelled.wait())).await;
-                if !cancelled.initialized() {
-                    work();
-                }
-                drop(background);
-            }),
-            Task::Flush(_) => {}
-            Task::Repair => self.session.spawn(|masters| repair::run_repairs(masters).map(|()| drop(background))),
-        }
-    }
-
-    /// Cancels all waits, and returns the jobs that release all leases.
-    fn finish(&mut self) -> Vec<Job> {
-        self.cancel_all.notify_waiters();
-        let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
-        let release = |lease| Job { pool: Arc::clone(&self.pool), task: Task::Release(lease) };
-        leases.filter(|lease| !lease.with(|state| state.has_release_ended())).map(release).collect()
-    }
-
-    fn turn(&mut self) {
-        self.session.turn();
-        let has_events = self.pool.event_log().has_events();
-        if has_events && !self.has_notified {
-            self.leases.iter().find_map(Weak::upgrade).inspect(|lease| lease.notify_of_log());
-        }
-        self.has_notified = has_events;
-    }
-
-    fn workers(&self) -> usize {
-        let is_flushing = self.pool.is_closed() && self.session.awaits(None);
-        self.workers.count() + usize::from(is_flushing)
-    }
-
-    /// Whether there is something to do in this session, or may be soon.
-    fn try_continue(&mut self, now: Instant, is_finishing: bool) -> bool {
-        let workers = self.workers();
-        if self.leases.len() > 2 * workers {
-            self.leases.retain(|lease| lease.strong_count() > 0);
-        }
-        let has_background_work = self.background.count() > 0;
-        let is_needed = if is_finishing { self.session.pending() > 0 } else { has_background_work };
-        if workers > 0 || is_needed {
-            self.idle_since = None;
-            return true;
-        }
-        self.idle_since.get_or_insert(now);
-        !self.is_lent && !is_finishing && now < self.closes_at()
-    }
-
-    /// When to look at the session again if nothing happens.
-    fn closes_at(&self) -> Instant {
-        let idle_timeout = if self.pool.is_closed() { Duration::ZERO } else { self.idle_timeout };
-        self.idle_since.map_or(Instant::NEVER, |since| since.after(idle_timeout))
     }
 }
 
@@ -684,11 +376,14 @@ impl Lane {
 mod tests {
     use super::*;
     use crate::address::Address;
-    use crate::engine::renew::Listener;
+    use crate::engine::shared_lease::{Listener, SharedLease};
+    use crate::host::driver::job::Renewal;
     use crate::host::pool::Pool;
-    use crate::lease::{Lease, Ttl};
+    use crate::lease::{Lease, Reason, Step, Ttl};
+    use crate::lock_state::LockState;
     use crate::master::endpoint::Endpoint;
     use crate::master::quarantine::Guards;
+    use futures_util::FutureExt;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     const LONG: Duration = Duration::from_secs(60);
@@ -849,12 +544,12 @@ mod tests {
     /// The clock may jump during a wait, since the machine may be suspended.
     #[test]
     fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
-        let mut lanes = Lanes::new(&Arc::default()).unwrap();
+        let mut thread = DriverThread::new(&Arc::default()).unwrap();
         let (lease, _heard) = lease(1_000_000_000, || ());
-        lanes.begin(Job { pool: pool(), task: Task::Renew(Renewal::new(lease)) });
-        lanes.list.iter_mut().for_each(Lane::turn);
+        thread.begin(Job { pool: pool(), task: Task::Renew(Renewal::new(lease)) });
+        thread.sessions.iter_mut().for_each(DriverSession::turn);
         let now = BootClock.now();
-        assert_eq!(lanes.awaited(now).1, now.after(MAX_WAIT));
+        assert_eq!(thread.awaited(now).1, now.after(MAX_WAIT));
     }
 
     /// Such a session has sent something about the lock, so the release must not overtake it. Then it goes back.
@@ -862,7 +557,7 @@ mod tests {
     fn a_session_that_was_lent_wakes_the_thread_that_uses_it_later() {
         let silent: HostWaker = Arc::new(|| ());
         let pool = pool();
-        let mut session = Lane::new(Arc::clone(&pool), pool.new_session(), true, &silent).session;
+        let mut session = DriverSession::new(Arc::clone(&pool), pool.new_session(), true, &silent).session;
         let changed = Arc::new(tokio::sync::Notify::new());
         let change = Arc::clone(&changed);
         session.spawn(|_| async move { change.notified().await });
