@@ -18,7 +18,7 @@ use crate::engine::request::{
 };
 use crate::engine::round::round;
 use crate::engine::waiting::{Try, Waiting, queue};
-use crate::engine::{Masters, inspect, permits};
+use crate::engine::{Masters, SessionContext, inspect, permits};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
@@ -35,11 +35,11 @@ const LONG_WAIT: Duration = Duration::from_millis(1200);
 /// master in the last round that was not cut short.
 ///
 /// If the caller cancels, this returns after everything taken so far is released.
-pub async fn acquire(masters: &Masters, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
-    let mut call = Call::new(masters, request);
-    match call.begin(masters, request, &mut cancel).await {
+pub async fn acquire(context: &SessionContext, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
+    let mut call = Call::new(context, request);
+    match call.begin(context, request, &mut cancel).await {
         Some(result) => result,
-        None => call.wait(masters, request, cancel).await,
+        None => call.wait(context, request, cancel).await,
     }
 }
 
@@ -106,27 +106,37 @@ impl Call {
 
     /// Waits and asks until the call holds the lock, or its time or its tries are used up.
     /// If others still hold it then, this asks who they are.
-    pub async fn wait(mut self, masters: &Masters, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
+    pub async fn wait(
+        mut self,
+        context: &SessionContext,
+        request: &Request,
+        mut cancel: Cancel,
+    ) -> Result<Held, Vec<Vote>> {
         let warn = async {
-            masters.handle().sleep(LONG_WAIT).await;
+            context.handle().sleep(LONG_WAIT).await;
             if !request.holder.is_empty() {
-                inspect::warn_of_permanent_keys(masters, request);
+                inspect::warn_of_permanent_keys(context, request);
             }
             pending().await
         };
-        let result = select(pin!(self.retry(masters, request, &mut cancel)), pin!(warn)).await.factor_first().0;
+        let result = select(pin!(self.retry(context, request, &mut cancel)), pin!(warn)).await.factor_first().0;
         let is_contended = |votes: &Vec<Vote>| failure_reason(votes, request.quorum) == AcquireFailure::Contended;
         if result.as_ref().is_err_and(is_contended) && !request.holder.is_empty() && !cancel.is_terminated() {
-            let holders = Box::pin(inspect::holders(masters, request)).await;
+            let holders = Box::pin(inspect::holders(context, request)).await;
             *lock(&request.progress.holders) = holders;
         }
         result
     }
 
-    async fn retry(&mut self, masters: &Masters, request: &Request, cancel: &mut Cancel) -> Result<Held, Vec<Vote>> {
-        let mut waiting = Waiting::new(masters, request, self.start);
+    async fn retry(
+        &mut self,
+        context: &SessionContext,
+        request: &Request,
+        cancel: &mut Cancel,
+    ) -> Result<Held, Vec<Vote>> {
+        let mut waiting = Waiting::new(context, &context.local_queues, request, self.start);
         while let Some(next) = waiting.next_try(self.votes.as_deref(), cancel).await {
-            if let Some(result) = self.ask(masters, request, next, 0, cancel).await {
+            if let Some(result) = self.ask(context, request, next, 0, cancel).await {
                 return result.inspect(|_| waiting.waiter.record_grant());
             }
         }
@@ -141,20 +151,20 @@ impl Call {
         };
         // Leave the queue before the caller continues.
         drop(waiting);
-        masters.handle().sleep(Duration::ZERO).await;
+        context.handle().sleep(Duration::ZERO).await;
         // The last try asks one master first. Otherwise many calls with short timeouts would keep splitting the votes.
-        let first_master = masters.first_master(request.target.resources(), request.quorum, 0);
+        let first_master = context.first_master(request.target.resources(), request.quorum, 0);
         let first_master = first_master.filter(|_| matches!(request.retry, Retry::Until(_)));
         if needs_last_try
             && !cancel.is_terminated()
-            && let Some(result) = self.ask_outside_queue(masters, request, first_master, cancel).await
+            && let Some(result) = self.ask_outside_queue(context, request, first_master, cancel).await
         {
             return result;
         }
         if let (Retry::Count(tries), false) = (request.retry, cancel.is_terminated()) {
-            masters.pause(after_pauses(tries), after_pauses(tries), cancel).await;
+            context.pause(after_pauses(tries), after_pauses(tries), cancel).await;
         }
-        Err(self.votes.take().unwrap_or_else(|| masters.presumed()))
+        Err(self.votes.take().unwrap_or_else(|| context.presumed()))
     }
 
     /// Makes a try without a turn in the queue. Except for `lock()`, it is conclusive, as that of a local mutex is: it

@@ -1,5 +1,6 @@
 //! The session, which runs the operations. A host drives it.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,9 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::ContentionTracker;
 use crate::engine::repair_queue::{RepairKind, RepairQueue};
+use crate::engine::waiting::LocalQueues;
 use crate::master::Master;
+use crate::master::delegate::Delegate;
 use crate::master::endpoint::Endpoint;
 use crate::master::health::Health;
 use crate::runtime::{Effects, Executor, Handle, Wait};
@@ -21,8 +24,32 @@ use crate::runtime::{Effects, Executor, Handle, Wait};
 pub struct Session {
     executor: Executor,
     pub(super) masters: Arc<Masters>,
+    local_queues: Arc<LocalQueues>,
     /// Its share of `max_connections` at each master.
     permits: Vec<OwnedSemaphorePermit>,
+}
+
+/// What an operation gets from its session. Only a call that waits for a lock needs more than the [`Masters`].
+#[derive(Debug)]
+pub struct SessionContext {
+    masters: Arc<Masters>,
+    pub(super) local_queues: Arc<LocalQueues>,
+}
+
+impl Deref for SessionContext {
+    type Target = Masters;
+
+    fn deref(&self) -> &Masters {
+        &self.masters
+    }
+}
+
+impl SessionContext {
+    /// The same connections for one operation in which `delegate` takes part. It shares no queue with other calls.
+    #[must_use]
+    pub fn with_delegate(&self, delegate: Arc<dyn Delegate>) -> Self {
+        Self { masters: self.masters.with_delegate(delegate), local_queues: Arc::default() }
+    }
 }
 
 impl Session {
@@ -41,7 +68,12 @@ impl Session {
             .iter()
             .map(|(endpoint, health)| Master::new(Arc::clone(endpoint), Arc::clone(health), handle.clone()))
             .collect();
-        Self { executor, masters: Masters::new(list, handle, contention, repair_queue), permits: Vec::new() }
+        Self {
+            executor,
+            masters: Masters::new(list, handle, contention, repair_queue),
+            local_queues: Arc::default(),
+            permits: Vec::new(),
+        }
     }
 
     /// The same session, which keeps these permits for its connections until it is closed.
@@ -82,21 +114,23 @@ impl Session {
     }
 
     /// Starts `operation`. It makes progress in each [`Session::turn`], whether a caller waits for it or not.
-    pub fn spawn<F>(&self, operation: impl FnOnce(Arc<Masters>) -> F)
+    pub fn spawn<F>(&self, operation: impl FnOnce(SessionContext) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.handle().spawn(operation(Arc::clone(&self.masters)));
+        let context =
+            SessionContext { masters: Arc::clone(&self.masters), local_queues: Arc::clone(&self.local_queues) };
+        self.handle().spawn(operation(context));
     }
 
     /// Starts `operation`, and returns a channel for its result.
-    pub fn start<T, F>(&self, operation: impl FnOnce(Arc<Masters>) -> F) -> oneshot::Receiver<T>
+    pub fn start<T, F>(&self, operation: impl FnOnce(SessionContext) -> F) -> oneshot::Receiver<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
         let (done, result) = oneshot::channel();
-        self.spawn(|masters| operation(masters).map(|value| _ = done.send(value)));
+        self.spawn(|context| operation(context).map(|value| _ = done.send(value)));
         result
     }
 

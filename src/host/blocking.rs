@@ -15,7 +15,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::clock::{BootClock, Clock};
 use crate::engine::request::Cancel;
-use crate::engine::{Masters, Session};
+use crate::engine::{Session, SessionContext};
 use crate::os::{self, Pid, getpid};
 use crate::runtime::{HostWaker, Source};
 use crate::sync::{self, thread};
@@ -63,7 +63,7 @@ impl<T, E> Completion<T, E> {
 pub fn run<T, E, F>(
     session: &mut Session,
     pid: Pid,
-    operation: impl FnOnce(Arc<Masters>, Cancel) -> F,
+    operation: impl FnOnce(SessionContext, Cancel) -> F,
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
 ) -> Completion<T, E>
 where
@@ -73,7 +73,7 @@ where
     let (cancel, cancelled) = oneshot::channel();
     let mut cancel = Some(cancel);
     let mut interrupted = None;
-    let mut result = session.start(|masters| operation(masters, cancelled.fuse()));
+    let mut result = session.start(|context| operation(context, cancelled.fuse()));
     loop {
         session.turn();
         match (result.try_recv(), interrupted.take()) {
@@ -232,9 +232,9 @@ mod tests {
         for rest in [Some(Duration::from_secs(3600)), None] {
             let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
             let mut waits = Vec::new();
-            let operation = |masters: Arc<Masters>, cancel: Cancel| async move {
+            let operation = |context: SessionContext, cancel: Cancel| async move {
                 match rest {
-                    Some(rest) => _ = futures_util::future::select(masters.handle().sleep(rest), cancel).await,
+                    Some(rest) => _ = futures_util::future::select(context.handle().sleep(rest), cancel).await,
                     None => _ = cancel.await,
                 }
             };

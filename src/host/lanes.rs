@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, select};
 use tokio::sync::oneshot;
 
-use crate::engine::Masters;
+use crate::engine::SessionContext;
 use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion};
 use crate::host::driver::{self, Driver};
@@ -33,7 +33,7 @@ impl ProcessPool {
     pub fn wait_for_lock<T, E, F>(
         self: &Arc<Self>,
         host_waker: fn() -> Option<HostWaker>,
-        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
+        operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
     where
@@ -53,7 +53,7 @@ impl ProcessPool {
         lock_state: &LockState,
         answer_timeout: Duration,
         host_waker: fn() -> Option<HostWaker>,
-        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
+        operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
     where
@@ -64,9 +64,9 @@ impl ProcessPool {
         if self.contention.has_waiters(&lock_state.resources) {
             let operation = operation.clone();
             let resource = lock_state.resources[0].clone();
-            let if_connected = |masters: Arc<Masters>, cancel| async move {
-                let is_connected = masters.iter().all(|master| master.is_connected(&resource));
-                if is_connected { Some(operation(masters, cancel).await) } else { None }
+            let if_connected = |context: SessionContext, cancel| async move {
+                let is_connected = context.iter().all(|master| master.is_connected(&resource));
+                if is_connected { Some(operation(context, cancel).await) } else { None }
             };
             match self.run_on_driver(driver::current(), host_waker, if_connected, &mut wait) {
                 Some(Completion::Finished(Some(value))) => return Completion::Finished(value),
@@ -89,7 +89,7 @@ impl ProcessPool {
         key: Option<&[u8]>,
         answer_timeout: Duration,
         host_waker: fn() -> Option<HostWaker>,
-        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
+        operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
     where
@@ -107,7 +107,7 @@ impl ProcessPool {
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
-        O: FnOnce(Arc<Masters>, Cancel) -> F + Send + 'static,
+        O: FnOnce(SessionContext, Cancel) -> F + Send + 'static,
     {
         let posted = self.post(driver::current(), operation);
         async move { posted?.result(cancel).await }.boxed()
@@ -116,14 +116,14 @@ impl ProcessPool {
     fn post<T, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Send + 'static,
+        operation: impl FnOnce(SessionContext, Cancel) -> F + Send + 'static,
     ) -> Option<Posted<T>>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
         let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
-        let operation = |masters, cancel| operation(masters, cancel).map(|value| _ = done.send(value)).boxed();
+        let operation = |context, cancel| operation(context, cancel).map(|value| _ = done.send(value)).boxed();
         driver.run(self.clone(), Box::new(operation), cancelled).ok()?;
         Some(Posted { result, cancel })
     }
@@ -133,7 +133,7 @@ impl ProcessPool {
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         host_waker: fn() -> Option<HostWaker>,
-        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Clone + Send + 'static,
+        operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Option<Completion<T, E>>
     where
@@ -148,7 +148,7 @@ impl ProcessPool {
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         host_waker: fn() -> Option<HostWaker>,
-        operation: impl FnOnce(Arc<Masters>, Cancel) -> F + Send + 'static,
+        operation: impl FnOnce(SessionContext, Cancel) -> F + Send + 'static,
         wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Option<Completion<T, E>>
     where
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn the_driver_goes_on_with_a_call_after_a_panic() {
         let begun = Arc::new(AtomicUsize::new(0));
-        let operation = move |_: Arc<Masters>, _: Cancel| async move {
+        let operation = move |_: SessionContext, _: Cancel| async move {
             assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "as planted");
         };
         let wait = |sources: &[Arc<Source>], timeout| blocking::poll(sources, timeout).map(drop);

@@ -8,7 +8,7 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, MaxSteps, Runner};
 use tokio::sync::oneshot;
 
-use crate::engine::Masters;
+use crate::engine::SessionContext;
 use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion, host_waker, poll};
 use crate::host::driver::Driver;
@@ -49,7 +49,7 @@ fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Er
 
 /// Has the driver run an operation, and parks this thread meanwhile.
 fn call(driver: &Arc<Driver>, pool: &Arc<ProcessPool>, number: u32) {
-    let operation = move |_: Arc<Masters>, _: Cancel| async move { number };
+    let operation = move |_: SessionContext, _: Cancel| async move { number };
     let ended = pool.run_on_driver(driver, host_waker, operation, wait);
     assert!(matches!(ended, Some(Completion::Finished(result)) if result == number));
 }

@@ -150,7 +150,7 @@ fn run(
     wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> Completion<(), PyErr> {
     let own = Arc::clone(job);
-    let perform = |masters, cancel| own.perform(masters, cancel);
+    let perform = |context, cancel| own.perform(context, cancel);
     match job.lock_state() {
         _ if job.is_waiting() => pool.wait_for_lock(host_waker, perform, wait),
         Some(lock_state) if job.is_release() => pool.release(lock_state, answer_timeout, host_waker, perform, wait),

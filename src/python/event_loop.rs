@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::release::{Subject, release};
-use crate::engine::{Masters, Session};
+use crate::engine::{Session, SessionContext};
 use crate::host::driver::SessionSource;
 use crate::host::poller::Poller;
 use crate::host::pool::ProcessPool;
@@ -154,12 +154,12 @@ impl State {
         self.running.insert(number, (Arc::clone(&job), Some(cancel)));
         let finished = Arc::clone(&self.finished);
         let finish = move |has_ended: bool| lock(&finished).push((number, !has_ended));
-        let perform = |masters: Arc<Masters>, cancel| {
-            job.perform(delegate.map(|delegate| masters.with_delegate(delegate)).unwrap_or(masters), cancel)
+        let perform = |context: SessionContext, cancel| {
+            job.perform(delegate.map(|delegate| context.with_delegate(delegate)).unwrap_or(context), cancel)
         };
         if self.session.has_masters() {
-            let work = |masters| AssertUnwindSafe(perform(masters, cancelled.fuse())).catch_unwind();
-            self.session.spawn(|masters| work(masters).map(move |ended| finish(ended.is_ok())));
+            let work = |context| AssertUnwindSafe(perform(context, cancelled.fuse())).catch_unwind();
+            self.session.spawn(|context| work(context).map(move |ended| finish(ended.is_ok())));
         } else {
             self.session.spawn(|_| pool.share(perform, cancelled.fuse()).map(move |ended| finish(ended.is_some())));
         }
@@ -213,7 +213,7 @@ impl State {
             if !self.session.has_masters() {
                 job.abandon();
             } else if let Some(lock_state) = job.take_grant() {
-                self.session.spawn(|masters| async move { drop(release(&masters, &lock_state, Subject::Lock).await) });
+                self.session.spawn(|context| async move { drop(release(&context, &lock_state, Subject::Lock).await) });
             }
         }
         self.session.turn();

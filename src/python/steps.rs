@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use pyo3::prelude::*;
 use tokio::sync::oneshot;
 
-use crate::engine::{Masters, Session};
+use crate::engine::{Session, SessionContext};
 use crate::host::blocking;
 use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
@@ -39,14 +39,14 @@ impl Steps {
         job.begin(&pool);
         let own = pool.lend(job.lock_state().map(|lock_state| &lock_state.key[..]));
         let (delegate, (cancel, cancelled)) = (PyDelegate::new(py.None(), Arc::clone(&outbox)), oneshot::channel());
-        let perform = |masters: Arc<Masters>, cancel| async move {
-            let masters = masters.with_delegate(delegate);
-            masters.connect_before_delegates().await;
-            job.perform(masters, cancel).await;
+        let perform = |context: SessionContext, cancel| async move {
+            let context = context.with_delegate(delegate);
+            context.connect_before_delegates().await;
+            job.perform(context, cancel).await;
         };
         let session = own.unwrap_or_else(|| pool.wake_session());
         let ended = if session.has_masters() {
-            session.start(|masters| perform(masters, cancelled.fuse()))
+            session.start(|context| perform(context, cancelled.fuse()))
         } else {
             session.handle().enable_remote_wake(None);
             session.spawn(|_| Arc::clone(&outbox).wake_host());

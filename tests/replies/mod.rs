@@ -16,7 +16,7 @@ use redlock::engine::acquire::acquire;
 use redlock::engine::release::{Subject, release};
 use redlock::engine::repair_queue::{Background, RepairQueue};
 use redlock::engine::request::{Held, Request, Retry, Target};
-use redlock::engine::{Masters, Session};
+use redlock::engine::{Session, SessionContext};
 use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
 use redlock::quorum::majority;
@@ -158,7 +158,7 @@ impl<'a> Harness<'a> {
     }
 
     /// Runs one operation from beginning to end.
-    fn call<T, F>(&mut self, operation: impl FnOnce(Arc<Masters>) -> F) -> T
+    fn call<T, F>(&mut self, operation: impl FnOnce(SessionContext) -> F) -> T
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use redlock::address::Address;
 use redlock::clock::{BootClock, Clock};
-use redlock::engine::Masters;
+use redlock::engine::SessionContext;
 use redlock::engine::acquire::acquire;
 use redlock::engine::release::{self, Subject, release};
 use redlock::engine::request::{Cancel, Held, Progress, Request, Retry, Target, Vote};
@@ -69,7 +69,7 @@ impl Client {
         });
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
         let (pool, waits) = (self.pool.current(), request.may_wait());
-        let work = |masters: Arc<Masters>, cancel| async move { acquire(&masters, &request, cancel).await };
+        let work = |masters: SessionContext, cancel| async move { acquire(&masters, &request, cancel).await };
         finished(if waits {
             pool.wait_for_lock(blocking::host_waker, work, wait)
         } else {
@@ -80,7 +80,7 @@ impl Client {
     fn release(&self, lock_state: &Arc<LockState>) {
         let (key, lock_state) = (lock_state.key.clone(), Arc::clone(lock_state));
         let work =
-            |masters: Arc<Masters>, _: Cancel| async move { release(&masters, &lock_state, Subject::Lock).await };
+            |masters: SessionContext, _: Cancel| async move { release(&masters, &lock_state, Subject::Lock).await };
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
         let answers = finished(self.pool.current().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
         assert_eq!(release::failure_reason(&answers, self.quorum), None, "{answers:?}");
@@ -156,7 +156,7 @@ fn renew(client: &Client) {
     assert_eq!(lease.with(|state| state.failure_reason(BootClock.now())), None);
     assert!(client.acquire("lease", TTL, None).is_err(), "it is held");
     let (key, shared) = (lease.lock_state().key.clone(), Arc::clone(&lease));
-    let work = |masters: Arc<Masters>, _: Cancel| async move { shared.release(&masters).await };
+    let work = |masters: SessionContext, _: Cancel| async move { shared.release(&masters).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
     finished(client.pool.current().run(Some(&key), quorum::DEFAULT_TIMEOUT, work, wait));
     let next = client.acquire("lease", TTL, None).expect("it is free again");

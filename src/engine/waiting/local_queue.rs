@@ -16,10 +16,10 @@
 //! A queue would be too slow for a large semaphore, so a process that sees two or more free permits takes one without
 //! waiting for its turn. The last one is left for the first in the queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -42,6 +42,29 @@ use crate::wire::shared::Side;
 /// How many grants one turn of a ticket gets at most. A hand-over to another process takes two round trips, and one
 /// within a process takes one. So this gives eight grants for nine round trips.
 const MAX_COHORT: usize = 8;
+
+/// The name of a lock's shared queue, its number of permits, and the role of its callers.
+type QueueId = (Vec<u8>, usize, Option<Role>);
+
+/// The local queues of one session. Each exists while a call waits in it.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct LocalQueues(Mutex<HashMap<QueueId, Weak<Mutex<LocalQueue>>>>);
+
+impl LocalQueues {
+    /// Returns the queue of the calls that wait for `target`, or one that begins `now` if there are none.
+    fn get_or_create(&self, target: &Target, now: Instant) -> Arc<Mutex<LocalQueue>> {
+        let mut all = lock(&self.0);
+        if all.len() == all.capacity() {
+            all.retain(|_, queue| queue.strong_count() > 0);
+        }
+        let id = (target.queue_name().into_owned(), target.permits().len(), target.role());
+        all.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let queue = Arc::new(Mutex::new(LocalQueue::new(target, now)));
+            all.insert(id, Arc::downgrade(&queue));
+            queue
+        })
+    }
+}
 
 #[derive(Debug)]
 struct LocalQueue {
@@ -131,9 +154,9 @@ impl LocalQueue {
 
 impl<'a> Waiter<'a> {
     /// A call that comes now. It is outside the queue until it waits for its turn.
-    pub(super) fn new(masters: &'a Masters, request: &'a Request) -> Self {
+    pub(super) fn new(masters: &'a Masters, queues: &LocalQueues, request: &'a Request) -> Self {
         let now = masters.handle().now();
-        let queue = masters.local_queue(&request.target, || Mutex::new(LocalQueue::new(&request.target, now)));
+        let queue = queues.get_or_create(&request.target, now);
         let number = {
             let mut queue = lock(&queue);
             queue.next_number += 1;
@@ -336,6 +359,20 @@ fn delay(rank: Rank, availability: &Availability, read_timeout: Duration) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn calls_for_the_same_target_share_a_local_queue() {
+        let queues = LocalQueues::default();
+        let names = |names: &[&str]| names.iter().map(|name| name.as_bytes().to_vec()).collect();
+        let queue_of = |target| queues.get_or_create(&target, Instant::default());
+        let one = queue_of(Target::All(names(&["a", "b"])));
+        for number in 0..100 {
+            assert!(!Arc::ptr_eq(&one, &queue_of(Target::All(names(&[&number.to_string()])))));
+        }
+        assert!(Arc::ptr_eq(&one, &queue_of(Target::All(names(&["b", "a"])))));
+        assert!(!Arc::ptr_eq(&queue_of(Target::All(names(&["a"]))), &queue_of(Target::Any(names(&["a", "a2"])))));
+        assert!(lock(&queues.0).len() < 20, "calls that have ended are forgotten");
+    }
 
     #[test]
     fn only_the_first_waiter_takes_the_last_free_permit_at_once() {

@@ -16,6 +16,8 @@ mod monitor;
 pub(super) mod queue;
 mod watch;
 
+pub(super) use local_queue::LocalQueues;
+
 use std::pin::pin;
 use std::time::Duration;
 
@@ -80,11 +82,11 @@ pub(super) struct Schedule<'a> {
 
 impl<'a> Waiting<'a> {
     /// The waits of a call that began at `start`.
-    pub(super) fn new(masters: &'a Masters, request: &'a Request, start: Instant) -> Self {
+    pub(super) fn new(masters: &'a Masters, queues: &LocalQueues, request: &'a Request, start: Instant) -> Self {
         let timeout_at = request.timeout_at(start);
         let schedule =
             Schedule { masters, request, pauses: 0, pause_ends_at: start, timeout_at, skipped: Duration::ZERO };
-        Self { waiter: Waiter::new(masters, request), schedule, first_master: None, splits: 0 }
+        Self { waiter: Waiter::new(masters, queues, request), schedule, first_master: None, splits: 0 }
     }
 
     /// Waits until it is time for the next try. `votes` are the answers to the one before, if there was one. Returns

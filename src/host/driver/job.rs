@@ -8,7 +8,7 @@ use tokio::sync::{SetOnce, oneshot};
 use crate::clock::Instant;
 use crate::engine::request::Cancel;
 use crate::engine::shared_lease::SharedLease;
-use crate::engine::{Masters, Session};
+use crate::engine::{Session, SessionContext};
 use crate::lease::Reason;
 use crate::master::health::EventLog;
 
@@ -37,7 +37,7 @@ pub(super) struct Job {
 }
 
 /// An operation for which a caller waits in its own thread.
-pub(in crate::host) type Operation = Box<dyn FnOnce(Arc<Masters>, Cancel) -> BoxFuture<'static, ()> + Send>;
+pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
 
 pub(super) enum Task {
     Run(Operation, oneshot::Receiver<()>),

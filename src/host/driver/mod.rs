@@ -34,7 +34,7 @@ use tokio::sync::{SetOnce, oneshot};
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::release::{Subject, release};
 use crate::engine::shared_lease::SharedLease;
-use crate::engine::{Masters, Session};
+use crate::engine::{Session, SessionContext};
 use crate::host::driver::job::{Job, Renewal, Task};
 use crate::host::per_process::PerProcess;
 use crate::lease::Step;
@@ -92,8 +92,8 @@ pub(super) fn run_later(
 /// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.
 pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
     let operation =
-        |masters: Arc<Masters>| async move { drop(release(&masters, &lock_state, Subject::Lock).await) }.boxed();
-    _ = current().run(pool, Box::new(|masters, _| operation(masters)), oneshot::channel().1);
+        |context: SessionContext| async move { drop(release(&context, &lock_state, Subject::Lock).await) }.boxed();
+    _ = current().run(pool, Box::new(|context, _| operation(context)), oneshot::channel().1);
 }
 
 /// Ends all waits for locks, releases the leases that are renewed or let go, and sends pending locks and releases, since

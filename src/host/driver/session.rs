@@ -75,41 +75,44 @@ impl DriverSession {
                     select(cancelled, pin!(cancel_all.notified())).await;
                     drop(cancel);
                 });
-                self.session.spawn(|masters| operation(masters, cancel_of_operation.fuse()).map(|()| drop(foreground)));
+                self.session.spawn(|context| operation(context, cancel_of_operation.fuse()).map(|()| drop(foreground)));
             }
             Task::EnsureRelease(lease, due) => {
                 self.leases.push(Arc::downgrade(&lease));
                 self.idle_timeout = IDLE_TIMEOUT;
-                self.session.spawn(|masters| async move {
-                    lease.ensure_release(&masters, due).await;
+                self.session.spawn(|context| async move {
+                    lease.ensure_release(&context, due).await;
                     drop(background);
                 });
             }
             Task::Renew(mut renewal) => {
                 self.leases.push(Arc::downgrade(&renewal.lease));
                 self.idle_timeout = IDLE_TIMEOUT;
-                self.session.spawn(|masters| async move {
-                    keep(masters, Arc::clone(&renewal.lease)).await;
+                self.session.spawn(|context| async move {
+                    keep(&context, &renewal.lease).await;
                     renewal.is_renewed = false;
                     drop((renewal, foreground));
                 });
             }
-            Task::Release(lease) => self.session.spawn(|masters| async move {
+            Task::Release(lease) => self.session.spawn(|context| async move {
                 // The process ends, so no holder is left to be told of a loss.
-                lease.begin_release(masters.handle().now());
-                release(&masters, lease.lock_state(), Subject::Lock).await;
+                lease.begin_release(context.handle().now());
+                release(&context, lease.lock_state(), Subject::Lock).await;
                 lease.with(|state| state.end_release(Ownership::Unknown));
                 drop(foreground);
             }),
-            Task::Later(due, cancelled, work) => self.session.spawn(|masters| async move {
-                select(masters.handle().sleep_until(due), pin!(cancelled.wait())).await;
+            Task::Later(due, cancelled, work) => self.session.spawn(|context| async move {
+                select(context.handle().sleep_until(due), pin!(cancelled.wait())).await;
                 if !cancelled.initialized() {
                     work();
                 }
                 drop(background);
             }),
             Task::Flush(_) => {}
-            Task::Repair => self.session.spawn(|masters| repair::run_repairs(masters).map(|()| drop(background))),
+            Task::Repair => self.session.spawn(|context| async move {
+                repair::run_repairs(&context).await;
+                drop(background);
+            }),
         }
     }
 
