@@ -30,4 +30,5 @@ mod python;
 pub mod quorum;
 pub mod runtime;
 mod sync;
+pub mod timing;
 pub mod wire;

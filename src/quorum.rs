@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use crate::clock::Instant;
+use crate::timing::{DEFAULT_TIMEOUT, STALL_TIMEOUT};
 
 /// The strict majority of `masters`. Two majorities always have a master in common.
 #[must_use]
@@ -73,17 +74,6 @@ impl Deadlines {
         self.start.after(self.stall_timeout).min(self.end)
     }
 }
-
-/// How long one answer of one master is waited for, if the caller does not set a timeout.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long one call waits for silent masters without which it cannot decide, if the caller does not set a timeout.
-/// Source: the default `socket_timeout` of redis-py 8.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long the release of a lease waits for silent masters, unless their own timeout is longer. With the delay of the
-/// hosts, the end of a block takes less than a second.
-pub const RELEASE_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Whether a lock was held until its release, at one master or at a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -214,7 +214,7 @@ def layers() -> Figure:
         ("src/wire", "the commands, what their replies mean, and where a lock was sent", PURE),
         ("src/net", "byte streams: sockets and TLS", HELD),
         ("src/runtime", "the executor: runs until it must wait, and says what for", HELD),
-        ("address backoff clock error key lease quorum", "the rules, tested with exact values", PURE),
+        ("backoff clock error key lease quorum timing", "the rules, tested with exact values", PURE),
         ("os sync", "what differs between Linux, macOS and Windows, and what threads share", HELD),
     ]
     for row, (name, what, fill) in enumerate(rows):

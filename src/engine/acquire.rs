@@ -23,13 +23,11 @@ use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
 use crate::runtime::lock;
+use crate::timing::{LONG_WAIT, STALL_TIMEOUT};
 use crate::wire::script::Grant;
 
 /// How often a conclusive try is repeated at most, besides once for each permit.
 const MAX_REPEATS: usize = 3;
-
-/// After this time, a call for a lease finds out whether it waits for something that never expires.
-const LONG_WAIT: Duration = Duration::from_millis(1200);
 
 /// Asks for the lock, and waits and asks again for as long as `request.retry` allows. `Err` has the answers of each
 /// master in the last round that was not cut short.
@@ -252,7 +250,7 @@ impl Call {
         let first_master = first_master.or_else(|| masters.arbiter(request));
         loop {
             let asked_at = *self.asked_at.insert(masters.handle().now());
-            let stall_budget = quorum::STALL_TIMEOUT.saturating_sub(self.stalled);
+            let stall_budget = STALL_TIMEOUT.saturating_sub(self.stalled);
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let plan = RoundPlan { resources, key: key.as_deref(), first_master, waiting_since, limit, stall_budget };
             let votes = match round(masters, request, plan, &mut self.highest_seen, cancel).await {

@@ -12,7 +12,6 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -20,15 +19,7 @@ use crate::clock::Instant;
 use crate::engine::request::queue_name;
 use crate::lock_state::PoolId;
 use crate::runtime::lock;
-
-/// How long contention is remembered. The other clients may be in other processes.
-const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
-
-/// How often a process that takes a lock again and again asks whether others wait for it.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long a split of the votes is remembered.
-const SPLIT_MEMORY: Duration = Duration::from_secs(1);
+use crate::timing::{CONTENTION_MEMORY, POLL_INTERVAL, SPLIT_MEMORY};
 
 /// For how many resources probes are remembered. Then all are forgotten, which delays the next probe of each by a call.
 const MAX_PROBES: usize = 4096;
@@ -139,7 +130,7 @@ impl ContentionTracker {
     /// Whether to ask for the queue of a resource that was just granted. A name that is used once costs no probe.
     pub(super) fn claim_queue_probe(&self, resource: &[u8], now: Instant) -> bool {
         let mut probes = lock(&self.probes);
-        let next = Probe::DueAt(now.after(PROBE_INTERVAL));
+        let next = Probe::DueAt(now.after(POLL_INTERVAL));
         let Some(probe) = probes.get_mut(resource) else {
             drop(probes);
             self.record_probe(resource.to_vec(), next);
@@ -204,6 +195,7 @@ impl WaiterGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
 

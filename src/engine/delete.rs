@@ -1,7 +1,6 @@
 //! Deletes the keys of a lock on one master, if they still have its value.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use redis::Value;
@@ -12,13 +11,10 @@ use crate::error::Error;
 use crate::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
-use crate::quorum::RELEASE_TIMEOUT;
 use crate::runtime::Handle;
+use crate::timing::{RELEASE_TIMEOUT, RETRY_PAUSE};
 use crate::wire::mode::Mode;
 use crate::wire::script::{self, BadReply, CompareAndDelete, Extension, Release, Reply};
-
-/// The pause between two tries of a release for which a caller waits.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// After which errors a caller tries a release again, for [`RELEASE_TIMEOUT`] at most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,6 @@
 //! Finds out what is stored under the name of a lock, and for how long.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
 use futures_util::{FutureExt, StreamExt};
@@ -19,11 +18,11 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::quorum::{self, Ownership};
 use crate::runtime::Handle;
+use crate::timing::OPTIONAL_ANSWER_TIMEOUT;
 use crate::wire::script::{self, BadReply, Reply};
 use crate::wire::shared::{self, Action};
 
-/// How long a call that gives up waits to learn who holds the lock, and for how many of its names it asks.
-const HOLDER_TIMEOUT: Duration = Duration::from_millis(100);
+/// For how many of its names a call that gives up asks who holds them.
 const MAX_HOLDERS: usize = 8;
 
 /// The room for the readers of one lock, in kibibytes.
@@ -117,7 +116,7 @@ pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> 
         let answers = || fanout.answers.iter().flatten();
         answers().any(|one| answers().filter(|&other| other == one).count() >= request.quorum)
     };
-    masters.handle().within(HOLDER_TIMEOUT, std::pin::pin!(fanout.take_until(is_agreed))).await;
+    masters.handle().within(OPTIONAL_ANSWER_TIMEOUT, std::pin::pin!(fanout.take_until(is_agreed))).await;
     // The connections must still expect the other answers.
     masters.handle().spawn(fanout.rest.count().map(|_| drop(permit)));
     fanout.answers.into_iter().flatten().flatten().collect()

@@ -20,13 +20,11 @@ use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
 use crate::runtime::Handle;
+use crate::timing::HEDGE_DELAY;
 
 /// How many permits are read first. The others are read only if all of these are held, so the cost of a call does not
 /// grow with the size of a semaphore that has room.
 const SAMPLE_SIZE: usize = 64;
-
-/// After how long suspect masters are read as well. They may be back, while another master has just failed.
-const SUSPECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns the index of the permit that is most likely to be granted, or `None` if all are held. Among equal ones it
 /// chooses at random, so that callers rarely collide. Those that were `tried` come last.
@@ -53,7 +51,8 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
     for index in first {
         fanout.ask(index, read(index));
     }
-    if !suspects.is_empty() && masters.handle().within(SUSPECT_DELAY, pin!(fanout.decide())).await.is_none() {
+    // Suspect masters may be back, while another master has just failed.
+    if !suspects.is_empty() && masters.handle().within(HEDGE_DELAY, pin!(fanout.decide())).await.is_none() {
         for index in suspects {
             fanout.ask(index, read(index));
         }

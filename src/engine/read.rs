@@ -13,12 +13,9 @@ use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
+use crate::timing::POLL_INTERVAL;
 use crate::wire::script;
 use crate::wire::shared::{Action, Side};
-
-/// How soon a key is read again while its slot moves. `ASKING` and `CLIENT CACHING` each apply only to the very next
-/// command, so such a read cannot be tracked.
-const MOVING_SLOT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a read asks the master for a notification of the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +125,8 @@ async fn status(
     let command = &command;
     let exchange = |connection: Connection| async move {
         let (reply, changes) = call(&connection, &command(), &[key], tracking).await?;
-        let interval = connection.is_asking().then_some(MOVING_SLOT_INTERVAL);
+        // `ASKING` and `CLIENT CACHING` each apply only to the very next command, so such a read cannot be tracked.
+        let interval = connection.is_asking().then_some(POLL_INTERVAL);
         Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes, interval)))
     };
     let (expiry, changes, interval) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;

@@ -20,12 +20,9 @@ use crate::engine::{extend, inspect};
 use crate::error::Error;
 use crate::lease::{Lease, Reason, Step, Ttl};
 use crate::lock_state::{LockEvent, LockState};
-use crate::quorum::{Ownership, RELEASE_TIMEOUT};
+use crate::quorum::Ownership;
 use crate::runtime::{Handle, lock};
-
-/// A lease that was held for longer than this is read before its release. For a shorter one, that round trip would
-/// lower the rate of grants, and a failover hardly fits into it.
-const LONG_HOLD: Duration = Duration::from_millis(250);
+use crate::timing::{LONG_HOLD, RELEASE_TIMEOUT};
 
 /// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
 pub trait Listener: Send + Sync {

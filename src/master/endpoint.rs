@@ -10,8 +10,8 @@ use redis::{ProtocolVersion, RedisConnectionInfo};
 
 pub use crate::address::{Address, Keepalive};
 use crate::net::tls::Tls;
-use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::Handle;
+use crate::timing::DEFAULT_TIMEOUT;
 
 /// How long making a connection may take, if the caller does not set a timeout. It may take longer than a round.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -20,8 +20,8 @@ use crate::python::lease::LeaseState;
 use crate::python::operation::{NativeOperation, Operation};
 use crate::python::outcome::Outcome;
 use crate::python::waiting::{self, Caller};
-use crate::quorum::DEFAULT_TIMEOUT;
 use crate::runtime::{HostWaker, Source};
+use crate::timing::DEFAULT_TIMEOUT;
 
 /// Sessions to N masters, and the operations over them.
 #[pyclass(frozen, module = "redlock._redlock")]

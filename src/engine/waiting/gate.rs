@@ -23,14 +23,9 @@ use crate::key::Key;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::{Handle, lock};
+use crate::timing::{GATE_REFRESH_INTERVAL, GATE_TTL_MS};
 use crate::wire::script;
 use crate::wire::shared::{Action, Side};
-
-/// How long a caller that has died stops others. A caller that is alive can miss one refresh.
-const GATE_TTL_MS: u64 = 900;
-
-/// How often a caller refreshes the gate, or tries to set it while it belongs to another caller.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The gate of one lock on all masters. It opens when this is dropped.
 #[derive(Debug)]
@@ -111,7 +106,7 @@ async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
         // The first refusal may come from the last gate of this session, whose removal has been sent by now.
         let is_refused = response.is_ok_and(|response| matches!(response.reply, Ok(Ok(Value::Nil))));
         if round > 0 || !is_refused {
-            select(changed, handle.sleep(REFRESH_INTERVAL)).await;
+            select(changed, handle.sleep(GATE_REFRESH_INTERVAL)).await;
         }
     }
 }

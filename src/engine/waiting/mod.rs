@@ -29,11 +29,8 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::request::{AcquireFailure, Cancel, Request, Retry, Vote, failure_reason};
 use crate::engine::waiting::local_queue::Waiter;
-use crate::quorum::DEFAULT_TIMEOUT;
+use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
 use crate::wire::script::Grant;
-
-/// The least `retry_delay`. Without any, a call would ask as fast as the processor can, and nothing else could run.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// How many round trips a waiter gives the masters to say whether the lock is free, even if `retry_delay` is shorter.
 const READ_ROUND_TRIPS: u32 = 3;

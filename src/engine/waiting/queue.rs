@@ -32,37 +32,19 @@ use crate::engine::exchange::tolerate_error;
 use crate::engine::read::{self, KeyStatus, Tracking};
 use crate::engine::request::{Request, Target};
 use crate::engine::waiting::monitor::{Monitor, Shared};
-use crate::engine::waiting::watch::NOTIFICATION_TIMEOUT;
 use crate::error::Error;
 use crate::key;
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
+use crate::timing::{
+    DEFAULT_TIMEOUT, LIST_TTL_MS, MIN_HEAD_START, NOTIFICATION_TIMEOUT, QUEUE_CHECK_INTERVAL, QUEUE_STALL_TIME,
+    TICKET_REFRESH_INTERVAL, TICKET_TTL_MS,
+};
 use crate::wire::script;
 
-/// How long a waiter that has died keeps its place. A waiter that is alive can miss one refresh.
-///
-/// In 3,000 simulated worlds, a quarter of this cost 7 % more commands, and four times this 7 % longer waits.
-const TICKET_TTL_MS: u64 = 3000;
-
-/// How long the list stays after the last waiter has died. If the last waiter leaves, the list is gone at once.
-const LIST_TTL_MS: u64 = 2 * TICKET_TTL_MS;
-
-/// How often a waiter refreshes its ticket, or tries to get one.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-
 /// How much later than the first waiter the second one asks for the lock: this many round trips of the slower of both.
-///
-/// Measured with four processes: without a minimum, a grant costs 30 commands. With 5 ms or 25 ms it costs 26.
-/// With 5 ms, the second waiter passes the first whenever a busy machine delays one answer.
 const DELAY_ROUND_TRIPS: u32 = 4;
-const MIN_DELAY: Duration = Duration::from_millis(25);
-const MAX_DELAY: Duration = Duration::from_millis(500);
-
-/// How often a waiter that is further behind looks whether the lock is idle, and for how long the queue must then stand
-/// still. Together with its delay, it gets a lock within a second however many waiters have died.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(400);
-const STALL_TIME: Duration = Duration::from_millis(100);
 
 /// Where a waiter stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +87,7 @@ pub(super) fn join_queue(masters: Arc<Masters>, target: Arc<Target>, quorum: usi
             }
             place.publish(|place| place.rank = if may_join { Rank::Joining } else { Rank::NoQueue });
             if !may_join {
-                handle.sleep(REFRESH_INTERVAL).await;
+                handle.sleep(TICKET_REFRESH_INTERVAL).await;
             }
         }
     })
@@ -204,15 +186,15 @@ impl WaitQueue {
     /// Publishes whether the waiters at the head seem to be dead. Their tickets would stop all others until they expire.
     async fn detect_stalls(&self, target: &Target, place: &Shared<Place>) -> Result<(), Error> {
         loop {
-            self.handle.sleep(STALL_CHECK_INTERVAL).await;
+            self.handle.sleep(QUEUE_CHECK_INTERVAL).await;
             if target.is_shared() || place.with(|place| place.rank) != Rank::Behind || !self.seems_free(target).await {
                 continue;
             }
             let Some(head) = self.range(0, 0).await?.pop() else { continue };
-            self.handle.sleep(STALL_TIME).await;
+            self.handle.sleep(QUEUE_STALL_TIME).await;
             while self.range(0, 0).await?.contains(&head) {
-                place.publish(|place| place.stall_delay = Some(self.delay_behind(&head) + STALL_TIME));
-                self.handle.sleep(STALL_CHECK_INTERVAL).await;
+                place.publish(|place| place.stall_delay = Some(self.delay_behind(&head) + QUEUE_STALL_TIME));
+                self.handle.sleep(QUEUE_CHECK_INTERVAL).await;
             }
             place.publish(|place| place.stall_delay = None);
         }
@@ -263,7 +245,7 @@ impl WaitQueue {
         let keep_ticket = cmd("PEXPIRE").arg(&key).arg(TICKET_TTL_MS).take();
         let keep_list = cmd("PEXPIRE").arg(&self.list).arg(LIST_TTL_MS).take();
         loop {
-            self.handle.sleep(REFRESH_INTERVAL).await;
+            self.handle.sleep(TICKET_REFRESH_INTERVAL).await;
             let (ticket, list) = join(self.ask::<bool>(&key, &keep_ticket), self.ask(&self.list, &keep_list)).await;
             if !(ticket? && list?) {
                 return Ok(());
@@ -313,7 +295,7 @@ impl WaitQueue {
 
     /// Whether a ticket that has just changed was due for its refresh. Otherwise its owner has left.
     fn may_be_refresh(&self, ticket: &KeyStatus) -> bool {
-        let left_at_refresh = Duration::from_millis(TICKET_TTL_MS).saturating_sub(REFRESH_INTERVAL * 9 / 10);
+        let left_at_refresh = Duration::from_millis(TICKET_TTL_MS).saturating_sub(TICKET_REFRESH_INTERVAL * 9 / 10);
         ticket.expires_at.is_some_and(|at| at.since(self.handle.now()) < left_at_refresh)
     }
 
@@ -328,7 +310,8 @@ impl WaitQueue {
 
     /// How long the `first` waiter has for its try. One that is only far away must have enough time.
     fn delay_behind(&self, first: &[u8]) -> Duration {
-        (self.master.round_trip_time().max(round_trip_of(first)) * DELAY_ROUND_TRIPS).clamp(MIN_DELAY, MAX_DELAY)
+        (self.master.round_trip_time().max(round_trip_of(first)) * DELAY_ROUND_TRIPS)
+            .clamp(MIN_HEAD_START, DEFAULT_TIMEOUT)
     }
 
     /// Reads the key of a ticket, and has the master notify of its next change.

@@ -19,14 +19,8 @@ use crate::engine::read::{self, KeyStatus, Tracking};
 use crate::engine::request::{Role, Target};
 use crate::engine::waiting::monitor::{Monitor, Shared};
 use crate::error::Error;
+use crate::timing::{GATE_PRECISION, NOTIFICATION_TIMEOUT};
 use crate::wire::shared::Side;
-
-/// How long a waiter relies on notifications before it reads again, since a server may lose one.
-pub(super) const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A gate compares whole milliseconds of two clocks. A read understates its wait by one, so that a gate that it finds open
-/// is also open to the try that follows. Otherwise a caller as old as the gate's owner would ask in vain without a pause.
-const GATE_PRECISION: Duration = Duration::from_millis(1);
 
 /// What is known about one name at one master. The state of several names is the least of their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
