@@ -5,7 +5,6 @@
 //! `lock()` then keeps redlock-py's `False` and its timing, since programs call it in loops without a pause.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -86,10 +85,9 @@ impl Call {
     ) -> Option<Result<Held, Vec<Vote>>> {
         let name = request.target.queue_name();
         let first_try = masters.contention.begin_first_try(&name);
-        let is_behind = || first_try.others >= request.target.capacity() || queue::has_waiters(masters, request);
         // Readers always ask, since the gate stops them if a writer waits.
         let gives_way = masters.may_queue(request) && !request.target.is_shared();
-        if gives_way && is_behind() && !masters.needs_suspects(request.quorum) {
+        if gives_way && is_behind(masters, request, first_try.others) && !masters.needs_suspects(request.quorum) {
             return None;
         }
         let result = self.ask_outside_queue(masters, request, None, cancel).await;
@@ -118,14 +116,17 @@ impl Call {
             pending().await
         };
         let result = select(pin!(self.retry(context, request, &mut cancel)), pin!(warn)).await.factor_first().0;
-        let is_contended = |votes: &Vec<Vote>| failure_reason(votes, request.quorum) == AcquireFailure::Contended;
-        if result.as_ref().is_err_and(is_contended) && !request.holder.is_empty() && !cancel.is_terminated() {
+        if result.as_ref().is_err_and(|votes| is_contended(votes, request.quorum))
+            && !request.holder.is_empty()
+            && !cancel.is_terminated()
+        {
             let holders = Box::pin(inspect::holders(context, request)).await;
             *lock(&request.progress.holders) = holders;
         }
         result
     }
 
+    /// Makes each try that [`Waiting`] allows, and a last one if that is needed.
     async fn retry(
         &mut self,
         context: &SessionContext,
@@ -138,15 +139,8 @@ impl Call {
                 return result.inspect(|_| waiting.waiter.record_grant());
             }
         }
-        let start = self.start;
         let skipped = waiting.schedule.skipped;
-        let after_pauses = |pauses| request.after_pauses(start, pauses).before(skipped);
-        let needs_last_try = match request.retry {
-            // The call may have skipped its last try because others were ahead in the queue. Those may have died.
-            Retry::Count(tries) => self.asked_at < Some(after_pauses(tries.saturating_sub(1))),
-            // The timeout may have been too short to learn that the lock is free, or that the masters are silent.
-            Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.waiter.is_behind_others(),
-        };
+        let needs_last_try = self.needs_last_try(request, &waiting);
         // Leave the queue before the caller continues.
         drop(waiting);
         context.handle().sleep(Duration::ZERO).await;
@@ -160,9 +154,27 @@ impl Call {
             return result;
         }
         if let (Retry::Count(tries), false) = (request.retry, cancel.is_terminated()) {
-            context.pause(after_pauses(tries), after_pauses(tries), cancel).await;
+            let end = self.after_pauses(request, tries, skipped);
+            context.pause(end, end, cancel).await;
         }
         Err(self.votes.take().unwrap_or_else(|| context.presumed()))
+    }
+
+    /// Whether a call whose time is over must ask once more before it gives up.
+    fn needs_last_try(&self, request: &Request, waiting: &Waiting<'_>) -> bool {
+        match request.retry {
+            // The call may have skipped its last try because others were ahead in the queue. Those may have died.
+            Retry::Count(tries) => {
+                self.asked_at < Some(self.after_pauses(request, tries.saturating_sub(1), waiting.schedule.skipped))
+            }
+            // The timeout may have been too short to learn that the lock is free, or that the masters are silent.
+            Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.waiter.is_behind_others(),
+        }
+    }
+
+    /// When redlock-py would have made so many `pauses`, less the time that a delegate has `skipped`.
+    fn after_pauses(&self, request: &Request, pauses: u64, skipped: Duration) -> Instant {
+        request.after_pauses(self.start, pauses).before(skipped)
     }
 
     /// Makes a try without a turn in the queue. Except for `lock()`, it is conclusive, as that of a local mutex is: it
@@ -222,7 +234,7 @@ impl Call {
             // Two callers can split the votes, and then both release. Retry, so that one of them wins.
             let votes = self.votes.as_deref().unwrap_or_default();
             let may_be_split = votes.contains(&Ok(Grant::Granted));
-            if failure_reason(votes, request.quorum) != AcquireFailure::Contended || !may_be_split && tried.is_empty() {
+            if !is_contended(votes, request.quorum) || !may_be_split && tried.is_empty() {
                 break;
             }
             next.first_master = masters.first_master(request.target.resources(), request.quorum, 0);
@@ -273,23 +285,43 @@ impl Call {
                 self.is_reconnected = true;
                 continue;
             }
-            // `lock()` keeps redlock-py's timing even then, since programs call it in loops without a pause.
-            let is_hopeless = is_denied(&votes, request.quorum) && !matches!(request.retry, Retry::Count(_));
-            let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
-            if cancel.is_terminated() || needs_delegate || is_hopeless || lacks_fencing_quorum(&votes, request.quorum) {
+            if cancel.is_terminated() || is_final(&votes, request) {
                 return Some(Err(votes));
             }
             if request.retry.has_second_try() {
-                // A round may also run out of time because its TTL is short, or because the caller was busy.
-                let blame = |(master, vote): (&Arc<Master>, &Vote)| match vote {
-                    Err(Error::Timeout) => Err(master.failure().unwrap_or(Error::NotAwaited)),
-                    vote => vote.clone(),
-                };
-                masters.warn_of_outage(request, &masters.iter().zip(&votes).map(blame).collect::<Vec<_>>());
+                let votes: Vec<_> = masters.iter().zip(&votes).map(|(master, vote)| blame(master, vote)).collect();
+                masters.warn_of_outage(request, &votes);
             }
             self.votes = Some(votes);
             return None;
         }
+    }
+}
+
+/// Whether others are ahead of a new call: they wait, or as many are `asking` as can be granted.
+fn is_behind(masters: &Masters, request: &Request, asking: usize) -> bool {
+    asking >= request.target.capacity() || queue::has_waiters(masters, request)
+}
+
+/// Whether a round has failed because of other clients, and not because of the masters.
+fn is_contended(votes: &[Vote], quorum: usize) -> bool {
+    failure_reason(votes, quorum) == AcquireFailure::Contended
+}
+
+/// Whether a failed round ends the call, because another one would fail in the same way. After a denial, `lock()` still
+/// keeps redlock-py's timing, since programs call it in loops without a pause.
+fn is_final(votes: &[Vote], request: &Request) -> bool {
+    let is_hopeless = is_denied(votes, request.quorum) && !matches!(request.retry, Retry::Count(_));
+    let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
+    is_hopeless || needs_delegate || lacks_fencing_quorum(votes, request.quorum)
+}
+
+/// The vote as a warning reports it. A timeout counts only if the master is known to fail, since a round also runs out
+/// of time if its TTL is short or its caller is busy.
+fn blame(master: &Master, vote: &Vote) -> Vote {
+    match vote {
+        Err(Error::Timeout) => Err(master.failure().unwrap_or(Error::NotAwaited)),
+        vote => vote.clone(),
     }
 }
 

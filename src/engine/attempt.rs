@@ -20,6 +20,7 @@ use crate::key;
 use crate::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::master::connection::{Connection, SentLock};
 use crate::master::{Master, Purpose, Response};
+use crate::quorum::Verdict;
 use crate::runtime::{Handle, lock};
 use crate::timing::TRY_AGAIN_PAUSE;
 use crate::wire::fence::{self, Ballot, Reply};
@@ -54,16 +55,16 @@ pub(super) struct AcquireAttempt {
     /// Since when it has waited, if it gives way to the other side of a read-write lock.
     waiting_since: Option<Instant>,
     handle: Handle,
-    pub(super) state: Mutex<AttemptState>,
+    state: Mutex<AttemptState>,
 }
 
-pub(super) struct AttemptState {
+struct AttemptState {
     /// Whether the round is over, so that no further master is asked.
-    pub(super) is_decided: bool,
+    is_decided: bool,
     /// Which masters have answered for at least one of the resources.
     answered: Vec<bool>,
     /// The masters that have granted it, even after the round was over.
-    pub(super) granted: Vec<usize>,
+    granted: Vec<usize>,
 }
 
 impl AcquireAttempt {
@@ -108,6 +109,7 @@ impl AcquireAttempt {
         vote
     }
 
+    /// Combines the answers of one master for all resources, and records a grant.
     async fn vote(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let answers =
             for_all_resources(&self.lock_state.resources, |resource| self.ask_for(resource, master, index)).await?;
@@ -120,21 +122,40 @@ impl AcquireAttempt {
         Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
     }
 
+    /// Whether the `SET` may still be sent. That a master is in quarantine may be known only after it has connected.
+    fn is_still_needed(&self, master: &Master) -> bool {
+        !lock(&self.state).is_decided && master.quarantine().is_none()
+    }
+
+    /// Records that the round has its result, so that no further master gets the `SET`.
+    pub(super) fn mark_decided(&self) {
+        lock(&self.state).is_decided = true;
+    }
+
+    /// Sends the command that takes one resource. A writer checks the readers' gate in the same round trip.
+    fn send<'a>(
+        &'a self,
+        connection: Connection,
+        resource: &'a [u8],
+        master: &'a Master,
+        index: usize,
+    ) -> impl Future<Output = Result<Result<FencedGrant, BadReply>, Error>> + Send {
+        let still_needed = || self.is_still_needed(master);
+        master.watch_clock(&connection);
+        let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
+        let waited = self.waiting_since.map(|since| self.handle.now().since(since));
+        let take = take(connection.clone(), resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed);
+        if waited.is_some() && self.lock_state.mode == Mode::Exclusive {
+            Either::Left(unless_gated(connection, resource, &self.lock_state.key, waited, take).boxed())
+        } else {
+            Either::Right(take)
+        }
+    }
+
+    /// Asks one master for one resource.
     async fn ask_for(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
-        // Whether the master is in quarantine may be known only after a connection is made.
-        let still_needed = || !lock(&self.state).is_decided && master.quarantine().is_none();
-        let exchange = |connection: Connection| {
-            master.watch_clock(&connection);
-            let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
-            let waited = self.waiting_since.map(|since| self.handle.now().since(since));
-            let take =
-                take(connection.clone(), resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed);
-            if waited.is_some() && self.lock_state.mode == Mode::Exclusive {
-                Either::Left(unless_gated(connection, resource, &self.lock_state.key, waited, take).boxed())
-            } else {
-                Either::Right(take)
-            }
-        };
+        let still_needed = || self.is_still_needed(master);
+        let exchange = |connection| self.send(connection, resource, master, index);
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
         let has_several_keys = self.proposal.is_some() || self.lock_state.mode == Mode::Shared;
@@ -163,31 +184,53 @@ impl AcquireAttempt {
         }
     }
 
-    /// For each master its last failure, or whether it keeps this attempt waiting.
+    /// What is known about each master while the round still waits.
     pub(super) fn votes_so_far(&self, masters: &Masters) -> Vec<Vote> {
-        let vote = |(index, master): (usize, &Arc<Master>)| {
-            let is_asked = self.lock_state.at(index).was_asked() || master.is_connecting();
-            let is_silent = is_asked && !lock(&self.state).answered[index];
-            Err(master.failure().unwrap_or(if is_silent { Error::Timeout } else { Error::NotAwaited }))
-        };
-        masters.iter().enumerate().map(vote).collect()
+        masters.iter().enumerate().map(|(index, master)| Err(self.why_no_vote(master, index))).collect()
+    }
+
+    /// The last failure of a master, or else whether it keeps this attempt waiting.
+    fn why_no_vote(&self, master: &Master, index: usize) -> Error {
+        let is_asked = self.lock_state.at(index).was_asked() || master.is_connecting();
+        let is_silent = is_asked && !lock(&self.state).answered[index];
+        master.failure().unwrap_or(if is_silent { Error::Timeout } else { Error::NotAwaited })
+    }
+
+    /// Adds the grants that came after a refusal had ended the round. They show that callers have split the votes.
+    pub(super) fn add_late_grants(&self, votes: &mut [Vote]) {
+        if votes.contains(&Ok(Grant::Refused)) {
+            for &index in &lock(&self.state).granted {
+                votes[index] = Ok(Grant::Granted);
+            }
+        }
+    }
+
+    /// Whether a master has granted the lock, or was asked and has not answered yet.
+    pub(super) fn may_have_granted(&self, index: usize, answer: &Result<FencedGrant, Error>) -> bool {
+        self.lock_state.at(index).was_asked() && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
     }
 
     /// Proposes another token to one master. Returns whether it accepts the token for all resources.
     pub(super) async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
-        let master = &master;
-        let key = &self.lock_state.key;
-        let ttl_ms = self.ttl_ms;
-        let propose_for = |resource| async move {
-            let call = fence::Invocation::bump(resource, key, ttl_ms, token);
-            let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
-            let replication = master.replication();
-            let exchange = |connection| replication.track(connection, exchange);
-            let reply =
-                master.call(Purpose::Ask, resource, exchange, || true).await?.reply.map_err(fence::failure_reason)?;
-            replication.confirmed().await.map(|()| reply)
-        };
-        Ok(for_all_resources(&self.lock_state.resources, propose_for).await?.iter().all(|reply| reply.accepted))
+        let replies =
+            for_all_resources(&self.lock_state.resources, |resource| self.propose_for(resource, &master, token));
+        Ok(replies.await?.iter().all(|reply| reply.accepted))
+    }
+
+    /// Proposes the token for one resource. With `min_replicas`, the reply counts only when the replicas have it.
+    async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<Reply, Error> {
+        let call = fence::Invocation::bump(resource, &self.lock_state.key, self.ttl_ms, token);
+        let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
+        let replication = master.replication();
+        let exchange = |connection| replication.track(connection, exchange);
+        let response = master.call(Purpose::Ask, resource, exchange, || true).await?;
+        let reply = response.reply.map_err(fence::failure_reason)?;
+        replication.confirmed().await.map(|()| reply)
+    }
+
+    /// Whether a quorum has accepted the proposed token, or no longer can.
+    pub(super) fn is_ballot_decided(&self, fanout: &Fanout<FencedGrant>) -> bool {
+        self.ballot(fanout).is_none_or(|ballot| ballot.verdict != Verdict::Open)
     }
 
     /// What the masters have answered so far to the proposed token, if one was asked for.
@@ -205,17 +248,34 @@ impl AcquireAttempt {
         if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
     }
 
-    /// Returns the repairs for the masters that do not have the lock and to which no `SET` is on its way.
+    /// Returns the repairs for the masters that have missed the lock.
     pub(super) fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Repair> {
-        let is_missing = |&(index, vote): &(usize, &Vote)| {
-            let is_sent = *vote == Err(Error::NotAwaited) && self.lock_state.at(index).was_asked();
-            !is_sent && !self.lock_state.at(index).has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
-        };
-        votes.iter().enumerate().filter(is_missing).map(|(master, _)| self.repair(master, until, token)).collect()
+        let missing = (0..votes.len()).filter(|&index| self.has_missed(index, &votes[index]));
+        missing.map(|index| self.repair(index, until, token)).collect()
+    }
+
+    /// Whether a master could take the lock, but neither has it nor has a `SET` on its way.
+    fn has_missed(&self, index: usize, vote: &Vote) -> bool {
+        let state = self.lock_state.at(index);
+        let is_on_its_way = *vote == Err(Error::NotAwaited) && state.was_asked();
+        !is_on_its_way && !state.has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
+    }
+
+    /// The repair for a master whose answer came after a quorum had granted the lock, if it needs one.
+    pub(super) fn repair_after(
+        &self,
+        master: usize,
+        answer: &Result<FencedGrant, Error>,
+        token: Option<Token>,
+    ) -> Option<Repair> {
+        match answer {
+            Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)) => None,
+            _ => Some(self.repair(master, self.lock_state.status().until?, token)),
+        }
     }
 
     /// The repair for a master that has to get the lock.
-    pub(super) fn repair(&self, master: usize, until: Instant, token: Option<Token>) -> Repair {
+    fn repair(&self, master: usize, until: Instant, token: Option<Token>) -> Repair {
         let kind = RepairKind::Lock(token.map(|token| token.number));
         Repair { lock_state: Arc::clone(&self.lock_state), master, kind, is_sent: false, until, drift: self.drift }
     }
@@ -224,17 +284,22 @@ impl AcquireAttempt {
     /// be wrong or late, but a release does no harm unless the key is custom.
     pub(super) async fn undo(&self, masters: &Masters, votes: &[Vote]) {
         self.lock_state.apply(LockEvent::ReleaseBegun);
-        let deliveries = votes.iter().enumerate().map(|(index, vote)| match vote {
+        let deliveries = votes.iter().enumerate().map(|(index, vote)| self.delivery(index, vote));
+        let mut releases = Releases::send(masters, &self.lock_state, deliveries.collect(), RetryOn::Nothing);
+        releases.await_majority(Instant::NEVER).await;
+        releases.await_written().await;
+        releases.finish(Instant::NEVER).await;
+    }
+
+    /// How the release of a failed round reaches a master that gave this vote.
+    fn delivery(&self, index: usize, vote: &Vote) -> Delivery {
+        match vote {
             _ if !self.lock_state.at(index).was_asked() => Delivery::Skip,
             Ok(Grant::Refused) if self.lock_state.has_custom_key => Delivery::Skip,
             // A master that has answered for some of many resources is working, not hung.
             Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => Delivery::FireAndForget,
             _ => Delivery::Awaited,
-        });
-        let mut releases = Releases::send(masters, &self.lock_state, deliveries.collect(), RetryOn::Nothing);
-        releases.await_majority(Instant::NEVER).await;
-        releases.await_written().await;
-        releases.finish(Instant::NEVER).await;
+        }
     }
 }
 

@@ -53,19 +53,26 @@ pub(super) async fn backfill(
 /// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
 /// an earlier command may have been carried out although its answer never arrived.
 pub(super) async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
-    let mode = repair.lock_state.mode;
-    let key = &repair.lock_state.key;
-    let exchange = |connection: Connection| async move {
-        let mut reply = connection.call(&mode.extend(resource, key, repair.left(handle.now())), None).await?;
-        // A user that only takes locks may lack the permission to extend them. `GET` shows whether the master has the
-        // lock.
-        if matches!(reply, Value::ServerError(_)) {
-            reply = connection.call(&mode.read(resource, key), None).await?;
-        }
-        Ok(script::read(reply, |reply| script::extension(reply, key)))
-    };
+    let exchange = |connection| extend_or_read(connection, handle, repair, resource);
     let answer = master.call(Purpose::Ask, resource, exchange, || repair.is_still_needed(handle.now(), master)).await?;
     Ok(answer.reply? == Extension::Extended)
+}
+
+/// Extends one resource. A user that only takes locks may lack the permission for that. A read then shows whether the
+/// master has the lock.
+async fn extend_or_read(
+    connection: Connection,
+    handle: &Handle,
+    repair: &Repair,
+    resource: &[u8],
+) -> Result<script::Reply<Extension>, Error> {
+    let mode = repair.lock_state.mode;
+    let key = &repair.lock_state.key;
+    let mut reply = connection.call(&mode.extend(resource, key, repair.left(handle.now())), None).await?;
+    if matches!(reply, Value::ServerError(_)) {
+        reply = connection.call(&mode.read(resource, key), None).await?;
+    }
+    Ok(script::read(reply, |reply| script::extension(reply, key)))
 }
 
 /// Gives a lease once to a delegated master that has lost it. The next extension tries again.
@@ -84,15 +91,19 @@ pub(super) async fn backfill_delegated(handle: Handle, masters: Vec<Arc<Master>>
 /// Asks the other masters whether a lock is still held. Another process, or another event loop, may have released it,
 /// and only they know that.
 pub(super) async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
-    let presence = || (0..masters.len()).map(|index| repair.lock_state.at(index).has_lock()).collect::<Vec<_>>();
     loop {
-        let before = presence();
+        let before = presence(masters, &repair.lock_state);
         let is_held = is_held_by(&repair.lock_state, &check_others(masters, repair).await);
         // A master that has got the lock after it answered would look as if it had lost it.
-        if is_held || presence() == before || repair.lock_state.status().is_over() {
+        if is_held || presence(masters, &repair.lock_state) == before || repair.lock_state.status().is_over() {
             return is_held;
         }
     }
+}
+
+/// Whether each master is known to have the lock.
+fn presence(masters: &Masters, lock_state: &LockState) -> Vec<bool> {
+    (0..masters.len()).map(|index| lock_state.at(index).has_lock()).collect()
 }
 
 /// Asks the other masters, and returns whether each of them may have the lock.

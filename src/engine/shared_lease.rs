@@ -198,7 +198,7 @@ impl SharedLease {
     fn needs_read(&self, masters: &Masters) -> bool {
         masters.handle().now().since(self.with(|state| state.asked_at())) > LONG_HOLD
             || self.lock_state.script.is_custom()
-            || masters.iter().any(|master| master.is_delegated())
+            || masters.has_delegated()
     }
 
     /// Whether its release has ended, and a quorum has answered it.
@@ -207,16 +207,20 @@ impl SharedLease {
         self.release_ended.initialized() && self.lock_state.released_masters() >= self.quorum
     }
 
+    /// Whether its release was sent to a quorum.
+    fn is_release_sent(&self, masters: &Masters) -> bool {
+        (0..masters.len()).filter(|&index| self.lock_state.is_release_sent(index)).count() >= self.quorum
+    }
+
     /// Completes the release for a holder that a signal may have interrupted, or whose event loop may stop. The holder has
     /// until `due` to send it.
     pub async fn ensure_release(&self, masters: &Masters, due: Instant) {
-        let sent = || (0..masters.len()).filter(|&index| self.lock_state.is_release_sent(index)).count();
-        if self.wait_for_release(masters.handle(), due).await || sent() >= self.quorum {
+        if self.wait_for_release(masters.handle(), due).await || self.is_release_sent(masters) {
             self.wait_for_release(masters.handle(), due.after(RELEASE_TIMEOUT)).await;
             if !self.is_release_confirmed() {
                 (0..masters.len()).for_each(|index| masters.enqueue_release(&self.lock_state, index, true));
             }
-        } else if masters.iter().any(|master| master.is_delegated()) {
+        } else if masters.has_delegated() {
             self.listener.release();
         } else {
             self.release(masters).await;

@@ -31,6 +31,7 @@ pub trait SessionSource: Send + Sync {
     fn event_log(&self) -> &EventLog;
 }
 
+/// A task, and the pool on whose masters it runs.
 pub(super) struct Job {
     pub(super) pool: Arc<dyn SessionSource>,
     pub(super) task: Task,
@@ -40,12 +41,19 @@ pub(super) struct Job {
 pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
 
 pub(super) enum Task {
+    /// Runs an operation until it ends, or until the receiver cancels it.
     Run(Operation, oneshot::Receiver<()>),
+    /// Renews a lease until it ends.
     Renew(Renewal),
+    /// Releases a lease, since the process ends.
     Release(Arc<SharedLease>),
+    /// Releases a lease whose holder has not done so by this instant.
     EnsureRelease(Arc<SharedLease>, Instant),
+    /// Calls a function at this instant, unless the flag is set before.
     Later(Instant, Arc<SetOnce<()>>, Box<dyn FnOnce() + Send>),
+    /// Runs the queued repairs.
     Repair,
+    /// Reads the last answers of a session whose pool is closed.
     Flush(Option<Session>),
 }
 

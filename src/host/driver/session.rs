@@ -9,11 +9,11 @@ use futures_util::future::select;
 use tokio::sync::{Notify, oneshot};
 
 use crate::clock::Instant;
-use crate::engine::Session;
 use crate::engine::release::{Subject, release};
 use crate::engine::renew::keep;
 use crate::engine::repair;
 use crate::engine::shared_lease::SharedLease;
+use crate::engine::{Masters, Session};
 use crate::host::driver::job::{Job, SessionSource, Task};
 use crate::quorum::Ownership;
 use crate::runtime::HostWaker;
@@ -63,6 +63,12 @@ impl DriverSession {
         }
     }
 
+    /// Whether further jobs of this pool run here. A session that is lent serves only one job.
+    pub(super) fn serves(&self, pool: &Arc<dyn SessionSource>) -> bool {
+        !self.is_lent && Arc::ptr_eq(&self.pool, pool)
+    }
+
+    /// Spawns a task. It counts as foreground or as background until it drops that guard.
     pub(super) fn begin(&mut self, task: Task) {
         let foreground = self.foreground.enter();
         let background = self.background.enter();
@@ -95,10 +101,7 @@ impl DriverSession {
                 });
             }
             Task::Release(lease) => self.session.spawn(|context| async move {
-                // The process ends, so no holder is left to be told of a loss.
-                lease.begin_release(context.handle().now());
-                release(&context, lease.lock_state(), Subject::Lock).await;
-                lease.with(|state| state.end_release(Ownership::Unknown));
+                release_at_exit(&context, &lease).await;
                 drop(foreground);
             }),
             Task::Later(due, cancelled, work) => self.session.spawn(|context| async move {
@@ -133,6 +136,7 @@ impl DriverSession {
         self.has_notified = has_events;
     }
 
+    /// How many tasks have to end before the process does.
     pub(super) fn foreground(&self) -> usize {
         let is_flushing = self.pool.is_closed() && self.session.awaits(None);
         self.foreground.count() + usize::from(is_flushing)
@@ -159,4 +163,11 @@ impl DriverSession {
         let idle_timeout = if self.pool.is_closed() { Duration::ZERO } else { self.idle_timeout };
         self.idle_since.map_or(Instant::NEVER, |since| since.after(idle_timeout))
     }
+}
+
+/// Releases a lease at the end of the process, when no holder is left to be told of a loss.
+async fn release_at_exit(masters: &Masters, lease: &SharedLease) {
+    lease.begin_release(masters.handle().now());
+    release(masters, lease.lock_state(), Subject::Lock).await;
+    lease.with(|state| state.end_release(Ownership::Unknown));
 }

@@ -81,6 +81,11 @@ impl Mailbox {
         self.host_waker.as_ref().inspect(|host_waker| host_waker());
     }
 
+    /// Whether the thread has ended, or has another number of tasks left than `before`.
+    fn has_progressed(&self, before: usize) -> bool {
+        !self.is_in_use() || self.foreground != before
+    }
+
     /// Whether there is a thread, or work for the next one.
     fn is_in_use(&self) -> bool {
         self.host_waker.is_some() || self.left.is_some()
@@ -186,9 +191,8 @@ impl Driver {
         let mut goes_on = true;
         while goes_on {
             let before = mailbox.foreground;
-            let waits = |mailbox: &mut Mailbox| mailbox.is_in_use() && mailbox.foreground == before;
-            let waited =
-                self.progress.wait_timeout_while(mailbox, answer_timeout.min(end.since(BootClock.now())), waits);
+            let timeout = answer_timeout.min(end.since(BootClock.now()));
+            let waited = self.progress.wait_timeout_while(mailbox, timeout, |mailbox| !mailbox.has_progressed(before));
             let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             goes_on = after.is_in_use() && !timeout.timed_out() && BootClock.now() < end;
             mailbox = after;
@@ -213,7 +217,7 @@ impl Driver {
     }
 }
 
-/// The sessions that the thread drives.
+/// The state of the thread, with the sessions that it drives.
 struct DriverThread {
     driver: Arc<Driver>,
     host_waker: HostWaker,
@@ -300,6 +304,7 @@ impl DriverThread {
         lock(&self.driver.mailbox).jobs.pop_front()
     }
 
+    /// Starts a job in the session for its pool, or in one that the job brings along.
     fn begin(&mut self, Job { pool, mut task }: Job) {
         let awaiting = match &mut task {
             Task::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
@@ -313,8 +318,7 @@ impl DriverThread {
             Task::Run(..) | Task::EnsureRelease(..) | Task::Later(..) | Task::Repair => None,
         };
         let is_lent = awaiting.is_some();
-        let known =
-            self.sessions.iter_mut().find(|driven| !is_lent && !driven.is_lent && Arc::ptr_eq(&driven.pool, &pool));
+        let known = self.sessions.iter_mut().find(|driven| !is_lent && driven.serves(&pool));
         if let Some(driven) = known {
             return driven.begin(task);
         }
