@@ -87,7 +87,7 @@ pub(super) async fn ownership(
 /// Warns if a name for which a call waits holds something that never expires, such as the application's own data.
 pub(super) fn warn_of_permanent_keys(masters: &Masters, request: &Request) {
     let Some(master) = masters.iter().find(|master| master.is_healthy()).cloned() else { return };
-    let Some(permit) = masters.try_holder_read_permit() else { return };
+    let Some(reservation) = masters.try_reserve_holder_read() else { return };
     let names: Vec<_> = request.target.resources().iter().take(MAX_HOLDERS).cloned().collect();
     let handle = masters.handle().clone();
     masters.handle().spawn(async move {
@@ -100,13 +100,13 @@ pub(super) fn warn_of_permanent_keys(masters: &Masters, request: &Request) {
                 master.health().warn_of_wait(format!("waiting for lock '{name}', but {why}"));
             }
         }
-        drop(permit);
+        drop(reservation);
     });
 }
 
 /// Asks who holds the lock that a call has waited for in vain. Returns what the masters say at once.
 pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> {
-    let Some(permit) = masters.try_holder_read_permit() else { return Vec::new() };
+    let Some(reservation) = masters.try_reserve_holder_read() else { return Vec::new() };
     let names: Arc<[_]> = request.target.names().iter().take(MAX_HOLDERS).cloned().collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
     for (index, master) in masters.iter().enumerate().filter(|(_, master)| master.is_healthy()) {
@@ -118,7 +118,7 @@ pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> 
     };
     masters.handle().within(OPTIONAL_ANSWER_TIMEOUT, std::pin::pin!(fanout.take_until(is_agreed))).await;
     // The connections must still expect the other answers.
-    masters.handle().spawn(fanout.rest.count().map(|_| drop(permit)));
+    masters.handle().spawn(fanout.rest.count().map(|_| drop(reservation)));
     fanout.answers.into_iter().flatten().flatten().collect()
 }
 

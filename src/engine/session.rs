@@ -26,7 +26,7 @@ pub struct Session {
     pub(super) masters: Arc<Masters>,
     local_queues: Arc<LocalQueues>,
     /// Its share of `max_connections` at each master.
-    permits: Vec<OwnedSemaphorePermit>,
+    reservations: Vec<OwnedSemaphorePermit>,
 }
 
 /// What an operation gets from its session. Only a call that waits for a lock needs more than the [`Masters`].
@@ -72,14 +72,14 @@ impl Session {
             executor,
             masters: Masters::new(list, handle, contention, repair_queue),
             local_queues: Arc::default(),
-            permits: Vec::new(),
+            reservations: Vec::new(),
         }
     }
 
-    /// The same session, which keeps these permits for its connections until it is closed.
+    /// The same session, which keeps these reservations for its connections until it is closed.
     #[must_use]
-    pub fn with_permits(mut self, permits: Vec<OwnedSemaphorePermit>) -> Self {
-        self.permits = permits;
+    pub fn with_reservations(mut self, reservations: Vec<OwnedSemaphorePermit>) -> Self {
+        self.reservations = reservations;
         self
     }
 

@@ -108,7 +108,7 @@ pub struct Health {
     topology: Mutex<Topology>,
     /// The connections that `max_connections` allows.
     connections: Arc<Semaphore>,
-    _driver_permit: Option<OwnedSemaphorePermit>,
+    _driver_reservation: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug, Default)]
@@ -151,14 +151,14 @@ impl Health {
             history: Mutex::default(),
             topology: Mutex::default(),
             connections: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
-            _driver_permit: None,
+            _driver_reservation: None,
         }
     }
 
     /// The same with a limit on its connections, which other pools may share. One of them is kept for the driver.
     #[must_use]
     pub fn with_limit(self, connections: Arc<Semaphore>) -> Self {
-        Self { _driver_permit: Arc::clone(&connections).try_acquire_owned().ok(), connections, ..self }
+        Self { _driver_reservation: Arc::clone(&connections).try_acquire_owned().ok(), connections, ..self }
     }
 
     /// Reserves one connection until the result is dropped, if that leaves room for `spare` more.

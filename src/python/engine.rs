@@ -59,21 +59,21 @@ impl Engine {
     /// Performs an operation in this thread, and logs what was noticed about the masters.
     fn perform(&self, py: Python<'_>, operation: &Operation) -> PyResult<()> {
         let pool = self.pool.current();
-        let job = &operation.job;
+        let native = &operation.native;
         let caller = Caller::current(py, pool)?;
         // A signal handler may raise in the logger. That must not prevent a release.
         let mut error = debug_log::sync(py).err();
-        if let Some(error) = error.take_if(|_| job.request().is_some()) {
+        if let Some(error) = error.take_if(|_| native.request().is_some()) {
             return Err(error);
         }
-        job.begin(pool);
+        native.begin(pool);
         let ended = match waiting::patched_select(py)? {
-            None => py.detach(|| run(pool, job, DEFAULT_TIMEOUT, blocking::host_waker, caller.detached())),
+            None => py.detach(|| run(pool, native, DEFAULT_TIMEOUT, blocking::host_waker, caller.detached())),
             // Do not wait for another thread's session: other greenlets, and threads that want the interpreter, would
             // wait, too.
             Some(select) => {
                 let wait = waiting::chained(|sources, timeout| caller.through(&select, sources, timeout));
-                run(pool, job, Duration::ZERO, || None, wait)
+                run(pool, native, Duration::ZERO, || None, wait)
             }
         };
         match ended {
@@ -85,7 +85,7 @@ impl Engine {
     }
 
     fn outcome(&self, operation: &Operation) -> PyResult<Outcome> {
-        operation.job.outcome(&self.names, &self.counts)
+        operation.native.outcome(&self.names, &self.counts)
     }
 
     /// For each master: the last failure, unless it has answered since, and the numbers of errors and of timeouts.
@@ -128,7 +128,7 @@ impl Engine {
 
     /// Makes a lease of the grant of an operation, and gives it its first hold.
     fn lease(&self, py: Python<'_>, operation: &Operation, hold: &Hold) -> PyResult<Py<LeaseState>> {
-        self.counts.wait.record(operation.job.elapsed());
+        self.counts.wait.record(operation.native.elapsed());
         let lease = LeaseState::of(py, operation, hold.id, Arc::clone(self.pool.current()), Arc::clone(&self.counts))?;
         let lease = Py::new(py, lease)?;
         hold.attach(lease.clone_ref(py));
@@ -141,19 +141,19 @@ impl Engine {
     }
 }
 
-/// Runs a job in this thread, or in the driver while it waits for a lock. See [`ProcessPool::perform`].
+/// Runs an operation in this thread, or in the driver while it waits for a lock. See [`ProcessPool::perform`].
 fn run(
     pool: &Arc<ProcessPool>,
-    job: &Arc<NativeOperation>,
+    native: &Arc<NativeOperation>,
     answer_timeout: Duration,
     host_waker: fn() -> Option<HostWaker>,
     wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> Completion<(), PyErr> {
-    let own = Arc::clone(job);
+    let own = Arc::clone(native);
     let perform = |context, cancel| own.perform(context, cancel);
-    match job.lock_state() {
-        _ if job.is_waiting() => pool.wait_for_lock(host_waker, perform, wait),
-        Some(lock_state) if job.is_release() => pool.release(lock_state, answer_timeout, host_waker, perform, wait),
+    match native.lock_state() {
+        _ if native.is_waiting() => pool.wait_for_lock(host_waker, perform, wait),
+        Some(lock_state) if native.is_release() => pool.release(lock_state, answer_timeout, host_waker, perform, wait),
         other => pool.perform(other.map(|lock_state| &lock_state.key[..]), answer_timeout, host_waker, perform, wait),
     }
 }

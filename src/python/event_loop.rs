@@ -80,9 +80,9 @@ impl LoopSession {
         if self.is_inherited() {
             return Ok(0);
         }
-        operation.job.begin(&self.pool);
+        operation.native.begin(&self.pool);
         let delegate = delegate.map(|object| PyDelegate::new(object, Arc::clone(&self.outbox)));
-        Ok(lock(&self.state).start(&self.pool, Arc::clone(&operation.job), delegate))
+        Ok(lock(&self.state).start(&self.pool, Arc::clone(&operation.native), delegate))
     }
 
     fn turn(&self) -> Report {
@@ -147,15 +147,20 @@ impl State {
         }
     }
 
-    fn start(&mut self, pool: &Arc<ProcessPool>, job: Arc<NativeOperation>, delegate: Option<Arc<PyDelegate>>) -> u64 {
+    fn start(
+        &mut self,
+        pool: &Arc<ProcessPool>,
+        native: Arc<NativeOperation>,
+        delegate: Option<Arc<PyDelegate>>,
+    ) -> u64 {
         self.last_operation += 1;
         let number = self.last_operation;
         let (cancel, cancelled) = oneshot::channel();
-        self.running.insert(number, (Arc::clone(&job), Some(cancel)));
+        self.running.insert(number, (Arc::clone(&native), Some(cancel)));
         let finished = Arc::clone(&self.finished);
         let finish = move |has_ended: bool| lock(&finished).push((number, !has_ended));
         let perform = |context: SessionContext, cancel| {
-            job.perform(delegate.map(|delegate| context.with_delegate(delegate)).unwrap_or(context), cancel)
+            native.perform(delegate.map(|delegate| context.with_delegate(delegate)).unwrap_or(context), cancel)
         };
         if self.session.has_masters() {
             let work = |context| AssertUnwindSafe(perform(context, cancelled.fuse())).catch_unwind();
@@ -206,13 +211,13 @@ impl State {
 
     fn abandon(&mut self) {
         // Each operation is cancelled when its sender is dropped.
-        let jobs: Vec<_> = self.running.drain().map(|(_, (job, _))| job).collect();
+        let operations: Vec<_> = self.running.drain().map(|(_, (native, _))| native).collect();
         self.session.handle().deferrals().clear();
         self.session.turn();
-        for job in jobs {
+        for native in operations {
             if !self.session.has_masters() {
-                job.abandon();
-            } else if let Some(lock_state) = job.take_grant() {
+                native.abandon();
+            } else if let Some(lock_state) = native.take_grant() {
                 self.session.spawn(|context| async move { drop(release(&context, &lock_state, Subject::Lock).await) });
             }
         }

@@ -130,7 +130,7 @@ pub struct Slot {
     pub client: usize,
     pub attended: bool,
     /// Whether the driver of the client drives it.
-    pub is_lane: bool,
+    pub is_in_driver: bool,
     pub armed: Option<Nanos>,
     pub turns: u64,
 }
@@ -324,7 +324,7 @@ impl World {
             ),
             client,
             attended: self.clients[client].plan.sharing == Sharing::Loop,
-            is_lane: false,
+            is_in_driver: false,
             armed: None,
             turns: 0,
         });
