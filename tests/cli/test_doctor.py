@@ -55,6 +55,7 @@ def test_doctor_reads_urls_from_standard_input(masters, doctor, monkeypatch):
     assert doctor("--urls-file=-") == (0, [])
 
 
+@pytest.mark.slow
 def test_doctor_can_ask_the_nodes_of_a_cluster(doctor):
     """A node refuses names that belong to another node. The only mistake is to list all of them."""
     cluster = Cluster(ServerKind.VALKEY91)
@@ -103,6 +104,7 @@ def test_doctor_finds_that_the_only_server_is_down(masters, doctor):
     assert doctor(server.url, ignore=("count",)) == (2, [("reach", "wrong", name(server))])
 
 
+@pytest.mark.slow
 def test_doctor_finds_a_server_that_hangs(masters, doctor):
     servers = masters(3)
     servers[1].freeze()
@@ -124,6 +126,7 @@ def test_doctor_finds_a_server_that_is_a_replica(masters, doctor):
     assert ("trial", "wrong", name(servers[2])) in found  # read-only
 
 
+@pytest.mark.slow
 def test_doctor_warns_of_replicas_that_sentinels_promote(capsys):
     watched = Watched(ServerKind.VALKEY91)
     try:
@@ -171,6 +174,7 @@ def test_doctor_warns_of_servers_that_lose_keys_in_a_restart(spawn, doctor):
     assert (code, found) == (1, expected)
 
 
+@pytest.mark.slow
 def test_doctor_finds_a_slow_server(masters, doctor, through):
     servers = masters(3)
     proxy = through(servers[2])

@@ -308,6 +308,7 @@ CANARY = "canary-7b1e"
     ],
     ids=lambda words: words[0],
 )
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["right", "wrong", "no hello", "down", "bad"])
 def test_no_subcommand_prints_a_password(spawn, words, state):
     # Without HELLO, the server's error quotes the arguments, and the login is among them.
@@ -345,6 +346,7 @@ def test_url_instead_of_a_file_is_not_printed(run):
         f"redis+sentinel://user:{CANARY}@h",
     ],
 )
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["lock", "r", TTL], ["list"]], ids=lambda words: words[0])
 def test_error_for_a_bad_url_does_not_contain_its_password(url, words):
     """The error names a bad item by its position in the list and quotes nothing from it."""

@@ -491,6 +491,7 @@ def test_command_continues_after_a_short_stop(masters, tmp_path, monkeypatch):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_command_is_ended_before_its_lock_expires_if_only_run_is_stopped(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))

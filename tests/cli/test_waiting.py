@@ -46,6 +46,7 @@ def test_a_wait_that_begins_in_an_outage_says_so(masters, words, fault):
         assert waiting.wait(timeout=60) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", CAUSES)
 def test_an_outage_that_begins_during_a_wait_is_reported(masters, words, fault):
     servers = masters(3)

@@ -393,6 +393,7 @@ def test_databases_of_one_server_are_accepted_and_logged(masters, caplog):
     wait_until(lambda: [client.get("r") for client in clients] == [lock.key] * 3)
 
 
+@pytest.mark.slow
 def test_one_server_under_two_names_is_logged_once(masters, caplog):
     (server,) = masters(1)
     dlm = Redlock([f"redis://127.0.0.1:{server.port}", f"unix://{server.socket_path}"])

@@ -137,10 +137,12 @@ def run(request):
     return run
 
 
+@pytest.mark.slow
 def test_tries_outlast_a_holder(run, masters):
     run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
 
 
+@pytest.mark.slow
 def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
     run(
         masters(1),
@@ -159,6 +161,7 @@ def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
         (3, "Redlock(urls, 1)", 1000),
     ],
 )
+@pytest.mark.slow
 def test_lock_waits_for_stalled_servers_with_and_without_a_connection(run, masters, count, dlm, stall):
     run(
         masters(count),
@@ -169,6 +172,7 @@ def test_lock_waits_for_stalled_servers_with_and_without_a_connection(run, maste
     )
 
 
+@pytest.mark.slow
 def test_unlock_waits_for_the_only_server(run, masters):
     servers = masters(1)
     run(

@@ -112,6 +112,7 @@ def test_a_user_with_a_prefix_gets_fencing_tokens_without_the_map_of_the_slots(c
             assert lease.token
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [0, 5])
 def test_a_semaphore_has_the_permits_of_the_shards_that_answer(interface, kind, timeout):
     cluster = Cluster(kind, node_timeout=60_000)
@@ -271,6 +272,7 @@ def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
     cluster.migrate(key, source)
 
 
+@pytest.mark.slow
 def test_a_lease_survives_the_death_of_the_seed_although_no_node_has_ever_redirected(kind):
     cluster = Cluster(kind, replicas=1)
     try:
@@ -288,6 +290,7 @@ def test_a_lease_survives_the_death_of_the_seed_although_no_node_has_ever_redire
         cluster.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 0.3])
 def test_the_loss_of_one_name_is_found_although_the_shard_of_another_is_dead(kind, block):
     cluster = Cluster(kind)
@@ -301,6 +304,7 @@ def test_the_loss_of_one_name_is_found_although_the_shard_of_another_is_dead(kin
         cluster.stop()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_is_down_has_no_vote(kind, masters, caplog):
     cluster, servers = Cluster(kind), masters(2)
     try:
@@ -315,6 +319,7 @@ def test_a_cluster_that_is_down_has_no_vote(kind, masters, caplog):
         cluster.stop()
 
 
+@pytest.mark.slow
 def test_a_frozen_node_delays_no_other_shard_after_its_failover(kind):
     """It has a lock unanswered, and all nodes say for a moment that the cluster is down."""
     cluster = Cluster(kind, replicas=1)
@@ -343,6 +348,7 @@ def test_a_frozen_node_delays_no_other_shard_after_its_failover(kind):
         cluster.stop()
 
 
+@pytest.mark.slow
 def test_a_replica_that_takes_over_a_dead_node_is_found_through_the_seed(kind):
     """The redirected connections need the password, too. The second manager's seed is the replica itself."""
     cluster = Cluster(kind, replicas=1, password="secret")
@@ -474,6 +480,7 @@ def test_a_redirected_set_of_a_failed_round_is_released_where_it_was_set(scripte
     assert not target.keys
 
 
+@pytest.mark.slow
 def test_the_seed_is_asked_again_when_a_remembered_node_hangs(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("127.0.0.1", target.port))
@@ -531,6 +538,7 @@ def test_a_redis_py_cluster_client_follows_a_moved_slot(cluster):
         client.close()
 
 
+@pytest.mark.slow
 def test_a_redis_py_client_of_a_dead_cluster_costs_only_one_vote(kind, masters):
     cluster, servers = Cluster(kind), masters(2)
     client = None

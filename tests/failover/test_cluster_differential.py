@@ -102,6 +102,7 @@ def names(count):
     return [f"job{number}" for number in range(count)]
 
 
+@pytest.mark.slow
 def test_a_lock_is_released_after_its_key_has_moved_out_of_an_open_slot(start_worker, cluster):
     source, target, _ = cluster.nodes
     name, worker = cluster.key_at(source), start_worker(source, tries=1)
@@ -115,6 +116,7 @@ def test_a_lock_is_released_after_its_key_has_moved_out_of_an_open_slot(start_wo
     assert worker("lock", name)
 
 
+@pytest.mark.slow
 def test_an_open_slot_grants_free_locks_and_refuses_held_ones(start_worker, cluster):
     source, target, _ = cluster.nodes
     old, worker = cluster.key_at(source), start_worker(source, tries=1)
@@ -139,6 +141,7 @@ def replace_all_nodes(cluster):
         yield
 
 
+@pytest.mark.slow
 def test_threads_get_free_locks_after_all_nodes_were_replaced(start_worker, cluster):
     """Only one thread works during the replacement, so the others cannot have learned of it by themselves."""
     worker = start_worker(cluster.nodes[0])
@@ -149,6 +152,7 @@ def test_threads_get_free_locks_after_all_nodes_were_replaced(start_worker, clus
     nothing_left(cluster.nodes, PROMPT)
 
 
+@pytest.mark.slow
 def test_an_idle_manager_gets_free_locks_after_its_client_has_seen_all_nodes_replaced(start_worker, cluster):
     worker = start_worker(cluster.nodes[0])
     assert worker("count_refusals", names(10)) == 0
@@ -159,6 +163,7 @@ def test_an_idle_manager_gets_free_locks_after_its_client_has_seen_all_nodes_rep
     nothing_left(cluster.nodes, PROMPT)
 
 
+@pytest.mark.slow
 def test_one_try_is_enough_after_a_node_was_removed_and_keeps_running(start_worker, cluster):
     removed, heir, _ = cluster.nodes
     worker = start_worker(removed, tries=1)

@@ -53,6 +53,7 @@ def test_restarted_master_votes_again_after_the_guard_time(spawn):
     assert server.info("uptime_in_seconds") >= 1
 
 
+@pytest.mark.slow
 def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(spawn, caplog):
     servers = [spawn() for _ in range(3)]
     age(servers)
@@ -70,6 +71,7 @@ def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(sp
     assert f":{servers[0].port}/" in records[0].getMessage()
 
 
+@pytest.mark.slow
 def test_restart_guard_lasts_for_the_longest_requested_ttl(spawn):
     server = spawn()
     age([server])
@@ -78,6 +80,7 @@ def test_restart_guard_lasts_for_the_longest_requested_ttl(spawn):
     assert dlm.lock("b", 600_000) is False
 
 
+@pytest.mark.slow
 def test_master_without_a_vote_still_releases_locks(spawn):
     server = spawn()
     age([server])
@@ -107,6 +110,7 @@ def test_recently_started_master_with_appendfsync_everysec_has_no_vote(spawn):
     assert guarded([server], 600).lock("r", TTL) is False
 
 
+@pytest.mark.slow
 def test_master_that_was_a_replica_has_no_vote_for_the_guard_time(spawn):
     server, other = spawn(), spawn()
     age([server])
@@ -126,6 +130,7 @@ def lock_in_new_process(url, name):
     return Redlock([url], 1, 0.01, restart_guard=1.5).lock(name, 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_new_processes_know_of_each_failover_and_how_long_ago_it_was(spawn):
     old, new = spawn(aof=True), spawn(aof=True)
@@ -174,6 +179,7 @@ def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn,
     assert held([server]) == [None]
 
 
+@pytest.mark.slow
 def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):
     server = spawn(aof=True)
     replicate(spawn(), server)
@@ -184,6 +190,7 @@ def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):
     assert not lock_in_new_process(url, "lock:b")
 
 
+@pytest.mark.slow
 def test_the_guard_time_is_not_cut_short_by_an_uptime_in_whole_seconds(spawn):
     time.sleep((0.7 - time.time()) % 1)
     begin, server = time.monotonic(), spawn()

@@ -64,6 +64,7 @@ def test_a_server_without_wait_gives_no_vote(spawn, options):
     assert Redlock([master.url]).lock("r", TTL)
 
 
+@pytest.mark.slow
 def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
     master, replica = pair
     lease = take(manager(master), "r", ttl=1.5)
@@ -72,6 +73,7 @@ def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
     assert lease.lost.wait(PROMPT)
 
 
+@pytest.mark.slow
 def test_a_master_that_got_the_lock_later_does_not_count_without_its_replica(pair, spawn):
     second, late = spawn(), spawn()
     replicate(second, spawn())
@@ -123,6 +125,7 @@ def test_a_token_of_the_second_round_needs_the_replica_too(scripted, replicas):
         assert take(manager(scripted(script)), "r", ttl=TTL_SECONDS, timeout=0, fencing=True, renew=False).token
 
 
+@pytest.mark.slow
 def test_wait_is_sent_before_the_grant_arrives(pair, through):
     proxy = through(pair[0])
     dlm = manager(proxy)
@@ -134,6 +137,7 @@ def test_wait_is_sent_before_the_grant_arrives(pair, through):
     assert link.sent.index(b"SET") < link.sent.index(b"WAIT")
 
 
+@pytest.mark.slow
 def test_renewals_that_are_due_together_share_a_wait(pair):
     master, _ = pair
 

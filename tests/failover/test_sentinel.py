@@ -79,6 +79,7 @@ def test_the_grant_of_a_master_that_was_replaced_meanwhile_does_not_count(script
     assert new.get("r") == lock.key
 
 
+@pytest.mark.slow
 def test_a_master_has_a_vote_only_while_a_sentinel_answers(watched, through):
     first, second = map(through, watched.sentinels[:2])
     dlm = Redlock([sentinel_url(first, second)])
@@ -121,6 +122,7 @@ def test_the_next_sentinel_is_asked_when_one_is_dead(spawn, naming, masters):
     assert Redlock([sentinel_url(dead, naming(server))], 1).lock("r", TTL)
 
 
+@pytest.mark.slow
 def test_hung_sentinels_delay_a_lock_only_briefly(masters, watched):
     """All sentinels of a service share one deadline. The other masters decide without the service."""
     servers = masters(2)
@@ -295,6 +297,7 @@ def test_listing_the_same_sentinel_service_twice_raises_a_warning():
 # -- sentinels: failover -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, through):
     old, deaf = watched.master, through(watched.sentinels[1])

@@ -103,6 +103,7 @@ def test_a_lock_that_is_released_does_not_reach_a_master_that_wakes_up(servers):
     stays_free(servers[2])
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_a_lock_that_another_process_has_released_is_not_given_to_a_master_that_starts(servers):
     servers[2].kill()
@@ -229,6 +230,7 @@ def commands(server, *names):
     return sum(each.get("calls", 0) + each.get("rejected_calls", 0) for each in found)
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
     """Each extension finds that this master does not have the lock."""
@@ -245,6 +247,7 @@ def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_releases_are_sent_one_at_a_time_to_a_master_that_refuses_them(servers):
     dlm = manager(servers)
@@ -285,6 +288,7 @@ def test_a_temporarily_refused_release_is_sent_again(servers, refusal):
     wait_until(lambda: servers[2].get("r") is None)
 
 
+@pytest.mark.slow
 def test_a_release_does_not_wait_for_a_health_check_of_a_hanging_master(servers):
     dlm = Redlock([f"{server.url}?health_check_interval=1&socket_timeout=20" for server in servers], 3, 0.02)
     lock = lock_everywhere(dlm, servers)

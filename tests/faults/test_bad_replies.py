@@ -125,6 +125,7 @@ def test_only_an_exact_ok_is_a_vote(scripted, name):
     assert prompt(lambda: manager([server]).lock("r", TTL)) is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", GARBAGE)
 @pytest.mark.parametrize("where", ["reply", "greeting"])
 def test_garbage_is_not_a_vote_and_does_not_block(scripted, name, where):
@@ -142,12 +143,14 @@ def test_garbage_from_one_master_of_three_is_outvoted(scripted, name):
         prompt(lambda lock=lock: dlm.unlock(lock))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("act", [Act.CLOSE, Act.RESET, Act.SILENCE])
 def test_closed_or_silent_connection_is_not_a_vote(scripted, act):
     server = scripted(always("SET", act))
     assert prompt(lambda: manager([server]).lock("r", TTL)) is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*ERRORS, *GARBAGE])
 def test_no_key_is_set_after_an_error_during_login(scripted, name):
     """The first reply to AUTH, HELLO or SELECT is an error, so the client does not continue the login."""
@@ -239,6 +242,7 @@ def test_lock_with_restart_guard_fails_if_the_server_does_not_answer_info(script
     assert server.keys == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reply", [*ERRORS.values(), *NOT_OK.values(), b"*3\r\n:1\r\n:2\r\n", Act.CLOSE, Act.SILENCE])
 def test_unlock_does_not_raise_for_any_reply(scripted, reply):
     server = scripted(lambda command: reply if command.name in {"EVAL", "EVALSHA"} else None)
@@ -350,6 +354,7 @@ def test_late_reply_is_never_read_as_the_reply_to_the_next_command(scripted, pro
         assert dlm.lock("SECOND", TTL) is False
 
 
+@pytest.mark.slow
 def test_late_reply_to_a_release_is_never_read_as_a_grant(scripted):
     """The reply to a release is late, and the next SET is refused."""
     server = scripted(lambda command: {"EVAL": Late(0.7, OK), "EVALSHA": Late(0.7, OK), "SET": NIL}.get(command.name))
@@ -442,6 +447,7 @@ def test_slow_login_reduces_validity(scripted):
     assert all(lock.validity <= TTL - 200 - (TTL // 100 + 2) for lock in locks if lock)
 
 
+@pytest.mark.slow
 def test_deadline_applies_to_the_round_and_not_to_each_master(scripted):
     """Five silent masters take as much time as one."""
     servers = [scripted(always("SET", Act.SILENCE)) for _ in range(5)]

@@ -8,6 +8,7 @@ from chaos.failover import measure
 from chaos.random_faults import PERMITS, Chaos, overlapping_writes
 
 
+@pytest.mark.slow
 @pytest.mark.once
 @pytest.mark.usefixtures("_rig")
 def test_no_update_under_the_lock_is_lost(record_property):

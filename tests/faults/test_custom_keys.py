@@ -47,6 +47,7 @@ def test_a_refused_try_does_not_release_the_holders_lock(interface, delegates, s
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, through):
     proxy = through(servers[2])
     dlm = connected([*servers[:2], patient(proxy)], servers)
@@ -58,6 +59,7 @@ def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, throug
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_copy", [False, True])
 @also_through_delegates
 def test_an_extension_counts_for_the_lock_that_was_extended(interface, delegates, servers, through_copy):

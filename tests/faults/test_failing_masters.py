@@ -276,6 +276,7 @@ def test_hung_minority_does_not_delay_locks(masters, count, when):
     nothing_left(servers[minority(count) :])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("when", ["before the first use", "later"])
 def test_lock_returns_false_in_time_if_all_masters_hang(masters, count, when):
@@ -306,6 +307,7 @@ def ask_twice_after(silence, dlm, name="r"):
     return ask() or ask()
 
 
+@pytest.mark.slow
 def test_lock_succeeds_soon_after_all_hung_masters_resume(masters):
     servers = masters(3)
     dlm = manager(servers, retry_count=1)
@@ -341,6 +343,7 @@ def test_many_threads_can_lock_soon_after_all_hung_masters_resume(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("when", ["before the first use", "later"])
@@ -435,6 +438,7 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, through):
     """Requests are delayed by random times, and rounds end before the replies arrive."""
     servers = masters(3)
@@ -508,6 +512,7 @@ def test_lock_returns_false_if_grants_arrive_after_validity_ended(masters, throu
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_reply_in_single_bytes_does_not_extend_the_deadline(scripted):
     """A timeout per read restarts with every byte. A deadline for the whole round does not."""
     text = b"-ERR " + b"x" * 1000 + b"\r\n"
@@ -548,6 +553,7 @@ def test_lock_does_not_wait_for_a_master_behind_a_dead_network(masters, broken, 
     nothing_left(servers[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [Mode.SWALLOW, Mode.SWALLOW_REPLIES, Mode.HALF_OPEN])
 @pytest.mark.parametrize("when", ["before the first use", "later"])
 def test_lock_returns_false_in_time_if_the_network_to_most_masters_is_dead(masters, broken, mode, when):
@@ -564,6 +570,7 @@ def test_lock_returns_false_in_time_if_the_network_to_most_masters_is_dead(maste
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_master_is_used_again_after_its_network_recovers(masters, broken):
     proxies = broken(masters(1))
     dlm = manager(proxies)
@@ -663,6 +670,7 @@ def test_lock_needs_no_retry_after_an_operator_killed_connections(masters, count
             server.admin.client_kill_filter(_type="normal", skipme=True)
 
 
+@pytest.mark.slow
 def test_lock_needs_no_retry_after_the_server_closed_idle_connections(masters):
     servers = masters(1)
     dlm = manager(servers, retry_count=1)
@@ -894,6 +902,7 @@ def test_cluster_without_slots_has_no_vote(spawn, caplog):
     assert "CLUSTERDOWN" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_lock_on_paused_masters_fails_at_the_deadline_and_leaves_no_key(masters):
     servers = masters(3)
@@ -1084,6 +1093,7 @@ def test_tls_client_certificate_is_sent_if_the_server_requires_it(front, masters
     assert Redlock([trusting + foreign], 2, 0.01).lock("r", TTL) is False
 
 
+@pytest.mark.slow
 def test_tls_connection_to_a_plain_server_fails_in_time(masters):
     (server,) = masters(1)
     with Stopwatch():

@@ -150,6 +150,7 @@ def test_time_of_a_busy_event_loop_is_subtracted_from_the_validity(masters, busy
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_async_calls_fail_if_the_lock_expires_while_the_event_loop_is_busy(masters, busy):
     async def main():
         adlm = amanager(servers, retry_count=1)
@@ -221,6 +222,7 @@ def take_over(servers, name):
         server.admin.set(name, "another", px=TTL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [OSError, SystemExit])
 @pytest.mark.parametrize("is_own", [False, True], ids=["engine", "own clients"])
 def test_holder_is_told_of_a_loss_even_if_a_log_handler_fails(masters, handler, is_own, error):

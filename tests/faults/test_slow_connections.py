@@ -62,6 +62,7 @@ def test_connecting_to_distant_masters_continues_over_several_calls(masters, far
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_connecting_to_distant_masters_continues_over_the_tries_of_one_call(masters, far):
     servers = masters(3)
     dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)])
@@ -80,6 +81,7 @@ def test_connecting_to_distant_masters_works_over_tls(masters, fronts, far, auth
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_connecting_to_distant_masters_works_in_an_event_loop(masters, far):
     servers = masters(3)
 
@@ -92,6 +94,7 @@ def test_connecting_to_distant_masters_works_in_an_event_loop(masters, far):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_client_name_needs_no_extra_round_trip(scripted):
     """The name is sent together with the queries about the server."""
     server = scripted(lambda command: Act.SILENCE if command.name == "CLIENT" else None)
@@ -99,6 +102,7 @@ def test_client_name_needs_no_extra_round_trip(scripted):
     assert [command.name for command in server.commands[:3]] == ["HELLO", "CLIENT", "HELLO"]
 
 
+@pytest.mark.slow
 def test_longer_timeouts_in_the_url_extend_the_wait(masters, far):
     """One round trip takes longer than the engine's own deadline, but one try is enough."""
     servers = masters(3)
@@ -213,6 +217,7 @@ def test_extend_works_after_the_network_dropped_idle_connections(forgotten):
     assert sum(server.client().pttl("r") > TTL for server in servers) >= 2
 
 
+@pytest.mark.slow
 def test_renewal_works_after_the_network_dropped_idle_connections(forgotten):
     """The thread that extends leases has its own connections. They are idle for two seconds each time."""
     dlm, servers, forget = forgotten

@@ -359,6 +359,7 @@ def test_renewal_needs_no_block_and_leaves_no_task(servers, adlm, loop):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by_hand(servers, through):
     proxies = [through(server) for server in servers]
 
@@ -463,6 +464,7 @@ def test_release_waits_for_an_extension_whose_caller_was_cancelled(servers, thro
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_release_during_an_extension_ends_without_free_descriptors(servers, through):
     """The thread that extends the lease needs a descriptor to wake the loop."""
     proxies = [through(server) for server in servers]

@@ -187,6 +187,7 @@ def test_managers_share_one_thread_for_events(servers):
 @pytest.mark.parametrize(
     "acquire", ["take(Redlock(urls), ttl=0.5, renew=False)", "asyncio.run(atake(Async(urls), ttl=0.5, renew=False))"]
 )
+@pytest.mark.slow
 def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(masters, acquire):
     (server,) = masters(1)
     source = f"""

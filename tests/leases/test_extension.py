@@ -129,6 +129,7 @@ def deadline(lease):
     return before + remaining, after + remaining
 
 
+@pytest.mark.slow
 def test_failed_extension_leaves_the_lease_unchanged(servers, dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
@@ -176,6 +177,7 @@ def extend_in_vain(servers, lease, ttl):
     assert caught.value.reason == "unavailable"
 
 
+@pytest.mark.slow
 def test_failed_extension_with_a_shorter_ttl_leaves_the_deadline(servers, dlm):
     with dlm.mutex("r", ttl=6 * TTL_SECONDS, renew=False) as lease:
         extend_in_vain(servers, lease, 3)
@@ -277,6 +279,7 @@ def test_renewal_does_not_undo_an_extension_by_another_manager(servers, interfac
         assert sum(server.admin.pttl("r") > 1000 * LONG / 2 for server in servers) >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_lease_is_renewed_at_maxmemory(spawn, interface):
     server = spawn("--maxmemory-policy", "noeviction")
@@ -287,6 +290,7 @@ def test_lease_is_renewed_at_maxmemory(spawn, interface):
         assert held([server]) == [lease.key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
 def test_lease_keeps_its_first_ttl_without_scripts(spawn, interface, caplog):
     server = spawn()

@@ -195,6 +195,7 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_are_down(servers, d
     nothing_left(servers[:1])
 
 
+@pytest.mark.slow
 def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
     for server in servers[1:]:
         server.freeze()
@@ -203,6 +204,7 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
         assert type(error) is QuorumUnavailable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
 def test_outage_takes_precedence_over_contention(servers, interface, through, fail):
     """With one server left, no client can get the lock. Later attempts, which know the failed servers, say the same."""
@@ -410,6 +412,7 @@ def test_stats_count_the_results_of_calls(servers, dlm):
     assert after.servers[2].failure is None
 
 
+@pytest.mark.slow
 def test_stats_count_the_timeouts_of_hanging_servers(servers, dlm):
     for server in servers[1:]:
         server.freeze()

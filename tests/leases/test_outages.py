@@ -153,6 +153,7 @@ def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, 
     assert commands in (["SET", "EVALSHA"], ["SET", "DELIFEQ"], ["SET", "DELEX"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 0.3])
 def test_a_login_that_is_refused_for_a_moment_is_no_loss(interface, spawn, block):
     server = spawn()
@@ -206,6 +207,7 @@ def test_the_new_primary_gets_the_release_before_the_process_ends(spawn, through
     assert not new.get("r")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock", ["mutex", "permit", "read"])
 def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silent(interface, masters, caplog, lock):
     (server,) = masters(1)
@@ -235,6 +237,7 @@ def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, m
     assert not server.get("r")
 
 
+@pytest.mark.slow
 def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(interface, servers, caplog):
     with interface.redlock(interface.clients(servers, socket_timeout=1)).mutex("r"):
         servers[0].freeze()

@@ -77,6 +77,7 @@ def test_a_slow_holder_keeps_its_lease(servers, dlm):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
     """Neither a thread of Python nor an event loop runs meanwhile."""
     with interface.manager(servers).mutex("r", ttl=0.9) as lease:
@@ -86,6 +87,7 @@ def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_extension_by_hand_changes_no_later_renewal(dlm):
     with dlm.mutex("r", ttl=SHORT) as lease:
         for _ in range(50):
@@ -111,6 +113,7 @@ def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
     assert not lease.lost
 
 
+@pytest.mark.slow
 def test_many_leases_are_renewed_in_parallel(servers, through, interface):
     """One after another, at 20 ms each, the renewals would take longer than the TTL."""
     proxies = [through(server) for server in servers]
@@ -130,6 +133,7 @@ def test_many_leases_are_renewed_in_parallel(servers, through, interface):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="objects are larger, and are freed later")
 def test_renewed_lease_needs_little_memory(servers, dlm):
     first = take(dlm, "first", ttl=TTL_SECONDS)  # allocates what all leases share
@@ -150,6 +154,7 @@ def test_renewed_lease_needs_little_memory(servers, dlm):
 # -- the threads that renew --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
     wait_for_no_renewer()
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
@@ -170,6 +175,7 @@ def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
     wait_for_no_renewer()
 
 
+@pytest.mark.slow
 @pytest.mark.linux("/proc")
 def test_driver_thread_runs_only_while_it_is_needed(servers, interface):
     def is_there():
@@ -191,6 +197,7 @@ def test_driver_thread_runs_only_while_it_is_needed(servers, interface):
 # -- losing ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
 def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail):
     told = []
@@ -239,6 +246,7 @@ def test_on_lost_is_called_only_for_a_loss_and_may_raise(servers, dlm, caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.slow
 def test_loss_of_a_lease_does_not_affect_other_leases(servers, dlm):
     """Not even if its `on_lost` blocks."""
     resume = threading.Event()
@@ -285,6 +293,7 @@ def test_stats_count_a_loss_that_is_found_by_a_renewal(servers, dlm):
 # -- max_hold ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_lease_lasts_nearly_until_max_hold_and_no_longer_even_if_its_ttl_is(servers, dlm):
     start = now()
     with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=600, max_hold=2) as lease:
@@ -307,6 +316,7 @@ def test_last_renewal_does_not_exceed_max_hold(servers, dlm):
 # -- no renewal after the release --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_lease_is_not_renewed_after_its_release(servers, dlm):
     """The holder releases the lease just before, during and just after a renewal."""
 
@@ -349,6 +359,7 @@ def test_release_waits_for_an_extension_in_progress(servers, through, interface,
     assert not lease.lost
 
 
+@pytest.mark.slow
 def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm):
     for turn in range(30):
         lease = take(dlm, "r", ttl=6)
@@ -378,6 +389,7 @@ def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm
 # -- processes ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
     """The child has lost the leases of its parent, and renews its own."""
@@ -408,6 +420,7 @@ def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(servers):
     """The first check after it resumes already reports the loss. `on_lost` is called without any check."""
     with Program(
@@ -438,6 +451,7 @@ def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(s
         assert program.finish()[0] == 0
 
 
+@pytest.mark.slow
 def test_interpreter_exit_releases_renewed_leases_and_does_not_wait_for_their_thread(servers):
     run(
         """

@@ -384,11 +384,13 @@ def explore(machine, loop):
         loop.stop()
 
 
+@pytest.mark.slow
 def test_no_sequence_of_calls_breaks_the_promises_of_a_lease(servers, through):
     routes, loop = [[through(server) for server in servers] for _ in range(3)], LoopThread()
     explore(lambda: Clients(servers, routes, loop), loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock", ["mutex", "reentrant", "semaphore"])
 @pytest.mark.parametrize("callers", ["threads", "tasks"])
 def test_callers_that_share_a_lock_end_only_their_own_holds(servers, lock, callers):

@@ -65,6 +65,7 @@ def test_a_task_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_event_loop_checks_the_engines_clock_at_least_once_a_second(servers):
     """The engine's deadlines are on its own clock, so the event loop's timers are set for at most one second."""
 

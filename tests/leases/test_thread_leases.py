@@ -160,6 +160,7 @@ def test_release_interrupted_while_it_waits_for_an_extension_is_completed(server
         assert program.finish() == (0, "", "")
 
 
+@pytest.mark.slow
 def test_exception_from_a_signal_handler_during_a_renewal_leaves_no_keys(servers, through):
     proxies = [through(server) for server in servers]
     for proxy in proxies:
@@ -213,6 +214,7 @@ def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(ser
     assert moment > 5
 
 
+@pytest.mark.slow
 def test_signal_handler_can_release_a_lease_while_its_thread_waits_for_the_loss(servers):
     """The handler runs in the waiting thread, at any moment of the wait."""
     said = run(

@@ -232,6 +232,7 @@ def test_idle_loop_notices_a_connection_that_closed_right_after_a_reply(scripted
     run(main(), loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connected", [False, True])
 def test_loop_that_was_blocked_past_all_deadlines_still_uses_arrived_replies(masters, loop, caplog, connected):
     """Each reply takes one turn of the loop, and connecting takes several. The masters are not blamed for the delay."""
@@ -755,6 +756,7 @@ class Deaf(asyncio.SelectorEventLoop):
     remove_writer = remove_reader
 
 
+@pytest.mark.slow
 def test_thread_watches_descriptors_for_a_loop_that_cannot(masters):
     servers = masters(3)
     adlm = amanager(servers, retry_count=1000)
@@ -985,6 +987,7 @@ def test_short_timeout_is_kept_while_a_longer_one_is_pending(masters, loop):
     run(main(), loop)
 
 
+@pytest.mark.slow
 def test_silent_masters_do_not_block_the_loop(masters, through, loop):
     """Another task keeps running while no master answers."""
     servers = masters(3)

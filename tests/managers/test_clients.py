@@ -30,6 +30,7 @@ def subclass(request, interface):
     return type("Sub", (classes[interface.is_async],), {"hget": None})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_client_whose_settings_can_be_read_does_not_wait_for_a_minority(servers, interface, subclass, fault):
     dlm = interface.redlock([subclass(host=server.host, port=server.port) for server in servers])
@@ -116,6 +117,7 @@ def test_callers_code_runs_in_its_thread_and_in_the_order_of_the_masters(what):
     assert calls == [(threading.current_thread(), client) for client in dlm.servers] * 4
 
 
+@pytest.mark.slow
 def test_slow_client_does_not_cost_the_votes_of_native_masters(servers):
     def slow(*_, **__):
         time.sleep(0.7)

@@ -55,6 +55,7 @@ def test_connections_stay_until_the_last_manager_is_closed(interface, masters):
     disconnected(servers)
 
 
+@pytest.mark.slow
 def test_locks_outlive_close_and_can_be_released(interface, servers):
     dlm = interface.manager(servers)
     lock, lease = dlm.lock("plain", TTL), take(dlm, "r", ttl=1.5)

@@ -34,6 +34,7 @@ def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(interfa
         assert text not in caplog.text
 
 
+@pytest.mark.slow
 def test_renewals_and_repairs_are_logged_without_a_further_call(interface, servers, caplog):
     with interface.manager(servers).mutex("r", ttl=3):
         caplog.set_level(logging.DEBUG, "redlock")
@@ -55,6 +56,7 @@ def test_a_call_that_waits_logs_its_rounds(interface, masters, caplog):
     waiter.join()
 
 
+@pytest.mark.slow
 def test_records_behind_a_slow_handler_are_bounded_and_keep_their_time(masters, caplog, monkeypatch):
     dlm, names = Redlock([masters(1)[0].url]), list(range(3400))
 

@@ -217,6 +217,7 @@ def test_one_permit_can_be_released_alone(servers, permit):
     leases[2 - permit].release()
 
 
+@pytest.mark.slow
 def test_permits_that_cannot_be_read_are_not_passed_over_in_silence(kind):
     cluster = Cluster(kind, node_timeout=60_000)
     try:
@@ -290,6 +291,7 @@ def test_listing_goes_on_without_a_server_that_hangs(interface, servers):
         servers[0].thaw()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 def test_all_shards_of_a_cluster_are_listed(interface, kind, shards):
     cluster = Cluster(kind, shards)

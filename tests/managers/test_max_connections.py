@@ -170,6 +170,7 @@ def test_a_release_needs_no_new_connection_because_a_thread_waits(spawn):
         assert server.get("r") != lock.key
 
 
+@pytest.mark.slow
 def test_idle_connections_are_given_back_after_a_burst(proxy):
     dlm = Redlock([proxy.url])
     lock_often(dlm)

@@ -325,6 +325,7 @@ def test_event_loop_keeps_few_unused_connections(masters):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.once
 def test_manager_can_be_deleted_during_a_slow_login(masters, through):
     """The destructor holds the GIL and must not block, because the driver may wait for the GIL to look for answers."""
@@ -347,6 +348,7 @@ def test_manager_can_be_deleted_during_a_slow_login(masters, through):
         proxies[0].delay = 0.0
 
 
+@pytest.mark.slow
 def test_locks_that_are_left_to_expire_share_a_few_connections_to_a_distant_master(servers, through, interface):
     far = through(servers[0])
     far.delay = 0.1

@@ -49,6 +49,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_a_call_without_a_majority_warns_while_it_waits(outage, call):
     url, cause = outage
@@ -131,6 +132,7 @@ def test_a_wrong_password_ends_a_wait_at_once_but_lock_returns_false(interface, 
     assert "WRONGPASS" in caplog.text
 
 
+@pytest.mark.slow
 def test_lock_returns_its_true_validity_after_a_slow_log_handler(servers):
     class Slow(logging.Handler):
         def emit(self, record):
@@ -151,6 +153,7 @@ def test_lock_returns_its_true_validity_after_a_slow_log_handler(servers):
 # -- a late or repeated answer is no loss ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 1.3])
 @pytest.mark.parametrize("delay", [0.08, 0.4])
 def test_a_late_answer_to_the_release_is_no_loss(interface, masters, through, block, delay):
@@ -215,6 +218,7 @@ def test_a_passing_error_is_no_loss_for_a_client_with_its_own_methods(masters, e
     nothing_left([server])
 
 
+@pytest.mark.slow
 def test_a_release_in_a_finally_does_not_replace_an_interrupt(masters):
     places = masters(1)
 
@@ -243,6 +247,7 @@ def test_a_release_in_a_finally_does_not_replace_an_interrupt(masters):
         run(in_task(amanager(places).mutex("s", ttl=3)))
 
 
+@pytest.mark.slow
 def test_a_lock_that_expires_between_its_read_and_its_release_was_held(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -357,6 +362,7 @@ def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(in
     back.join()
 
 
+@pytest.mark.slow
 def test_a_loss_is_found_although_a_new_connection_takes_long(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)

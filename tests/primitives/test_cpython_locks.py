@@ -30,6 +30,7 @@ NOT_APPLICABLE = {
         for case in unittest.defaultTestLoader.getTestCaseNames(getattr(lock_tests, suite))
     ],
 )
+@pytest.mark.slow
 def test_a_mutex_passes(suite, case, servers):
     if case in NOT_APPLICABLE:
         pytest.skip(NOT_APPLICABLE[case])

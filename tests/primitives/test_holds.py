@@ -222,6 +222,7 @@ def test_a_task_that_waits_for_itself_is_told_and_other_tasks_are_not(servers, c
     assert "holds it itself" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(servers, caplog, monkeypatch):
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 1)
     dlm = amanager(servers)
@@ -293,6 +294,7 @@ def test_a_block_ends_when_its_loop_is_closed(servers):
     task.get_coro().close()
 
 
+@pytest.mark.slow
 def test_a_block_goes_on_if_only_the_loop_of_its_grant_is_closed(servers):
     dlm, stack = amanager(servers), contextlib.AsyncExitStack()
     acquired = asyncio.run(dlm.semaphore("r", 1).acquire())

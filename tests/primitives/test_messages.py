@@ -14,7 +14,7 @@ from support.locks import occupy, take
 def test_calls_in_the_style_of_other_libraries_are_explained(interface):
     dlm = interface.redlock(MemoryServers())
     with pytest.raises(TypeError, match="leave out the parentheses"):
-        dlm.rwlock("r").read()
+        getattr(dlm, "_own", dlm).rwlock("r").read()
     for options in ({}, {"timeout": 10}):
         with pytest.raises(TypeError, match=r"use mutex\(name"):
             dlm.lock("a", **options)
@@ -38,6 +38,7 @@ def test_two_coroutines_that_take_a_mutex_for_threads_are_told_of_asyncredlock(c
         assert "reentrant" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock, is_data", [("mutex", True), ("read", True), ("mutex", False)])
 def test_a_wait_for_data_that_never_expires_is_not_silent(interface, masters, caplog, lock, is_data):
     (server,) = masters(1)

@@ -35,6 +35,7 @@ def test_a_release_leaves_the_rest_of_the_time(servers, interface, ttl):
     assert not dlm.locked("r")
 
 
+@pytest.mark.slow
 def test_an_outage_at_the_release_does_not_lengthen_min_hold(masters, through):
     (server,) = masters(1)
     proxy = through(server)

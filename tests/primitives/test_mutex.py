@@ -124,6 +124,7 @@ def test_a_later_thread_or_another_greenlet_does_not_reenter():
     assert [in_thread(lambda: mutex.acquire(blocking=False)) for _ in range(2)] == [True, False]
 
 
+@pytest.mark.slow
 def test_a_direct_call_of_exit_does_not_end_the_hold_of_another_greenlet(monkeypatch):
     greenlet = pytest.importorskip("greenlet").greenlet
     masters, leases = MemoryServers(1), []
@@ -172,6 +173,7 @@ def is_in_finalizer(frame):
     return frame.f_code.co_name == "<genexpr>" or Registry._drop.__code__ in callers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2])
 def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     servers = masters(1)

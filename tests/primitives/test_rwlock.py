@@ -226,6 +226,7 @@ def test_time_passes_for_readers_in_memory():
         servers.lose("r")
 
 
+@pytest.mark.slow
 def test_servers_in_memory_do_what_the_script_does(masters):
     """The times are far apart, so that the duration of this test makes no difference."""
     (real,), (memory,), chance = masters(1), MemoryServers(1), random.Random(1)
@@ -250,6 +251,7 @@ def test_servers_in_memory_do_what_the_script_does(masters):
 # -- fairness ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     """Redisson 5379, and Symfony."""
     with client().rwlock("r", ttl=0.6).read:
@@ -358,6 +360,7 @@ def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through)
     nothing_left([server])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy, other", [("read", "write"), ("write", "read")])
 @pytest.mark.parametrize("setting", ["queue", "no tracking", "RESP2", "fencing", "memory"])
 def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting):
@@ -492,6 +495,7 @@ def test_a_read_outside_a_block_waits_behind_the_writer_and_says_why(client, poo
     writer.result()
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_a_read_is_renewed_at_maxmemory(spawn):
     server = spawn("--maxmemory-policy", "noeviction")

@@ -44,6 +44,7 @@ def test_changing_majorities_make_no_further_permit():
     assert [*map(bool, results)] == [True, True, False]
 
 
+@pytest.mark.slow
 def test_an_outage_raises(servers):
     for server in servers[:2]:
         server.kill()

@@ -169,14 +169,17 @@ def storm(servers, source):
     return int(said)
 
 
+@pytest.mark.slow
 def test_exceptions_from_signal_handlers_leave_no_keys(masters):
     assert storm(masters(3), SET_UP + BY_SIGNALS + AFTERWARDS) > 10
 
 
+@pytest.mark.slow
 def test_exceptions_set_into_threads_leave_no_keys(masters):
     assert storm(masters(3), SET_UP + INTO_THREADS + AFTERWARDS) > 10
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("gevent") is None, reason="gevent is not installed")
 def test_gevent_timeouts_leave_no_keys(masters):
     patch = "from gevent import monkey; monkey.patch_all()\nimport gevent\n"

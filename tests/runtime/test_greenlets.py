@@ -78,6 +78,7 @@ say(while_held)
     assert len({server.get("r") for server in servers} - {None}) == 1
 
 
+@pytest.mark.slow
 def test_lock_and_unlock_do_not_end_the_next_sleep_early(program, masters):
     """eventlet's `select` switches once for each ready descriptor, and a second switch would end the next wait."""
     said = program(
@@ -99,6 +100,7 @@ say(short)
     assert said == ["0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hung", [1, 2, 3])
 def test_other_greenlets_run_while_one_waits_for_hung_masters(program, masters, hung):
     servers = masters(3)
@@ -280,6 +282,7 @@ say(os.waitpid(child, 0)[1])
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_renewed_lease_is_kept_while_greenlets_run(program, masters):
     """The thread that handles renewals is a greenlet here, too. A wait for the loss lets the others run."""
     servers = masters(3)

@@ -54,6 +54,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("wait", WAITS)
 def test_process_exits_quietly_while_daemon_threads_wait(masters, wait, end):
@@ -79,6 +80,7 @@ def test_process_exits_quietly_while_daemon_threads_wait(masters, wait, end):
     assert (code, out, err) == (-15 if end == "SIGTERM" else 0, "", "")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs on_exit of glibc")
 def test_threads_that_outlive_the_interpreter_are_quiet(masters):
     """The threads return from a long wait when the interpreter is gone: the C library sleeps after its end."""
@@ -150,6 +152,7 @@ def descriptors():
     return len(os.listdir("/proc/self/fd"))  # noqa: PTH208
 
 
+@pytest.mark.slow
 @needs_proc
 @pytest.mark.parametrize("hung", [0, 1, 3])
 def test_collected_managers_leave_no_descriptors(masters, hung):

@@ -53,6 +53,7 @@ def test_threads_share_a_manager_and_exclude_each_other(masters, workers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_threads_with_different_resources_get_only_their_own_locks(masters):
     """Every thread gets its own lock and never the reply to another thread."""
     servers = masters(3)
@@ -98,6 +99,7 @@ def test_number_of_connections_does_not_exceed_concurrent_calls(masters):
     assert len(server.connections()) <= 16
 
 
+@pytest.mark.slow
 def test_waiting_threads_do_not_block_the_release(masters):
     """Neither the GIL nor a pool is held during the wait, so the holder can release its lock."""
     servers = masters(1)
@@ -890,6 +892,7 @@ def test_asynchronous_exceptions_at_random_moments_leave_no_keys(masters):
 # -- exit --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["return", "sys.exit", "exception"])
 def test_process_exits_cleanly_while_daemon_threads_lock_and_wait(masters, way):
     """The interpreter exits during these calls without a crash, a message or a hang."""
@@ -982,6 +985,7 @@ def test_memory_does_not_grow_over_100_000_pairs_of_lock_and_unlock(masters):
     assert grown < 1_000_000  # ten bytes per pair
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 def test_number_of_file_descriptors_does_not_grow_while_masters_fail(masters):
     """One of three masters is dead and one hangs. Every call reconnects, or waits to reconnect, and fails."""

@@ -183,6 +183,7 @@ def test_a_login_is_not_sent_to_a_server_that_is_not_trusted(masters, said, auth
     assert_secret(said())
 
 
+@pytest.mark.slow
 def test_a_login_is_not_sent_as_plain_text_if_the_url_requires_tls(masters, through, said):
     (server,) = masters(1)
     restrict(server)

@@ -132,6 +132,7 @@ def test_asyncio_manager_calls_the_credential_provider(three):
         ((USER, "canary"), "refused the login"),
     ],
 )
+@pytest.mark.slow
 def test_provider_error_is_reported_for_its_master_without_its_text(three, caplog, answer, text):
     servers, tokens = three
     dlm = Redlock(
@@ -153,6 +154,7 @@ def test_provider_error_is_reported_for_its_master_without_its_text(three, caplo
     assert [each.failure for each in dlm.stats().servers[1:]] == [None, None]
 
 
+@pytest.mark.slow
 def test_hanging_provider_delays_only_its_own_master(three):
     servers, tokens = three
     over = threading.Event()
@@ -179,6 +181,7 @@ def _takes_part(dlm, server):
     return has_it
 
 
+@pytest.mark.slow
 def test_event_loop_runs_while_a_provider_is_called(three):
     servers, tokens = three
     turned = threading.Event()
@@ -198,6 +201,7 @@ def test_event_loop_runs_while_a_provider_is_called(three):
     run_in_loop(main())
 
 
+@pytest.mark.slow
 def test_error_of_a_signal_handler_during_a_provider_call_is_raised(masters):
     (server,) = masters(1)
     program = """
@@ -292,6 +296,7 @@ print(type(taken[0]).__name__)
     assert run_bare(program, *(str(server.port) for server in servers)) == "Lease"
 
 
+@pytest.mark.slow
 @pytest.mark.once
 def test_process_can_exit_while_a_provider_is_called(masters):
     (server,) = masters(1)

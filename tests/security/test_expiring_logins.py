@@ -62,6 +62,7 @@ def entra_id(tokens):
     return kind(tokens, TokenManagerConfig(0.5, 0, 1000, RetryPolicy(1, 10)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["client", "dict"])
 def test_a_provider_needs_only_an_async_method_and_renewals_need_no_event_loop(server, form):
     async def main():

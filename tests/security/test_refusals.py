@@ -176,6 +176,7 @@ def test_no_lock_is_taken_unless_the_server_confirms_the_login(scripted, name):
     assert {command.name for command in server.commands} == {"AUTH", "SELECT"}
 
 
+@pytest.mark.slow
 def test_a_slow_login_has_the_timeout_for_connecting(scripted):
     server = scripted(lambda command: Late(1.0, OK) if command.name == "AUTH" else None)
     query = f"protocol=2&socket_timeout=0.5&socket_connect_timeout={PROMPT}"

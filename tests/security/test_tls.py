@@ -163,6 +163,7 @@ def engine_accepts(place):
     return bool(lock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [*MODES, "system store"])
 @pytest.mark.parametrize("name", CASES)
 def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, monkeypatch, logged, name, mode):

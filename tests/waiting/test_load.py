@@ -42,6 +42,7 @@ def commands(server):
     return server.info("total_commands_processed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_calls_are_served_although_each_gets_its_turn_just_before_its_timeout(masters, through, interface, count):
     """Four requests come for each round trip, so at most a quarter can be served."""
@@ -114,6 +115,7 @@ def test_a_wrong_password_ends_all_waits_of_a_burst_without_a_pause_for_each(spa
     assert time.monotonic() - start < 10
 
 
+@pytest.mark.slow
 def test_permits_that_cannot_be_read_are_not_granted_one_for_each_pause(masters):
     (server,) = masters(1)
     server.admin.execute_command("ACL SETUSER blind on nopass ~* +@all -pttl -mget")
@@ -187,6 +189,7 @@ def test_a_process_with_many_callers_lets_another_one_in_after_eight_grants(mast
     assert order.index(other) <= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 40])
 def test_a_semaphore_that_was_full_once_serves_all_calls_again(servers, through, processes):
     """The load needs a third of the permits, but it is four times what a queue passes on one by one."""
@@ -228,6 +231,7 @@ def test_the_callers_of_a_large_semaphore_need_little_memory(servers, record_pro
     assert mebibytes < 100  # it is about 60 without the GIL; a copy of all permits for each caller took 952
 
 
+@pytest.mark.slow
 def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
     (server,) = masters(1)
     dlm = manager([server])
@@ -248,6 +252,7 @@ def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
         lease.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("permits", [1, 50])
 @pytest.mark.parametrize("denied", ["-client", "-rpush", "-client -mget"])
 def test_a_waiter_that_polls_sends_fewer_commands_than_redis_pys_lock(masters, permits, denied):

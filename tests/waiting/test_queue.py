@@ -88,6 +88,7 @@ def test_waiters_are_served_in_the_order_in_which_they_came(servers, through):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through, interface, count):
     servers, order = masters(count), []
@@ -186,6 +187,7 @@ def test_a_task_that_is_cancelled_leaves_the_queue(servers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_a_killed_waiter_delays_the_others_only_briefly(servers):
     lock, order = manager(servers).lock("r", TTL), []
     with program(servers) as first, program(servers) as second:
@@ -234,6 +236,7 @@ def test_a_stopped_process_at_the_head_of_the_queue_is_overtaken(servers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_a_distant_waiter_is_not_overtaken_by_a_near_one(servers, through):
     """The second waiter gives the first one enough time to take the lock."""
     lock, order = manager(servers).lock("r", TTL), []
@@ -252,6 +255,7 @@ def test_a_distant_waiter_is_not_overtaken_by_a_near_one(servers, through):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_the_queue_moves_to_another_master_when_its_master_dies(servers):
     lock, order = manager(servers).lock("r", TTL), []
     waiters = [Waiter(servers, name, order) for name in range(9)]
@@ -265,6 +269,7 @@ def test_the_queue_moves_to_another_master_when_its_master_dies(servers):
     nothing_left(others)
 
 
+@pytest.mark.slow
 def test_commands_per_hand_over_do_not_grow_with_the_number_of_waiters(servers):
     """Commands inside scripts count as well. Those that connect or keep a place do not: no hand-over causes them."""
 
@@ -353,6 +358,7 @@ def test_callers_that_want_several_names_do_not_block_a_free_one(servers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_a_waiter_joins_the_queue_later_if_its_master_is_busy(scripted):
     """The lock is free only after the waiter has tried to join the queue in more than one of its waits."""
 
@@ -448,6 +454,7 @@ def test_five_hundred_threads_wait_with_256_descriptors(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_more_threads_can_wait_when_the_masters_accept_no_new_clients(servers):
     dlm, order = manager(servers), []
     warm(dlm, servers)

@@ -122,6 +122,7 @@ def calls(servers, command):
     return [server.admin.info("commandstats").get(f"cmdstat_{command}", {"calls": 0})["calls"] for server in servers]
 
 
+@pytest.mark.slow
 def test_waiters_of_one_manager_do_not_split_the_votes(servers):
     """Only the first of five waiters asks. The others wait behind it."""
     for server in servers:
@@ -149,6 +150,7 @@ def test_a_release_wakes_a_waiting_call_of_lock(servers):
     assert now() - begin < PROMPT
 
 
+@pytest.mark.slow
 def test_none_of_twenty_waiters_starves_or_sends_too_many_commands(servers, record_property):
     """In a thousand hand-overs, an even share is fifty. For each, every waiter may send two commands per master."""
     held = dict.fromkeys(range(20), 0)
@@ -209,6 +211,7 @@ def test_a_waiter_polls_although_an_earlier_one_has_left_before_the_refusal_came
     assert "cmdstat_rpush" not in server.admin.info("commandstats")
 
 
+@pytest.mark.slow
 def test_a_waiter_asks_again_for_notifications_if_the_server_was_busy(spawn, through):
     server = spawn("--lua-time-limit", "10")
     proxy = through(server)
@@ -243,6 +246,7 @@ def test_a_waiter_is_woken_although_one_server_was_restarted(servers):
     assert waiter.took_it()
 
 
+@pytest.mark.slow
 def test_a_call_without_pauses_lets_other_tasks_run(servers):
     """The servers were just started, so with `restart_guard` no round has to wait for their answers."""
     ticks = 0
