@@ -14,8 +14,8 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a call that has its result still waits for answers that it can do without: those of a minority, and the
-/// name of a holder for an error message.
+/// How long a call that has its result still waits for answers that it can do without: those of a minority that is
+/// slow or still connecting, and the name of a holder for an error message.
 pub const OPTIONAL_ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long a request may be unanswered before a second one is sent, over another connection or to suspect masters.
@@ -107,8 +107,11 @@ pub const LIST_TTL_MS: u64 = 2 * TICKET_TTL_MS;
 /// 5 ms, the second waiter passes the first whenever a busy machine delays one answer.
 pub const MIN_HEAD_START: Duration = Duration::from_millis(25);
 
-/// How often a waiter that is further behind looks whether the lock is idle. With the next time and the head start, it
-/// gets a lock within a second however many waiters have died.
+/// The longest head start. With [`QUEUE_CHECK_INTERVAL`] and [`QUEUE_STALL_TIME`], it adds up to a second. So a waiter
+/// gets an idle lock within that time, however many others have died.
+pub const MAX_HEAD_START: Duration = Duration::from_millis(500);
+
+/// How often a waiter that is further behind looks whether the lock is idle.
 pub const QUEUE_CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
 /// How long the queue of an idle lock must stand still before such a waiter passes the others.

@@ -38,7 +38,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::timing::{
-    DEFAULT_TIMEOUT, LIST_TTL_MS, MIN_HEAD_START, NOTIFICATION_TIMEOUT, QUEUE_CHECK_INTERVAL, QUEUE_STALL_TIME,
+    LIST_TTL_MS, MAX_HEAD_START, MIN_HEAD_START, NOTIFICATION_TIMEOUT, QUEUE_CHECK_INTERVAL, QUEUE_STALL_TIME,
     TICKET_REFRESH_INTERVAL, TICKET_TTL_MS,
 };
 use crate::wire::script;
@@ -311,7 +311,7 @@ impl WaitQueue {
     /// How long the `first` waiter has for its try. One that is only far away must have enough time.
     fn delay_behind(&self, first: &[u8]) -> Duration {
         (self.master.round_trip_time().max(round_trip_of(first)) * DELAY_ROUND_TRIPS)
-            .clamp(MIN_HEAD_START, DEFAULT_TIMEOUT)
+            .clamp(MIN_HEAD_START, MAX_HEAD_START)
     }
 
     /// Reads the key of a ticket, and has the master notify of its next change.

@@ -31,16 +31,16 @@ pub trait SessionSource: Send + Sync {
     fn event_log(&self) -> &EventLog;
 }
 
-/// A task, and the pool on whose masters it runs.
+/// What to do, and the pool on whose masters it runs.
 pub(super) struct Job {
     pub(super) pool: Arc<dyn SessionSource>,
-    pub(super) task: Task,
+    pub(super) kind: JobKind,
 }
 
 /// An operation for which a caller waits in its own thread.
 pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
 
-pub(super) enum Task {
+pub(super) enum JobKind {
     /// Runs an operation until it ends, or until the receiver cancels it.
     Run(Operation, oneshot::Receiver<()>),
     /// Renews a lease until it ends.

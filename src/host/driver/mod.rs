@@ -35,7 +35,7 @@ use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::release::{Subject, release};
 use crate::engine::shared_lease::SharedLease;
 use crate::engine::{Session, SessionContext};
-use crate::host::driver::job::{Job, Renewal, Task};
+use crate::host::driver::job::{Job, JobKind, Renewal};
 use crate::host::per_process::PerProcess;
 use crate::lease::Step;
 use crate::lock_state::LockState;
@@ -55,7 +55,7 @@ pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
         Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),
     };
-    current().post(Job { pool, task: Task::Renew(Renewal::new(lease)) }, due)
+    current().post(Job { pool, kind: JobKind::Renew(Renewal::new(lease)) }, due)
 }
 
 /// Runs the repairs that calls in this process have queued.
@@ -64,19 +64,19 @@ pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
 ///
 /// The thread cannot be started.
 pub(super) fn run_repairs(pool: Arc<dyn SessionSource>) -> io::Result<()> {
-    current().post(Job { pool, task: Task::Repair }, Instant::default())
+    current().post(Job { pool, kind: JobKind::Repair }, Instant::default())
 }
 
 /// Closes a session of a closed pool when its masters have answered, or at once if the thread cannot be started.
 pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
-    _ = current().post(Job { pool, task: Task::Flush(Some(session)) }, Instant::default());
+    _ = current().post(Job { pool, kind: JobKind::Flush(Some(session)) }, Instant::default());
 }
 
 /// Releases a lease that its holder has let go, unless the holder has sent the release within `RELEASE_GRACE`. A signal
 /// may interrupt the holder, or its event loop may stop. If the thread cannot be started, the holder is on its own.
 pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     let due = BootClock.now().after(RELEASE_GRACE);
-    _ = current().post(Job { pool, task: Task::EnsureRelease(lease, due) }, due);
+    _ = current().post(Job { pool, kind: JobKind::EnsureRelease(lease, due) }, due);
 }
 
 /// Calls `work` at the instant `due`, unless `cancelled` is set or the process ends before.
@@ -86,7 +86,7 @@ pub(super) fn run_later(
     cancelled: Arc<SetOnce<()>>,
     work: impl FnOnce() + Send + 'static,
 ) {
-    _ = current().post(Job { pool, task: Task::Later(due, cancelled, Box::new(work)) }, due);
+    _ = current().post(Job { pool, kind: JobKind::Later(due, cancelled, Box::new(work)) }, due);
 }
 
 /// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.

@@ -14,7 +14,7 @@ use crate::engine::renew::keep;
 use crate::engine::repair;
 use crate::engine::shared_lease::SharedLease;
 use crate::engine::{Masters, Session};
-use crate::host::driver::job::{Job, SessionSource, Task};
+use crate::host::driver::job::{Job, JobKind, SessionSource};
 use crate::quorum::Ownership;
 use crate::runtime::HostWaker;
 use crate::sync::TaskCounter;
@@ -69,11 +69,11 @@ impl DriverSession {
     }
 
     /// Spawns a task. It counts as foreground or as background until it drops that guard.
-    pub(super) fn begin(&mut self, task: Task) {
+    pub(super) fn begin(&mut self, kind: JobKind) {
         let foreground = self.foreground.enter();
         let background = self.background.enter();
-        match task {
-            Task::Run(operation, cancelled) => {
+        match kind {
+            JobKind::Run(operation, cancelled) => {
                 let cancel_all = Arc::clone(&self.cancel_all);
                 let (cancel, cancel_of_operation) = oneshot::channel::<()>();
                 self.idle_timeout = IDLE_TIMEOUT;
@@ -83,7 +83,7 @@ impl DriverSession {
                 });
                 self.session.spawn(|context| operation(context, cancel_of_operation.fuse()).map(|()| drop(foreground)));
             }
-            Task::EnsureRelease(lease, due) => {
+            JobKind::EnsureRelease(lease, due) => {
                 self.leases.push(Arc::downgrade(&lease));
                 self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|context| async move {
@@ -91,7 +91,7 @@ impl DriverSession {
                     drop(background);
                 });
             }
-            Task::Renew(mut renewal) => {
+            JobKind::Renew(mut renewal) => {
                 self.leases.push(Arc::downgrade(&renewal.lease));
                 self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|context| async move {
@@ -100,19 +100,19 @@ impl DriverSession {
                     drop((renewal, foreground));
                 });
             }
-            Task::Release(lease) => self.session.spawn(|context| async move {
+            JobKind::Release(lease) => self.session.spawn(|context| async move {
                 release_at_exit(&context, &lease).await;
                 drop(foreground);
             }),
-            Task::Later(due, cancelled, work) => self.session.spawn(|context| async move {
+            JobKind::Later(due, cancelled, work) => self.session.spawn(|context| async move {
                 select(context.handle().sleep_until(due), pin!(cancelled.wait())).await;
                 if !cancelled.initialized() {
                     work();
                 }
                 drop(background);
             }),
-            Task::Flush(_) => {}
-            Task::Repair => self.session.spawn(|context| async move {
+            JobKind::Flush(_) => {}
+            JobKind::Repair => self.session.spawn(|context| async move {
                 repair::run_repairs(&context).await;
                 drop(background);
             }),
@@ -123,7 +123,7 @@ impl DriverSession {
     pub(super) fn finish(&mut self) -> Vec<Job> {
         self.cancel_all.notify_waiters();
         let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
-        let release = |lease| Job { pool: Arc::clone(&self.pool), task: Task::Release(lease) };
+        let release = |lease| Job { pool: Arc::clone(&self.pool), kind: JobKind::Release(lease) };
         leases.filter(|lease| !lease.with(|state| state.has_release_ended())).map(release).collect()
     }
 

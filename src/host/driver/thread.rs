@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Session;
-use crate::host::driver::job::{Job, Operation, SessionSource, Task};
+use crate::host::driver::job::{Job, JobKind, Operation, SessionSource};
 use crate::host::driver::session::DriverSession;
 use crate::host::{System, blocking};
 use crate::os;
@@ -116,7 +116,7 @@ impl Driver {
         operation: Operation,
         cancelled: oneshot::Receiver<()>,
     ) -> io::Result<()> {
-        self.post(Job { pool, task: Task::Run(operation, cancelled) }, Instant::default())
+        self.post(Job { pool, kind: JobKind::Run(operation, cancelled) }, Instant::default())
     }
 
     /// Has the thread look at its sessions now, if there is a thread.
@@ -287,7 +287,7 @@ impl DriverThread {
         // Take the jobs one at a time, so that the others stay in the queue if one of them panics.
         let busy_until = BootClock.now().after(BUSY_WAIT);
         while let Some(job) = self.next_job() {
-            if !matches!(job.task, Task::Run(..)) {
+            if !matches!(job.kind, JobKind::Run(..)) {
                 self.busy_until = busy_until;
             }
             self.begin(job);
@@ -305,26 +305,26 @@ impl DriverThread {
     }
 
     /// Starts a job in the session for its pool, or in one that the job brings along.
-    fn begin(&mut self, Job { pool, mut task }: Job) {
-        let awaiting = match &mut task {
-            Task::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
-            Task::EnsureRelease(lease, _) if lease.is_release_confirmed() => return,
-            Task::Renew(renewal) => {
+    fn begin(&mut self, Job { pool, mut kind }: Job) {
+        let awaiting = match &mut kind {
+            JobKind::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
+            JobKind::EnsureRelease(lease, _) if lease.is_release_confirmed() => return,
+            JobKind::Renew(renewal) => {
                 renewal.is_renewed = true;
                 None
             }
-            Task::Release(lease) => pool.lend_awaiting(&lease.lock_state().key),
-            Task::Flush(session) => session.take(),
-            Task::Run(..) | Task::EnsureRelease(..) | Task::Later(..) | Task::Repair => None,
+            JobKind::Release(lease) => pool.lend_awaiting(&lease.lock_state().key),
+            JobKind::Flush(session) => session.take(),
+            JobKind::Run(..) | JobKind::EnsureRelease(..) | JobKind::Later(..) | JobKind::Repair => None,
         };
         let is_lent = awaiting.is_some();
         let known = self.sessions.iter_mut().find(|driven| !is_lent && driven.serves(&pool));
         if let Some(driven) = known {
-            return driven.begin(task);
+            return driven.begin(kind);
         }
         let session = awaiting.unwrap_or_else(|| pool.new_session());
         let mut driven = DriverSession::new(pool, session, is_lent, &self.host_waker);
-        driven.begin(task);
+        driven.begin(kind);
         self.sessions.push(driven);
     }
 
@@ -446,8 +446,8 @@ mod tests {
     }
 
     fn try_to_renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) -> io::Result<()> {
-        let task = Task::Renew(Renewal::new(Arc::clone(lease)));
-        driver.post(Job { pool: pool(), task }, BootClock.now())
+        let kind = JobKind::Renew(Renewal::new(Arc::clone(lease)));
+        driver.post(Job { pool: pool(), kind }, BootClock.now())
     }
 
     fn wait_for_end(driver: &Driver) {
@@ -550,7 +550,7 @@ mod tests {
     fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
         let mut thread = DriverThread::new(&Arc::default()).unwrap();
         let (lease, _heard) = lease(1_000_000_000, || ());
-        thread.begin(Job { pool: pool(), task: Task::Renew(Renewal::new(lease)) });
+        thread.begin(Job { pool: pool(), kind: JobKind::Renew(Renewal::new(lease)) });
         thread.sessions.iter_mut().for_each(DriverSession::turn);
         let now = BootClock.now();
         assert_eq!(thread.awaited(now).1, now.after(MAX_WAIT));
