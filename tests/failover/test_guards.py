@@ -110,7 +110,6 @@ def test_recently_started_master_with_appendfsync_everysec_has_no_vote(spawn):
     assert guarded([server], 600).lock("r", TTL) is False
 
 
-@pytest.mark.slow
 def test_master_that_was_a_replica_has_no_vote_for_the_guard_time(spawn):
     server, other = spawn(), spawn()
     age([server])

@@ -141,7 +141,6 @@ def test_lease_of_an_exit_handler_is_renewed(servers):
     nothing_left(servers)
 
 
-@pytest.mark.slow
 def test_lease_is_renewed_while_other_threads_fork_all_the_time(servers):
     source = """
         import subprocess

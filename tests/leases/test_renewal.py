@@ -77,7 +77,6 @@ def test_a_slow_holder_keeps_its_lease(servers, dlm):
     nothing_left(servers)
 
 
-@pytest.mark.slow
 def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
     """Neither a thread of Python nor an event loop runs meanwhile."""
     with interface.manager(servers).mutex("r", ttl=0.9) as lease:

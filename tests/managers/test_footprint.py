@@ -35,7 +35,6 @@ def use_everything(dlm, server, name):
     dlm.locks(f"{name}*")
 
 
-@pytest.mark.slow
 @pytest.mark.every_kind
 def test_no_call_leaves_keys_tracking_entries_or_connections(interface, spawn):
     server = spawn()

@@ -124,16 +124,16 @@ def test_a_later_thread_or_another_greenlet_does_not_reenter():
     assert [in_thread(lambda: mutex.acquire(blocking=False)) for _ in range(2)] == [True, False]
 
 
-@pytest.mark.slow
 def test_a_direct_call_of_exit_does_not_end_the_hold_of_another_greenlet(monkeypatch):
     greenlet = pytest.importorskip("greenlet").greenlet
     masters, leases = MemoryServers(1), []
     mutex, release = Redlock(masters).mutex("r"), masters[0].eval
 
     def release_and_switch(*arguments):
-        monkeypatch.undo()
         reply = release(*arguments)
-        leases.append(greenlet(mutex.__enter__).switch())
+        if arguments[0] == Redlock.unlock_script:  # and not the read before it
+            monkeypatch.undo()
+            leases.append(greenlet(mutex.__enter__).switch())
         return reply
 
     mutex.__enter__()  # as a wrapper does, such as threading.Condition

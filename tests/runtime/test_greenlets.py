@@ -282,7 +282,6 @@ say(os.waitpid(child, 0)[1])
     nothing_left(servers)
 
 
-@pytest.mark.slow
 def test_renewed_lease_is_kept_while_greenlets_run(program, masters):
     """The thread that handles renewals is a greenlet here, too. A wait for the loss lets the others run."""
     servers = masters(3)

@@ -56,7 +56,7 @@ class ServerKind(Enum):
 
 @functools.cache
 def binaries() -> dict[ServerKind, Path]:
-    """Return the servers from wheels. Those on the PATH are not used, so that each machine tests the same.
+    """Return the servers from wheels. Those on the PATH are not used, so that they cannot change a result.
 
     The program that ``TEST_SERVER`` names comes first, in place of the newest kind whose commands it has.
     """
