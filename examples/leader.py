@@ -1,4 +1,4 @@
-"""Run `python leader.py` in several terminals. One process leads, and another takes over when you stop it."""
+"""Run `python leader.py` in several terminals. One process leads, and another takes over when you `kill` it."""
 
 import os
 import signal
