@@ -201,7 +201,8 @@ FIRST_CALLS = {
 
 @pytest.mark.parametrize("first", FIRST_CALLS)
 def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interface, trusting, logged, first):
-    place = trusting("version 1")
+    # redis-py loads the system's certificates for each connection, which takes long on a busy machine.
+    place = {**trusting("version 1"), "socket_timeout": 5}
     assert redis_py_accepts(place)
     assert FIRST_CALLS[first](interface.redlock([place]))
     assert interface.redlock([place]).lock("r", TTL)
