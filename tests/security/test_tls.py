@@ -200,10 +200,13 @@ FIRST_CALLS = {
 
 
 @pytest.mark.parametrize("first", FIRST_CALLS)
-def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interface, trusting, logged, first):
-    # redis-py loads the system's certificates for each connection, which takes long on a busy machine.
-    place = {**trusting("version 1"), "socket_timeout": 5}
+def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(
+    interface, trusting, logged, monkeypatch, first
+):
+    place = trusting("version 1")
     assert redis_py_accepts(place)
+    # redis-py loads the system's certificates for each connection, which takes long on a busy machine.
+    monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda *_: None)
     assert FIRST_CALLS[first](interface.redlock([place]))
     assert interface.redlock([place]).lock("r", TTL)
     assert logged().count(FALLBACK) == 1
