@@ -12,9 +12,7 @@ use futures_util::future::{Either, FusedFuture, pending, select};
 
 use crate::clock::Instant;
 use crate::engine::attempt::RoundPlan;
-use crate::engine::request::{
-    AcquireFailure, Cancel, Held, Request, Retry, Target, Vote, failure_reason, lacks_fencing_quorum,
-};
+use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
 use crate::engine::waiting::{Try, Waiting, queue};
 use crate::engine::{Masters, SessionContext, inspect, permits};
@@ -301,11 +299,6 @@ impl Call {
 /// Whether others are ahead of a new call: they wait, or as many are `asking` as can be granted.
 fn is_behind(masters: &Masters, request: &Request, asking: usize) -> bool {
     asking >= request.target.capacity() || queue::has_waiters(masters, request)
-}
-
-/// Whether a round has failed because of other clients, and not because of the masters.
-fn is_contended(votes: &[Vote], quorum: usize) -> bool {
-    failure_reason(votes, quorum) == AcquireFailure::Contended
 }
 
 /// Whether a failed round ends the call, because another one would fail in the same way. After a denial, `lock()` still

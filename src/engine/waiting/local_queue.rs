@@ -30,7 +30,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::WaiterGuard;
 use crate::engine::read::Tracking;
-use crate::engine::request::{AcquireFailure, Request, Role, Target, Vote, failure_reason};
+use crate::engine::request::{Request, Role, Target, Vote, is_contended};
 use crate::engine::waiting::gate::{self, Gate};
 use crate::engine::waiting::monitor::Monitor;
 use crate::engine::waiting::queue::{self, Place, Rank};
@@ -199,7 +199,7 @@ impl<'a> Waiter<'a> {
         let (availability, changed_at) = watch.with(|view| (view.availability(self.request.quorum), view.changed_at));
         queue.is_contended |= availability == Availability::Held || matches!(rank, Rank::Second(_) | Rank::Behind);
         // Masters that are known to fail will not answer the read. Only a try tells the call why.
-        let is_outage = || failure_reason(&self.masters.presumed(), self.request.quorum) != AcquireFailure::Contended;
+        let is_outage = || !is_contended(&self.masters.presumed(), self.request.quorum);
         let is_read_hopeless = availability == Availability::Unknown && is_outage();
         let read_timeout = if is_read_hopeless { Duration::ZERO } else { read_timeout };
         let Some(delay) = delay(rank, &availability, read_timeout) else {

@@ -27,7 +27,7 @@ use futures_util::future::{Either, FusedFuture, select};
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::engine::Masters;
-use crate::engine::request::{AcquireFailure, Cancel, Request, Retry, Vote, failure_reason};
+use crate::engine::request::{Cancel, Request, Retry, Vote, is_contended};
 use crate::engine::waiting::local_queue::Waiter;
 use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
 use crate::wire::script::Grant;
@@ -90,7 +90,7 @@ impl<'a> Waiting<'a> {
     /// `None` if the call has used up its time or its tries, or is cancelled.
     pub(super) async fn next_try(&mut self, votes: Option<&[Vote]>, cancel: &mut Cancel) -> Option<Try> {
         let Schedule { masters, request, .. } = self.schedule;
-        let is_refused = votes.is_none_or(|votes| failure_reason(votes, request.quorum) == AcquireFailure::Contended);
+        let is_refused = votes.is_none_or(|votes| is_contended(votes, request.quorum));
         votes.filter(|_| is_refused).inspect(|votes| self.record_refusal(votes));
         if !self.schedule.try_continue() {
             return None;
