@@ -98,9 +98,6 @@ pub enum QuarantineReason {
     /// The server was a replica for a while, and has the data of its master since.
     #[error("it was a replica in between, and may have forgotten locks")]
     Demoted,
-    /// Its clock has moved against ours by this many milliseconds.
-    #[error("its clock moved by {0} ms against ours")]
-    Clock(i64),
 }
 
 impl Error {

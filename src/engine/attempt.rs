@@ -141,7 +141,6 @@ impl AcquireAttempt {
         index: usize,
     ) -> impl Future<Output = Result<Result<FencedGrant, BadReply>, Error>> + Send {
         let still_needed = || self.is_still_needed(master);
-        master.watch_clock(&connection);
         let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
         let waited = self.waiting_since.map(|since| self.handle.now().since(since));
         let take = take(connection.clone(), resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed);

@@ -154,7 +154,7 @@ mod tests {
         for other in others {
             assert!(!Arc::ptr_eq(&one, &take(&cache, other)));
         }
-        let guarded = cache.get(vec![Arc::new(endpoint(1))], Guards::new(true, false, 0));
+        let guarded = cache.get(vec![Arc::new(endpoint(1))], Guards::new(true, 0));
         assert!(!Arc::ptr_eq(&one, &guarded));
         let twice = cache.get(vec![Arc::new(endpoint(1)), Arc::new(endpoint(2))], Guards::default());
         assert!(!Arc::ptr_eq(&one, &twice));

@@ -90,8 +90,7 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
                 let is_again = hung_up.is_some();
                 let first = hung_up.get_or_insert(error);
                 if is_again && health.guards().are_on() {
-                    let hint =
-                        "a proxy may lack what restart_guard, clock_guard and min_replicas need: INFO, TIME, WAIT";
+                    let hint = "a proxy may lack what restart_guard and min_replicas need: INFO, WAIT";
                     return Err(match first {
                         Error::Connect(reason) => Error::connect(&format_args!("{reason} ({hint})")),
                         other => other.clone(),

@@ -15,17 +15,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason};
-use crate::master::quarantine::{Guards, MasterHistory, Quarantine, Reading, ServerIdentity};
+use crate::master::quarantine::{Guards, MasterHistory, Quarantine, ServerIdentity};
 use crate::master::topology::Topology;
 use crate::runtime::lock;
 
 /// How long calls do not wait for a master after it has failed. The time doubles with each further failure.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-
-/// The least time between two readings of a master's clock, with and without the clock guard.
-const GUARDED_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a master that has refused to keep a queue is not asked for one.
 const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -121,7 +117,6 @@ struct Record {
     identified: bool,
     is_overdue: bool,
     queue_refused_at: Option<Instant>,
-    clock_due: Instant,
     errors: u64,
     timeouts: u64,
 }
@@ -394,36 +389,10 @@ impl Health {
     }
 
     fn publish(&self, quarantine: Option<Quarantine>, now: Instant) {
-        let Some(quarantine) = quarantine else { return };
-        if quarantine.is_active(&self.guards, now) {
-            let message =
-                format!("Redis at {} is not used until its old locks have expired: {}", self.name, quarantine.reason);
+        if let Some(Quarantine { reason, .. }) = quarantine.filter(|found| found.is_active(&self.guards, now)) {
+            let message = format!("Redis at {} is not used until its old locks have expired: {reason}", self.name);
             self.event_log.push(Level::Warning, message);
-        } else if let QuarantineReason::Clock(_) = quarantine.reason {
-            self.event_log
-                .push(Level::Warning, format!("Redis at {} is not reliable: {}", self.name, quarantine.reason));
         }
-    }
-
-    /// Whether it is time to read its clock. Only one caller gets `true` each time.
-    pub fn claim_clock_check(&self, now: Instant) -> bool {
-        let mut record = lock(&self.record);
-        let is_due = now >= record.clock_due;
-        if is_due {
-            record.clock_due =
-                now.after(if self.guards.clock { GUARDED_CLOCK_CHECK_INTERVAL } else { CLOCK_CHECK_INTERVAL });
-        }
-        is_due
-    }
-
-    /// Records what its clock has shown; `None` if the user may not ask.
-    pub fn read_clock(&self, reading: Option<Reading>) {
-        let Some(reading) = reading else {
-            lock(&self.record).clock_due = Instant::NEVER;
-            return;
-        };
-        let quarantine = lock(&self.history).read_clock(reading);
-        self.publish(quarantine, reading.received);
     }
 }
 
@@ -509,17 +478,14 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_was_replaced_has_no_vote_even_if_its_clock_moves() {
-        let guards = Arc::new(Guards::new(true, false, 10_000));
+    fn a_master_that_was_replaced_has_no_vote_for_a_ttl() {
+        let guards = Arc::new(Guards::new(true, 10_000));
         let health = Health::new("a:1/0".into(), Arc::default(), guards);
         let server =
             |run_id: &str| ServerIdentity { run_id: run_id.into(), uptime: LONG, is_durable: false, promotion: None };
-        let reading = |shown, millis| Reading { shown, sent: at(millis), received: at(millis) };
         health.identify(Some(&server("first")), at(100_000));
-        health.read_clock(Some(reading(LONG, 100_000)));
         assert_eq!(health.quarantine(|| at(100_000)), None);
         health.identify(Some(&server("second")), at(101_000));
-        health.read_clock(Some(reading(2 * LONG, 101_000)));
         let replaced = Some(Error::Quarantined(QuarantineReason::Replaced));
         assert_eq!(health.quarantine(|| at(101_001)), replaced);
         assert_eq!(health.quarantine(|| at(112_000)), None);

@@ -1,5 +1,5 @@
-//! The questions to a server when a connection is made: which server it is, when it started, what it writes to disk,
-//! and what its clock shows. The restart guard asks the first of them again with each lock.
+//! The questions to a server when a connection is made: which server it is, when it started, and what it writes to
+//! disk. The restart guard asks the first of them again with each lock.
 
 use std::collections::HashMap;
 use std::future::{poll_fn, ready};
@@ -16,7 +16,7 @@ use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::health::Health;
-use crate::master::quarantine::{Promotion, Reading, ServerIdentity};
+use crate::master::quarantine::{Promotion, ServerIdentity};
 use crate::master::topology::{SlotRange, parse_slots};
 use crate::runtime::{Handle, lock};
 use crate::wire::script::Reply;
@@ -41,7 +41,14 @@ const SLOT_MAP_KIB: usize = 8192;
 /// Without the restart guard this is asked only once: a user without the right to `INFO` would fill the ACL log. With
 /// the guard, it is an error if the server may not be asked.
 pub(super) async fn identify(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
-    join(ask_identity(connection, health, handle), ask_time_if_due(connection, health, handle)).await.0
+    if health.guards().restart {
+        return Box::pin(ask_in_full(ask_ids(connection), connection, health, handle)).await;
+    }
+    if !health.is_identified() {
+        let server = ask_info(connection, "server").await.ok().and_then(|info| identity(&info));
+        health.identify(server.as_ref(), handle.now());
+    }
+    Ok(())
 }
 
 /// Runs an `exchange` that takes a lock, and finds out which server has answered it. An open connection proves nothing:
@@ -83,17 +90,6 @@ async fn check_identity(connection: &Connection, health: &Health, handle: &Handl
         return Ok(());
     }
     Box::pin(ask_in_full(ready(Ok(info)), connection, health, handle)).await
-}
-
-async fn ask_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
-    if health.guards().restart {
-        return Box::pin(ask_in_full(ask_ids(connection), connection, health, handle)).await;
-    }
-    if !health.is_identified() {
-        let server = ask_info(connection, "server").await.ok().and_then(|info| identity(&info));
-        health.identify(server.as_ref(), handle.now());
-    }
-    Ok(())
 }
 
 async fn ask_ids(connection: &Connection) -> Result<Info, Error> {
@@ -199,19 +195,4 @@ async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error>
     };
     let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
     Ok(text.lines().filter_map(field).collect())
-}
-
-async fn ask_time_if_due(connection: &Connection, health: &Health, handle: &Handle) {
-    if health.claim_clock_check(handle.now()) {
-        ask_time(connection, health, handle).await;
-    }
-}
-
-/// Compares the master's clock with ours.
-pub(super) async fn ask_time(connection: &Connection, health: &Health, handle: &Handle) {
-    let sent = handle.now();
-    let Ok(reply) = connection.call(&cmd("TIME"), None).await else { return };
-    let shown = redis::from_redis_value::<(u64, u32)>(reply).ok();
-    let shown = shown.map(|(seconds, micros)| Duration::new(seconds, micros.min(999_999) * 1000));
-    health.read_clock(shown.map(|shown| Reading { shown, sent, received: handle.now() }));
 }

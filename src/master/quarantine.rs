@@ -1,4 +1,4 @@
-//! The quarantine of a master. One that has lost its data, or whose clock jumps, may grant a lock that is still held.
+//! The quarantine of a master. One that has lost its data may grant a lock that is still held.
 //!
 //! Source: "Performance, crash recovery and fsync" in the Redis documentation. A master that has restarted must give no
 //! votes for longer than the longest TTL in use.
@@ -23,8 +23,6 @@ const PRECISION: Duration = Duration::from_millis(2);
 pub struct Guards {
     /// The vote of a master that may have lost its data does not count for as long as a lock may be held.
     pub restart: bool,
-    /// Neither does the vote of a master whose clock has jumped.
-    pub clock: bool,
     /// A grant or an extension counts only when this many replicas have it.
     pub min_replicas: u32,
     /// The longest TTL that other programs use, in milliseconds, as the caller says.
@@ -39,21 +37,21 @@ const MIN_ASSUMED_TTL: Duration = Duration::from_secs(10);
 impl Guards {
     /// Guards as the caller chose them. `ttl_ms` is the longest TTL that other programs use.
     #[must_use]
-    pub const fn new(restart: bool, clock: bool, ttl_ms: u64) -> Self {
-        Self { restart, clock, min_replicas: 0, others_ttl_ms: ttl_ms, longest_ttl_ms: AtomicU64::new(ttl_ms) }
+    pub const fn new(restart: bool, ttl_ms: u64) -> Self {
+        Self { restart, min_replicas: 0, others_ttl_ms: ttl_ms, longest_ttl_ms: AtomicU64::new(ttl_ms) }
     }
 
     /// Whether there is any guard.
     #[must_use]
     pub const fn are_on(&self) -> bool {
-        self.restart || self.clock || self.min_replicas > 0
+        self.restart || self.min_replicas > 0
     }
 
     /// Whether the caller chose the same guards.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
-        (self.restart, self.clock, self.others_ttl_ms) == (other.restart, other.clock, other.others_ttl_ms)
-            && self.min_replicas == other.min_replicas
+        (self.restart, self.others_ttl_ms, self.min_replicas)
+            == (other.restart, other.others_ttl_ms, other.min_replicas)
     }
 
     /// Records the TTL of a lock that is about to be taken.
@@ -72,13 +70,8 @@ impl Guards {
     /// How long a lock that a master has lost may still be held.
     fn memory(&self) -> Duration {
         let ttl = Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed));
-        ttl.saturating_add(allowance(ttl))
+        ttl.saturating_add(ttl.mul_f64(DRIFT)).saturating_add(PRECISION)
     }
-}
-
-/// How much two clocks may differ after this time if both are right.
-fn allowance(time: Duration) -> Duration {
-    time.mul_f64(DRIFT).saturating_add(PRECISION)
 }
 
 /// What a server says about itself when a connection to it is made.
@@ -123,8 +116,7 @@ impl Quarantine {
     /// Whether the vote does not count now: the guard is on, and a lock from before that time may still be held.
     #[must_use]
     pub fn is_active(&self, guards: &Guards, now: Instant) -> bool {
-        let is_guarded = if matches!(self.reason, QuarantineReason::Clock(_)) { guards.clock } else { guards.restart };
-        is_guarded && self.age(now) < guards.memory()
+        guards.restart && self.age(now) < guards.memory()
     }
 }
 
@@ -133,27 +125,22 @@ impl Quarantine {
 pub struct MasterHistory {
     /// The last server that was seen, and when.
     seen: Option<(ServerIdentity, Instant)>,
-    clock: Option<Reading>,
-    /// The latest quarantine of each guard, since neither may end that of the other.
-    data_doubt: Option<Quarantine>,
-    clock_doubt: Option<Quarantine>,
+    /// The quarantine that ends last. It stays here after its end.
+    latest: Option<Quarantine>,
 }
 
 impl MasterHistory {
     /// The quarantine that is active now, if there is one.
     #[must_use]
     pub fn quarantine(&self, guards: &Guards, now: Instant) -> Option<Quarantine> {
-        let quarantines = [self.data_doubt, self.clock_doubt];
-        quarantines.into_iter().flatten().find(|quarantine| quarantine.is_active(guards, now))
+        self.latest.filter(|quarantine| quarantine.is_active(guards, now))
     }
 
     /// Starts a quarantine for what has happened `age` ago, unless there is one that ends later. Returns the one that
     /// holds.
     pub fn start_quarantine(&mut self, reason: QuarantineReason, age: Duration, now: Instant) -> Quarantine {
         let quarantine = Quarantine { reason, found_at: now, age };
-        let is_clock = matches!(reason, QuarantineReason::Clock(_));
-        let latest = if is_clock { &mut self.clock_doubt } else { &mut self.data_doubt };
-        *latest.insert(latest.filter(|latest| latest.age(now) < age).unwrap_or(quarantine))
+        *self.latest.insert(self.latest.filter(|latest| latest.age(now) < age).unwrap_or(quarantine))
     }
 
     /// Compares a server with the one that was there before. Returns a quarantine if the master may have lost its data.
@@ -184,55 +171,11 @@ impl MasterHistory {
             (true, false) => Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now)),
         }
     }
-
-    /// Compares a reading of the master's clock with the one before. Returns a quarantine if the clock has jumped.
-    pub fn read_clock(&mut self, reading: Reading) -> Option<Quarantine> {
-        let before = self.clock.replace(reading)?;
-        let moved_ms = reading.moved_since(&before)?;
-        Some(self.start_quarantine(QuarantineReason::Clock(moved_ms), Duration::ZERO, reading.received))
-    }
-}
-
-/// What a master's clock has shown, and when.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reading {
-    /// The time since 1970 on the master's clock.
-    pub shown: Duration,
-    /// Our time before the question was sent.
-    pub sent: Instant,
-    /// Our time after the answer had come.
-    pub received: Instant,
-}
-
-impl Reading {
-    /// By how many milliseconds the clock has moved against ours since another reading, beyond the allowance for drift.
-    /// The number is negative if the clock fell behind. `None` if the clock may be right.
-    #[must_use]
-    pub fn moved_since(&self, before: &Self) -> Option<i64> {
-        let went = ms(self.shown) - ms(before.shown);
-        let least = self.sent.since(before.received);
-        let most = self.received.since(before.sent);
-        let ahead = went.saturating_sub(ms(most.saturating_add(allowance(most))));
-        let behind = went.saturating_sub(ms(least.saturating_sub(allowance(least))));
-        if ahead > 0 { Some(ahead) } else { Some(behind).filter(|&behind| behind < 0) }
-    }
-}
-
-fn ms(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_clock_may_show_anything() {
-        let reading = |shown| Reading { shown, sent: at(1), received: at(2) };
-        let (least, most) = (reading(Duration::ZERO), reading(Duration::MAX));
-        assert!(least.moved_since(&most).is_some_and(|moved| moved < 0));
-        assert!(most.moved_since(&least).is_some_and(|moved| moved > 0));
-    }
 
     fn at(seconds: u64) -> Instant {
         Instant::from_zero(Duration::from_secs(seconds))
@@ -243,7 +186,7 @@ mod tests {
     }
 
     fn guards(ttl_ms: u64) -> Guards {
-        Guards::new(true, true, ttl_ms)
+        Guards::new(true, ttl_ms)
     }
 
     #[test]
@@ -296,52 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn neither_guard_ends_the_quarantine_of_the_other() {
-        let (mut history, jump) = (MasterHistory::default(), QuarantineReason::Clock(5000));
-        let reason = |history: &MasterHistory, restart, clock| {
-            history.quarantine(&Guards::new(restart, clock, 10_000), at(1001)).map(|quarantine| quarantine.reason)
-        };
-        for [first, second] in [[QuarantineReason::Replaced, jump], [jump, QuarantineReason::Demoted]] {
-            history.start_quarantine(first, Duration::ZERO, at(1000));
-            history.start_quarantine(second, Duration::ZERO, at(1001));
-            assert_eq!(reason(&history, first != jump, first == jump), Some(first));
-            assert_eq!(reason(&history, second != jump, second == jump), Some(second));
-        }
-        assert_eq!(reason(&history, false, false), None);
-    }
-
-    #[test]
     fn the_same_server_is_not_quarantined() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, false), at(1000));
         assert_eq!(history.check_server(&server("a", 510, false), at(1010)), None);
-    }
-
-    fn reading(shown_ms: u64, sent_ms: u64, received_ms: u64) -> Reading {
-        let at = |millis| Instant::from_zero(Duration::from_millis(millis));
-        Reading { shown: Duration::from_millis(shown_ms), sent: at(sent_ms), received: at(received_ms) }
-    }
-
-    #[test]
-    fn a_clock_may_drift_as_far_as_the_validity_allows_for() {
-        let before = reading(5_000_000, 1000, 1001);
-        for shown in [10_000 - 100, 10_000, 10_000 + 100] {
-            assert_eq!(reading(5_000_000 + shown, 11_000, 11_001).moved_since(&before), None, "{shown}");
-        }
-    }
-
-    #[test]
-    fn a_clock_that_jumps_is_noticed_both_ways() {
-        let before = reading(5_000_000, 1000, 1001);
-        let moved = |shown_ms: u64| reading(shown_ms, 11_000, 11_001).moved_since(&before);
-        assert_eq!(moved(5_000_000 + 10_000 + 3_600_000), Some(3_600_000 - 1 - 102));
-        assert_eq!(moved(5_000_000 + 10_000 - 5_000), Some(-5_000 + 1 + 102));
-    }
-
-    #[test]
-    fn a_slow_answer_shows_only_large_jumps() {
-        let before = reading(5_000_000, 1000, 1001);
-        assert_eq!(reading(5_000_000 + 10_300, 11_000, 11_001).moved_since(&before), Some(300 - 1 - 102));
-        assert_eq!(reading(5_000_000 + 10_300, 11_000, 11_500).moved_since(&before), None);
     }
 }

@@ -42,12 +42,12 @@ impl Engine {
         py: Python<'_>,
         endpoints: Vec<PyRef<'_, Endpoint>>,
         counters: &Counters,
-        guards: (Option<u64>, bool, u32),
+        guards: (Option<u64>, u32),
     ) -> PyResult<Self> {
-        let (restart_guard_ms, clock_guard, min_replicas) = guards;
+        let (restart_guard_ms, min_replicas) = guards;
         let names = endpoints.iter().map(|endpoint| endpoint.0.to_string()).collect();
         let shares = !endpoints.iter().any(|endpoint| endpoint.0.is_client());
-        let mut guards = Guards::new(restart_guard_ms.is_some(), clock_guard, restart_guard_ms.unwrap_or_default());
+        let mut guards = Guards::new(restart_guard_ms.is_some(), restart_guard_ms.unwrap_or_default());
         guards.min_replicas = min_replicas;
         waiting::patched_select(py)?; // notes for event loops whether there are greenlets
         let endpoints = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.0)).collect();

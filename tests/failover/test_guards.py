@@ -1,4 +1,4 @@
-"""`restart_guard` and `clock_guard`: a master has no vote for a while if it lost its data or its clock jumped."""
+"""`restart_guard`: a master has no vote for a while if it may have lost its data."""
 
 from __future__ import annotations
 
@@ -207,33 +207,6 @@ def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):
         take(dlm, "r", ttl=TTL_SECONDS, timeout=0, renew=False)
 
 
-@pytest.mark.parametrize("jump", [3600, -3600])
-def test_clock_jump_is_logged_and_clock_guard_excludes_the_master(scripted, caplog, jump):
-    shift = [0]
-
-    def script(command):
-        if command.name != "TIME":
-            return None
-        now = time.time() + shift[0]
-        seconds = str(int(now)).encode()
-        return b"*2\r\n$%d\r\n%b\r\n$6\r\n%06d\r\n" % (len(seconds), seconds, int(now % 1 * 1e6))
-
-    server = scripted(script)
-
-    def votes(dlm):
-        lock = dlm.lock("r", 1000)
-        return lock and (dlm.unlock(lock) or True)
-
-    careless, careful = Redlock([server.url], 1), Redlock([server.url], 1, clock_guard=True)
-    assert votes(careless)
-    assert votes(careful)
-    shift[0] = jump
-    wait_until(lambda: not votes(careful), what="the guard to see it")
-    assert votes(careless)
-    assert "its clock moved by" in caplog.text
-    wait_until(lambda: votes(careful), what="a vote, when what was granted before has run out")
-
-
 @pytest.mark.parametrize(
     "wrong, error",
     [
@@ -241,7 +214,6 @@ def test_clock_jump_is_logged_and_clock_guard_excludes_the_master(scripted, capl
         ({"restart_guard": [1.5]}, "restart_guard: expected a bool or a ttl in seconds, not list"),
         ({"restart_guard": None}, "restart_guard: expected a bool or a ttl in seconds, not NoneType"),
         ({"min_replicas": True}, "min_replicas: expected an int, not bool: True"),
-        ({"clock_guard": 1}, "clock_guard: expected a bool, not int"),
     ],
 )
 def test_guards_of_a_wrong_type_are_rejected(wrong, error):
@@ -258,5 +230,5 @@ def test_guards_with_custom_clients_give_a_warning(guard):
         def eval(self, *_):
             return 1
 
-    with pytest.raises(Warning, match="restart_guard, clock_guard and min_replicas need servers given as URLs"):
+    with pytest.raises(Warning, match="restart_guard and min_replicas need servers given as URLs"):
         Redlock([Custom()], **guard)

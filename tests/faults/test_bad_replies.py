@@ -484,4 +484,4 @@ def test_lock_and_unlock_send_only_the_expected_commands(scripted):
     dlm.unlock(lock)
     assert releases(server)[-1][1:] == (b"name", lock.key)
     asked = {command.name for command in server.commands}
-    assert asked <= {"SET", "EVAL", "EVALSHA", "HELLO", "INFO", "TIME", "ROLE", "COMMAND", "ACL"}
+    assert asked <= {"SET", "EVAL", "EVALSHA", "HELLO", "INFO", "ROLE", "COMMAND", "ACL"}

@@ -755,7 +755,7 @@ def test_lock_works_with_minimal_acl_rights(masters, rights):
         dlm.unlock(lock)
         assert server.keys() == set()
     denied = {entry["object"] for entry in server.admin.acl_log()}
-    assert denied <= {"delifeq", "evalsha", "info", "time"}  # for cheaper releases, duplicate masters and clocks
+    assert denied <= {"delifeq", "evalsha", "info"}  # for cheaper releases, and to find duplicate masters
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True, ids=["valkey91"])

@@ -358,8 +358,8 @@ def test_restart_guard_excludes_recently_started_masters(masters, loop):
 
     run(main(), loop)
     assert manager(servers).lock("r", TTL)
-    with pytest.raises(TypeError, match="clock_guard"):
-        AsyncRedlock(["redis://a"], clock_guard=1)
+    with pytest.raises(TypeError, match="restart_guard"):
+        AsyncRedlock(["redis://a"], restart_guard="yes")
 
 
 def test_constructor_refuses_invalid_masters_as_the_sync_manager_does():

@@ -90,11 +90,11 @@ def test_set_that_raises_after_it_was_carried_out_leaves_no_key(servers, interfa
     nothing_left(servers)
 
 
-@pytest.mark.parametrize("guard", [{"restart_guard": True}, {"clock_guard": True}, {"min_replicas": 1}], ids=str)
+@pytest.mark.parametrize("guard", [{"restart_guard": True}, {"min_replicas": 1}], ids=str)
 def test_guards_are_refused_if_the_callers_methods_take_the_lock(servers, guard):
     urls = [server.url for server in servers]
     for flavor, items in ((Redlock, [Own()]), (AsyncRedlock, [AsyncOwn()]), (Prefixed, urls)):
-        with pytest.raises(Warning, match="restart_guard, clock_guard and min_replicas need"):
+        with pytest.raises(Warning, match="restart_guard and min_replicas need"):
             flavor(items, **guard).lock("r", TTL)
     nothing_left(servers)
 

@@ -103,8 +103,9 @@ def test_threads_loops_waiters_and_renewals_stay_within_the_limit_together(proxy
             in_threads(12, work)
 
 
-def test_managers_with_different_guards_share_the_limit(proxy):
-    managers = [Redlock([f"{proxy.url}?max_connections=4"], 1, clock_guard=guard) for guard in (False, True)]
+def test_managers_with_different_guards_share_the_limit(spawn, through):
+    proxy = through(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote at once
+    managers = [Redlock([f"{proxy.url}?max_connections=4"], 1, restart_guard=guard) for guard in (False, True)]
     with at_most(4, proxy):
         in_threads(2, lambda number: [lock_often(managers[number], f"m{number}") for _ in range(3)])
 

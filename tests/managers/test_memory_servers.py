@@ -274,7 +274,7 @@ def test_fencing_tokens_increase_from_holder_to_holder(redlock_servers, manager,
 
 
 def test_settings_for_real_masters_are_accepted(redlock_servers, manager, result):
-    dlm = manager(redlock_servers, restart_guard=True, clock_guard=True)
+    dlm = manager(redlock_servers, restart_guard=True, min_replicas=1)
     assert result(dlm.lock("r", TTL))
     assert [server.name for server in dlm.stats().servers] == ["memory-1", "memory-2", "memory-3"]
 

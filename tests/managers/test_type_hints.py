@@ -61,7 +61,7 @@ assert typing.get_type_hints(Redlock.lock)["return"] == Lock | typing.Literal[Fa
 assert typing.get_type_hints(Redlock.mutex)["return"].__args__[0] is Mutex
 assert typing.get_type_hints(Mutex.__enter__)["return"] is Lease
 assert typing.get_type_hints(redlock.AsyncRedlock.extend)["return"] == Lock | typing.Literal[False]
-assert typing.get_type_hints(Redlock.__init__)["clock_guard"] is bool
+assert typing.get_type_hints(Redlock.__init__)["min_replicas"] is int
 print("the same")
 """
     assert run(program) == "the same"

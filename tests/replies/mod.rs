@@ -250,7 +250,7 @@ mod dialogs;
 /// Whether a command belongs to the greeting, which begins each connection.
 fn is_greeting(command: &Command) -> bool {
     match command[0].as_slice() {
-        b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"INFO" | b"TIME" => true,
+        b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"INFO" => true,
         b"EVAL" => command[2] == b"0",
         _ => false,
     }

@@ -314,9 +314,9 @@ def test_the_documented_rights_suffice(masters, kind, said, rights):
 def expected_denials(kind, rights):
     """Cheaper commands that are tried once, and the check whether two masters are one server."""
     if rights == "+set +delifeq":
-        return {"info", "time", "eval", ""}  # DELIFEQ is tried with the empty name
+        return {"info", "eval", ""}  # DELIFEQ is tried with the empty name
     words = set(rights.split())
-    asked = {"+info", "+time", "+eval"} | ({"+delifeq"} if kind is ServerKind.VALKEY91 else set())
+    asked = {"+info", "+eval"} | ({"+delifeq"} if kind is ServerKind.VALKEY91 else set())
     return {word[1:] for word in (asked | {"+evalsha"}) - words}
 
 
@@ -336,7 +336,7 @@ def test_the_documented_rights_suffice_for_leases(masters, kind, caplog):
         lease.release()
         other.result().release()
     assert caplog.text == ""
-    Redlock([url_of(server)], 1, restart_guard=True, clock_guard=True).lock("lock:b", TTL)
+    Redlock([url_of(server)], 1, restart_guard=True).lock("lock:b", TTL)
     assert set(denied(server)) <= ({"delifeq"} if kind is ServerKind.VALKEY91 else set())
 
 
@@ -446,7 +446,7 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
     names = [command.split()[0] for command in spoken(server, talk)]
     by_script = ["EVAL"], ["EVALSHA"]  # the first release on a connection sends the script
     release = (["DELIFEQ"], ["DELIFEQ"]) if kind is ServerKind.VALKEY91 else by_script
-    assert names == ["HELLO", "HELLO", "EVAL", "INFO", "TIME", "SET", *release[0], "SET", *release[1]]
+    assert names == ["HELLO", "HELLO", "EVAL", "INFO", "SET", *release[0], "SET", *release[1]]
 
     def talk_more():
         lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)

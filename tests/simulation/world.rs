@@ -250,7 +250,7 @@ impl World {
         let plan = self.plan.clients[index].clone();
         let event_log = Arc::new(EventLog::default());
         let is_guarded = self.plan.broken == Some(Broken::ForgetsGuarded);
-        let guards = Arc::new(Guards::new(is_guarded, false, self.plan.longest_ttl_ms()));
+        let guards = Arc::new(Guards::new(is_guarded, self.plan.longest_ttl_ms()));
         let healths = (0..self.nodes.len()).map(|master| {
             let endpoint = self.endpoint(master);
             let health = Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(&guards));

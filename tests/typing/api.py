@@ -57,9 +57,9 @@ Redlock(["redis://a"], "3")  # type: ignore[arg-type]  # pyright: ignore[reportA
 
 assert_type(Redlock.from_url("redis://a, redis://b"), Redlock)
 Redlock.from_url("redis://a", retry_count=3, retry_delay=SECOND, prefix="app:")
-Redlock.from_url("redis://a", restart_guard=1.5, clock_guard=True, min_replicas=1)
+Redlock.from_url("redis://a", restart_guard=1.5, min_replicas=1)
 Redlock.from_url(["redis://a"])  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-Redlock.from_url("redis://a", password="secret", clock_guard=True)
+Redlock.from_url("redis://a", password="secret", restart_guard=True)
 with Redlock.from_url("memory://") as entered:
     assert_type(entered, Redlock)
 entered.close()

@@ -107,10 +107,10 @@ class Servers:
         self.counters = counters
         self.delegated = [index for index, each in enumerate(found) if isinstance(each, str)]
         self.world = world_of(clients or ())
-        self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart, and have one clock
+        self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart
         if self.delegated and self._guards != NO_GUARDS:
             raise Warning(
-                "restart_guard, clock_guard and min_replicas need servers given as URLs, dicts or plain clients, "
+                "restart_guard and min_replicas need servers given as URLs, dicts or plain clients, "
                 "without overridden or patched methods"
             )
         endpoints = [

@@ -14,12 +14,12 @@ T = TypeVar("T")
 # No server has more replicas.
 MAX_REPLICAS = 1000
 
-Guards: TypeAlias = tuple[int | None, bool, int]
-"""``restart_guard``, ``clock_guard`` and ``min_replicas`` for the engine. The first is the longest TTL in use, in
-milliseconds (0: the longest of this program), or ``None``."""
+Guards: TypeAlias = tuple[int | None, int]
+"""``restart_guard`` and ``min_replicas`` for the engine. The first is the longest TTL in use, in milliseconds (0: the
+longest of this program), or ``None``."""
 
 NO_TTL: Any = ...
-NO_GUARDS: Guards = (None, False, 0)
+NO_GUARDS: Guards = (None, 0)
 
 
 def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
@@ -88,7 +88,7 @@ def is_pipeline(item: object) -> bool:
     return any(base.__name__.endswith("Pipeline") for base in type(item).__mro__)
 
 
-def guards(restart_guard: object, clock_guard: object, min_replicas: object) -> Guards:
+def guards(restart_guard: object, min_replicas: object) -> Guards:
     """Return the guards of the servers for the engine.
 
     Raises:
@@ -97,8 +97,6 @@ def guards(restart_guard: object, clock_guard: object, min_replicas: object) -> 
     """
     if not isinstance(restart_guard, (int, float, timedelta)):
         raise TypeError(f"restart_guard: expected a bool or a ttl in seconds, not {type(restart_guard).__qualname__}")
-    if not isinstance(clock_guard, bool):
-        raise TypeError(f"clock_guard: expected a bool, not {type(clock_guard).__qualname__}")
     if isinstance(min_replicas, bool) or not isinstance(min_replicas, int):
         raise TypeError(f"min_replicas: expected an int, not {type(min_replicas).__qualname__}: {min_replicas!r:.80}")
     if not 0 <= min_replicas <= MAX_REPLICAS:
@@ -106,5 +104,5 @@ def guards(restart_guard: object, clock_guard: object, min_replicas: object) -> 
     if not isinstance(restart_guard, bool):
         if (ttl_ms := round(seconds("restart_guard", restart_guard) * 1000)) < 1:
             raise ValueError(f"restart_guard: expected a ttl of at least 0.001 seconds, not {restart_guard}")
-        return ttl_ms, clock_guard, min_replicas
-    return 0 if restart_guard else None, clock_guard, min_replicas
+        return ttl_ms, min_replicas
+    return 0 if restart_guard else None, min_replicas

@@ -62,7 +62,6 @@ class BaseRedlock(Unpicklable):
         retry_delay: Seconds | None = None,
         *,
         restart_guard: bool | Seconds = False,
-        clock_guard: bool = False,
         min_replicas: int = 0,
         prefix: Encodable = "",
     ) -> None:
@@ -81,7 +80,6 @@ class BaseRedlock(Unpicklable):
                 locks have expired. Pass the longest ttl that any of your programs uses, in seconds. ``True`` stands for
                 the longest ttl that this manager has used. The guard does not work on a cluster, and each call there
                 fails. See "Performance, crash recovery and fsync" in the Redis documentation.
-            clock_guard: do not count a server whose clock drifts more than ``clock_drift_factor`` allows.
             min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
                 for which they have 125 ms. See ``WAIT`` in the Redis documentation.
             prefix: put this before each name in Redis, for example ``"app:"``. Locks and exceptions have the name
@@ -96,7 +94,7 @@ class BaseRedlock(Unpicklable):
         if prefix:
             encode("prefix", prefix)
             self.prefix = prefix
-        self._guards = guards(restart_guard, clock_guard, min_replicas)
+        self._guards = guards(restart_guard, min_replicas)
         try:
             self._items = _listed(connection_list)
             self._connect()

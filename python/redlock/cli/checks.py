@@ -269,7 +269,7 @@ def _clocks(case: Case) -> Iterator[Finding]:
                 name,
                 f"its clock is {format_duration(abs(offset - middle))} {'ahead' if offset > middle else 'behind'}",
                 "each server ends locks by its own clock: if that clock jumps, they end too early or too late",
-                "run an NTP client that corrects it slowly; clock_guard=True ignores servers whose clocks jump",
+                "run an NTP client that corrects it slowly",
             )
     for each in case.asked:
         if each.offset_ms is None:
