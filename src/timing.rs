@@ -117,10 +117,10 @@ pub const QUEUE_CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// How long the queue of an idle lock must stand still before such a waiter passes the others.
 pub const QUEUE_STALL_TIME: Duration = Duration::from_millis(100);
 
-/// How long a caller that has died stops others with its gate, in milliseconds. They go on within a second.
+/// How long a writer that has died stops readers with its gate, in milliseconds. They go on within a second.
 pub const GATE_TTL_MS: u64 = 900;
 
-/// How often a caller refreshes its gate, or tries to set it while it belongs to another. It can miss one refresh.
+/// How often a writer refreshes its gate, or tries to set it while it belongs to another. It can miss one refresh.
 pub const GATE_REFRESH_INTERVAL: Duration = Duration::from_millis(GATE_TTL_MS / 3);
 
 /// A gate compares whole milliseconds of two clocks. A read understates its wait by one, so that a gate that it finds open

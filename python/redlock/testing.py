@@ -188,7 +188,7 @@ class MemoryServer(InMemory):
                 self._put(name, found[0], int(ttl[0]))
             return found[0]
 
-    def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:  # noqa: PLR0911 - one for each action
+    def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:
         """Do what ``src/wire/shared.lua`` does. Calls poll servers in memory, so there is no action ``poll``."""
         (ttl, waited), time = ttl_and_waited, self._world.now()
         age, _, owner = ((gate and self.get(gate)) or b"").partition(b":")
@@ -197,8 +197,6 @@ class MemoryServer(InMemory):
             return (owner == key or not is_gated) and self.set(gate, b"%d:%s" % (waited + ttl, key), px=ttl)
         if gate and action == b"open":
             return self.delete(gate) if owner == key else 0
-        if gate and action == b"gate":
-            return self.pttl(gate) if is_gated else -2
         if (found := self.get(name)) not in {None, SHARED_MARKER}:
             return {b"leave": 0, b"join": None}.get(action, found)
         readers = {each: end for each, end in self._readers.get(name, {}).items() if found and end > time}

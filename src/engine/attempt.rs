@@ -4,13 +4,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::Either;
-
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::delete::RetryOn;
-use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fencing, take, take_error, unless_gated};
+use crate::engine::exchange::{FencedGrant, ask_has, for_all_resources, run_fencing, take, take_error};
 use crate::engine::fanout::Fanout;
 use crate::engine::release::{Delivery, Releases};
 use crate::engine::repair_queue::{Repair, RepairKind};
@@ -52,7 +49,7 @@ pub(super) struct AcquireAttempt {
     drift: Duration,
     /// The token to propose, if one was asked for.
     pub(super) proposal: Option<u64>,
-    /// Since when it has waited, if it gives way to the other side of a read-write lock.
+    /// Since when it has waited, if it is a reader that gives way to writers.
     waiting_since: Option<Instant>,
     handle: Handle,
     state: Mutex<AttemptState>,
@@ -132,7 +129,7 @@ impl AcquireAttempt {
         lock(&self.state).is_decided = true;
     }
 
-    /// Sends the command that takes one resource. A writer checks the readers' gate in the same round trip.
+    /// Sends the command that takes one resource.
     fn send<'a>(
         &'a self,
         connection: Connection,
@@ -143,12 +140,7 @@ impl AcquireAttempt {
         let still_needed = || self.is_still_needed(master);
         let sent_lock = SentLock { lock_state: Arc::clone(&self.lock_state), master: index };
         let waited = self.waiting_since.map(|since| self.handle.now().since(since));
-        let take = take(connection.clone(), resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed);
-        if waited.is_some() && self.lock_state.mode == Mode::Exclusive {
-            Either::Left(unless_gated(connection, resource, &self.lock_state.key, waited, take).boxed())
-        } else {
-            Either::Right(take)
-        }
+        take(connection, resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed)
     }
 
     /// Asks one master for one resource.

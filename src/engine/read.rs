@@ -15,7 +15,7 @@ use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::timing::POLL_INTERVAL;
 use crate::wire::script;
-use crate::wire::shared::{Action, Side};
+use crate::wire::shared::{Action, gate_of};
 
 /// Whether a read asks the master for a notification of the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,50 +68,21 @@ pub(super) async fn for_reader(
     if tracking == Tracking::Off {
         return obstacle.await;
     }
-    let gate_name = Side::Writers.gate_of(name);
+    let gate_name = gate_of(name);
     let (lock, obstacle, gate) =
         Box::pin(join3(one(master, name, tracking, handle), obstacle, one(master, &gate_name, Tracking::Off, handle)))
             .await;
-    let obstacle = KeyStatus { changes: lock?.changes, ..obstacle? };
-    if obstacle.exists && gate?.exists { track_gate(master, &gate_name, obstacle, handle).await } else { Ok(obstacle) }
-}
-
-/// Has a change of a gate count as a change of `obstacle`. Callers first make sure that the gate exists, since the
-/// server would track a gate that nobody sets for ever.
-async fn track_gate(
-    master: &Master,
-    name: &[u8],
-    mut obstacle: KeyStatus,
-    handle: &Handle,
-) -> Result<KeyStatus, Error> {
-    let gate = one(master, name, Tracking::On, handle).await?;
+    let mut obstacle = KeyStatus { changes: lock?.changes, ..obstacle? };
+    // The server would track a gate that nobody sets for ever.
+    if !(obstacle.exists && gate?.exists) {
+        return Ok(obstacle);
+    }
+    let gate = one(master, &gate_name, Tracking::On, handle).await?;
     obstacle.changes.extend(gate.changes);
     if !gate.exists {
         obstacle.expires_at = Some(handle.now());
     }
     Ok(obstacle)
-}
-
-/// Reads whether anything refuses a writer that has `waited` for so long: a holder of the lock, or the readers' gate.
-/// The gate only advises, so its errors are ignored.
-pub(super) async fn for_writer(
-    master: &Master,
-    name: &[u8],
-    waited: impl Fn() -> Option<Duration> + Sync,
-    tracking: Tracking,
-    handle: &Handle,
-) -> Result<KeyStatus, Error> {
-    let lock = one(master, name, tracking, handle).await?;
-    if lock.exists {
-        return Ok(lock);
-    }
-    let check = || Action::CheckGate.command(name, b"", 0, waited());
-    let gate_name = Side::Readers.gate_of(name);
-    match status(master, &gate_name, check, Tracking::Off, handle).await {
-        Ok(gate) if gate.exists && lock.is_tracked() => track_gate(master, &gate_name, gate, handle).await,
-        Ok(gate) if gate.exists => Ok(gate),
-        _ => Ok(lock),
-    }
 }
 
 /// Sends a `command` that reads `key`, and replies as `PTTL` does.

@@ -9,8 +9,6 @@ if action == 'close' then
     return (owner == key or not is_gated) and call('set', gate, value, 'px', ARGV[3])
 elseif action == 'open' then
     return owner == key and call('del', gate) or 0
-elseif action == 'gate' then
-    return is_gated and call('pttl', gate) or -2
 end
 
 local found = call('get', lock)

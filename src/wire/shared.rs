@@ -1,4 +1,4 @@
-//! The script by which readers share a lock, and by which those who wait stop the other side.
+//! The script by which readers share a lock, and by which a waiting writer stops later readers.
 //!
 //! All readers together hold the ordinary lock, with the value [`MARKER`]. More keys are in its slot:
 //!
@@ -6,9 +6,8 @@
 //!   that deadline minus the marker's TTL is the present time: the script reads no clock, and a deadline stays right
 //!   when the keys move to another server. If the script fails between two writes, this time goes back and never
 //!   forward, so no reader ends early.
-//! - Each side has a *gate*, which names its caller that has waited longest. It says for how many milliseconds that
-//!   caller will have waited when the gate expires. A caller of the other side passes it only if it has waited longer.
-//!   The gates only advise.
+//! - The *gate* names the writer that has waited longest. It says for how many milliseconds that writer will have waited
+//!   when the gate expires. A reader passes the gate only if it has waited longer. The gate only advises.
 //!
 //! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves. A
 //! renewal begins with `PEXPIRE`: a server whose memory is full runs a script only if its first write
@@ -29,7 +28,7 @@ use crate::wire::script::{BadReply, unexpected};
 
 /// The script. It is always sent in full, since a release cannot react to a `NOSCRIPT`.
 ///
-/// - `KEYS`: the lock, its readers, and a gate if the action depends on one
+/// - `KEYS`: the lock, its readers, and its gate if the action depends on that
 /// - `ARGV`: an [`Action`], the caller's key, a TTL in milliseconds, and for how many milliseconds the caller has waited
 pub const SCRIPT: &str = include_str!("shared.lua");
 
@@ -39,14 +38,10 @@ pub const SUFFIX: &[u8] = b"::rlshared";
 /// The value of a lock that readers hold. It ends as their keys do, so no writer can have it as its key.
 pub const MARKER: &[u8] = b"redlock/readers::rlshared";
 
-/// How much longer than a writer the readers must have waited to stop it. The ages of callers are rounded, so without
-/// this margin, two that came at the same time could each stop the other.
-const WRITERS_MARGIN: Duration = Duration::from_millis(5);
-
 /// What the script does, and what it replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Adds a reader, unless a writer holds the lock or the writers' gate stops it. Replies as `SET NX`.
+    /// Adds a reader, unless a writer holds the lock or the gate stops it. Replies as `SET NX`.
     Join,
     /// Moves the deadline of a reader forward, if it is still there. Replies as [`EXTEND`](super::script::EXTEND).
     Renew,
@@ -58,49 +53,30 @@ pub enum Action {
     Poll,
     /// Replies with the key of each reader and the milliseconds until its deadline. [`readers`] reads that.
     List,
-    /// Replies as `PTTL` for the readers' gate if that stops a writer, or -2 if it does not.
-    CheckGate,
-    /// Sets or refreshes this gate, unless a caller that has waited longer has set it.
-    Close(Side),
-    /// Removes this gate if it is the caller's.
-    Open(Side),
+    /// Sets or refreshes the gate, unless a writer that has waited longer has set it.
+    Close,
+    /// Removes the gate if it is the caller's.
+    Open,
 }
 
-/// The callers that set a gate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
-    /// Writers that wait.
-    Writers,
-    /// Readers that wait, and have no place in the queue.
-    Readers,
-}
-
-impl Side {
-    /// The name of their gate for `resource`.
-    #[must_use]
-    pub fn gate_of(self, resource: &[u8]) -> Vec<u8> {
-        name_beside(resource, if self == Self::Writers { b"::rlgate" } else { b"::rlreadgate" })
-    }
+/// The name of the gate of `resource`.
+#[must_use]
+pub fn gate_of(resource: &[u8]) -> Vec<u8> {
+    name_beside(resource, b"::rlgate")
 }
 
 impl Action {
-    /// The command. `waited` is how long the caller has waited. Without it, the script ignores the gates.
+    /// The command. `waited` is how long the caller has waited. Without it, the script ignores the gate.
     #[must_use]
     pub fn command(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
-        let side = match self {
-            Self::Close(side) | Self::Open(side) => side,
-            Self::CheckGate => Side::Readers,
-            _ => Side::Writers,
-        };
         let mut command = cmd("EVAL");
         command
             .arg(SCRIPT)
             .arg(2 + u8::from(waited.is_some()))
             .arg(resource)
             .arg(name_beside(resource, b"::rlreaders"));
-        let margin = if self == Self::CheckGate { WRITERS_MARGIN } else { Duration::ZERO };
-        let waited_ms = u64::try_from((waited.unwrap_or_default() + margin).as_millis()).unwrap_or(u64::MAX);
-        command.arg(waited.map(|_| side.gate_of(resource))).arg(self.word()).arg(key).arg(ttl_ms).arg(waited_ms);
+        let waited_ms = u64::try_from(waited.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        command.arg(waited.map(|_| gate_of(resource))).arg(self.word()).arg(key).arg(ttl_ms).arg(waited_ms);
         command
     }
 
@@ -112,9 +88,8 @@ impl Action {
             Self::Read => "read",
             Self::Poll => "poll",
             Self::List => "list",
-            Self::CheckGate => "gate",
-            Self::Close(_) => "close",
-            Self::Open(_) => "open",
+            Self::Close => "close",
+            Self::Open => "open",
         }
     }
 }
@@ -168,10 +143,8 @@ mod tests {
     #[test]
     fn the_gate_has_the_prefix_and_the_slot_of_its_lock() {
         for name in [&b"app:catalog"[..], b"app:{tenant}:catalog"] {
-            for gate in [Side::Writers, Side::Readers].map(|side| side.gate_of(name)) {
-                assert!(gate.starts_with(name));
-                assert_eq!(Slot::for_key(gate), Slot::for_key(name));
-            }
+            assert!(gate_of(name).starts_with(name));
+            assert_eq!(Slot::for_key(gate_of(name)), Slot::for_key(name));
         }
     }
 }

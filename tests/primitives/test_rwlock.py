@@ -29,7 +29,6 @@ from support.programs import Program
 from support.servers import wait_until
 
 GATE, READERS = "r::rlgate{r}", "r::rlreaders{r}"
-READERS_GATE = "r::rlreadgate{r}"
 NUMBERS = itertools.count()
 
 
@@ -183,31 +182,6 @@ def test_a_long_read_that_ends_does_not_leave_its_deadline_to_a_dead_one(client)
     assert dead.lost
 
 
-def test_a_reader_and_a_writer_that_come_together_do_not_stop_each_other(masters):
-    """Without a queue, both set a gate. If each were stopped by the other's, they would wait for half a second."""
-    (server,) = masters(1)
-    server.admin.acl_setuser("polling", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-@list", "-client"])
-    holder, reader, writer = (AsyncRedlock([server.url.replace("//", "//polling:any@")], 3, 0.02) for _ in range(3))
-
-    async def enter(lock):
-        async with lock:
-            pass
-
-    async def delay(name):
-        async with holder.rwlock(name).write:
-            both = asyncio.gather(enter(reader.rwlock(name).read), enter(writer.rwlock(name).write))
-            await asyncio.sleep(0.05)
-        start = time.monotonic()
-        await both
-        return time.monotonic() - start
-
-    async def main():
-        return [await delay(f"r{number}") for number in range(20)]
-
-    delays = run(main())
-    assert sum(each > 0.35 for each in delays) <= 2, "a busy machine may delay a few"
-
-
 def test_a_deadline_depends_on_no_clock(masters):
     """So it stays right on a server with another clock, to which a cluster moves the keys with their TTLs."""
     (server,) = masters(1)
@@ -235,14 +209,13 @@ def test_servers_in_memory_do_what_the_script_does(masters):
         if action == b"write":
             reply = client.delete(b"r") or client.set(b"r", b"writer", px=ttl)
         else:
-            keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open", b"gate"})]
+            keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open"})]
             reply = client.eval(SHARED_SCRIPT, len(keys), *keys, action, key, ttl, waited)
-        reply = round(reply, -6) if action == b"gate" else reply
         reply = sorted(reply[::2]) if isinstance(reply, list) else True if reply == b"OK" else reply or None
         return reply, *((client.get(name), round(client.pttl(name), -6)) for name in (b"r", GATE.encode()))
 
     for _ in range(3000):
-        action = chance.choice(b"join join join renew leave leave read list close open open gate write".split())
+        action = chance.choice(b"join join join renew leave leave read list close open open write".split())
         waited = 1_000_000 * chance.randint(0, 3) + 500_000 * (action != b"close")
         words = action, chance.choice([b"a", b"b", b"c"]), 1_000_000 * chance.randint(1, 3), waited
         assert step(real.admin, *words) == step(memory, *words), words
@@ -361,11 +334,15 @@ def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("busy, other", [("read", "write"), ("write", "read")])
-@pytest.mark.parametrize("setting", ["queue", "no tracking", "RESP2", "fencing", "memory"])
+@pytest.mark.parametrize(
+    "busy, other, setting",
+    [("write", "read", setting) for setting in ("queue", "fencing")]
+    + [("read", "write", setting) for setting in ("queue", "fencing", "no tracking", "RESP2", "memory")],
+)
 def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting):
+    """Readers need the queue for that. Writers have their gate on each server."""
     (server,), memory, done = masters(1), MemoryServers(1), threading.Event()
-    acl = ["-client"] if setting in {"no tracking", "fencing"} else []
+    acl = ["-client"] if setting == "no tracking" else []
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", *acl)
     url = server.url.replace("//", "//app:secret@") + f"?protocol={2 if setting == 'RESP2' else 3}"
 
@@ -392,30 +369,6 @@ def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting)
         worker.result()
     server.admin.delete("r::rlfence")
     nothing_left([server])
-
-
-def test_a_dead_reader_that_polls_stops_writers_only_briefly(masters):
-    (server,) = masters(1)
-    code = "import sys, redlock; redlock.Redlock(sys.argv[1:]).rwlock('r').read.acquire()"
-    with manager([server]).rwlock("r").write, Program(code, f"{server.url}?protocol=2") as reader:
-        wait_until(lambda: server.get(READERS_GATE))
-        reader.interrupt(signal.SIGKILL)
-    with pytest.raises(LockContended, match="or has readers that wait"):
-        write(manager([server]), timeout=0)
-    server.admin.config_resetstat()
-    write(manager([server]), timeout=2.5)
-    assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 10  # the writer has not kept asking
-    nothing_left([server])
-
-
-def test_a_reader_that_polls_does_not_stop_writers_for_its_long_retry_delay(masters, pool):
-    (server,) = masters(1)
-    with manager([server]).rwlock("r").write:
-        reader = pool.submit(Redlock([f"{server.url}?protocol=2"], 3, 20).rwlock("r", timeout=5).read(lambda: None))
-        wait_until(lambda: server.get(READERS_GATE))
-        time.sleep(0.1)
-    write(manager([server]), timeout=3)
-    reader.result()
 
 
 @pytest.mark.every_kind

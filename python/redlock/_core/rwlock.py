@@ -26,7 +26,6 @@ class BaseWriter(BasePrimitive[L]):
     """The writers' side."""
 
     _role = "writer"
-    _obstacles = (("others", "is held by others or has readers that wait"),)
 
 
 class BaseRWLock(Unpicklable, Generic[R, W]):

@@ -1,12 +1,7 @@
-//! The gate of a caller that waits for a read-write lock: it stops the callers of the other side that come later, so
-//! that this one does not starve.
+//! The gate of a writer that waits for a read-write lock: it stops the readers that come later, so that the writer does
+//! not starve. Readers need no gate, since their ticket in the queue makes later writers wait.
 //!
 //! The gate only advises, so its errors are ignored. If a master misses its removal, it expires there.
-//!
-//! Whoever has waited longer goes first. Readers that cannot get a ticket poll, and would miss the moment between two
-//! writers. So they set a gate of their own, which each writer checks in the same round trip as its `SET`. Such a
-//! reader, and a writer with two tickets ahead of it, understate their wait a little. So two callers never stop each
-//! other for long.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -25,7 +20,7 @@ use crate::master::{Master, Purpose};
 use crate::runtime::{Handle, lock};
 use crate::timing::{GATE_REFRESH_INTERVAL, GATE_TTL_MS};
 use crate::wire::script;
-use crate::wire::shared::{Action, Side};
+use crate::wire::shared::Action;
 
 /// The gate of one lock on all masters. It opens when this is dropped.
 #[derive(Debug)]
@@ -34,34 +29,32 @@ pub(super) struct Gate(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     name: Vec<u8>,
-    side: Side,
     key: Key,
     state: Mutex<State>,
     changed: Notify,
 }
 
-/// What the caller wants.
+/// What the writer wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// It stops callers that came after this instant.
+    /// The writer stops readers that came after this instant.
     Closed(Instant),
     /// The same, but a writer ahead of it may have set the gate. When that one has left, the state changes to `Closed`,
     /// which sets the gate at once.
     Pending(Instant),
-    /// The same, for a caller that may be stopped by those that it stops: a reader, or a writer that stands behind
-    /// readers in the queue. Both would wait for ever. So it understates its wait by more than the clocks drift, and
-    /// the others soon count as older.
+    /// The same, for a writer that may stand behind readers in the queue. If it stopped those, both would wait for ever.
+    /// So the writer understates its wait by more than the clocks drift, and the readers soon count as older.
     Behind(Instant),
-    /// It waits no longer.
+    /// The writer waits no longer.
     Ended,
 }
 
 impl Gate {
-    /// Starts a task for each master that keeps the gate of one `side` of `name` in this `state`.
-    pub(super) fn new(masters: &Masters, name: &[u8], side: Side, state: State) -> Self {
+    /// Starts a task for each master that keeps the gate of `name` in this `state`.
+    pub(super) fn new(masters: &Masters, name: &[u8], state: State) -> Self {
         let key = masters.fresh_key();
         let state = Mutex::new(state);
-        let shared = Arc::new(Shared { name: name.to_vec(), side, key, state, changed: Notify::new() });
+        let shared = Arc::new(Shared { name: name.to_vec(), key, state, changed: Notify::new() });
         for master in masters.iter() {
             masters.handle().spawn(keep(Arc::clone(&shared), Arc::clone(master), masters.handle().clone()));
         }
@@ -92,9 +85,9 @@ async fn keep(gate: Arc<Shared>, master: Arc<Master>, handle: Handle) {
         let state = *lock(&gate.state);
         let exchange = |connection: Connection| {
             let (action, waited) = match state {
-                State::Closed(since) | State::Pending(since) => (Action::Close(gate.side), handle.now().since(since)),
-                State::Behind(since) => (Action::Close(gate.side), handle.now().since(since) * 97 / 100),
-                State::Ended => (Action::Open(gate.side), Duration::ZERO),
+                State::Closed(since) | State::Pending(since) => (Action::Close, handle.now().since(since)),
+                State::Behind(since) => (Action::Close, handle.now().since(since) * 97 / 100),
+                State::Ended => (Action::Open, Duration::ZERO),
             };
             let command = action.command(&gate.name, &gate.key, GATE_TTL_MS, Some(waited));
             async move { Ok(tolerate_error(script::read(connection.call(&command, None).await?, Ok))) }

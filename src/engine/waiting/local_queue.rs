@@ -8,7 +8,7 @@
 //! Shavit, 2012): within a process, the next `SET` follows the release without waiting for any answer.
 //!
 //! Readers do not wait for their turn: they all ask as soon as no writer holds the lock or its [gate]. Their ticket only
-//! makes later writers wait. If they have none, a gate of their own does that.
+//! makes later writers wait.
 //!
 //! A try that has begun gets 500 ms for its answers, even if the call's timeout ends meanwhile. Under overload, each
 //! call gets its turn just before its timeout, so without this rule and the shared ticket no call would be served.
@@ -37,7 +37,6 @@ use crate::engine::waiting::queue::{self, Place, Rank};
 use crate::engine::waiting::watch::{self, Availability, View};
 use crate::error::Error;
 use crate::runtime::{Sleep, lock};
-use crate::wire::shared::Side;
 
 /// How many grants one turn of a ticket gets at most. A hand-over to another process takes two round trips, and one
 /// within a process takes one. So this gives eight grants for nine round trips.
@@ -127,24 +126,20 @@ impl LocalQueue {
         }
     }
 
-    /// Has a gate stop the later callers of the other side, if this is a read-write lock.
+    /// Has a gate stop later readers, if these calls are writers.
     fn update_gate(&mut self, masters: &Masters, rank: Rank) {
-        let Target::Side(name, role) = &*self.target else { return };
-        let (side, state) = match (role, rank) {
-            (Role::Writer, Rank::Joining | Rank::First | Rank::NoQueue) => {
-                (Side::Writers, gate::State::Closed(self.since))
-            }
-            (Role::Writer, Rank::Second(_)) => (Side::Writers, gate::State::Pending(self.since)),
-            (Role::Writer, Rank::Behind) => {
+        let Target::Side(name, Role::Writer) = &*self.target else { return };
+        let state = match rank {
+            Rank::Joining | Rank::First | Rank::NoQueue => gate::State::Closed(self.since),
+            Rank::Second(_) => gate::State::Pending(self.since),
+            Rank::Behind => {
                 if self.gate.as_ref().map(Gate::state) != Some(gate::State::Behind(self.since)) {
                     self.since = masters.handle().now(); // all waiters ahead of this one have come earlier
                 }
-                (Side::Writers, gate::State::Behind(self.since))
+                gate::State::Behind(self.since)
             }
-            (Role::Reader, Rank::NoQueue) => (Side::Readers, gate::State::Behind(self.since)),
-            (Role::Reader | Role::NestedReader, _) => return self.gate = None,
         };
-        self.gate.get_or_insert_with(|| Gate::new(masters, name, side, state)).set(state);
+        self.gate.get_or_insert_with(|| Gate::new(masters, name, state)).set(state);
     }
 
     fn rank(&self) -> Option<Rank> {
@@ -259,7 +254,7 @@ impl<'a> Waiter<'a> {
         lock(&self.queue).since
     }
 
-    /// Stops the later callers of the other side of a read-write lock, if this call polls instead of waiting for its turn.
+    /// Stops later readers, if this call is a writer that polls instead of waiting for its turn.
     pub(super) fn close_gate(&self) {
         lock(&self.queue).update_gate(self.masters, Rank::NoQueue);
     }
@@ -273,7 +268,6 @@ impl<'a> Waiter<'a> {
             // All readers that waited have asked together. Later ones must not pass writers as if they had waited, too.
             queue.ticket = None;
             queue.watch = None;
-            queue.gate = None;
             queue.wake_next();
         }
         if matches!(queue.rank(), None | Some(Rank::Joining | Rank::Behind)) {

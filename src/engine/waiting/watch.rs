@@ -20,7 +20,7 @@ use crate::engine::request::{Role, Target};
 use crate::engine::waiting::monitor::{Monitor, Shared};
 use crate::error::Error;
 use crate::timing::{GATE_PRECISION, NOTIFICATION_TIMEOUT};
-use crate::wire::shared::Side;
+use crate::wire::shared::gate_of;
 
 /// What is known about one name at one master. The state of several names is the least of their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -120,7 +120,7 @@ struct Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let keys: Arc<[_]> = match &*self.target {
-            Target::Side(name, Role::Reader) => [name.clone(), Side::Writers.gate_of(name)].into(),
+            Target::Side(name, Role::Reader) => [name.clone(), gate_of(name)].into(),
             target if target.names().len() > 1 => target.names().into(),
             _ => return,
         };
@@ -213,8 +213,7 @@ impl Watch {
         let waited = || self.target.meets_gate().then(|| handle.now().since(self.since).saturating_sub(GATE_PRECISION));
         let statuses = match (batch, self.target.role()) {
             (Some(statuses), _) => statuses,
-            (None, None) => read::each(master, &keys, self.tracking, handle).await?,
-            (None, Some(Role::Writer)) => vec![read::for_writer(master, keys[0], waited, self.tracking, handle).await?],
+            (None, None | Some(Role::Writer)) => read::each(master, &keys, self.tracking, handle).await?,
             (None, Some(_)) => vec![read::for_reader(master, keys[0], waited, self.tracking, handle).await?],
         };
         for (&name, status) in names.iter().zip(&statuses) {
