@@ -78,9 +78,6 @@ pub enum Error {
     /// does not help.
     #[error("no fencing: {0}")]
     Unfenced(Arc<str>),
-    /// The master forbids scripts, and any other command could shorten the lock.
-    #[error("without scripts, only a lease can be extended, and only by its own TTL")]
-    NeedsScripts,
     /// The master answered with this error.
     #[error("{0}")]
     Reply(Arc<str>),

@@ -13,8 +13,7 @@ use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
 use crate::timing::{RELEASE_TIMEOUT, RETRY_PAUSE};
-use crate::wire::mode::Mode;
-use crate::wire::script::{self, BadReply, CompareAndDelete, Extension, Release, Reply};
+use crate::wire::script::{self, BadReply, CompareAndDelete, Release, Reply};
 
 /// After which errors a caller tries a release again, for [`RELEASE_TIMEOUT`] at most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,10 +98,6 @@ async fn send(
     let LockState { key, mode, script, .. } = lock_state;
     let server = connection.capabilities();
     let left_ms = lock_state.status().min_hold_left_ms(now);
-    if server.forbids_scripts && *mode == Mode::Exclusive && left_ms > 0 {
-        let count = |found| Ok(Value::Int((script::extension(found, key)? == Extension::Extended).into()));
-        return connection.ask(&script::overwrite_as_released(resource, key, left_ms), None, count).await;
-    }
     if let Some(command) = mode.release(resource, key, left_ms) {
         return connection.ask(&command, None, Ok).await;
     }

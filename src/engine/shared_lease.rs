@@ -236,12 +236,13 @@ impl SharedLease {
         (ownership, answers)
     }
 
-    /// Asks the masters once to keep the lease for `ttl` at least, but not beyond `max_hold`.
-    pub async fn extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), ExtendError> {
+    /// Asks the masters once to keep the lease for `ttl` at least, but not beyond `max_hold`. Another try may
+    /// succeed only after [`Reason::Unavailable`].
+    pub async fn extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), Reason> {
         let start = masters.handle().now();
         let state = self.with(|state| state.clone());
         if let Some(reason) = state.failure_reason(start) {
-            return Err(ExtendError::Failed(reason));
+            return Err(reason);
         }
         let capped = state.capped(start, ttl);
         let request = extend::ExtendRequest {
@@ -250,12 +251,10 @@ impl SharedLease {
             drift_ms: capped.drift_ms,
             quorum: self.quorum,
             valid_until: Some(state.lost_at()),
-            fixed_ttl_ms: state.may_overwrite(start, ttl).then_some(ttl.ms),
         };
         let extended = extend::extend(masters, &request).await;
         let now = masters.handle().now();
         self.listener.asked(extended.is_ok(), now.since(start));
-        let needs_scripts = extended.as_ref().is_err_and(|answers| extend::needs_scripts(answers, self.quorum));
         let answers = match extended {
             Ok(extended) => Ok(extended.expires_at),
             Err(answers) => match extend::failure_reason(&answers, self.quorum) {
@@ -263,10 +262,7 @@ impl SharedLease {
                 reason => Err(reason),
             },
         };
-        self.extension_ended(now, ttl, answers).map_err(|reason| match reason {
-            Reason::Unavailable if needs_scripts => ExtendError::NeedsScripts(ttl),
-            reason => ExtendError::Failed(reason),
-        })
+        self.extension_ended(now, ttl, answers)
     }
 
     /// The end of the validity that `ttl` asked for, if another extension has reached it after `start`. An event
@@ -301,15 +297,6 @@ impl SharedLease {
         });
         self.changed.notify();
     }
-}
-
-/// Why a lease was not extended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExtendError {
-    /// No quorum has extended it. Another try may succeed only after [`Reason::Unavailable`].
-    Failed(Reason),
-    /// This is not its own TTL, and too many masters forbid scripts. The lease is still valid.
-    NeedsScripts(Ttl),
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls;
 use crate::runtime::{Handle, Stream};
-use crate::wire::script::{CompareAndDelete, UnlockScript, is_unknown_command, unexpected};
+use crate::wire::script::{CompareAndDelete, is_unknown_command, unexpected};
 
 /// How many commands can be queued on one connection. There must be room for the releases of all locks when it is
 /// given up.
@@ -261,11 +261,8 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
         }
     }
     let compare_command = CompareAndDelete::of(hello.text("server"), hello.text("version"));
-    let is_refused = matches!(may_eval, Err(Error::Denied(_)));
-    if !is_refused || !may_run(connection, compare_command).await? {
-        may_eval?;
-    }
-    connection.learn(|server| (server.compare_command, server.forbids_scripts) = (compare_command, is_refused));
+    may_eval?;
+    connection.learn(|server| server.compare_command = compare_command);
     Ok(())
 }
 
@@ -334,32 +331,18 @@ fn check_role(hello: &Hello) -> Result<(), Error> {
     }
 }
 
-/// A user without the right to `EVAL` could lock but never release. So this is checked before the first lock.
+/// Only a script can extend a lock, and on most servers only a script can release one. So the right to `EVAL` is checked
+/// before the first lock.
 async fn ask_eval(connection: &Connection) -> Result<(), Error> {
     match connection.call(cmd("EVAL").arg("return 1").arg(0), None).await? {
         Value::ServerError(error) if error.code() == "NOPERM" || is_unknown_command(&error) => {
             let why = Error::from(error);
             Err(Error::Denied(
-                format!("a lock could never be released: the user may not run EVAL, so allow +eval: {why}").into(),
+                format!("locks need scripts, but the user may not run EVAL, so allow +eval: {why}").into(),
             ))
         }
         Value::ServerError(_) | Value::Int(1) => Ok(()),
         other => Err(unexpected("EVAL", &other)),
-    }
-}
-
-/// Whether the user may run the server's own compare-and-delete although `EVAL` is forbidden. It is tried on a name
-/// that is not in use. An error that refuses only the name does not refuse the command.
-async fn may_run(connection: &Connection, compare_command: CompareAndDelete) -> Result<bool, Error> {
-    if compare_command == CompareAndDelete::Evalsha {
-        return Ok(false);
-    }
-    match connection.call(&compare_command.release(&UnlockScript::default(), b"", b""), None).await? {
-        Value::ServerError(error) if error.code() == "NOPERM" => {
-            Ok(error.details().is_some_and(|details| details.contains("access")))
-        }
-        Value::ServerError(error) => Ok(!is_unknown_command(&error)),
-        _ => Ok(true),
     }
 }
 

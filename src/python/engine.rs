@@ -84,7 +84,7 @@ impl Engine {
         waiting::last(py, error, self.write_log(py).err()).map_or(Ok(()), Err)
     }
 
-    fn outcome(&self, operation: &Operation) -> PyResult<Outcome> {
+    fn outcome(&self, operation: &Operation) -> Outcome {
         operation.native.outcome(&self.names, &self.counts)
     }
 

@@ -218,9 +218,8 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
     "missing, level",
     [
         ("set", "wrong"),
-        ("eval -delifeq", "wrong"),
-        ("eval", "warning"),
-        ("get", "warning"),
+        ("eval", "wrong"),
+        ("get", "wrong"),
         ("pexpire", "warning"),
         ("pttl", "warning"),
         ("rpush -lrem", "warning"),
@@ -242,7 +241,7 @@ def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, leve
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
 def test_doctor_finds_commands_that_the_provider_disabled(spawn, doctor):
-    server = spawn("--rename-command", "EVAL", "", "--rename-command", "EVALSHA", "", "--rename-command", "DELIFEQ", "")
+    server = spawn("--rename-command", "EVAL", "")
     code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "count", "rights"))
     assert (code, found) == (2, [("commands", "wrong", name(server))])
 

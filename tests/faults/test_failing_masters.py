@@ -17,7 +17,7 @@ from redlock._redlock import close_unused
 from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_held, manager, nothing_left, patient, take, warm
 from support.proxy import Mode, syn_black_hole
 from support.scripted import Late
-from support.servers import ServerKind, wait_until
+from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
@@ -756,20 +756,6 @@ def test_lock_works_with_minimal_acl_rights(masters, rights):
         assert server.keys() == set()
     denied = {entry["object"] for entry in server.admin.acl_log()}
     assert denied <= {"delifeq", "evalsha", "info"}  # for cheaper releases, and to find duplicate masters
-
-
-@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True, ids=["valkey91"])
-def test_valkey_without_eval_uses_its_own_compare_and_delete(masters, kind):
-    (server,) = masters(1)
-    rights = ["+set", "+delifeq"]
-    server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=rights)
-    dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 1)
-    lock = dlm.lock("lock:a", TTL)
-    assert lock
-    dlm.unlock(lock._replace(key=b"another"))
-    assert server.get("lock:a") == lock.key
-    dlm.unlock(lock)
-    assert server.keys() == set()
 
 
 def test_lock_returns_false_for_a_key_outside_the_users_acl_pattern(masters, caplog):

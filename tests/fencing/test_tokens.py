@@ -158,16 +158,6 @@ def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, den
     assert not any(server.get("r") for server in servers)
 
 
-@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_locks_without_a_token_work_on_valkey_without_scripts(servers):
-    """On other servers, a lock could not be released without scripts."""
-    without_rights(servers, "-eval -evalsha")
-    dlm = connected(servers)
-    with pytest.raises(redlock.FencingUnavailable):
-        acquire(dlm)
-    assert acquire(dlm, fencing=False).token is None
-
-
 @pytest.mark.every_kind
 def test_the_whole_fencing_script_is_sent_if_evalsha_is_denied(servers):
     without_rights(servers, "-evalsha")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import pickle
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -16,7 +15,7 @@ from support.clients import AsyncOwn, Own
 from support.interface import Blocking
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, flush, held, manager, nothing_left, occupy, take, warm
 from support.loop import LoopThread
-from support.servers import ServerKind, wait_until
+from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
@@ -288,24 +287,6 @@ def test_lease_is_renewed_at_maxmemory(spawn, interface):
         time.sleep(2)
         assert not lease.lost.is_set()
         assert held([server]) == [lease.key]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_lease_keeps_its_first_ttl_without_scripts(spawn, interface, caplog):
-    server = spawn()
-    server.admin.execute_command("ACL SETUSER", "locker", "on", ">pw", "~*", "+set", "+delifeq")
-    dlm = interface.manager([SimpleNamespace(url=server.url.replace("://", "://locker:pw@"))])
-    with dlm.mutex("r", ttl=1.5) as lease:
-        for ttl in (1, LONG):
-            with pytest.raises(ValueError, match=f"by {ttl}s: the servers forbid scripts"):
-                lease.extend(ttl)
-        assert dlm.extend(Lock(0, "r", lease.key), 1000) is False
-        assert "eval" in caplog.text
-        lease.extend()
-        time.sleep(2)
-        assert not lease.lost.is_set()
-        assert 0 < server.admin.pttl("r") <= 1500
 
 
 def test_max_hold_caps_the_grant(setting):

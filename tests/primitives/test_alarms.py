@@ -493,9 +493,9 @@ def test_servers_that_forget_one_after_the_other_are_no_loss(servers, clients):
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-@pytest.mark.parametrize("setup", ["usual", "full memory", "no scripts", "no right to PEXPIRE"])
+@pytest.mark.parametrize("setup", ["usual", "full memory", "no right to PEXPIRE"])
 def test_a_forced_release_works_on_a_restricted_server(spawn, setup):
-    server = spawn(*(("--rename-command", "EVAL", "other") if setup == "no scripts" else ()))
+    server = spawn()
     lease = take(manager([server]), renew=False)
     if setup == "full memory":
         server.admin.config_set("maxmemory", 1)

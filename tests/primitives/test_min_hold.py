@@ -12,7 +12,7 @@ from redlock.testing import MemoryServers
 from support.command import redlock_, urls
 from support.locks import manager, nothing_left, take
 from support.programs import Program
-from support.servers import ServerKind, wait_until
+from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
@@ -90,14 +90,6 @@ def test_the_end_of_the_process_does_not_free_the_name(servers, ttl, end):
     with Program(source, *(server.url for server in servers)) as program:
         program.finish()
     assert 80 < left(servers) < 102
-
-
-@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_masters_that_forbid_scripts_keep_the_name_for_min_hold(spawn):
-    server = spawn("--rename-command", "EVAL", "other")
-    with manager([server]).mutex("r", ttl=900, min_hold=100, timeout=10):
-        pass
-    assert 80 < left([server]) <= 100
 
 
 def test_the_release_still_finds_a_loss(masters):

@@ -190,14 +190,7 @@ fn only_the_first_lock_waits_for_a_master_that_is_connecting() {
 
 /// An extension on one master.
 fn extension(lock_state: Arc<LockState>, valid_until: Instant) -> extend::ExtendRequest {
-    extend::ExtendRequest {
-        lock_state,
-        ttl_ms: TTL_MS,
-        drift_ms: DRIFT_MS,
-        quorum: 1,
-        valid_until: Some(valid_until),
-        fixed_ttl_ms: None,
-    }
+    extend::ExtendRequest { lock_state, ttl_ms: TTL_MS, drift_ms: DRIFT_MS, quorum: 1, valid_until: Some(valid_until) }
 }
 
 #[test]

@@ -268,11 +268,7 @@ def test_a_server_error_cannot_forge_lines_in_the_log(scripted, caplog, text):
 DOCUMENT = "".join(
     (Path(__file__).parents[2] / "docs" / page).read_text() for page in ("security.md", "internals/commands.md")
 )
-RULES = {
-    "+set +get +del +eval": list(ServerKind),
-    "+set +get +del +eval +evalsha": list(ServerKind),
-    "+set +delifeq": [ServerKind.VALKEY91],
-}
+RULES = ["+set +get +del +eval", "+set +get +del +eval +evalsha"]
 
 
 def rights_user(server, rights):
@@ -289,15 +285,13 @@ def denied(server):
 
 def test_the_documented_rights_are_those_tested():
     documented = re.findall(r"ACL SETUSER locker on >password ~lock:\* (.*)", DOCUMENT)
-    assert documented == list(RULES)
+    assert documented == RULES
 
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("rights", RULES)
 def test_the_documented_rights_suffice(masters, kind, said, rights):
     """Operators look for intruders in the ACL LOG, so it gets at most one line per command and connection."""
-    if kind not in RULES[rights]:
-        pytest.skip(f"{kind.label} has no DELIFEQ")
     (server,) = masters(1)
     dlm = rights_user(server, rights)
     for _ in range(20):
@@ -313,8 +307,6 @@ def test_the_documented_rights_suffice(masters, kind, said, rights):
 
 def expected_denials(kind, rights):
     """Cheaper commands that are tried once, and the check whether two masters are one server."""
-    if rights == "+set +delifeq":
-        return {"info", "eval", ""}  # DELIFEQ is tried with the empty name
     words = set(rights.split())
     asked = {"+info", "+eval"} | ({"+delifeq"} if kind is ServerKind.VALKEY91 else set())
     return {word[1:] for word in (asked | {"+evalsha"}) - words}
@@ -344,8 +336,6 @@ def test_the_documented_rights_suffice_for_leases(masters, kind, caplog):
 @pytest.mark.parametrize("rights", RULES)
 def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
     """The user has no more rights than locks need, but its client also waits and looks."""
-    if kind not in RULES[rights]:
-        pytest.skip(f"{kind.label} has no DELIFEQ")
     (server,) = masters(1)
     dlm = rights_user(server, rights)
     lock = dlm.lock("lock:a", TTL)
@@ -355,20 +345,24 @@ def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
     dlm.unlock(lock)
     (listed,) = re.findall(r"^\*\*The ACL LOG\*\*.*?\n\n(.*?)\n\n", DOCUMENT, re.MULTILINE | re.DOTALL)
     names = {entry.partition("|")[0] for entry in denied(server)}  # Redis 6.2 logs `client`, others `client|tracking`
-    assert {"client", "llen"} <= names <= {"", *re.findall(r"`(\w+)", listed)}
+    assert {"client", "llen"} <= names <= {*re.findall(r"`(\w+)", listed)}
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("rights", ["+set +get", "+set +get +del", "+set +get +del +evalsha", "+set"])
-def test_a_user_without_the_rights_to_release_cannot_lock(masters, said, rights):
+@pytest.mark.parametrize("rights", ["+set +get", "+set +get +del", "+set +get +del +evalsha", "+set +delifeq"])
+def test_a_user_without_the_right_to_eval_cannot_lock(masters, kind, said, rights):
     """This is checked on connecting, before any SET. Otherwise, a lock would stay until it expires."""
+    if "+delifeq" in rights and kind is not ServerKind.VALKEY91:
+        pytest.skip(f"{kind.label} has no DELIFEQ")
     (server,) = masters(1)
     dlm = rights_user(server, rights)
     for _ in range(3):
         assert dlm.lock("lock:a", TTL) is False
+    with pytest.raises(QuorumUnavailable, match=r"allow \+eval"):
+        dlm.mutex("lock:a").acquire()
     assert server.admin.info("commandstats").get("cmdstat_set", {"calls": 0})["calls"] == 0
     assert server.keys() == set()
-    assert "could never be released" in said()
+    assert "allow +eval" in said()
 
 
 def test_a_database_other_than_0_needs_the_right_to_select(masters, said):
@@ -389,33 +383,25 @@ def test_a_name_outside_the_key_pattern_is_logged_with_the_servers_error(masters
     assert PASSWORD not in said()
 
 
-# Commands that hosting providers disable, and the servers on which locks work without them.
-FORBIDDEN = {
-    "EVAL": [ServerKind.VALKEY91],
-    "EVALSHA": list(ServerKind),
-    "EVAL EVALSHA": [ServerKind.VALKEY91],
-    "INFO": list(ServerKind),
-    "CLIENT": list(ServerKind),
-    "DELIFEQ": [ServerKind.VALKEY91],
-    "DELIFEQ EVAL": [],
-}
+# Commands that hosting providers disable. Locks need only the first of them.
+FORBIDDEN = ["EVAL", "EVALSHA", "INFO", "CLIENT", "DELIFEQ"]
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("names", FORBIDDEN)
-def test_a_server_with_disabled_commands_works_or_the_log_says_why_not(spawn, kind, said, names):
+@pytest.mark.parametrize("name", FORBIDDEN)
+def test_a_server_with_disabled_commands_works_or_the_log_says_why_not(spawn, kind, said, name):
     """Either a lock is taken and released, or none is taken and the log says why."""
-    if "DELIFEQ" in names and kind is not ServerKind.VALKEY91:
+    if name == "DELIFEQ" and kind is not ServerKind.VALKEY91:
         pytest.skip(f"{kind.label} has no DELIFEQ to take away")
-    server = spawn(*(word for name in names.split() for word in ("--rename-command", name, "")))
+    server = spawn("--rename-command", name, "")
     dlm = Redlock([server.url], 1)
     lock = dlm.lock("lock:a", TTL)
-    assert bool(lock) is (kind in FORBIDDEN[names])
+    assert bool(lock) is (name != "EVAL")
     if lock:
         dlm.unlock(lock)
         assert lock.key.decode() not in said()
     else:
-        assert "could never be released" in said()
+        assert "allow +eval" in said()
     nothing_left([server])
 
 

@@ -9,7 +9,7 @@ use rand::RngExt;
 use redlock::clock::Instant;
 use redlock::engine::extend::{Answer, ExtendRequest, Extended, extend};
 use redlock::engine::request::Held;
-use redlock::engine::shared_lease::{ExtendError, SharedLease};
+use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::lock_state::LockState;
 use redlock::quorum;
@@ -64,7 +64,7 @@ pub struct Extension {
 /// The result of an extension, of a plain lock or of a lease.
 enum Ended {
     Plain(Result<Extended, Vec<Answer>>),
-    Lease(Result<(), ExtendError>),
+    Lease(Result<(), Reason>),
 }
 
 impl World {
@@ -231,14 +231,7 @@ impl World {
         let slot = &self.slots[session].session;
         extension.result = if hold.is_plain {
             let quorum = quorum::majority(self.nodes.len());
-            let request = ExtendRequest {
-                lock_state,
-                ttl_ms: ttl.ms,
-                drift_ms: ttl.drift_ms,
-                quorum,
-                valid_until,
-                fixed_ttl_ms: None,
-            };
+            let request = ExtendRequest { lock_state, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until };
             slot.start(move |masters| async move { Ended::Plain(extend(&masters, &request).await) })
         } else {
             slot.start(move |masters| async move {
@@ -299,11 +292,7 @@ impl World {
             }
             Ended::Lease(Ok(())) => self.check_held(extension),
             Ended::Lease(Err(reason)) => {
-                self.check_heard(
-                    extension,
-                    *reason != ExtendError::Failed(Reason::Unavailable),
-                    &format!("{reason:?}"),
-                );
+                self.check_heard(extension, *reason != Reason::Unavailable, &format!("{reason:?}"));
             }
         }
         let activity = std::mem::replace(&mut self.workers[extension.worker].activity, Activity::Resting);

@@ -68,7 +68,6 @@ mod planted_bugs {
         (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
         (Bug::TrustPushes, 1_798_280_400_000_000_343),
         (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
-        (Bug::LastTtlWins, 1_797_840_700_652_219_913),
         (Bug::ShunHung, 1_798_280_400_000_001_009),
         (Bug::TrustsLateGrants, 1_798_280_400_000_036_526),
         (Bug::ToldOnce, 1_797_840_700_652_221_186),

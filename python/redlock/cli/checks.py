@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redlock._redlock import majority
 from redlock.cli.durations import format_duration, percentile
-from redlock.cli.facts import RELEASING
 from redlock.cli.reinstall import REINSTALL
 
 if TYPE_CHECKING:
@@ -295,36 +294,35 @@ def _latency(case: Case) -> Iterator[Finding]:
 
 
 class Right(NamedTuple):
-    """What happens to locks if a user may not call a command. Most commands are needed only for release by script."""
+    """What happens to locks if a user may not call a command."""
 
     why: str
     level: Level = "warning"
-    by_script: bool = True
 
 
 _RIGHTS = {
-    "get": Right("a release by script fails", "wrong"),
-    "del": Right("a release by script fails", "wrong"),
-    "pexpire": Right("scripts cannot extend locks", by_script=False),
+    **dict.fromkeys(("set", "eval"), Right("it grants no locks", "wrong")),
+    **dict.fromkeys(("get", "del"), Right("scripts cannot extend or release locks", "wrong")),
+    "pexpire": Right("scripts cannot extend locks"),
     "evalsha": Right("each release sends its script"),
-    "pttl": Right("scripts cannot extend locks, and waiting clients ask more often", by_script=False),
+    "pttl": Right("scripts cannot extend locks, and waiting clients ask more often"),
     **dict.fromkeys(
         ("client|tracking", "client|caching"),
-        Right("waiting clients are not notified when the lock is free, and ask more often", by_script=False),
+        Right("waiting clients are not notified when the lock is free, and ask more often"),
     ),
     **dict.fromkeys(
         ("psetex", "rpush", "lrange", "lrem"),
-        Right("clients that wait for a lock are served in a random order", by_script=False),
+        Right("clients that wait for a lock are served in a random order"),
     ),
-    "mget": Right("a semaphore reads each of its permits with a command of its own", by_script=False),
-    "llen": Right("`status` and `inspect` do not show how many clients wait", by_script=False),
+    "mget": Right("a semaphore reads each of its permits with a command of its own"),
+    "llen": Right("`status` and `inspect` do not show how many clients wait"),
 }
 
 
 def _rights(case: Case) -> Iterator[Finding]:
     for each in case.asked:
         if each.denied is not None:
-            for command, why, level in _missing(each, each.denied):
+            for command, why, level in _missing(each.denied):
                 remedy = (
                     "ACL SETUSER: +set +get +del +eval +evalsha +pexpire +pttl +client|tracking +client|caching "
                     "+psetex +rpush +lrange +mget +lrem +llen, on the locks' names"
@@ -334,23 +332,10 @@ def _rights(case: Case) -> Iterator[Finding]:
             yield _unknown("rights", each, "ACL DRYRUN is not allowed, or does not exist (before Redis 7)")
 
 
-def _missing(each: Facts, denied: set[str]) -> Iterator[tuple[str, str, Level]]:
-    ways = [way for way in RELEASING if way in (each.commands or RELEASING) and way not in denied]
-    if "set" in denied:
-        yield "SET", "it grants no locks", "wrong"
-    if not ways:
-        yield (
-            "any command that can release a lock",
-            "no lock could be released there, so it is not asked for locks",
-            "wrong",
-        )
-    elif "eval" in denied:
-        yield "EVAL", "only leases can be extended, and only by their first TTL", "warning"
-    elif "get" in denied and ways[0] != "eval":
-        yield "GET", "scripts cannot extend locks", "warning"
+def _missing(denied: set[str]) -> Iterator[tuple[str, str, Level]]:
     missing: dict[Right, list[str]] = {}
     for command, right in _RIGHTS.items():
-        if command in denied and not (right.by_script and ways[:1] != ["eval"]):
+        if command in denied:
             missing.setdefault(right, []).append(command.upper().replace("|", " "))
     for right, commands in missing.items():
         yield ", ".join(commands), right.why, right.level
@@ -361,13 +346,13 @@ def _commands(case: Case) -> Iterator[Finding]:
         if each.commands is None:
             if each.trial is None or not {"lock", "release"}.isdisjoint(each.trial):
                 yield _unknown("commands", each, "COMMAND INFO is not allowed")
-        elif not each.commands.intersection(RELEASING):
+        elif "eval" not in each.commands:
             yield Finding(
                 "commands",
                 "wrong",
                 each.name,
-                "has none of DELIFEQ, DELEX and EVAL",
-                "no lock could be released there, so it is not asked for locks",
+                "does not have the command EVAL",
+                "locks need scripts, so it is not asked for locks",
                 "undo its rename-command, or use another server",
             )
 

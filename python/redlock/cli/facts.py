@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 TIMEOUT = 2.0  # seconds for each question
 CLOCK_SAMPLES = 5
-RELEASING = ("delifeq", "delex", "eval")  # ways to release a lock, the best first
 
 # The commands that locks need, with examples of their arguments. `{name}` is the name of the lock.
 NEEDED: dict[str, tuple[str, ...]] = {
@@ -49,8 +48,6 @@ NEEDED: dict[str, tuple[str, ...]] = {
     "mget": ("MGET", "{name}"),
     "lrem": ("LREM", "{name}::rlqueue", "1", "doctor"),
     "llen": ("LLEN", "{name}::rlqueue"),
-    "delifeq": ("DELIFEQ", "{name}", "doctor"),
-    "delex": ("DELEX", "{name}", "IFEQ", "doctor"),
 }
 
 
