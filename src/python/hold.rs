@@ -7,9 +7,9 @@
 //! - A mutex has at most one lease, also after a loss. Callers that share it wait in the engine as all others do. If
 //!   one of them gets a grant while the mutex still has a lease, that lease is lost. The caller gives its grant back,
 //!   and waits until the holder has let go.
-//! - Letting go is one step in Rust, and it happens before any Python code in which a signal handler could raise. If
-//!   the holder has not sent the release 200 ms later, the driver does. A block also ends if its event loop is
-//!   closed.
+//! - Letting go is one step in Rust. For a block, it happens before any Python code in which a signal handler could
+//!   raise. If the holder has not sent the release 200 ms later, the driver does. A block also ends if its event loop
+//!   is closed.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -111,35 +111,6 @@ impl Hold {
     /// Returns whether `owner` was entered for this hold, once.
     pub(super) fn unpair_from(&self, owner: &Bound<'_, PyAny>) -> bool {
         self.paired_with.swap(0, Ordering::Relaxed) == owner.as_ptr().addr()
-    }
-}
-
-/// Decorates a method whose body is `self._finish_release(self._let_go())`. A signal handler may raise before the first
-/// line of any Python function. So this binds the method to a callable that makes both calls from C.
-///
-/// It does not make them itself: `_finish_release` may run the caller's code, which must not run below a Rust frame.
-#[pyclass(frozen, module = "redlock._redlock")]
-pub(super) struct ReleaseMethod {
-    method: Py<PyAny>,
-    iter: Py<PyAny>,
-    map: Py<PyAny>,
-}
-
-#[pymethods]
-impl ReleaseMethod {
-    #[new]
-    fn new(py: Python<'_>, method: Py<PyAny>) -> PyResult<Self> {
-        let builtins = py.import("builtins")?;
-        Ok(Self { method, iter: builtins.getattr("iter")?.unbind(), map: builtins.getattr("map")?.unbind() })
-    }
-
-    /// Returns `map(owner._finish_release, iter(owner._let_go, ...)).__next__`.
-    fn __get__(&self, py: Python<'_>, owner: &Bound<'_, PyAny>, _class: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
-        if owner.is_none() {
-            return Ok(self.method.clone_ref(py));
-        }
-        let ends = self.iter.call1(py, (owner.getattr(intern!(py, "_let_go"))?, py.Ellipsis()))?;
-        self.map.call1(py, (owner.getattr(intern!(py, "_finish_release"))?, ends))?.getattr(py, intern!(py, "__next__"))
     }
 }
 

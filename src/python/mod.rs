@@ -46,7 +46,7 @@ mod _redlock {
         counters::Counters,
         debug_log::sync,
         delegate::ClientCall,
-        hold::{Hold, ReleaseMethod, Slot},
+        hold::{Hold, Slot},
         options::Options,
         spec::LockSpec,
         steps::Steps,

@@ -189,7 +189,7 @@ def test_exception_from_a_signal_handler_during_a_renewal_leaves_no_keys(servers
 
 @pytest.mark.parametrize("renew", [True, False])
 def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(servers, dlm, renew):
-    """The interpreter runs handlers when a function begins. The lookup of `release` is left out: it is no call yet."""
+    """The interpreter runs handlers when a function begins. At the first call, `release` itself has not begun."""
 
     def strike(_frame, event, _argument):
         nonlocal calls
@@ -197,14 +197,13 @@ def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(ser
         if calls == moment:
             raise KeyError
 
-    before, moment, calls = sys.gettrace(), 0, 0
+    before, moment, calls = sys.gettrace(), 1, 1
     while calls >= moment:
         moment, calls = moment + 1, 0
         lease = take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
-        release = lease.release
         sys.settrace(strike)
         try:
-            release()
+            lease.release()
         except KeyError:
             pass
         finally:

@@ -389,7 +389,7 @@ def alarm():
 SLOW = [0] * 10_000_000
 
 
-@pytest.mark.parametrize("end", ["block of lease", "block of mutex", "lease.release", "mutex.release"])
+@pytest.mark.parametrize("end", ["block of lease", "block of mutex"])
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_a_signal_in_the_last_statement_does_not_keep_the_lock(servers, alarm, end, in_memory):
     dlm = Redlock(MemoryServers()) if in_memory else manager(servers)
@@ -397,17 +397,9 @@ def test_a_signal_in_the_last_statement_does_not_keep_the_lock(servers, alarm, e
     if end != "block of mutex":
         mutex.acquire()
     handle = mutex if "mutex" in end else mutex.lease
-    with pytest.raises(Interrupt) as caught:  # noqa: F841 - its traceback refers to everything
-        if end.startswith("block"):
-            with handle:
-                alarm()
-                _ = -1 in SLOW
-        else:
-            try:
-                alarm()
-                _ = -1 in SLOW
-            finally:
-                handle.release()
+    with pytest.raises(Interrupt) as caught, handle:  # noqa: F841 - its traceback refers to everything
+        alarm()
+        _ = -1 in SLOW
     assert mutex.lease is None
     wait_until(lambda: not dlm.locked("r"), 2)
 

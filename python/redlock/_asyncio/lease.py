@@ -14,7 +14,7 @@ from redlock._asyncio.cancel_scope import CancelScope
 from redlock._asyncio.loss import AsyncLoss
 from redlock._asyncio.route import AsyncRoute
 from redlock._asyncio.watching_thread import call_if_alive
-from redlock._core.lease import BaseLease, release_method
+from redlock._core.lease import BaseLease
 from redlock._core.registry import MAX_WAIT
 from redlock._core.types import Seconds, Self
 from redlock._redlock import Exit, ExitMethod, Hold, Operation, entering
@@ -101,7 +101,6 @@ class AsyncLease(BaseLease):
         with self._asking():
             return not self._check() and self._is_owned(await self._route.run(self._state.ownership_check()))
 
-    @release_method
     def release(self) -> Awaitable[None]:
         """:meth:`Lease.release` for asyncio. As with :class:`asyncio.Lock`, it needs no ``await``.
 
@@ -110,7 +109,7 @@ class AsyncLease(BaseLease):
         Returns:
             An awaitable that waits for the servers, and raises :class:`LockLost` if the lock was not held until now.
         """
-        return self._finish_release(self._let_go())
+        return self._finish_release(self._state.let_go())
 
     def _finish_release(self, release: Operation | None, *, reports_loss: bool = False) -> Awaitable[None]:
         """Start the release of a lease that was let go, and return what waits for it."""

@@ -7,10 +7,8 @@ from typing import Any
 from redlock._asyncio.acquisition import Acquisition
 from redlock._asyncio.lease import AsyncLease
 from redlock._asyncio.primitive import AsyncPrimitive
-from redlock._core.lease import release_method
 from redlock._core.mutex import BaseMutex
 from redlock._core.types import Seconds
-from redlock._redlock import Operation
 
 
 class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
@@ -32,7 +30,6 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
 
         return Acquisition(acquire())
 
-    @release_method
     def release(self) -> Awaitable[None]:
         """:meth:`Mutex.release` for asyncio. As with :class:`asyncio.Lock`, it needs no ``await``.
 
@@ -42,7 +39,10 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
         Raises:
             RuntimeError: there is no hold that :meth:`acquire` has made.
         """
-        return self._finish_release(self._let_go())
+        lease, release = self._slot.let_go()
+        result: Awaitable[None] = lease._finish_release(release, reports_loss=True)
+        self._release_task = lease._release_task if release else None
+        return result
 
     def locked(self) -> bool:
         """Whether it is held through this object.
@@ -50,12 +50,6 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
         As in :class:`asyncio.Lock`, this cannot wait. :meth:`AsyncRedlock.locked` asks the servers about other clients.
         """
         return self.lease is not None
-
-    def _finish_release(self, ended: tuple[AsyncLease, Operation | None]) -> Awaitable[None]:
-        lease, release = ended
-        result = lease._finish_release(release, reports_loss=True)
-        self._release_task = lease._release_task if release else None
-        return result
 
     async def _await_own_release(self, timeout: float) -> None:
         """Otherwise a release without ``await`` would make the next try fail."""

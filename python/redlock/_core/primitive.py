@@ -45,7 +45,6 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def __init__(self, manager: Manager[BaseRoute], name: Any, options: Options, *, reentrant: bool = False) -> None:
         self.name, self._manager, self._options, self._is_reentrant = name, manager, options, reentrant
         self._spec, self._slot = LockSpec(manager, name, self._permits, options, self._role), Slot(reentrant)
-        self._let_go = self._slot.let_go
         if (route := manager._route()).servers.delegated:
             self._check_supports(route)
 

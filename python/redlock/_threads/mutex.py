@@ -1,10 +1,8 @@
 """The mutex, for threads."""
 
 from redlock._core import queries
-from redlock._core.lease import release_method
 from redlock._core.mutex import BaseMutex
 from redlock._core.types import Seconds
-from redlock._redlock import Operation
 from redlock._threads.lease import Lease
 from redlock._threads.primitive import Primitive
 
@@ -38,7 +36,6 @@ class Mutex(BaseMutex[Lease], Primitive):
         """
         return self._acquire(blocking, timeout) is not None
 
-    @release_method
     def release(self) -> None:
         """End the hold that :meth:`acquire` has made.
 
@@ -48,7 +45,8 @@ class Mutex(BaseMutex[Lease], Primitive):
             RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
             LockLost: the lease has run out, or the servers no longer have it. The hold has ended all the same.
         """
-        self._finish_release(self._let_go())
+        lease, release = self._slot.let_go()
+        lease._finish_release(release, reports_loss=True)
 
     def locked(self) -> bool:
         """Whether it is held through this object. If not, ask the servers whether another client holds it.
@@ -59,8 +57,3 @@ class Mutex(BaseMutex[Lease], Primitive):
         return bool(
             self.lease or self._manager._route().query(queries.locked(self._manager, self.name, self._spec.resources))
         )
-
-    @staticmethod
-    def _finish_release(ended: tuple[Lease, Operation | None]) -> None:
-        lease, release = ended
-        lease._finish_release(release, reports_loss=True)
