@@ -79,7 +79,6 @@ nav:
           - Status of a lock: reference/status.md
           - Statistics and hooks: reference/monitoring.md
           - Servers in memory: reference/testing.md
-          - A fenced resource: reference/fencing.md
           - redlock-py's calls: reference/redlock-py.md
           - Types: reference/types.md
       - The command: cli.md

@@ -20,7 +20,7 @@ from redlock._core.exceptions import (
     MultipleRedlockException,
     QuorumUnavailable,
 )
-from redlock._core.stats import Histogram, ServerStats, Stats
+from redlock._core.stats import ServerStats, Stats
 from redlock._core.status import Holder, LockStatus
 from redlock._core.types import Lock
 from redlock._redlock import __version__
@@ -38,7 +38,6 @@ __all__ = [
     "AsyncSemaphore",
     "CannotObtainLock",
     "FencingUnavailable",
-    "Histogram",
     "Holder",
     "Lease",
     "Lock",

@@ -128,7 +128,6 @@ impl Engine {
 
     /// Makes a lease of the grant of an operation, and gives it its first hold.
     fn lease(&self, py: Python<'_>, operation: &Operation, hold: &Hold) -> PyResult<Py<LeaseState>> {
-        self.counts.wait.record(operation.native.elapsed());
         let lease = LeaseState::of(py, operation, hold.id, Arc::clone(self.pool.current()), Arc::clone(&self.counts))?;
         let lease = Py::new(py, lease)?;
         hold.attach(lease.clone_ref(py));

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import pickle
 import re
 import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-from redlock.fencing import FencedResource, StaleToken
 
 boto3, moto, database = [
     pytest.importorskip(name, reason="`make check` runs the recipes") for name in ("boto3", "moto", "support.postgres")
@@ -177,24 +174,3 @@ def test_redis_compares_tokens_of_any_length(masters):
     for token in (9, 10**16, 10**17):
         with pytest.raises(LookupError):
             RECIPES["write_to_redis"](server.admin, "report", "late", token)
-
-
-# -- in memory ---------------------------------------------------------------------------------------------------------
-
-
-def test_a_fenced_resource_refuses_a_late_write_of_an_earlier_holder():
-    resource = FencedResource("")
-    assert resource.greatest == 0
-    resource.write("first", EARLIER)
-    resource.write("taken over", LATER)
-    with pytest.raises(StaleToken) as caught:
-        resource.write("late", EARLIER)
-    assert (caught.value.token, caught.value.greatest) == (EARLIER, LATER)
-    assert str(caught.value) == f"token {EARLIER} is stale: {LATER} was seen before"
-    resource.write("still the holder", LATER)
-    assert (resource.value, resource.greatest) == ("still the holder", LATER)
-
-
-def test_a_stale_token_error_can_be_pickled():
-    again = pickle.loads(pickle.dumps(StaleToken(1, 2)))
-    assert (again.token, again.greatest) == (1, 2)

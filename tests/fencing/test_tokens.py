@@ -11,7 +11,6 @@ import pytest
 
 import redlock
 from redlock import AsyncRedlock, FencingUnavailable, LockLost, QuorumUnavailable
-from redlock.fencing import FencedResource, StaleToken
 from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, take, warm
 from support.servers import ServerKind, wait_until
 
@@ -36,10 +35,13 @@ def fences(servers, name=FENCE):
 
 @pytest.mark.every_kind
 def test_a_quorum_stores_the_token_as_its_fence(servers, dlm):
+    for server in servers:
+        server.admin.config_resetstat()
     before = time.time_ns() // 1000
     held = acquire(dlm)
     assert before <= held.token <= time.time_ns() // 1000
-    assert dlm.stats().fenced_at_once
+    calls = [server.admin.info("commandstats").get("cmdstat_time", {"calls": 0})["calls"] for server in servers]
+    assert max(calls) == 1, "each fencing script calls TIME once, so there was no second round"
     assert fences(servers).count(held.token) >= 2
     assert [server.get("r") for server in servers].count(held.key) >= 2
 
@@ -68,7 +70,7 @@ def test_a_clock_behind_the_fence_only_costs_a_second_round(servers, dlm):
     for server in servers:
         server.admin.set(FENCE, ahead)
     held = acquire(dlm)
-    assert (held.token, dlm.stats().fenced_at_once) == (ahead + 1, False)
+    assert held.token == ahead + 1
     assert fences(servers).count(ahead + 1) >= 2
 
 
@@ -247,16 +249,11 @@ def test_a_lease_of_several_names_has_one_token(servers, dlm):
         assert lease.token > token
 
 
-def test_a_late_write_of_an_expired_holder_is_refused(dlm):
-    """This is the purpose of fencing: the holder believes that it still has the lock."""
-    resource = FencedResource("")
+def test_an_expired_holder_has_a_smaller_token_than_its_successor(dlm):
+    """This is the purpose of fencing: the resource can refuse a holder that believes that it still has the lock."""
     stopped = take(dlm, "r", ttl=0.1, renew=False, fencing=True)
-    resource.write("its own", stopped.token)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT, fencing=True) as lease:
-        resource.write("taken over", lease.token)
-        with pytest.raises(StaleToken):
-            resource.write("late", stopped.token)
-    assert resource.value == "taken over"
+        assert stopped.token < lease.token
     with pytest.raises(LockLost):
         stopped.ensure()
 
@@ -299,17 +296,6 @@ def test_fencing_is_unavailable_with_custom_client_objects(servers):
     assert not any(server.get("r") for server in servers)
 
 
-def test_stats_count_all_tokens_and_those_granted_at_once(servers, dlm):
-    take(dlm, "r", ttl=TTL_SECONDS, renew=False, fencing=True).release()
-    ahead = time.time_ns() // 1000 + 30 * 10**6
-    for server in servers:
-        server.admin.set(FENCE, ahead)
-    take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT, fencing=True).release()
-    take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT).release()
-    stats = dlm.stats()
-    assert (stats.fenced, stats.fenced_at_once) == (2, 1)
-
-
 def test_fencing_works_with_an_overridden_get_unique_id(servers):
     class OwnKeys(redlock.Redlock):
         def get_unique_id(self):
@@ -329,11 +315,11 @@ def test_concurrent_asyncio_leases_get_increasing_tokens(servers):
                 tokens.append(lease.token)
 
         await asyncio.gather(*(work() for _ in range(20)))
-        return tokens, dlm.stats()
+        return tokens
 
-    tokens, stats = asyncio.run(main())
+    tokens = asyncio.run(main())
     assert tokens == sorted(set(tokens))
-    assert (len(tokens), stats.fenced) == (20, 20)
+    assert len(tokens) == 20
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)

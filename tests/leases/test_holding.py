@@ -403,9 +403,6 @@ def test_stats_count_the_results_of_calls(servers, dlm):
     assert counts == {
         "acquired": 3, "contended": 2, "unavailable": 2, "extended": 1, "lost": 1, "released": 2, "held": 0,
     }  # fmt: skip
-    assert after.wait.count == 2
-    assert after.round_trip.count == 3
-    assert after.round_trip.sum > 0
     assert [each.name for each in after.servers] == [f"127.0.0.1:{server.port}/0" for server in servers]
     assert [each.errors > 0 for each in after.servers] == [True, True, False]
     assert "cannot connect" in after.servers[0].failure

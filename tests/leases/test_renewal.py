@@ -126,7 +126,6 @@ def test_many_leases_are_renewed_in_parallel(servers, through, interface):
         time.sleep(0.1)
         assert not [lease for lease in leases if lease.lost.is_set()]
     assert dlm.stats().extended >= 200
-    assert dlm.stats().round_trip.count >= 200
     for lease in leases:
         lease.release()
     nothing_left(servers)

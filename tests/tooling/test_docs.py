@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import redlock
-from redlock import fencing, instrumentation, otel, testing
+from redlock import instrumentation, otel, testing
 from support.pages import blocks, run
 
 pytestmark = pytest.mark.check
@@ -147,7 +147,7 @@ def reference(tmp_path_factory):
 
 def test_the_reference_has_every_public_name(reference):
     shown = re.findall(r'<h\d id="(redlock[\w.]+)"', reference)
-    modules = (redlock, fencing, instrumentation, otel, testing)
+    modules = (redlock, instrumentation, otel, testing)
     assert {name for module in modules for name in public_names(module)} - set(shown) == set()
 
 

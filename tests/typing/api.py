@@ -21,7 +21,6 @@ from redlock import (
     AsyncSemaphore,
     CannotObtainLock,
     FencingUnavailable,
-    Histogram,
     Lease,
     Lock,
     LockContended,
@@ -38,7 +37,6 @@ from redlock import (
     __version__,
 )
 from redlock.cli import main
-from redlock.fencing import FencedResource, StaleToken
 from redlock.instrumentation import Call
 from redlock.testing import MemoryServers
 
@@ -276,8 +274,6 @@ for status in manager.locks("orders:*", on_progress=print):
 stats = manager.stats()
 assert_type(stats, Stats)
 assert_type(stats.acquired, int)
-assert_type(stats.fenced_at_once, int)
-assert_type(stats.wait, Histogram)
 assert_type(stats.servers, tuple[ServerStats, ...])
 stats.acquired = 0  # type: ignore[misc]  # pyright: ignore[reportAttributeAccessIssue]
 
@@ -417,18 +413,6 @@ class Own(Redlock):
 
 Own(["redis://a"]).lock("resource", 1000)
 assert_type(Own.from_url("redis://a"), Own)
-
-# -- fencing -----------------------------------------------------------------------------------------------------------
-
-document = FencedResource("text")
-assert_type(document, FencedResource[str])
-assert_type(document.value, str)
-assert_type(document.greatest, int)
-document.write(5, 5)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-try:
-    document.write("text", 5)
-except StaleToken as stale:
-    assert_type((stale.token, stale.greatest), tuple[int, int])
 
 # -- servers in memory -------------------------------------------------------------------------------------------------
 

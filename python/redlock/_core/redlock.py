@@ -13,7 +13,7 @@ from redlock._core.checks import NO_GUARDS, guards
 from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
-from redlock._core.stats import Histogram, ServerStats, Stats
+from redlock._core.stats import ServerStats, Stats
 from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Unpicklable, UrlWithOptions, as_text
 from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode, majority, random_key
 from redlock.instrumentation import Hook
@@ -199,16 +199,10 @@ class BaseRedlock(Unpicklable):
         """
         servers = self._route().servers
         held = len(Registry.current().held(self._counters))
-        wait, round_trip = (
-            Histogram(tuple(bounds), tuple(counts), total) for bounds, counts, total in self._counters.histograms()
-        )
         health = tuple(
             ServerStats(name, *each) for name, each in zip(servers.names, servers.engine.health(), strict=True)
         )
-        waiting = servers.engine.waiting
-        return Stats(
-            **self._counters.totals(), held=held, waiting=waiting, wait=wait, round_trip=round_trip, servers=health
-        )
+        return Stats(**self._counters.totals(), held=held, waiting=servers.engine.waiting, servers=health)
 
     @property
     def _counters(self) -> Counters:

@@ -4,26 +4,6 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Histogram:
-    """Durations, counted in buckets.
-
-    Attributes:
-        bounds: upper bounds of the buckets in seconds, rising; the last bucket has none.
-        counts: how many times fell into each bucket, without those in lower buckets. There is one more than bounds.
-        sum: all times together, in seconds.
-    """
-
-    bounds: tuple[float, ...]
-    counts: tuple[int, ...]
-    sum: float
-
-    @property
-    def count(self) -> int:
-        """The number of durations in all buckets."""
-        return sum(self.counts)
-
-
-@dataclass(frozen=True)
 class ServerStats:
     """One server, as seen by this manager and by others with the same servers in this process.
 
@@ -54,10 +34,6 @@ class Stats:
         unanswered_releases: releases that no majority answered in time. They are repeated in the background.
         held: leases held now.
         waiting: calls that wait for a lock now, of all managers of the process that have the same servers.
-        fenced: leases granted with a fencing token.
-        fenced_at_once: leases whose fencing token needed no second round trip.
-        wait: seconds from the call for a mutex or a semaphore to its lease.
-        round_trip: seconds in which the servers answered an extension, or the release of a lease.
         servers: the state of each server, in the order of ``servers``.
     """
 
@@ -70,8 +46,4 @@ class Stats:
     unanswered_releases: int
     held: int
     waiting: int
-    fenced: int
-    fenced_at_once: int
-    wait: Histogram
-    round_trip: Histogram
     servers: tuple[ServerStats, ...]
