@@ -78,6 +78,9 @@ pub enum Error {
     /// does not help.
     #[error("no fencing: {0}")]
     Unfenced(Arc<str>),
+    /// The master was sent the hash of a script, and needs its text. The exchange is repeated, so no caller sees this.
+    #[error("the script is not cached")]
+    NoScript,
     /// The master answered with this error.
     #[error("{0}")]
     Reply(Arc<str>),

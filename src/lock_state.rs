@@ -422,11 +422,11 @@ impl LockState {
         self.key == other.key && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 
-    /// The command that releases one of its resources, for callers that cannot react to a `NOSCRIPT`.
+    /// The command that releases one of its resources in this `way`, unless its mode or `min_hold` needs a script.
     #[must_use]
     pub fn release_command(&self, way: CompareAndDelete, resource: &[u8], now: Instant) -> redis::Cmd {
         let own = self.mode.release(resource, &self.key, self.status().min_hold_left_ms(now));
-        own.unwrap_or_else(|| way.release_in_full(&self.script, resource, &self.key))
+        own.unwrap_or_else(|| way.release(&self.script, resource, &self.key))
     }
 
     /// What is known about the lock now.

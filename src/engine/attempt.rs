@@ -211,7 +211,7 @@ impl AcquireAttempt {
     /// Proposes the token for one resource. With `min_replicas`, the reply counts only when the replicas have it.
     async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<Reply, Error> {
         let call = fence::Invocation::bump(resource, &self.lock_state.key, self.ttl_ms, token);
-        let exchange = |connection| run_fencing(connection, |form| call.command(form), None, || true);
+        let exchange = |connection| run_fencing(connection, |tagged| call.command(tagged), None, || true);
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, exchange);
         let response = master.call(Purpose::Ask, resource, exchange, || true).await?;

@@ -37,7 +37,7 @@ pub(super) async fn delete(
         let exchange = |connection: Connection| {
             connection.record_release(lock_state);
             lock_state.begin_delete(index, number);
-            send(connection, lock_state, resource, purpose, master.now())
+            send(connection, lock_state, resource, master.now())
                 .map(|reply| Ok(reply?.and_then(|value| script::read(value, script::release))))
                 .inspect(move |reply| lock_state.end_delete(index, number, result_of(reply)))
         };
@@ -92,31 +92,17 @@ async fn send(
     connection: Connection,
     lock_state: &LockState,
     resource: &[u8],
-    purpose: Purpose,
     now: Instant,
 ) -> Result<Reply<Value>, Error> {
-    let LockState { key, mode, script, .. } = lock_state;
-    let server = connection.capabilities();
-    let left_ms = lock_state.status().min_hold_left_ms(now);
-    if let Some(command) = mode.release(resource, key, left_ms) {
-        return connection.ask(&command, None, Ok).await;
-    }
-    let mut form = server.compare_command.for_script(script);
-    // A `NOSCRIPT` could arrive when no caller drives this session any more.
-    if form == CompareAndDelete::Evalsha && (!server.knows_script || purpose == Purpose::ReleaseLater) {
-        form = CompareAndDelete::Eval;
-    }
     loop {
-        let reply = connection.ask(&form.release(script, resource, key), None, |reply| script.check(reply)).await?;
-        let Err(BadReply::Refused(error)) = &reply else {
-            connection.learn(|server| server.knows_script = true);
-            return Ok(reply);
-        };
-        let Some(fallback) = form.fallback(error) else { return Ok(reply) };
-        if error.code() != "NOSCRIPT" {
-            connection.learn(|server| server.compare_command = fallback);
+        let way = connection.capabilities().compare_command;
+        let release = lock_state.release_command(way, resource, now);
+        match connection.ask(&release, None, |reply| lock_state.script.check(reply)).await? {
+            Err(BadReply::Refused(error)) if way.is_refused_by(&error) => {
+                connection.learn(|server| server.compare_command = CompareAndDelete::Eval);
+            }
+            reply => return Ok(reply),
         }
-        form = fallback;
     }
 }
 
@@ -131,7 +117,7 @@ fn result_of(reply: &Result<Reply<Release>, Error>) -> DeleteResult {
             _ => DeleteResult::NotExecuted,
         },
         Err(error) if error.is_wrong_type() => DeleteResult::Absent,
-        Err(error) if error.is_read_only() => DeleteResult::NotExecuted,
+        Err(error) if error.is_read_only() || *error == Error::NoScript => DeleteResult::NotExecuted,
         Err(_) => DeleteResult::Unknown,
     }
 }

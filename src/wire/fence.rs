@@ -6,13 +6,12 @@
 //! greater values. So every token is greater than all tokens before, whatever the clocks show: they only make it likely
 //! that the first proposal is accepted. See `docs/internals/fencing-protocol.md`.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use redis::cluster_routing::Slot;
 use redis::{Cmd, ServerError, Value, cmd};
 
-use crate::error::{Error, is_cross_slot};
+use crate::error::Error;
 use crate::quorum::{self, Verdict};
 use crate::wire::script::{BadReply, is_unknown_command};
 
@@ -24,27 +23,11 @@ const MIN_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 /// The longest time to live that is sent. Servers refuse some that are a little longer.
 const MAX_TTL_MS: u64 = 1 << 60;
 
-/// A script and its hash.
-#[derive(Debug)]
-struct Script {
-    text: &'static str,
-    hash: String,
-}
-
-impl Script {
-    fn new(text: &'static str) -> Self {
-        Self { text, hash: redis::Script::new(text).get_hash().to_owned() }
-    }
-}
-
 /// Takes the lock, and accepts the token that is proposed. The script describes its keys, arguments and reply.
 pub const ACQUIRE: &str = concat!(include_str!("fence/common.lua"), include_str!("fence/acquire.lua"));
 
 /// Accepts a second proposal for a lock that is held. The script describes its keys, arguments and reply.
 pub const BUMP: &str = concat!(include_str!("fence/common.lua"), include_str!("fence/bump.lua"));
-
-static ACQUIRE_SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(ACQUIRE));
-static BUMP_SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(BUMP));
 
 /// The token to propose. It is greater than any token that was seen, and no less than the wall clock in microseconds:
 /// then no client with a right clock has proposed a greater one before. A wrong clock costs a second round and nothing
@@ -145,54 +128,9 @@ pub(super) fn runs_no_scripts(error: &ServerError) -> bool {
 /// One call of one of the scripts.
 #[derive(Debug)]
 pub struct Invocation<'a> {
-    script: &'static Script,
+    script: &'static str,
     resource: &'a [u8],
     arguments: Vec<Vec<u8>>,
-}
-
-/// The form in which a master accepts a call.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Form {
-    call: ScriptCall,
-    /// The name of the lock is the hash tag of its fence. A cluster needs both in one slot.
-    tagged: bool,
-}
-
-/// How a script is sent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum ScriptCall {
-    /// With its text: the server may not know it yet.
-    #[default]
-    Eval,
-    /// By its hash.
-    EvalSha,
-    /// With its text, since the server does not accept its hash.
-    EvalOnly,
-}
-
-impl Form {
-    /// Always sends the whole script.
-    pub const EVAL_ONLY: Self = Self { call: ScriptCall::EvalOnly, tagged: false };
-
-    /// The form to try after the server has refused this one with `error`. `None` if the error has another cause.
-    #[must_use]
-    pub fn fallback(self, error: &ServerError) -> Option<Self> {
-        match (error.code(), self.call) {
-            _ if is_cross_slot(error) && !self.tagged => Some(Self { tagged: true, ..self }),
-            ("NOSCRIPT", ScriptCall::EvalSha) => Some(Self { call: ScriptCall::Eval, ..self }),
-            (code, ScriptCall::EvalSha) if code == "NOPERM" || is_unknown_command(error) => {
-                Some(Self { call: ScriptCall::EvalOnly, ..self })
-            }
-            _ => None,
-        }
-    }
-
-    /// The form of the next call, after the server has accepted this one.
-    #[must_use]
-    pub fn next(self) -> Self {
-        let call = if self.call == ScriptCall::EvalOnly { ScriptCall::EvalOnly } else { ScriptCall::EvalSha };
-        Self { call, ..self }
-    }
 }
 
 impl<'a> Invocation<'a> {
@@ -200,29 +138,22 @@ impl<'a> Invocation<'a> {
     #[must_use]
     pub fn acquire(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, proposal: u64) -> Self {
         let arguments = vec![key.to_vec(), decimal(lock_ttl_ms), decimal(proposal), decimal(ttl_ms(lock_ttl_ms))];
-        Self { script: &ACQUIRE_SCRIPT, resource, arguments }
+        Self { script: ACQUIRE, resource, arguments }
     }
 
     /// Proposes a token for `resource`, which is held with `key`.
     #[must_use]
     pub fn bump(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, token: u64) -> Self {
         let arguments = vec![key.to_vec(), decimal(token), decimal(ttl_ms(lock_ttl_ms))];
-        Self { script: &BUMP_SCRIPT, resource, arguments }
+        Self { script: BUMP, resource, arguments }
     }
 
-    /// The command for this call.
+    /// The command for this call. If it is `tagged`, the name of the lock is the hash tag of its fence, since a cluster
+    /// needs both in one slot.
     #[must_use]
-    pub fn command(&self, form: Form) -> Cmd {
-        match form.call {
-            ScriptCall::EvalSha => self.words("EVALSHA", &self.script.hash, form),
-            ScriptCall::Eval | ScriptCall::EvalOnly => self.words("EVAL", self.script.text, form),
-        }
-    }
-
-    fn words(&self, name: &str, script: &str, form: Form) -> Cmd {
-        let mut command = cmd(name);
-        command.arg(script).arg(2).arg(self.resource).arg(fence_of(self.resource, form.tagged)).arg(&self.arguments);
-        command
+    pub fn command(&self, tagged: bool) -> Cmd {
+        let fence = fence_of(self.resource, tagged);
+        cmd("EVAL").arg(self.script).arg(2).arg(self.resource).arg(fence).arg(&self.arguments).take()
     }
 }
 
@@ -245,7 +176,6 @@ fn fence_of(resource: &[u8], tagged: bool) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::server_error;
 
     fn answer(line: &[u8]) -> Result<Reply, Error> {
         crate::wire::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(failure_reason)
@@ -307,18 +237,17 @@ mod tests {
 
     #[test]
     fn a_call_names_the_lock_and_its_fence() {
-        let words = |resource: &[u8], form| {
-            let command = Invocation::bump(resource, b"key", 1000, 7).command(form);
+        let words = |resource: &[u8], tagged| {
+            let command = Invocation::bump(resource, b"key", 1000, 7).command(tagged);
             let words = command.args_iter().map(|word| match word {
                 redis::Arg::Simple(word) => String::from_utf8_lossy(word).into_owned(),
                 _ => "?".to_owned(),
             });
             words.collect::<Vec<_>>()
         };
-        assert_eq!(words(b"a", Form::default()), ["EVAL", BUMP, "2", "a", "a::rlfence", "key", "7", "86400000"]);
-        let tagged = Form { call: ScriptCall::EvalSha, tagged: true };
-        assert_eq!(words(b"a", tagged)[..5], ["EVALSHA", &BUMP_SCRIPT.hash, "2", "a", "a::rlfence{a}"]);
-        assert_eq!(words(b"{t}a", tagged)[3..5], ["{t}a", "{t}a::rlfence"]);
+        assert_eq!(words(b"a", false), ["EVAL", BUMP, "2", "a", "a::rlfence", "key", "7", "86400000"]);
+        assert_eq!(words(b"a", true)[3..5], ["a", "a::rlfence{a}"]);
+        assert_eq!(words(b"{t}a", true)[3..5], ["{t}a", "{t}a::rlfence"]);
     }
 
     #[test]
@@ -347,31 +276,5 @@ mod tests {
         assert_eq!(good.and(good), good);
         assert_eq!(good.and(beaten), beaten);
         assert_eq!(beaten.and(refused), Reply { granted: false, accepted: false, fence: 7 });
-    }
-
-    #[test]
-    fn a_script_is_sent_in_full_once_and_then_by_its_hash() {
-        let (first, hash) = (Form::default(), Form::default().next());
-        assert_eq!((first.call, hash.call, hash.next()), (ScriptCall::Eval, ScriptCall::EvalSha, hash));
-        assert_eq!(hash.fallback(&server_error("NOSCRIPT No matching script")), Some(first));
-        assert_eq!(first.fallback(&server_error("NOSCRIPT No matching script")), None);
-        assert_eq!(hash.fallback(&server_error("OOM no memory")), None);
-    }
-
-    #[test]
-    fn a_server_that_knows_no_hashes_is_not_asked_again() {
-        for refusal in ["NOPERM no", "ERR unknown command 'EVALSHA', with args beginning with: 'x'"] {
-            let always = Form::default().next().fallback(&server_error(refusal)).unwrap();
-            assert_eq!((always.call, always.next()), (ScriptCall::EvalOnly, always));
-            assert_eq!(always.fallback(&server_error(refusal)), None);
-        }
-    }
-
-    #[test]
-    fn a_cluster_finds_lock_and_fence_in_one_slot() {
-        let tagged =
-            Form::default().fallback(&server_error("CROSSSLOT Keys in request don't hash to the same slot")).unwrap();
-        assert!(tagged.tagged && tagged.next().tagged);
-        assert_eq!(tagged.fallback(&server_error("CROSSSLOT again")), None);
     }
 }

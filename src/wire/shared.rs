@@ -26,10 +26,7 @@ use crate::error::{Error, is_cross_slot};
 use crate::wire::fence::runs_no_scripts;
 use crate::wire::script::{BadReply, unexpected};
 
-/// The script. It is always sent in full, since a release cannot react to a `NOSCRIPT`.
-///
-/// - `KEYS`: the lock, its readers, and its gate if the action depends on that
-/// - `ARGV`: an [`Action`], the caller's key, a TTL in milliseconds, and for how many milliseconds the caller has waited
+/// The script. It describes its keys, its arguments and each [`Action`].
 pub const SCRIPT: &str = include_str!("shared.lua");
 
 /// The end of each reader's key, and of no writer's.
@@ -38,24 +35,24 @@ pub const SUFFIX: &[u8] = b"::rlshared";
 /// The value of a lock that readers hold. It ends as their keys do, so no writer can have it as its key.
 pub const MARKER: &[u8] = b"redlock/readers::rlshared";
 
-/// What the script does, and what it replies.
+/// What the script does. `shared.lua` describes each action and its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Adds a reader, unless a writer holds the lock or the gate stops it. Replies as `SET NX`.
+    /// Takes the lock for a reader.
     Join,
-    /// Moves the deadline of a reader forward, if it is still there. Replies as [`EXTEND`](super::script::EXTEND).
+    /// Extends the lock of a reader.
     Renew,
-    /// Removes a reader, and the lock if no reader is left. Replies as [`UNLOCK`](super::script::UNLOCK).
+    /// Releases the lock of a reader.
     Leave,
-    /// Replies as `GET` would if this reader alone held the lock.
+    /// Asks whether a reader has the lock.
     Read,
-    /// Replies as `PTTL` for the key that would refuse a join, or -2 if none would.
+    /// Asks for how long a join would be refused.
     Poll,
-    /// Replies with the key of each reader and the milliseconds until its deadline. [`readers`] reads that.
+    /// Lists the readers. [`readers`] reads the reply.
     List,
-    /// Sets or refreshes the gate, unless a writer that has waited longer has set it.
+    /// Sets the gate of a writer.
     Close,
-    /// Removes the gate if it is the caller's.
+    /// Removes the gate of a writer.
     Open,
 }
 

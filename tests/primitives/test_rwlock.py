@@ -117,6 +117,26 @@ def test_the_lock_of_another_library_excludes_readers(masters, command):
     assert held([server], READERS) == [None]
 
 
+@pytest.mark.every_kind
+@pytest.mark.parametrize("side", ["read", "write"])
+def test_a_block_sends_no_script_text_after_the_first_on_its_connection(interface, masters, through, side):
+    (server,) = masters(1)
+    proxy = through(server)
+    lock = getattr(interface.manager([proxy]).rwlock("r"), side)
+
+    def texts_in_a_block():
+        before = sum(link.sent.count(b"redis.call") for link in proxy.links)
+        with lock as lease:
+            lease.extend()
+            assert lease.owned()
+        return sum(link.sent.count(b"redis.call") for link in proxy.links) - before
+
+    assert [bool(texts_in_a_block()) for _ in range(3)] == [True, False, False]
+    server.admin.script_flush()
+    assert [bool(texts_in_a_block()) for _ in range(2)] == [True, False]
+    nothing_left([server])
+
+
 def test_the_lock_is_free_only_after_the_last_reader(client):
     leases = [client().rwlock("r").read.acquire() for _ in range(3)]
     for index in (2, 0, 1):

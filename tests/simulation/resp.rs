@@ -1,29 +1,42 @@
 //! RESP on the side of a server, which reads requests and writes replies.
 
+use std::collections::BTreeMap;
+
 /// The words of a request.
 pub type Request = Vec<Vec<u8>>;
 
-/// Collects bytes until they are complete requests.
+/// Collects the bytes of one connection until they are complete requests.
 #[derive(Debug, Default)]
-pub struct Requests(Vec<u8>);
+pub struct Requests {
+    bytes: Vec<u8>,
+    /// The text of each script that the connection has carried, by its hash.
+    scripts: BTreeMap<Vec<u8>, Vec<u8>>,
+}
 
 impl Requests {
     pub fn push(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns the next complete request.
+    /// Returns the next complete request. An `EVALSHA` has the text of its script in place of the hash.
     ///
     /// # Panics
     ///
-    /// If the bytes are not a request. Then the engine wrote nonsense.
+    /// If the bytes are not a request, or name a script that the connection has not carried. Then the engine wrote nonsense.
     pub fn next(&mut self) -> Option<Request> {
-        let mut rest = self.0.as_slice();
+        let mut rest = self.bytes.as_slice();
         let count = header(&mut rest, b'*')?;
         let words = (0..count).map(|_| word(&mut rest)).collect::<Option<Vec<&[u8]>>>()?;
-        let words = words.into_iter().map(<[u8]>::to_vec).collect();
-        let used = self.0.len() - rest.len();
-        self.0.drain(..used);
+        let mut words: Request = words.into_iter().map(<[u8]>::to_vec).collect();
+        let used = self.bytes.len() - rest.len();
+        self.bytes.drain(..used);
+        if words[0] == b"EVALSHA" {
+            let text = &self.scripts[&words[1]];
+            words[1].clone_from(text);
+        } else if words[0] == b"EVAL" {
+            let hash = redis::Script::new(std::str::from_utf8(&words[1]).unwrap()).get_hash().into();
+            self.scripts.insert(hash, words[1].clone());
+        }
         Some(words)
     }
 }

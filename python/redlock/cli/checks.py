@@ -304,7 +304,7 @@ _RIGHTS = {
     **dict.fromkeys(("set", "eval"), Right("it grants no locks", "wrong")),
     **dict.fromkeys(("get", "del"), Right("scripts cannot extend or release locks", "wrong")),
     "pexpire": Right("scripts cannot extend locks"),
-    "evalsha": Right("each release sends its script"),
+    "evalsha": Right("each call of a script sends its whole text"),
     "pttl": Right("scripts cannot extend locks, and waiting clients ask more often"),
     **dict.fromkeys(
         ("client|tracking", "client|caching"),
