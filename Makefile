@@ -133,7 +133,7 @@ planted: | .venv/bin/python
 
 test-rust: # `test-planted` runs the skipped tests, with optimization
 	SEEDS=20 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
-		--skip broken_assumptions --skip once_failed --skip replays --skip no_bytes_make
+		--skip broken_assumptions --skip replays --skip no_bytes_make
 
 test-schedules: # runs threads in many orders
 	$(SHORT_TESTS) --lib --features schedules schedules
