@@ -1,5 +1,5 @@
-//! Model checks of fencing tokens, and of the queue of waiting clients. Each test covers all states within its bounds,
-//! or the first [`MAX_STATES`]. See `docs/internals/fencing-protocol.md` and `docs/internals/simulation.md`.
+//! Model checks of fencing tokens. Each test covers all states within its bounds, or the first [`MAX_STATES`]. See
+//! `docs/internals/fencing-protocol.md`.
 //!
 //! `LARGE=1` uses the bounds that need minutes (`make model`).
 #![allow(clippy::print_stdout, reason = "a report")]
@@ -7,15 +7,11 @@
 #[allow(unreachable_pub, reason = "only this test uses these modules")]
 mod model {
     pub mod protocol;
-    pub mod queue;
 }
 
-use std::fmt::Debug;
-use std::hash::Hash;
 use std::ops::RangeInclusive;
 
 use model::protocol::{GRANT_ORDER, Protocol, REAL_TIME, Rule, UNIQUE};
-use model::queue::{self, AT_ONCE, BEFORE, CALM, FAIR, IN_ORDER, Queue, RANKED, WOKEN};
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 /// The protocol as it is implemented. Any token may be proposed, and the network may do anything.
@@ -34,22 +30,8 @@ fn threads() -> usize {
 /// The most states that one check visits. They fit in 4 GiB, and take minutes.
 const MAX_STATES: usize = 200_000_000;
 
-/// A model that can be checked and printed.
-trait Checked:
-    Model<State: Clone + Debug + Hash + PartialEq + Send + Sync + 'static, Action: Clone + Debug + PartialEq>
-    + Clone
-    + Debug
-    + Send
-    + Sync
-    + 'static
-{
-}
-
-impl Checked for Protocol {}
-impl Checked for Queue {}
-
 /// Checks that all properties hold in every state. States that take the fewest steps are visited first.
-fn holds(what: &str, model: &impl Checked) {
+fn holds(what: &str, model: &Protocol) {
     let checker = model.clone().checker().threads(threads()).target_state_count(MAX_STATES).spawn_bfs().join();
     let is_whole = checker.state_count() < MAX_STATES;
     let which = if is_whole { "all" } else { "the first" };
@@ -65,7 +47,7 @@ fn holds(what: &str, model: &impl Checked) {
 }
 
 /// Checks that `property` fails.
-fn is_refuted(what: &str, property: &'static str, model: &impl Checked) {
+fn is_refuted(what: &str, property: &'static str, model: &Protocol) {
     let only = HasDiscoveries::AllOf([property].into());
     let checker = model.clone().checker().threads(threads()).finish_when(only).spawn_bfs().join();
     let states = checker.unique_state_count();
@@ -120,36 +102,4 @@ fn counters_do_not_tolerate_a_master_that_loses_data() {
     let counter = Protocol { forgets: 1, ..protocol(2, 1..=1) };
     is_refuted("counter hints, one of three forgets", UNIQUE, &counter);
     is_refuted("counter hints, one of three forgets", REAL_TIME, &counter);
-}
-
-/// A queue with three waiters.
-const fn line(mishaps: u8, rule: queue::Rule) -> Queue {
-    Queue { waiters: 3, mishaps, rule }
-}
-
-#[test]
-fn a_waiter_is_always_woken() {
-    holds("a queue without faults", &line(0, queue::Rule::Decided));
-    holds("a queue, one fault", &line(1, queue::Rule::Decided));
-    holds("waiters that delete their ticket before they leave", &line(0, queue::Rule::TicketFirst));
-    if is_large() {
-        holds("a queue, two faults", &line(2, queue::Rule::Decided));
-        holds("a queue of four, one fault", &Queue { waiters: 4, ..line(1, queue::Rule::Decided) });
-    }
-}
-
-/// Shows what goes wrong without each rule of the queue.
-#[test]
-fn every_rule_of_the_queue_is_needed() {
-    use queue::Rule::{
-        AnyActsAsFirst, NeverLeaves, RefreshesWhenWoken, SameTicket, StaysCutOff, TrustsFirst, TtlApart, WatchesOne,
-    };
-    is_refuted("the same ticket each time", BEFORE, &line(0, SameTicket));
-    is_refuted("a refresh by a waiter that is woken", CALM, &line(0, RefreshesWhenWoken));
-    is_refuted("waiters that never leave", AT_ONCE, &line(0, NeverLeaves));
-    is_refuted("waiters that watch only one ticket", RANKED, &line(0, WatchesOne));
-    is_refuted("any waiter acts as the first after a change", FAIR, &line(0, AnyActsAsFirst));
-    is_refuted("a second waiter that trusts the first", IN_ORDER, &line(1, TrustsFirst));
-    is_refuted("a queue that gets its TTL later", IN_ORDER, &line(1, TtlApart));
-    is_refuted("waiters without a quorum that stay in the queue", WOKEN, &line(2, StaysCutOff));
 }

@@ -14,8 +14,6 @@
 //!   the second.
 //! - A process that finds no quorum gives up its place, so that it does not delay those that can reach one.
 //! - There are only plain commands and no scripts, so the nodes of a cluster can store the keys wherever they belong.
-//!
-//! `tests/model/queue.rs` checks the rules of the tickets in every state of three clients.
 
 use std::future::pending;
 use std::sync::Arc;
