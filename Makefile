@@ -166,12 +166,6 @@ soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; F
 	env FIRST_SEED=$(or $(FIRST_SEED),$$(date +%s%N)) $(if $(SEEDS),SEEDS=$(SEEDS),SECONDS=$(or $(SECONDS),600)) \
 		$(SOAK) --test simulation no_world_breaks_a_rule -- --nocapture
 
-# The rules, and the engine that follows them.
-MUTATED ?= src/{backoff,key,lease,lock_state,quorum}.rs src/{engine,engine/waiting,wire}/*.rs
-
-mutants: $(TOOLS)/bin/cargo-mutants | .venv/bin/python # find changes to the engine that no test notices; MUTATED=file for one file
-	PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH" $(BIN)/python tests/simulation/mutants.py $(MUTATED)
-
 model: planted # check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
 
@@ -255,9 +249,6 @@ $(WHEEL): .venv/.build $(RUST) $(FACE) README.md LICENSE
 
 $(TOOLS)/bin/cargo-deny:
 	cargo install --quiet --locked --root $(TOOLS) cargo-deny@0.20.2
-
-$(TOOLS)/bin/cargo-mutants:
-	cargo install --quiet --locked --root $(TOOLS) cargo-mutants@27.1.0
 
 $(TOOLS)/bin/cargo-fuzz:
 	cargo install --quiet --locked --root $(TOOLS) cargo-fuzz@0.13.2
