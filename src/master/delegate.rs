@@ -13,7 +13,8 @@ use crate::error::Error;
 /// the queue, and the driver repairs nothing on these masters.
 pub trait Delegate: Debug + Send + Sync {
     /// Sends `command` to the master with this index. Commands about one name must be carried out in order.
-    fn call(&self, master: usize, command: &Cmd) -> BoxFuture<'static, Result<Value, Error>>;
+    /// Returns `None` if the delegate does not know the command.
+    fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>>;
 
     /// Makes the key of the next round. `None` leaves that to the engine.
     fn key(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>>;

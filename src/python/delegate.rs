@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, ready};
+use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use pyo3::exceptions::PyBaseException;
 use pyo3::prelude::*;
@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 use crate::error::Error;
 use crate::master::delegate::Delegate;
 use crate::runtime::lock;
+use crate::wire::fence::{ACQUIRE, BUMP};
 use crate::wire::script::EXTEND;
 use crate::wire::shared;
 
@@ -168,7 +169,9 @@ impl ClientCall {
                 call.action = action.to_vec();
                 call
             }
-            [b"EVAL", _, b"2", name, fence, key, ref rest @ ..] => {
+            [b"EVAL", script, b"2", name, fence, key, ref rest @ ..]
+                if [ACQUIRE, BUMP].map(str::as_bytes).contains(&script) =>
+            {
                 let mut call = Self::new("fence", name, key, numbers(rest)?);
                 call.names = vec![name.to_vec(), fence.to_vec()];
                 call
@@ -253,9 +256,8 @@ impl PyDelegate {
 }
 
 impl Delegate for PyDelegate {
-    fn call(&self, master: usize, command: &Cmd) -> BoxFuture<'static, Result<Value, Error>> {
-        // A delegated master keeps no queue, so any other read finds nothing.
-        ClientCall::of(command).map_or_else(|| ready(Ok(Value::Nil)).boxed(), |call| self.post(master, call))
+    fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>> {
+        Some(self.post(master, ClientCall::of(command)?))
     }
 
     fn key(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>> {
