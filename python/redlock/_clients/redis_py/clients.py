@@ -405,7 +405,8 @@ def _read(server: Any, connection: Connection) -> Endpoint:
         current_login=functools.partial(_ask_for_login, functools.partial(_login_in, live_settings(server))),
         credentials_id=id(provider),
         client_name=_text(connection.client_name),
-        protocol=connection.protocol,
+        # Before redis-py 8, the default is RESP2, which has no notifications and so no queue.
+        protocol=connection.protocol if "protocol" in connection_settings(server)[1] else None,
         # For redis-py, 0 means no timeout either.
         socket_timeout=_chosen("socket_timeout", connection) or None,
         socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
