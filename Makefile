@@ -159,7 +159,7 @@ SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
-sim: planted # thousands of simulated worlds; SEED=n replays one (BUG=LateSet, BROKEN=Forgets)
+sim: planted # thousands of simulated worlds; SEED=n replays one (BUG=NoDrift, BROKEN=Forgets)
 	$(SIM) $(if $(SEED),no_world_breaks_a_rule) -- --nocapture
 
 soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; FIRST_SEED=n repeats a run

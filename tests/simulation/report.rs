@@ -62,21 +62,6 @@ pub fn broken_table(rows: &[(Option<Broken>, Run)]) -> String {
 mod planted_bugs {
     use super::{Bug, Rule, Run, Seeds, Write, into_docs, runner};
 
-    /// Seeds for mistakes that few seeds show. They are run besides the others, and first if one failure is enough.
-    const SHOWN_BY: [(Bug, u64); 12] = [
-        (Bug::AcceptEqual, 1_797_840_700_652_220_210),
-        (Bug::RenewsAbandoned, 1_797_840_700_652_220_120),
-        (Bug::TrustPushes, 1_798_280_400_000_000_343),
-        (Bug::DeadStayInQueue, 1_797_840_700_652_219_963),
-        (Bug::ShunHung, 1_798_280_400_000_001_009),
-        (Bug::TrustsLateGrants, 1_798_280_400_000_036_526),
-        (Bug::ToldOnce, 1_797_840_700_652_221_186),
-        (Bug::AwaitsAll, 1_798_280_400_000_005_889),
-        (Bug::ShortReadCutsLong, 1_798_280_400_000_001_159),
-        (Bug::AnyReaderFrees, 1_798_280_400_000_000_011),
-        (Bug::NoGate, 1_798_280_400_000_000_179),
-    ];
-
     pub fn bug_from_environment() -> Option<Bug> {
         let name = std::env::var("BUG").ok().filter(|name| !name.is_empty())?;
         Some(
@@ -102,12 +87,7 @@ mod planted_bugs {
     /// Runs the same seeds with every bug.
     pub fn planted(seeds: Seeds) -> Vec<Row> {
         let planted = |&bug: &Bug| {
-            let known = SHOWN_BY.iter().find(|(shown, _)| *shown == bug);
-            let known = known.map(|&(_, seed)| runner::run(Seeds::range(seed, 1), Some(bug), None));
-            let with = match known {
-                Some(run) if seeds.is_one_enough() && !run.failures.is_empty() => run,
-                known => runner::run(seeds, Some(bug), None).merge(known.unwrap_or_default()),
-            };
+            let with = runner::run(seeds, Some(bug), None);
             println!("{bug:?}: {with}, first SEED={:?}", with.failures.keys().next());
             Row { bug, with }
         };

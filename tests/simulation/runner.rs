@@ -37,12 +37,6 @@ impl Seeds {
         Self { enough, ..self }
     }
 
-    /// Whether one failure is enough.
-    #[cfg(feature = "planted-bugs")]
-    pub const fn is_one_enough(&self) -> bool {
-        self.enough == 1
-    }
-
     /// Takes `SEEDS` seeds, as many as fit into `SECONDS`, or `count`. `FIRST_SEED` is the first one. `STEP` is how far
     /// apart they are: worlds of the same kind are 20 apart. `FAILURES` failures are enough to stop.
     pub fn from_environment(first: u64, count: u64) -> Self {

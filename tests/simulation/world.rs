@@ -24,7 +24,7 @@ use super::plan::{Broken, ClientPlan, Fault, Plan, Sharing};
 use super::time::{Clock, FOREVER, MS, Nanos, SECOND};
 use super::wire::{Actions, Host, open};
 use super::worker::Worker;
-use super::{Bug, steps_wall_clock, waits_uncut};
+use super::{Bug, steps_wall_clock};
 
 /// The library checks the clock again after this time, whatever it waits for.
 const MAX_WAIT: Nanos = SECOND;
@@ -639,11 +639,7 @@ impl World {
     /// the clock again and again, but its callers only wait.
     fn end_of_wait(&mut self, at: Nanos, awake: Nanos, is_cut: bool) -> Nanos {
         let left = at.saturating_sub(self.now());
-        if is_cut && !waits_uncut(self.bug) {
-            at.max(awake + left.min(self.random.random_range(0..MAX_WAIT)))
-        } else {
-            awake + left
-        }
+        if is_cut { at.max(awake + left.min(self.random.random_range(0..MAX_WAIT))) } else { awake + left }
     }
 
     fn touch(&mut self, client: usize) {
