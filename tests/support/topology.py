@@ -265,10 +265,16 @@ class Cluster:
         self._transfer([key_slot(key.encode())], self.begin_migration(key, target), target)
 
     def migrate(self, key: str, target: Server) -> None:
-        """Move the slot of ``key``, and the keys in it, to ``target``."""
+        """Move the slot of ``key``, and the keys in it, to ``target``, and wait until all nodes know its new epoch.
+
+        A node that gets the slot before it knows that epoch may not choose a higher one. A late message of ``target``
+        then takes the slot from it, and the two nodes redirect to each other for ever.
+        """
         slots = [key_slot(key.encode())]
         self.move_slots(slots, self.owner(key), target)
         self._assign(slots, target, self.nodes)
+
+        wait_until(lambda: len({_epoch(target, node) for node in self.nodes}) == 1, GOSSIP, f"one epoch of {target}")
 
     def move_slots(self, slots: list[int], source: Server, target: Server) -> None:
         """Move these slots, and the keys in them. The other nodes learn of it from ``target``, a moment later."""
@@ -329,6 +335,10 @@ def _node(kind: ServerKind, password: str | None, timeout: int) -> Server:
     return Server(
         kind, "--cluster-enabled", "yes", *timing, "--repl-diskless-sync-delay", "0", *auth, password=password
     )
+
+
+def _epoch(node: Server, according_to: Server) -> int:
+    return int(_ask(according_to, "CLUSTER NODES")[f"{node.host}:{node.port}"]["epoch"])
 
 
 def _set_slots(node: Server, slots: list[int], state: str, identity: str) -> None:
