@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 SERVICE = "main"
 NEVER_MS = 60_000  # a timeout with which sentinels begin no failover by themselves during a test
 GOSSIP = 30.0  # seconds: the limit for sentinels or nodes to agree; they need two to five
+TILT = 30.0  # seconds for which a sentinel does nothing after the machine has paused it for two
 SLOTS = 16_384
 
 
@@ -147,10 +148,9 @@ class Watched:
             if state["port"] != promoted.port and "failover_in_progress" not in state["flags"]:
                 with contextlib.suppress(redis.ResponseError):  # it may not have seen a good replica yet
                     leader.ask("FAILOVER", SERVICE)
-            return self.named_by(leader) is promoted
+            return all(self.named_by(each) is promoted for each in self.sentinels) and _is_master(promoted)
 
-        wait_until(has_switched, GOSSIP, f"the failover to {promoted}")
-        self.wait_for_master(promoted)
+        wait_until(has_switched, TILT + 2 * GOSSIP, f"the failover to {promoted}")
 
     def wait_for_master(self, server: Server) -> None:
         """Wait until all sentinels name ``server``, and it takes writes."""
