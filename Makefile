@@ -31,7 +31,8 @@ PEERS := $(patsubst %,.venvs/%/.installed,pottery python-redis-lock redis-py red
 TESTABLE := .venv/.engine .venv/.test .venvs/redlock-py/.installed
 # Four workers keep two processors busy, since the tests wait for half of their time.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= 4
-PARALLEL := --numprocesses=auto --dist=loadfile
+# A new worker would begin with the test that has ended the last one, and hang again.
+PARALLEL := --numprocesses=auto --dist=loadfile --max-worker-restart=0
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import faulthandler
 import platform
 import signal
 from typing import TYPE_CHECKING, Protocol
 
 import pytest
+from _pytest.faulthandler import fault_handler_stderr_fd_key
 
 from redlock._redlock import close_unused, finish
 from support.interface import Interface
@@ -39,6 +41,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip a test marked ``linux`` on other systems."""
     if (marker := item.get_closest_marker("linux")) and platform.system() != "Linux":
         pytest.skip(f"needs Linux: {marker.args[0]}")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Set a time limit again, since pytest cancels both at a failure. The teardown or a repeat could hang, too."""
+    if isinstance(node, pytest.Item) and (seconds := float(node.config.getini("faulthandler_timeout"))):
+        faulthandler.dump_traceback_later(seconds, exit=True, file=node.config.stash[fault_handler_stderr_fd_key])
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -207,7 +207,7 @@ jobs:
       - name: Without the servers of the other tests, which do not run there
         run: |
           python -m venv fresh
-          fresh/Scripts/python -m pip install pytest "fakeredis[lua]"
+          fresh/Scripts/python -m pip install pytest pytest-timeout "fakeredis[lua]"
           fresh/Scripts/python -m pip install --no-index --no-deps --find-links wheels redlock-rs
           fresh/Scripts/python -m pytest --noconftest tests/runtime/test_portable.py
 
