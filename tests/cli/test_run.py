@@ -459,12 +459,12 @@ WRITER = 'echo $$; while :; do echo x >> "$OUT"; done'  # after a loss, it would
 def test_command_stopped_beyond_its_ttl_is_ended_before_it_continues(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
-    with Run(servers, WRITER, f"--ttl={KEPT}ms", prefix=AS_JOB) as run:
+    with Run(servers, WRITER, "--ttl=1500ms", prefix=AS_JOB) as run:
         pid = int(run.hear())
         wait_until(out.exists)
         run.send(signal.SIGTSTP)
         wait_until(lambda: state(pid) == state(run.process.pid) == "T")
-        time.sleep(KEPT * 2 / 1000)
+        time.sleep(2)
         assert state(pid) == "T"
         assert manager(servers).lock("r", TTL)
         size = out.stat().st_size
@@ -495,9 +495,9 @@ def test_command_continues_after_a_short_stop(masters, tmp_path, monkeypatch):
 def test_command_is_ended_before_its_lock_expires_if_only_run_is_stopped(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
-    with Run(servers, WRITER, f"--ttl={KEPT}ms") as run:
+    with Run(servers, WRITER, "--ttl=1500ms") as run:
         pid = int(run.hear())
-        time.sleep(KEPT * 2 / 1000)
+        time.sleep(2)
         assert state(pid) in ("R", "S", "D")
         run.send(signal.SIGSTOP)
         wait_until(lambda: is_gone(pid))

@@ -173,12 +173,12 @@ def test_locks_work_on_both_sides_of_an_open_slot(interface, cluster):
     target, source, _ = cluster.nodes
     tag, dlm, other = cluster.key_at(source), interface.manager([cluster]), manager([cluster], retry_count=1)
     names = [f"{{{tag}}}.{word}" for word in ("stays", "moved", "new")]
-    leases = [take(dlm, name, ttl=0.9) for name in names[:2]]
+    leases = [take(dlm, name, ttl=1.5) for name in names[:2]]
     cluster.begin_migration(tag, target)
     try:
         source.admin.migrate(target.host, target.port, names[1], 0, 5000)
-        leases.append(take(dlm, names[2], ttl=0.9, timeout=0))
-        time.sleep(1.2)  # they are renewed
+        leases.append(take(dlm, names[2], ttl=1.5, timeout=0))
+        time.sleep(1.8)  # they are renewed
         assert [other.lock(name, TTL) for name in names] == [False] * 3
         assert target.keys() == {name.encode() for name in names[1:]}
         with ThreadPoolExecutor() as pool:

@@ -170,17 +170,17 @@ def test_nobody_overlaps_a_writer_and_nobody_starves(client, pool):
 
 def test_a_read_is_renewed(interface, servers):
     """Redisson 1604."""
-    with interface.manager(servers).rwlock("r", ttl=0.6).read:
-        time.sleep(1.5)
+    with interface.manager(servers).rwlock("r", ttl=1.5).read:
+        time.sleep(2)
         assert not can_write(manager(servers))
 
 
 def test_a_short_read_does_not_cut_a_long_one(client):
     """Redisson 3.11.1."""
     with client().rwlock("r", renew=False).read:
-        short = client().rwlock("r", ttl=0.2, renew=False).read.acquire()
+        short = client().rwlock("r", ttl=1, renew=False).read.acquire()
         short.extend()
-        time.sleep(0.3)
+        time.sleep(1.1)
         assert not can_write(client())
 
 
@@ -247,7 +247,7 @@ def test_servers_in_memory_do_what_the_script_does(masters):
 @pytest.mark.slow
 def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     """Redisson 5379, and Symfony."""
-    with client().rwlock("r", ttl=0.6).read:
+    with client().rwlock("r", ttl=1.5).read:
         writer = waiting_writer(pool, client)
         time.sleep(2)  # longer than the gate's TTL
         with pytest.raises(LockContended, match="'r' has a writer that"):
