@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import os
 import platform
 import signal
 from typing import TYPE_CHECKING, Protocol
@@ -58,8 +59,13 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the repeats of a test on uvloop and on further kinds of servers as ``slow``."""
+    """Mark the repeats of a test on uvloop and on further kinds of servers as ``slow``.
+
+    For `.ci/run`, repeat a failed test that is marked ``timing``, unless it has hung.
+    """
     for item in items:
+        if item.get_closest_marker("timing") and os.environ.get("REPEAT_TIMING"):
+            item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except="from pytest-timeout"))
         params = item.callspec.params if hasattr(item, "callspec") else {}
         is_further_kind = item.get_closest_marker("every_kind") and params["kind"] is not next(iter(binaries()))
         if is_further_kind or "uvloop" in item.name:

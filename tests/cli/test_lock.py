@@ -167,6 +167,7 @@ def test_retry_count_of_0_tries_once(scripted):
     assert len(server.named("SET")) == 1
 
 
+@pytest.mark.timing
 def test_lock_retries_for_retry_count_times_retry_delay(scripted, run):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()

@@ -114,6 +114,7 @@ def test_run_passes_on_input_output_environment_and_exit_code(masters):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_the_lock_is_kept_while_the_command_runs(masters):
     servers = masters(3)
     with Run(servers, "echo $REDLOCK_KEY; read line", f"--ttl={KEPT}ms") as run:
@@ -366,6 +367,7 @@ def lose_by_outage(servers):
         server.kill()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("quiet", [[], ["--quiet"]])
 @pytest.mark.parametrize("lose, reason", [(lose_by_deletion, "taken over"), (lose_by_outage, "unavailable")])
 def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reason, quiet):
@@ -379,6 +381,7 @@ def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reaso
     assert errors == [f"error: r: the lock was lost ({reason}); the command ended with 4"]
 
 
+@pytest.mark.timing
 def test_a_lost_lock_kills_processes_that_ignore_sigterm(masters):
     servers = masters(1)
     script = """
@@ -392,6 +395,7 @@ def test_a_lost_lock_kills_processes_that_ignore_sigterm(masters):
         wait_until(lambda: is_gone(pid))
 
 
+@pytest.mark.timing
 def test_a_lost_lock_kills_the_command_at_once_if_kill_after_is_0(masters):
     servers = masters(1)
     with Run(servers, "trap 'echo told' TERM; echo ready; read line", f"--ttl={KEPT}ms", "--kill-after=0") as run:
@@ -415,6 +419,7 @@ main()
 """
 
 
+@pytest.mark.timing
 def test_run_reports_processes_of_another_user_that_outlive_the_lock(masters):
     servers = masters(1)
     script = "exec 2>&-; echo ready; read line"  # without stderr, which would stay open if `run` was killed
@@ -428,6 +433,7 @@ def test_run_reports_processes_of_another_user_that_outlive_the_lock(masters):
         assert run.finish()[0] == 76
 
 
+@pytest.mark.timing
 def test_a_lost_lock_ends_a_stopped_command(masters):
     servers = masters(1)
     with Run(
@@ -440,6 +446,7 @@ def test_a_lost_lock_ends_a_stopped_command(masters):
         assert is_gone(pid)
 
 
+@pytest.mark.timing
 @pytest.mark.linux("prlimit")
 def test_handling_a_lost_lock_starts_no_thread(masters):
     """A limit on processes also counts threads. Here memory is limited instead: another thread's stack does not fit."""
@@ -509,6 +516,7 @@ def test_command_is_ended_before_its_lock_expires_if_only_run_is_stopped(masters
     assert out.stat().st_size == size
 
 
+@pytest.mark.timing
 def test_command_that_ignores_sigterm_is_killed_if_only_run_is_stopped(masters):
     servers = masters(1)
     with Run(
@@ -522,6 +530,7 @@ def test_command_that_ignores_sigterm_is_killed_if_only_run_is_stopped(masters):
         assert run.finish()[0] == 76
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("longest", ["500ms", f"{KEPT + 500}ms"])
 def test_max_hold_ends_the_command(masters, longest):
     servers = masters(1)

@@ -137,11 +137,13 @@ def run(request):
     return run
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_tries_outlast_a_holder(run, masters):
     run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
     run(
@@ -153,6 +155,7 @@ def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
     )
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "count, dlm, stall",
     [
@@ -172,6 +175,7 @@ def test_lock_waits_for_stalled_servers_with_and_without_a_connection(run, maste
     )
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_unlock_waits_for_the_only_server(run, masters):
     servers = masters(1)
@@ -186,6 +190,7 @@ def test_unlock_waits_for_the_only_server(run, masters):
     assert held(servers) == [None]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("delay, end", [(0.01, "os._exit(0)"), (0.1, "return")])
 def test_a_short_script_leaves_its_lock_on_a_distant_master(run, servers, through, delay, end):
     distant = through(servers[2])

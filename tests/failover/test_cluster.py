@@ -193,6 +193,7 @@ def test_locks_work_on_both_sides_of_an_open_slot(interface, cluster):
         cluster.migrate(tag, source)
 
 
+@pytest.mark.timing
 def test_a_semaphore_with_a_hash_tag_works_while_its_slot_is_open(cluster):
     target, source, _ = cluster.nodes
     tag = cluster.key_at(source)
@@ -237,6 +238,7 @@ def test_the_last_reader_frees_the_lock_while_its_slot_is_open(cluster):
         cluster.migrate(key, source)
 
 
+@pytest.mark.timing
 def test_a_redirection_is_followed_although_it_comes_late(cluster):
     seed, owner, _ = cluster.nodes
     dlm, key = manager([seed], retry_count=1), cluster.key_at(owner)
@@ -244,6 +246,7 @@ def test_a_redirection_is_followed_although_it_comes_late(cluster):
     assert dlm.lock(key, TTL)
 
 
+@pytest.mark.timing
 def test_a_read_outlasts_the_move_of_its_slot(cluster):
     target, source, _ = cluster.nodes
     key, dlm = cluster.key_at(source), manager([cluster])
@@ -319,6 +322,7 @@ def test_a_cluster_that_is_down_has_no_vote(kind, masters, caplog):
         cluster.stop()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_frozen_node_delays_no_other_shard_after_its_failover(kind):
     """It has a lock unanswered, and all nodes say for a moment that the cluster is down."""
@@ -416,6 +420,7 @@ def test_cluster_errors_that_last_or_name_no_node_are_no_vote(scripted, code):
     assert manager([seed], retry_count=1).lock("r", TTL) is False
 
 
+@pytest.mark.timing
 def test_no_command_is_sent_to_a_node_that_hangs_after_the_cluster_was_down(scripted):
     hanging = scripted()
     owner = redirecting(scripted, moved_to("127.0.0.1", hanging.port))
@@ -454,6 +459,7 @@ def test_a_redirection_to_a_dead_node_is_no_vote(scripted, spawn, caplog):
     assert len(seed.named("SET")) == 2
 
 
+@pytest.mark.timing
 def test_a_redirection_is_not_followed_after_the_round_is_decided(scripted, masters):
     """The round is over, so a late SET could leave a key behind."""
     servers, target = masters(2), scripted()
@@ -469,6 +475,7 @@ def test_a_redirection_is_not_followed_after_the_round_is_decided(scripted, mast
     assert not [command for command in target.named("SET") if command.words[1] == b"r"]
 
 
+@pytest.mark.timing
 def test_a_redirected_set_of_a_failed_round_is_released_where_it_was_set(scripted):
     """The release follows the SET on the same connection, so that no key is left behind."""
     target, held_late = scripted(), redirecting(scripted, Late(0.3, NIL))
@@ -598,6 +605,7 @@ def test_two_managers_exclude_each_other_over_masters_of_different_types(cluster
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("place", ["watched", "cluster"])
 def test_waiters_are_served_in_order_on_a_sentinel_service_and_a_cluster(request, place):
     places, order = [request.getfixturevalue(place)], []

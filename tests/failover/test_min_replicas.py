@@ -64,6 +64,7 @@ def test_a_server_without_wait_gives_no_vote(spawn, options):
     assert Redlock([master.url]).lock("r", TTL)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
     master, replica = pair
@@ -73,6 +74,7 @@ def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
     assert lease.lost.wait(PROMPT)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_master_that_got_the_lock_later_does_not_count_without_its_replica(pair, spawn):
     second, late = spawn(), spawn()
@@ -137,6 +139,7 @@ def test_wait_is_sent_before_the_grant_arrives(pair, through):
     assert link.sent.index(b"SET") < link.sent.index(b"WAIT")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_renewals_that_are_due_together_share_a_wait(pair):
     master, _ = pair

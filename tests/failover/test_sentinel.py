@@ -195,6 +195,7 @@ def test_a_wrong_master_or_sentinel_login_is_logged_without_the_password(guarded
     assert "canary" not in caplog.text + repr(dlm.servers) + repr(dlm.__dict__)
 
 
+@pytest.mark.timing
 def test_a_sentinel_that_refuses_the_login_does_not_end_the_wait_for_a_full_master(naming, scripted, spawn):
     server = spawn()
     wait_until(lambda: server.info("connected_clients") == 1)

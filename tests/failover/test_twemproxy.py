@@ -49,6 +49,7 @@ def test_a_release_reaches_a_server_that_restarts_with_its_data(spawn, twemproxy
     nothing_left([server], PROMPT)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", ["timeout", "close", "reset"])
 def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, twemproxy, fault):
     server = spawn()
@@ -63,6 +64,7 @@ def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, t
     nothing_left([server], PROMPT)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("stall", [0.15, 0.4])  # the proxy gives up after 0.3 seconds
 def test_a_stall_behind_the_proxy_at_the_release_is_no_loss(spawn, twemproxy, stall):
     server = spawn()
@@ -75,6 +77,7 @@ def test_a_stall_behind_the_proxy_at_the_release_is_no_loss(spawn, twemproxy, st
     nothing_left([server], PROMPT)
 
 
+@pytest.mark.timing
 def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy):
     server = spawn()
     with pytest.raises(LockLost), Redlock([twemproxy(server)]).mutex("r"):
@@ -85,6 +88,7 @@ def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy)
     thaw.join()
 
 
+@pytest.mark.timing
 def test_a_dead_server_behind_the_proxy_does_not_hold_up_a_block_that_has_raised(spawn, twemproxy):
     server = spawn()
     with pytest.raises(KeyError), Redlock([twemproxy(server)]).mutex("r"):

@@ -33,6 +33,7 @@ def lock_everywhere(dlm, servers):
     return lock
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 def test_a_lock_reaches_a_master_that_wakes_up(servers):
     dlm = manager(servers)
@@ -58,6 +59,7 @@ def test_a_lock_reaches_a_master_that_starts(servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_a_lock_reaches_a_master_after_the_lock_of_another_client_expires(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
@@ -140,6 +142,7 @@ def test_a_grant_does_not_count_if_its_release_was_sent(scripted):
     assert asyncio.run(main()) == [False, False]
 
 
+@pytest.mark.timing
 def test_an_extension_reaches_a_master_that_has_lost_the_lock(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
@@ -230,6 +233,7 @@ def commands(server, *names):
     return sum(each.get("calls", 0) + each.get("rejected_calls", 0) for each in found)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
 def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
@@ -247,6 +251,7 @@ def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
 def test_releases_are_sent_one_at_a_time_to_a_master_that_refuses_them(servers):

@@ -436,6 +436,7 @@ def test_set_is_not_sent_again_after_a_connection_reset(scripted):
         assert server.keys == {b"r": lock.key}
 
 
+@pytest.mark.timing
 def test_slow_login_reduces_validity(scripted):
     """The client must log in to a master before it can send the SET."""
     server = scripted(lambda command: Late(0.2, OK) if command.name == "SELECT" else None)

@@ -47,6 +47,7 @@ def test_a_refused_try_does_not_release_the_holders_lock(interface, delegates, s
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, through):
     proxy = through(servers[2])
@@ -59,6 +60,7 @@ def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, throug
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("through_copy", [False, True])
 @also_through_delegates
@@ -81,6 +83,7 @@ def test_a_key_that_repeats_is_reported_once(masters, caplog):
     assert reports == [0, 0, 1, 1, 1, 1]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_free", [True, False])
 def test_a_grant_that_arrives_after_the_release_is_released_too(servers, through, is_free):
     proxy = through(servers[2])
@@ -101,6 +104,7 @@ class OwnClient(redis.asyncio.Redis):
         return await super().set(*args, **kwargs)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_native", [True, False])
 def test_a_cancelled_try_releases_its_grant(masters, through, is_native):
     (server,) = masters(1)
@@ -121,6 +125,7 @@ def test_a_cancelled_try_releases_its_grant(masters, through, is_native):
     asyncio.run(main())
 
 
+@pytest.mark.timing
 @also_through_delegates
 def test_unlock_releases_a_lock_that_the_caller_has_prolonged_itself(interface, delegates, masters):
     (server,) = masters(1)

@@ -79,6 +79,7 @@ def test_contended_lock_returns_false_and_leaves_the_holders_key(masters, count)
     assert other.lock("r", TTL)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("count", SIZES)
 def test_expired_lock_can_be_taken_by_another_manager(masters, count):
     servers = masters(count)
@@ -104,6 +105,7 @@ def test_unlock_after_expiry_leaves_the_next_holders_key(masters, count):
     assert is_held(servers, taken)
 
 
+@pytest.mark.timing
 def test_unlock_after_expiry_without_a_new_holder_returns_none(masters):
     servers = masters(3)
     dlm = manager(servers)
@@ -326,6 +328,7 @@ def test_lock_succeeds_soon_after_all_hung_masters_resume(masters):
         dlm.unlock(taken)
 
 
+@pytest.mark.timing
 def test_many_threads_can_lock_soon_after_all_hung_masters_resume(masters):
     servers = masters(3)
     dlm = manager(servers)
@@ -404,6 +407,7 @@ def test_hung_master_is_used_again_after_it_resumes(masters):
     wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the master that woke")
 
 
+@pytest.mark.timing
 def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, through):
     """A lock is released while its SET is still on the way to one master and another thread uses that connection."""
     servers = masters(3)
@@ -438,6 +442,7 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, through):
     """Requests are delayed by random times, and rounds end before the replies arrive."""
@@ -464,6 +469,7 @@ def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, throu
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_time_spent_on_connecting_reduces_validity(spawn, through):
     """The time that connecting takes is subtracted from the validity."""
     server = spawn(password="secret")
@@ -487,6 +493,7 @@ def test_lock_is_not_granted_if_connecting_takes_most_of_the_ttl(spawn, through)
     nothing_left([server])
 
 
+@pytest.mark.timing
 def test_slowest_reply_of_the_quorum_determines_validity(masters, through):
     """Replies are delayed by 0.1, 0.4 and 0.45 of the TTL. The second reply completes the quorum."""
     proxies = [through(server) for server in masters(3)]

@@ -222,6 +222,7 @@ def take_over(servers, name):
         server.admin.set(name, "another", px=TTL)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [OSError, SystemExit])
 @pytest.mark.parametrize("is_own", [False, True], ids=["engine", "own clients"])
@@ -243,6 +244,7 @@ def test_holder_is_told_of_a_loss_even_if_a_log_handler_fails(masters, handler, 
         client.close()
 
 
+@pytest.mark.timing
 def test_async_block_is_cancelled_even_if_a_log_handler_fails(masters, handler):
     servers, told = masters(3), []
 

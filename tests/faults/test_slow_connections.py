@@ -52,6 +52,7 @@ def lock_in_some_call(dlm):
 # -- far away ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_connecting_to_distant_masters_continues_over_several_calls(masters, far):
     servers = masters(3)
     dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)], 1)
@@ -62,6 +63,7 @@ def test_connecting_to_distant_masters_continues_over_several_calls(masters, far
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_connecting_to_distant_masters_continues_over_the_tries_of_one_call(masters, far):
     servers = masters(3)
@@ -70,6 +72,7 @@ def test_connecting_to_distant_masters_continues_over_the_tries_of_one_call(mast
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_connecting_to_distant_masters_works_over_tls(masters, fronts, far, authority):
     servers = masters(3)
     proxies = far([fronts(server, authority.server) for server in servers], FAR * 2 / 3)
@@ -114,6 +117,7 @@ def test_longer_timeouts_in_the_url_extend_the_wait(masters, far):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_release_is_sent_even_if_reconnecting_takes_longer_than_a_round(masters, through):
     servers = masters(3)
     proxies = [through(server) for server in servers]
@@ -257,6 +261,7 @@ def test_connection_that_fails_its_health_check_is_replaced(masters, through):
     nothing_left([server])
 
 
+@pytest.mark.timing
 def test_slow_connection_is_not_taken_for_a_dropped_one(masters, through):
     """The connection was idle and is slower than usual. Its reply arrives before a new connection could be made."""
     (server,) = masters(1)

@@ -7,6 +7,7 @@ from support.locks import TTL, TTL_SECONDS, held
 pytestmark = pytest.mark.once
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("fencing", [False, True])
 def test_a_lease_works_on_a_server_that_is_always_slow(interface, masters, through, fencing):

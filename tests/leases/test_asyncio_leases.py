@@ -96,6 +96,7 @@ def forget(acquisition):
 # -- loss --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "harm, options",
     [(flush, {}), (occupy, {}), (None, {"renew": False}), (None, {"max_hold": 0.5})],
@@ -127,6 +128,7 @@ def test_loss_cancels_the_block_and_is_raised_at_its_end(servers, adlm, loop, ha
     assert run(main(), loop) == "and on"
 
 
+@pytest.mark.timing
 def test_block_is_cancelled_before_its_validity_ends_if_the_servers_hang(servers, adlm, loop):
     async def main():
         await awarm(adlm, servers)
@@ -147,6 +149,7 @@ def test_block_is_cancelled_before_its_validity_ends_if_the_servers_hang(servers
     run(main(), loop)
 
 
+@pytest.mark.timing
 def test_loss_while_the_loop_is_blocked_is_raised_at_the_end_of_the_block(servers, adlm, loop):
     """The blocked loop cannot report the loss sooner. A block that has ended is not cancelled."""
 
@@ -163,6 +166,7 @@ def test_loss_while_the_loop_is_blocked_is_raised_at_the_end_of_the_block(server
     run(main(), loop)
 
 
+@pytest.mark.timing
 @counts_cancellations
 def test_another_cancellation_during_a_loss_is_not_swallowed(servers, adlm, loop):
     async def main():
@@ -183,6 +187,7 @@ def test_another_cancellation_during_a_loss_is_not_swallowed(servers, adlm, loop
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @counts_cancellations
 def test_loss_leaves_the_cancellation_count_of_the_task_unchanged(servers, adlm, loop):
     async def main():
@@ -224,6 +229,7 @@ def test_block_is_not_cancelled_if_its_own_extend_raised_the_loss(servers, adlm,
     run(main(), loop)
 
 
+@pytest.mark.timing
 def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(servers, through, loop):
     proxies = [through(server) for server in servers]
     adlm = amanager(proxies)
@@ -245,6 +251,7 @@ def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(serv
     run(main(), loop)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_told_first", [False, True])
 def test_block_is_cancelled_if_the_loss_comes_as_its_extend_is_cancelled(servers, through, loop, is_told_first):
     """The task does not run between the two events."""
@@ -347,6 +354,7 @@ def test_wait_for_the_loss_can_be_cancelled_at_the_moment_it_ends(servers, adlm,
 # -- renewal -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_renewal_needs_no_block_and_leaves_no_task(servers, adlm, loop):
     async def main():
         lease = await atake(adlm, "r", ttl=SHORT)
@@ -359,6 +367,7 @@ def test_renewal_needs_no_block_and_leaves_no_task(servers, adlm, loop):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by_hand(servers, through):
     proxies = [through(server) for server in servers]
@@ -394,6 +403,7 @@ def test_hundreds_of_tasks_with_renewed_leases_share_a_few_connections(servers, 
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_on_lost_may_be_async_and_sees_the_context_variables_of_acquire(servers, adlm, loop):
     request = contextvars.ContextVar("request", default=None)
 
@@ -441,6 +451,7 @@ def test_extend_that_races_with_the_release_leaves_no_key(servers, adlm, loop):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_release_waits_for_an_extension_whose_caller_was_cancelled(servers, through, loop):
     proxies = [through(server) for server in servers]
     adlm = amanager(proxies)
@@ -464,6 +475,7 @@ def test_release_waits_for_an_extension_whose_caller_was_cancelled(servers, thro
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_release_during_an_extension_ends_without_free_descriptors(servers, through):
     """The thread that extends the lease needs a descriptor to wake the loop."""
@@ -583,6 +595,7 @@ def run_and_close(main):
     gc.collect()  # the tasks
 
 
+@pytest.mark.timing
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from tasks of a closed loop
 @pytest.mark.parametrize("ends", [asyncio.run, run_and_close], ids=["tasks are cancelled", "tasks are abandoned"])
 @pytest.mark.parametrize("by_hand", [True, False], ids=["extended by hand", "kept"])

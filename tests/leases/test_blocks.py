@@ -31,6 +31,7 @@ def test_released_lease_starts_no_second_block(interface, servers):
     assert caught.value.reason == "released"
 
 
+@pytest.mark.timing
 def test_expired_lease_starts_no_block(interface, servers):
     lease = take(interface.manager(servers), "r", ttl=0.3, renew=False)
     time.sleep(0.3)
@@ -45,6 +46,7 @@ def test_lease_has_one_block_at_a_time(interface, servers):
         assert lease.remaining
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
 def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(servers, is_async):
     """Only a real statement knows when its block began, so this does not use `interface`."""
@@ -92,6 +94,7 @@ def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(i
         assert manager(servers).lock("r", TTL)
 
 
+@pytest.mark.timing
 def test_release_waits_for_the_server_that_decides_whether_the_lock_was_lost(interface, servers, through):
     slow = through(servers[2])
     with pytest.raises(LockLost), interface.manager([*servers[:2], slow]).mutex("r", ttl=TTL_SECONDS, renew=False):
@@ -111,6 +114,7 @@ def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
 # -- a loss is one event -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_lost_is_true_only_after_a_loss(interface, servers):
     dlm = interface.manager(servers)
     healthy, expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False), take(dlm, "s", ttl=0.3, renew=False)
@@ -120,6 +124,7 @@ def test_lost_is_true_only_after_a_loss(interface, servers):
     assert not healthy.lost
 
 
+@pytest.mark.timing
 def test_stats_count_a_lease_that_has_expired_unseen(interface, servers):
     dlm = interface.manager(servers)
     lease = take(dlm, "r", ttl=0.3, renew=False)
@@ -184,6 +189,7 @@ def test_managers_share_one_thread_for_events(servers):
     assert threading.active_count() <= before + 3
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "acquire", ["take(Redlock(urls), ttl=0.5, renew=False)", "asyncio.run(atake(Async(urls), ttl=0.5, renew=False))"]
 )

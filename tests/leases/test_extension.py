@@ -185,6 +185,7 @@ def test_failed_extension_with_a_shorter_ttl_leaves_the_deadline(servers, dlm):
         assert min(server.admin.pttl("r") for server in servers) >= 1000 * lease.remaining > TTL
 
 
+@pytest.mark.timing
 def test_expired_lease_cannot_be_extended(servers, dlm):
     lease = take(dlm, "r", ttl=SHORT, renew=False)
     wait_until(lease.lost.is_set)
@@ -194,6 +195,7 @@ def test_expired_lease_cannot_be_extended(servers, dlm):
     wait_until(lambda: held(servers) == [None] * 3)
 
 
+@pytest.mark.timing
 def test_extension_fails_if_the_answers_arrive_after_the_deadline(servers, through, interface):
     """The extension reaches the servers in time, but their answers arrive after the old deadline."""
     proxies = [through(server) for server in servers]
@@ -219,6 +221,7 @@ def test_extend_rejects_a_ttl_that_would_delete_the_key(servers, dlm, ttl, error
         assert held(servers) == [lease.key] * 3
 
 
+@pytest.mark.timing
 def test_a_plain_lock_is_extended_by_any_manager(servers, interface, dlm):
     lock = dlm.lock("r", 500)
     other = interface.manager(servers)
@@ -246,6 +249,7 @@ def test_shorter_ttl_does_not_shorten_a_lock(setting):
         assert kept() >= lease.remaining > LONG / 2
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through):
     proxies = [through(server) for server in servers]
@@ -269,6 +273,7 @@ def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through)
     asyncio.run(main())
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 def test_renewal_does_not_undo_an_extension_by_another_manager(servers, interface):
     dlm = interface.manager(servers)
@@ -278,6 +283,7 @@ def test_renewal_does_not_undo_an_extension_by_another_manager(servers, interfac
         assert sum(server.admin.pttl("r") > 1000 * LONG / 2 for server in servers) >= 2
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
 def test_lease_is_renewed_at_maxmemory(spawn, interface):

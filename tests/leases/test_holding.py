@@ -89,6 +89,7 @@ def test_exception_in_the_with_block_is_not_masked_by_a_lost_lease(servers, dlm)
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_releasing_an_expired_lease_logs_a_warning(servers, dlm, caplog):
     with pytest.raises(LockLost), dlm.mutex("r", ttl=SHORT, renew=False) as lease:
         wait_until(lease.lost.is_set)
@@ -148,6 +149,7 @@ def test_cannot_obtain_lock_errors_can_be_pickled_and_copied(servers, dlm):
     assert (str(bare), bare.name, bare.reason, bare.servers) == ("no servers", None, None, ())
 
 
+@pytest.mark.timing
 def test_acquire_keeps_trying_until_its_timeout(servers, dlm):
     occupy(servers)
     begin = now()
@@ -157,6 +159,7 @@ def test_acquire_keeps_trying_until_its_timeout(servers, dlm):
     assert error.reason == "timeout"
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("timeout", [0.05, 0.1, 0.15])
 def test_timeout_in_the_middle_of_a_round_is_not_reported_as_an_outage(servers, through, interface, timeout):
     """The timeout ends the last round before any server has answered."""
@@ -204,6 +207,7 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
         assert type(error) is QuorumUnavailable
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
 def test_outage_takes_precedence_over_contention(servers, interface, through, fail):
@@ -283,6 +287,7 @@ def test_lock_lost_errors_can_be_pickled_and_copied(dlm):
         assert (made.name, made.reason) == ("r", "released")
 
 
+@pytest.mark.timing
 def test_lost_event_is_set_when_the_lease_expires(dlm):
     lease = take(dlm, "r", ttl=SHORT, renew=False)
     deadline = now() + lease.remaining
@@ -302,6 +307,7 @@ def test_release_ends_a_wait_for_the_lost_event(dlm):
     assert heard == [False]
 
 
+@pytest.mark.timing
 def test_extension_postpones_the_lost_event(dlm):
     with dlm.mutex("r", ttl=SHORT, renew=False) as lease:
         heard = []
@@ -381,6 +387,7 @@ def test_locked_raises_quorum_unavailable_when_most_servers_are_down(servers, dl
 # -- counting ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_stats_count_the_results_of_calls(servers, dlm):
     before = dlm.stats()
     dlm.unlock(dlm.lock("r", TTL))

@@ -18,6 +18,7 @@ from support.servers import wait_until
 LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive a stall of the machine
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
 def test_dropped_lease_expires_with_a_warning(interface, servers, caplog, renew):
@@ -38,6 +39,7 @@ def drop(lease):
     return [call for call in warning.call_args_list if "dropped" in call.args[0]]
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_lease_dropped_during_its_renewal_expires(servers, through):
     proxies = [through(server) for server in servers]
@@ -53,6 +55,7 @@ def test_lease_dropped_during_its_renewal_expires(servers, through):
     wait_until(lambda: "redlock-events" not in [thread.name for thread in threading.enumerate()])
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_dropped_leases_do_not_stop_the_renewal_of_others(servers):
     dlm = manager(servers)
@@ -75,6 +78,7 @@ def test_dropping_a_released_lease_gives_no_warning(servers):
     assert drop(leases) == []
 
 
+@pytest.mark.timing
 def test_dropping_a_lost_lease_gives_no_warning(servers):
     dlm = manager(servers)
     warm(dlm, servers)
@@ -127,6 +131,7 @@ from redlock import Lock
     assert held(servers).count(None) >= 2
 
 
+@pytest.mark.timing
 def test_lease_of_an_exit_handler_is_renewed(servers):
     source = """
         import atexit
@@ -141,6 +146,7 @@ def test_lease_of_an_exit_handler_is_renewed(servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_lease_is_renewed_while_other_threads_fork_all_the_time(servers):
     source = """
         import subprocess

@@ -30,6 +30,7 @@ WARNING = "is not confirmed"
 BOUND = 2.5
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 1])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_a_near_server_may_fail_although_another_is_far_away(interface, servers, through, caplog, fault, block):
@@ -47,6 +48,7 @@ def test_a_near_server_may_fail_although_another_is_far_away(interface, servers,
     nothing_left(servers[1:])
 
 
+@pytest.mark.timing
 def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, through):
     far = through(servers[2])
     far.delay = far.delay_requests = 0.035
@@ -63,6 +65,7 @@ def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, thro
         assert max(threads.map(work, range(16))) < BOUND
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("lock, block", [*((lock, 0) for lock in LOCKS), ("mutex", 0.3)])
 @pytest.mark.parametrize("fault, repair", [("kill", "start"), ("freeze", "thaw")])
 def test_a_block_ends_without_its_only_server(interface, spawn, caplog, fault, repair, lock, block):
@@ -113,6 +116,7 @@ def test_the_driver_completes_the_release_of_an_event_loop_that_has_stopped(spaw
         nothing_left([server], timeout=5)
 
 
+@pytest.mark.timing
 def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
     far = through(servers[2])
     dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
@@ -128,6 +132,7 @@ def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
     assert min(block() for _ in range(20)) < far.delay
 
 
+@pytest.mark.timing
 def test_a_hung_server_does_not_delay_a_block_that_another_server_has_refused(interface, servers):
     dlm = interface.redlock([server.url for server in servers])
     warm(dlm, servers)
@@ -153,6 +158,7 @@ def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, 
     assert commands in (["SET", "EVALSHA"], ["SET", "DELIFEQ"], ["SET", "DELEX"])
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 0.3])
 def test_a_login_that_is_refused_for_a_moment_is_no_loss(interface, spawn, block):
@@ -226,6 +232,7 @@ def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silen
     take(dlm, "last", timeout=0).release()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 0.3])
 def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, masters, through, block):
     (server,) = masters(1)
@@ -237,6 +244,7 @@ def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, m
     assert not server.get("r")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(interface, servers, caplog):
     with interface.redlock(interface.clients(servers, socket_timeout=1)).mutex("r"):

@@ -77,6 +77,7 @@ def test_a_slow_holder_keeps_its_lease(servers, dlm):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
     """Neither a thread of Python nor an event loop runs meanwhile."""
     with interface.manager(servers).mutex("r", ttl=0.9) as lease:
@@ -86,6 +87,7 @@ def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_extension_by_hand_changes_no_later_renewal(dlm):
     with dlm.mutex("r", ttl=SHORT) as lease:
@@ -100,6 +102,7 @@ def test_extension_by_hand_changes_no_later_renewal(dlm):
         lease.ensure(TTL_SECONDS / 2)
 
 
+@pytest.mark.timing
 def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
     with dlm.mutex("r", ttl=4 * LONG) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
@@ -112,6 +115,7 @@ def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
     assert not lease.lost
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_many_leases_are_renewed_in_parallel(servers, through, interface):
     """One after another, at 20 ms each, the renewals would take longer than the TTL."""
@@ -152,6 +156,7 @@ def test_renewed_lease_needs_little_memory(servers, dlm):
 # -- the threads that renew --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
     wait_for_no_renewer()
@@ -195,6 +200,7 @@ def test_driver_thread_runs_only_while_it_is_needed(servers, interface):
 # -- losing ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
 def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail):
@@ -220,6 +226,7 @@ def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail
     wait_for_no_renewer()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "harm, reason, text, left",
     [(occupy, "taken over", "another client", b"another"), (flush, "expired", "no longer have it", None)],
@@ -233,6 +240,7 @@ def test_lease_that_the_servers_no_longer_have_is_lost_at_once(servers, dlm, har
     wait_until(lambda: held(servers) == [left] * 3, 2)
 
 
+@pytest.mark.timing
 def test_on_lost_is_called_only_for_a_loss_and_may_raise(servers, dlm, caplog):
     told = []
     leases = [take(dlm, "a", ttl=SHORT, on_lost=lambda _: 1 / 0), take(dlm, "b", ttl=SHORT, on_lost=told.append)]
@@ -244,6 +252,7 @@ def test_on_lost_is_called_only_for_a_loss_and_may_raise(servers, dlm, caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_loss_of_a_lease_does_not_affect_other_leases(servers, dlm):
     """Not even if its `on_lost` blocks."""
@@ -258,6 +267,7 @@ def test_loss_of_a_lease_does_not_affect_other_leases(servers, dlm):
         resume.set()
 
 
+@pytest.mark.timing
 def test_short_lease_is_reported_lost_while_the_renewal_of_a_long_one_hangs(servers, dlm):
     """No majority answers. The long lease is renewed first, which must not take longer than the short lease lasts."""
     told, long_told = threading.Event(), threading.Event()
@@ -277,6 +287,7 @@ def test_short_lease_is_reported_lost_while_the_renewal_of_a_long_one_hangs(serv
         short.release()
 
 
+@pytest.mark.timing
 def test_stats_count_a_loss_that_is_found_by_a_renewal(servers, dlm):
     before = dlm.stats()
     lease = take(dlm, "r", ttl=SHORT)
@@ -291,6 +302,7 @@ def test_stats_count_a_loss_that_is_found_by_a_renewal(servers, dlm):
 # -- max_hold ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_lease_lasts_nearly_until_max_hold_and_no_longer_even_if_its_ttl_is(servers, dlm):
     start = now()
@@ -303,6 +315,7 @@ def test_lease_lasts_nearly_until_max_hold_and_no_longer_even_if_its_ttl_is(serv
     assert dlm.stats().lost == 1
 
 
+@pytest.mark.timing
 def test_last_renewal_does_not_exceed_max_hold(servers, dlm):
     with pytest.raises(LockLost), dlm.mutex("r", ttl=SHORT, max_hold=1.5) as lease:
         assert is_lost_soon(lease)
@@ -314,6 +327,7 @@ def test_last_renewal_does_not_exceed_max_hold(servers, dlm):
 # -- no renewal after the release --------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_lease_is_not_renewed_after_its_release(servers, dlm):
     """The holder releases the lease just before, during and just after a renewal."""
@@ -335,6 +349,7 @@ def test_lease_is_not_renewed_after_its_release(servers, dlm):
     wait_for_no_renewer()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("renew", [True, False])
 def test_release_waits_for_an_extension_in_progress(servers, through, interface, renew):
     proxies = [through(server) for server in servers]
@@ -357,6 +372,7 @@ def test_release_waits_for_an_extension_in_progress(servers, through, interface,
     assert not lease.lost
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm):
     for turn in range(30):
@@ -387,6 +403,7 @@ def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm
 # -- processes ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
@@ -418,6 +435,7 @@ def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(servers):
     """The first check after it resumes already reports the loss. `on_lost` is called without any check."""
@@ -449,6 +467,7 @@ def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(s
         assert program.finish()[0] == 0
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_interpreter_exit_releases_renewed_leases_and_does_not_wait_for_their_thread(servers):
     run(
@@ -522,6 +541,7 @@ def test_acquire_releases_the_lock_if_the_renewer_thread_cannot_start(servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.skipif(sys.platform != "linux", reason="limits are the system's own")
 def test_loss_is_reported_without_starting_another_thread(servers):
     with Program(

@@ -31,6 +31,7 @@ def url_list(servers):
     return [server.url for server in servers]
 
 
+@pytest.mark.timing
 def test_a_thread_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
     lease = take(Redlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
     waiter = threading.Thread(target=lease.lost.wait, daemon=True)
@@ -41,6 +42,7 @@ def test_a_thread_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers)
     assert not waiter.is_alive()
 
 
+@pytest.mark.timing
 def test_an_async_block_is_cancelled_at_once_after_a_suspend(servers):
     async def main():
         begin = time.monotonic()
@@ -54,6 +56,7 @@ def test_an_async_block_is_cancelled_at_once_after_a_suspend(servers):
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_a_task_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
     async def main():
         lease = await atake(AsyncRedlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)

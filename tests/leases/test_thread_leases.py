@@ -75,6 +75,7 @@ def test_timeout_ends_an_attempt_before_its_socket_timeout(servers):
     assert now() - begin < PROMPT
 
 
+@pytest.mark.timing
 def test_timeout_with_slow_servers_is_not_reported_as_an_outage(servers, through):
     proxies = [through(server) for server in servers]
     dlm = Redlock([proxy.url for proxy in proxies], retry_delay=0.001)
@@ -122,6 +123,7 @@ signal.signal(signal.SIGALRM, strike)
 """
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("renew", [True, False])
 def test_release_interrupted_while_it_waits_for_an_extension_is_completed(servers, through, renew):
     proxies = [through(server) for server in servers]
@@ -160,6 +162,7 @@ def test_release_interrupted_while_it_waits_for_an_extension_is_completed(server
         assert program.finish() == (0, "", "")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_exception_from_a_signal_handler_during_a_renewal_leaves_no_keys(servers, through):
     proxies = [through(server) for server in servers]
@@ -234,6 +237,7 @@ def test_signal_handler_can_release_a_lease_while_its_thread_waits_for_the_loss(
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_signal_handler_can_release_a_lease_during_its_extension_and_raise(servers, through):
     """One server has replied that it lost the lock. The extension would restore it there once a majority has agreed."""
     proxies = [through(server) for server in servers]

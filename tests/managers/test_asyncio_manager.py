@@ -53,6 +53,7 @@ async def lock_and_unlock(adlm, resource="r"):
 # -- lock and unlock ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", [1, 3, 5])
 def test_lock_sets_the_key_on_every_master_and_unlock_removes_it(masters, loop, count):
@@ -213,6 +214,7 @@ def test_loop_does_not_keep_the_context_of_the_first_caller(masters, loop):
     run(main(), loop)
 
 
+@pytest.mark.timing
 def test_idle_loop_notices_a_connection_that_closed_right_after_a_reply(scripted, loop):
     """The loop is notified of the reply and of the end at the same time, and only once."""
     server = scripted()
@@ -232,6 +234,7 @@ def test_idle_loop_notices_a_connection_that_closed_right_after_a_reply(scripted
     run(main(), loop)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("connected", [False, True])
 def test_loop_that_was_blocked_past_all_deadlines_still_uses_arrived_replies(masters, loop, caplog, connected):
@@ -471,6 +474,7 @@ def test_call_cancelled_while_masters_hang_leaves_no_lock_when_they_resume(maste
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_task_cancelled_twice_ends_at_once_and_leaves_no_lock(masters, through, loop):
     servers = masters(3)
     proxies = [through(server) for server in servers]
@@ -576,6 +580,7 @@ def test_a_closed_loop_leaves_no_connection(masters, loop):
     wait_until(lambda: [server.connections() for server in servers] == [[], [], []])
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("loop_kind", [*KINDS, "deaf"])
 def test_connections_close_when_their_pool_leaves_the_cache(masters, loop_kind):
     """Managers that are made for each request share one connection to each master. A lease keeps it open."""
@@ -608,6 +613,7 @@ def test_connections_close_when_their_pool_leaves_the_cache(masters, loop_kind):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_loop_closed_with_pending_operations_leaves_no_lock(masters, through, loop):
     servers = masters(3)
     proxies = [through(server) for server in servers]
@@ -987,6 +993,7 @@ def test_short_timeout_is_kept_while_a_longer_one_is_pending(masters, loop):
     run(main(), loop)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_silent_masters_do_not_block_the_loop(masters, through, loop):
     """Another task keeps running while no master answers."""

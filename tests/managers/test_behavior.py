@@ -99,6 +99,7 @@ def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
     assert [master.errors > 0 for master in dlm.stats().servers] == [True, False, True]
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, how, stores):
     with dlm.mutex("r", ttl=SHORT) as lease:
@@ -110,6 +111,7 @@ def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, how, stores)
     all_have(stores, None)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_renewed_lease_is_lost_as_unavailable_without_a_majority(dlm, how, stores, kill):
     lease = take(dlm, "r", ttl=SHORT)
@@ -121,6 +123,7 @@ def test_renewed_lease_is_lost_as_unavailable_without_a_majority(dlm, how, store
     assert lease.lost.reason == "unavailable"
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_lock_makes_the_pauses_of_redlock_py(dlm, stores):
     all_have(stores, dlm.lock("r", TTL).key)

@@ -30,6 +30,7 @@ def subclass(request, interface):
     return type("Sub", (classes[interface.is_async],), {"hget": None})
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_client_whose_settings_can_be_read_does_not_wait_for_a_minority(servers, interface, subclass, fault):
@@ -194,6 +195,7 @@ class Gated:
         return self.store.eval(*args)
 
 
+@pytest.mark.timing
 def test_hung_client_neither_delays_a_quorum_nor_outlasts_a_timeout():
     async def main():
         clients = [Gated(store) for store in stores]

@@ -30,6 +30,7 @@ def disconnected(servers, timeout=4):
     wait_until(lambda: not ids(servers), timeout)  # after five seconds the driver would end anyway
 
 
+@pytest.mark.timing
 def test_close_ends_the_connections_of_callers_waiters_and_renewals(interface, servers):
     dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=1.5):
@@ -55,6 +56,7 @@ def test_connections_stay_until_the_last_manager_is_closed(interface, masters):
     disconnected(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_locks_outlive_close_and_can_be_released(interface, servers):
     dlm = interface.manager(servers)
@@ -82,6 +84,7 @@ def test_a_closed_manager_connects_again(interface, servers, method):
     assert calls[method]()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_released", [False, True])
 def test_a_slow_master_gets_what_is_pending(interface, servers, through, is_released):
     slow = through(servers[0])
@@ -107,6 +110,7 @@ def test_a_frozen_master_gets_its_release_after_close(interface, servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_a_master_that_never_answers_loses_its_connection(interface, servers, through):
     silent = through(servers[0])
     dlm = interface.manager([silent, *servers[1:]], retry_count=1)
@@ -164,6 +168,7 @@ def test_closed_managers_keep_to_max_connections(masters):
     assert statistics.median(counts) <= 2  # the driver may still be about to close that of the manager before
 
 
+@pytest.mark.timing
 def test_closed_managers_leave_their_share_of_max_connections_to_the_next(masters):
     (server,) = masters(1)
 
@@ -179,6 +184,7 @@ def test_closed_managers_leave_their_share_of_max_connections_to_the_next(master
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_close_ends_the_connections_of_the_driver_after_a_burst_of_threads(masters):
     (server,) = masters(1)
     dlm = manager([server])

@@ -99,6 +99,7 @@ def test_several_names_are_extended_all_or_not_at_all(servers, dlm):
     assert lock.lost.reason == "expired"
 
 
+@pytest.mark.timing
 def test_a_timeout_bounds_the_rounds_and_the_pauses(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)

@@ -41,6 +41,7 @@ def hold_permits(dlm, name, permits, keep):
 # -- status ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 @pytest.mark.parametrize("fencing", [False, True])
 def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(interface, servers, fencing):
@@ -74,6 +75,7 @@ def test_an_owner_is_recorded_besides_the_process(interface, servers, owner):
         assert (status.owner, str(status.holders[0])) == (owner, f"{owner} ({ME})")
 
 
+@pytest.mark.timing
 def test_the_time_is_that_of_the_grant_and_not_of_the_call(interface, servers):
     manager(servers).lock("r", 500)
     start = datetime.now(timezone.utc)
@@ -119,6 +121,7 @@ def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(interface, serv
             call("r")
 
 
+@pytest.mark.timing
 def test_leftovers_that_block_a_name_are_shown_although_none_has_a_majority(servers):
     for server, letter in zip(servers, "ab", strict=False):
         server.admin.set("r", letter * 22, px=TTL)
@@ -144,6 +147,7 @@ def test_the_waiting_threads_of_a_process_count_as_one(servers):
         assert [dlm.status("r").waiting, dlm.locks()[0].waiting] == [1, 1]
 
 
+@pytest.mark.timing
 def test_a_name_that_only_min_hold_keeps_is_recognisable(interface, servers):
     dlm = interface.manager(servers)
     with dlm.mutex("r", min_hold=60):
@@ -344,6 +348,7 @@ def test_servers_in_memory_and_clients_with_their_own_methods_are_listed(interfa
 # -- LockContended -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("permits", [1, 3])
 def test_a_call_that_gives_up_names_the_holder_and_its_age(interface, servers, permits):
     semaphore = manager(servers).semaphore("r", permits, owner="worker-7")
@@ -356,6 +361,7 @@ def test_a_call_that_gives_up_names_the_holder_and_its_age(interface, servers, p
         lease.release()
 
 
+@pytest.mark.timing
 def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)

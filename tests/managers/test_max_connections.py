@@ -80,6 +80,7 @@ def test_the_limit_comes_from_any_kind_of_item(proxy, item):
         lock_often(Redlock([item(proxy)], retry_count=1))
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("limit", [1, 2, 3])
 def test_threads_loops_waiters_and_renewals_stay_within_the_limit_together(proxy, limit):
     url = f"{proxy.url}?max_connections={limit}"
@@ -144,6 +145,7 @@ def test_a_loop_without_a_connection_of_its_own_calls_the_other_clients(proxy, s
     nothing_left([other])
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("end", ["cancel", "close"])
 def test_a_grant_over_the_shared_connection_is_released_if_its_task_is_gone(proxy, end):
     adlm, loop = AsyncRedlock([f"{proxy.url}?max_connections=1"]), asyncio.new_event_loop()

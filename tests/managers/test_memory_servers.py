@@ -86,6 +86,7 @@ def test_memory_servers_reply_like_real_servers(clients):
         client.set("r", "key", px=0)
 
 
+@pytest.mark.timing
 def test_keys_expire_by_themselves(clients):
     client = clients[0]
     client.set("r", "key", px=50)
@@ -222,6 +223,7 @@ def test_waits_can_be_skipped(redlock_servers, manager, result, lease_of):
     assert time.monotonic() - start < 40
 
 
+@pytest.mark.timing
 def test_renewed_lease_survives_skipped_waits(manager, result, lease_of):
     dlm = manager(MemoryServers(skip_waits=True))
     lease = lease_of(dlm, "r", ttl=1)

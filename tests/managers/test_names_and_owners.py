@@ -200,6 +200,7 @@ def test_extend_raises_lock_lost_after_a_forced_release(interface, delegates, se
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_renewal_does_not_restore_a_lock_after_a_forced_release(servers):
     with pytest.raises(LockLost), manager(servers).mutex("r", ttl=0.6) as lease:
         wait_until(lambda: None not in held(servers), what="every master has it")

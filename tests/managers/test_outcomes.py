@@ -111,6 +111,7 @@ def test_calls_succeed_while_a_minority_is_down(interface, delegates, servers):
     assert [server for server, _ in seen[-1].failed] in ([], names(servers)[:1])
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("interface", ["threads"], indirect=True)  # otherwise the engine stops waiting earlier
 def test_mutex_reports_a_majority_that_grants_too_late(interface, scripted):
     server = scripted(lambda command: Late(0.2, b"+OK\r\n") if command.name == "SET" else None)

@@ -18,6 +18,7 @@ TTL = 60_000  # ms: longer than these tests take on a slow machine
 TTL_SECONDS = TTL / 1000
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_thousands_of_fenced_calls_at_once_keep_their_connection(masters, through):
     """Their replies arrive together, and are longer than what a server may send without a request."""

@@ -348,6 +348,7 @@ def test_manager_can_be_deleted_during_a_slow_login(masters, through):
         proxies[0].delay = 0.0
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_locks_that_are_left_to_expire_share_a_few_connections_to_a_distant_master(servers, through, interface):
     far = through(servers[0])

@@ -153,6 +153,7 @@ def test_lock_returns_its_true_validity_after_a_slow_log_handler(servers):
 # -- a late or repeated answer is no loss ------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 1.3])
 @pytest.mark.parametrize("delay", [0.08, 0.4])
@@ -247,6 +248,7 @@ def test_a_release_in_a_finally_does_not_replace_an_interrupt(masters):
         run(in_task(amanager(places).mutex("s", ttl=3)))
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_lock_that_expires_between_its_read_and_its_release_was_held(interface, masters, through):
     (server,) = masters(1)
@@ -257,6 +259,7 @@ def test_a_lock_that_expires_between_its_read_and_its_release_was_held(interface
     assert not lease.lost
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("end", ["timeout", "interrupt", "cancel"])
 def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_ends(masters, end):
     (server,) = masters(1)
@@ -295,6 +298,7 @@ def test_a_stalled_server_gets_the_release_behind_the_read_although_the_process_
 # -- a loss that the servers show is reported --------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("delay", [0, 0.06])
 def test_a_loss_is_found_although_the_idle_connection_is_dead(interface, masters, through, delay):
     (server,) = masters(1)
@@ -306,6 +310,7 @@ def test_a_loss_is_found_although_the_idle_connection_is_dead(interface, masters
         proxy.forget()
 
 
+@pytest.mark.timing
 def test_a_loss_is_found_although_no_connection_may_be_made_beside_the_dead_one(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -334,6 +339,7 @@ def test_a_loss_is_found_although_a_busy_connection_ends_with_the_release(interf
     rebooted.join()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 0.4])
 def test_a_loss_is_found_although_the_server_that_decides_is_late(interface, servers, block):
     dlm = interface.manager(servers)
@@ -347,6 +353,7 @@ def test_a_loss_is_found_although_the_server_that_decides_is_late(interface, ser
     thaw.join()
 
 
+@pytest.mark.timing
 def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -362,6 +369,7 @@ def test_a_loss_is_found_although_the_server_is_away_when_the_connection_dies(in
     back.join()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_loss_is_found_although_a_new_connection_takes_long(interface, masters, through):
     (server,) = masters(1)
@@ -373,6 +381,7 @@ def test_a_loss_is_found_although_a_new_connection_takes_long(interface, masters
         proxy.delay = 0.15
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("caller", ["thread", "blocked loop"])
 def test_a_loss_is_found_although_the_end_of_the_connection_is_behind_an_unread_answer(masters, caller):
     (server,) = masters(1)
@@ -397,6 +406,7 @@ def test_a_loss_is_found_although_the_end_of_the_connection_is_behind_an_unread_
         in_thread(manager([server]).mutex("r")) if caller == "thread" else run(in_loop(amanager([server]).mutex("r")))
 
 
+@pytest.mark.timing
 def test_a_loss_is_found_although_the_driver_sends_the_release_as_well(masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -408,6 +418,7 @@ def test_a_loss_is_found_although_the_driver_sends_the_release_as_well(masters, 
             proxy.delay = 0.04
 
 
+@pytest.mark.timing
 def test_a_loss_is_found_although_the_answer_is_read_after_the_validity(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -573,6 +584,7 @@ def test_a_double_that_takes_each_script_for_a_release_raises_no_alarm(caplog):
     assert "lost" not in caplog.text
 
 
+@pytest.mark.timing
 def test_a_short_block_with_a_callers_script_does_not_wait_for_a_hung_server(servers):
     def ends_at_once():
         dlm = manager(servers)
@@ -608,6 +620,7 @@ def test_a_binary_key_is_no_loss_for_a_client_that_decodes_replies(masters):
     dlm.servers[0].close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("delay", [0, 0.002])
 @pytest.mark.parametrize("block", [0, 0.4])
 def test_one_server_that_forgets_is_no_loss_although_another_voted_late(interface, servers, through, delay, block):

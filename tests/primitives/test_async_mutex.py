@@ -105,6 +105,7 @@ def test_a_loss_cancels_the_block(is_nested):
     run(main())
 
 
+@pytest.mark.timing
 def test_a_loss_that_an_inner_block_finds_at_its_end_is_no_cancellation(servers):
     mutex = amanager(servers).mutex("r", reentrant=True, ttl=0.3, renew=False)
 

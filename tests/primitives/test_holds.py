@@ -196,6 +196,7 @@ def test_neither_a_copy_of_the_context_nor_a_thread_in_the_same_context_enters_a
     assert context.run(mutex.acquire, blocking=False)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("reentrant", [False, True])
 @pytest.mark.parametrize("name", ["a", ["b", "a"]])
 def test_a_thread_that_waits_for_itself_is_told(servers, caplog, reentrant, name):
@@ -355,6 +356,7 @@ hear()
 """
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("caller", ["thread", "loop"])
 def test_a_daemon_thread_that_waits_for_the_answers_at_the_exit_leaves_no_lock(servers, through, caller):
     """The interpreter stops such a thread for good, so it never reads its grant."""
@@ -389,6 +391,7 @@ def alarm():
 SLOW = [0] * 10_000_000
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("end", ["block of lease", "block of mutex"])
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_a_signal_in_the_last_statement_does_not_keep_the_lock(servers, alarm, end, in_memory):
@@ -436,6 +439,7 @@ def test_a_client_gets_the_same_name_of_a_permit_in_each_call(interface, servers
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("end", ["cancelled", "returns", "release without await"])
 def test_the_end_of_asyncio_run_waits_for_the_release_of_a_slow_client(servers, end):
     class Client:
@@ -470,6 +474,7 @@ def test_the_end_of_asyncio_run_waits_for_the_release_of_a_slow_client(servers, 
 # -- a timeout bounds the whole call -----------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_a_timeout_includes_the_wait_for_a_release_without_await(servers):
     dlm = amanager(servers)
     mutex = dlm.mutex("r")

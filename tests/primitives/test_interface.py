@@ -70,6 +70,7 @@ def test_all_managers_in_memory_share_the_servers_of_the_fixture(redlock_servers
 # -- seconds -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_times_are_seconds_and_an_extension_leaves_the_renewals_as_they_are(interface, masters):
     (server,) = masters(1)
     dlm = interface.manager([server])

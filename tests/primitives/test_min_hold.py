@@ -35,6 +35,7 @@ def test_a_release_leaves_the_rest_of_the_time(servers, interface, ttl):
     assert not dlm.locked("r")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_an_outage_at_the_release_does_not_lengthen_min_hold(masters, through):
     (server,) = masters(1)
@@ -77,6 +78,7 @@ def test_a_renewal_that_arrives_after_the_release_extends_nothing(servers):
     assert 80 < left(servers) <= 100
 
 
+@pytest.mark.timing
 def test_a_longer_grant_is_renewed_as_often_and_not_shortened(servers):
     dlm = manager(servers)
     with dlm.mutex("r", ttl=0.3, min_hold=100):

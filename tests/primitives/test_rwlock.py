@@ -184,6 +184,7 @@ def test_a_short_read_does_not_cut_a_long_one(client):
         assert not can_write(client())
 
 
+@pytest.mark.timing
 def test_a_dead_reader_expires_while_another_renews(client):
     """Redisson 7098, and DistributedLock."""
     with client().rwlock("r", ttl=0.6).read:
@@ -195,6 +196,7 @@ def test_a_dead_reader_expires_while_another_renews(client):
     assert dead.lost
 
 
+@pytest.mark.timing
 def test_a_long_read_that_ends_does_not_leave_its_deadline_to_a_dead_one(client):
     with client().rwlock("r").read:
         dead = client().rwlock("r", ttl=0.3, renew=False).read.acquire()
@@ -268,6 +270,7 @@ def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(
         call.result()
 
 
+@pytest.mark.timing
 def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
     read, writer, end = client().rwlock("r").read, None, time.monotonic() + 5
     while not (writer and writer.done()):
@@ -278,6 +281,7 @@ def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client
     writer.result()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("pause", [0, 0.02])
 def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool, pause):
     async def work(lease):
@@ -297,6 +301,7 @@ def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, 
     run(main())
 
 
+@pytest.mark.timing
 def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
     with client().rwlock("r").read:
         writer = waiting_writer(pool, client, timeout=0.5)
@@ -305,6 +310,7 @@ def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
         reader.result().release()
 
 
+@pytest.mark.timing
 def test_a_dead_waiting_writer_stops_readers_only_briefly(servers):
     code = "import sys, redlock; redlock.Redlock(sys.argv[1:]).rwlock('r').write.acquire()"
     with manager(servers).rwlock("r").read:
@@ -336,6 +342,7 @@ def test_readers_that_waited_enter_together_and_before_a_later_writer(servers, p
     assert order == ["read"] * 8 + ["write"]
 
 
+@pytest.mark.timing
 def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -353,6 +360,7 @@ def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through)
     nothing_left([server])
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "busy, other, setting",
@@ -403,6 +411,7 @@ def test_a_wait_leaves_no_tracked_gate_on_the_server(masters, side):
     wait_until(lambda: server.info("tracking_total_keys") < 5, 3)
 
 
+@pytest.mark.timing
 def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):
     (server,) = masters(1)
     with manager([server]).rwlock("r").read:
@@ -468,6 +477,7 @@ def test_a_read_outside_a_block_waits_behind_the_writer_and_says_why(client, poo
     writer.result()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
 def test_a_read_is_renewed_at_maxmemory(spawn):
@@ -578,6 +588,7 @@ def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
         pass
 
 
+@pytest.mark.timing
 def test_a_read_that_is_dropped_expires(servers, caplog):
     manager(servers).rwlock("r", ttl=0.5).read.acquire()
     gc.collect()
@@ -602,6 +613,7 @@ def test_a_reader_learns_that_the_lock_was_deleted(interface, masters, then, blo
     nothing_left([server])
 
 
+@pytest.mark.timing
 def test_a_server_that_has_forgotten_a_reader_gets_it_again_although_a_writer_waits(servers, pool):
     dlm = manager(servers)
     warm(dlm, servers)

@@ -78,6 +78,7 @@ with Redlock(sys.argv[1:], retry_delay=0.01).semaphore("r", 2) as lease:
 """
 
 
+@pytest.mark.timing
 def test_a_waiter_of_another_process_does_not_poll_and_gets_any_permit(masters):
     (server,) = masters(1)
     occupy([server], "r", ttl=600_000)

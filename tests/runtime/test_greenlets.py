@@ -59,6 +59,7 @@ def program(request):
     ).split()
 
 
+@pytest.mark.timing
 def test_other_greenlets_run_while_one_waits_for_a_lock(program, masters):
     servers = masters(3)
     said = program(
@@ -282,6 +283,7 @@ say(os.waitpid(child, 0)[1])
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_renewed_lease_is_kept_while_greenlets_run(program, masters):
     """The thread that handles renewals is a greenlet here, too. A wait for the loss lets the others run."""
     servers = masters(3)
@@ -303,6 +305,7 @@ say(short.lease.lost.wait())
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_descriptors_beyond_the_limit_of_select_are_waited_for(program, servers):
     source = """
 import resource

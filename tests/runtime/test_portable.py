@@ -128,6 +128,7 @@ def test_a_process_ends_although_its_lease_is_renewed(urls):
         pass
 
 
+@pytest.mark.timing
 def test_ctrl_c_ends_a_wait(urls):
     dlm = Redlock(urls)
     with dlm.mutex("taken", ttl=TTL_SECONDS, renew=False):

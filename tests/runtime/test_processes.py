@@ -99,6 +99,7 @@ def test_number_of_connections_does_not_exceed_concurrent_calls(masters):
     assert len(server.connections()) <= 16
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_waiting_threads_do_not_block_the_release(masters):
     """Neither the GIL nor a pool is held during the wait, so the holder can release its lock."""
@@ -230,6 +231,7 @@ def test_parent_and_forked_children_can_lock_at_the_same_time(masters):
     nothing_left(servers, timeout=10)
 
 
+@pytest.mark.timing
 def test_release_is_sent_even_if_the_process_exits_right_after_it(masters, through):
     """The driver took the lock because the caller had to wait. So the driver must also send the release in time."""
     servers = masters(3)
@@ -485,6 +487,7 @@ if __name__ == "__main__":
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_forked_child_closes_the_connections_of_its_parents_driver(masters):
     """The parent ends, and only the connections that the child has made are left."""
     servers = masters(3)
@@ -602,6 +605,7 @@ def test_fork_in_a_signal_handler_leaves_the_waiting_call_to_the_parent(masters,
 # -- signals -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing
 def test_ctrl_c_interrupts_the_wait_for_a_held_lock(masters):
     """`lock` raises KeyboardInterrupt at once, in the middle of a pause, and only the holder's key remains."""
     servers = masters(3)
@@ -656,6 +660,7 @@ def test_ctrl_c_in_the_middle_of_a_round_leaves_no_key(masters, warm):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 def test_ctrl_c_at_random_moments_leaves_no_keys(masters):
     """A loop that locks and unlocks is interrupted at random moments. It unlocks every lock that was returned."""
     servers = masters(3)
@@ -732,6 +737,7 @@ def test_lock_raises_the_exception_of_a_signal_handler(masters):
     assert run(source, *urls(servers)).strip() == "enough"
 
 
+@pytest.mark.timing
 def test_second_exception_during_a_call_is_raised_with_the_first_as_its_context(masters):
     """The release goes on after the first signal, since two of three masters hang."""
     servers = masters(3)
@@ -853,6 +859,7 @@ def test_asynchronous_exception_ends_the_wait_of_a_thread(masters, thread, call)
         assert program.finish() == (0, "", "")
 
 
+@pytest.mark.timing
 def test_asynchronous_exceptions_at_random_moments_leave_no_keys(masters):
     """If the exception arrives just when the lock is granted, the lock is released."""
     servers = masters(3)

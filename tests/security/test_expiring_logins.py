@@ -62,6 +62,7 @@ def entra_id(tokens):
     return kind(tokens, TokenManagerConfig(0.5, 0, 1000, RetryPolicy(1, 10)))
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["client", "dict"])
 def test_a_provider_needs_only_an_async_method_and_renewals_need_no_event_loop(server, form):
@@ -100,6 +101,7 @@ def test_the_applications_client_goes_on_logging_in_with_a_shared_provider(serve
     run(main())
 
 
+@pytest.mark.timing
 def test_a_new_password_in_the_pools_settings_is_used_by_the_next_connection(interface, server):
     first, client = (redis.Redis(port=server.port, username="app", password="first") for _ in range(2))
     dlm, sharing = interface.redlock([first]), interface.redlock([client])

@@ -212,6 +212,7 @@ def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(
     assert logged().count(FALLBACK) == 1
 
 
+@pytest.mark.timing
 def test_a_lease_is_renewed_at_a_server_that_rustls_cannot_check_beside_one_that_it_can(interface, trusting, spawn):
     dlm = interface.redlock([trusting("SHA-512"), spawn().url])
     with dlm.mutex("r", ttl=2, timeout=10):
@@ -439,6 +440,7 @@ def test_a_client_certificate_may_have_an_unusual_form(masters, fronts, tmp_path
     assert engine_accepts(place)
 
 
+@pytest.mark.timing
 def test_a_lease_is_renewed_over_tls(masters, fronts, mounted, authority):
     """The renewing thread has a small stack, and opens its own connections."""
     (server,) = masters(1)

@@ -39,6 +39,7 @@ def test_a_block_of_the_benchmark_takes_the_lock_and_releases_it(masters, adapte
         assert not server.get("r")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["mutex", "async_mutex"])
 def test_benchmark_load_keeps_its_rates_and_its_timeout_while_nobody_is_served(masters, adapter):

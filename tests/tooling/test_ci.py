@@ -21,6 +21,13 @@ def test_bad(): assert False
 @pytest.mark.parametrize("number", range(4))
 def test_flaky(number, request): assert request.node.execution_count == 2
 """
+FAIL_ONCE = """
+import pytest
+
+@pytest.mark.timing
+def test_duration(request): assert request.node.execution_count == 2
+def test_exclusion(request): assert request.node.execution_count == 2
+"""
 MAKEFILE = f"""
 good bad flaky flaky[0]: ; "{sys.executable}" -m pytest -p pytest_rerunfailures --reruns=1 'test_it.py::test_$@'
 rust: ; @echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured; 7 filtered out; finished in 0.01s'
@@ -47,6 +54,21 @@ def test_the_last_line_is_the_total(targets, status, total, tmp_path):
     env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run([CI / "total", *targets], env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout.splitlines()[-1].strip("= ").partition(" in ")[0]) == (status, total)
+
+
+def test_ci_repeats_only_tests_that_are_marked_timing(tmp_path):
+    (tmp_path / "test_it.py").write_text(FAIL_ONCE)
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci/run").symlink_to(CI / "run")
+    command = f'"{sys.executable}" -m pytest -c "{CI.parent}/pyproject.toml" --rootdir=. -p conftest test_it.py'
+    # `.ci/run` finds the programs that it would otherwise install.
+    for name, script in {".ci/total": command, "bash_env": "type() { true; }"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    env = {"PATH": os.environ["PATH"], "BASH_ENV": tmp_path / "bash_env", "PYTHONPATH": CI.parent / "tests"}
+    done = subprocess.run([tmp_path / ".ci/run"], env=env, capture_output=True, text=True, check=False)
+    assert "FAILED test_it.py::test_exclusion" in done.stdout
+    assert "1 failed, 1 passed, 1 rerun" in done.stdout
 
 
 @pytest.mark.parametrize(

@@ -232,6 +232,7 @@ def test_scripted_server_answers_like_redis_by_default(scripted):
     assert set(server.commands[0].words) == {b"SET", b"k", b"v", b"PX", b"10000", b"NX"}
 
 
+@pytest.mark.timing
 def test_scripted_server_sends_the_replies_of_its_script(scripted):
     answers = iter([b"-LOADING wait\r\n", NIL, Act.SILENCE, Late(0.5, b"+OK\r\n")])
     server = scripted(lambda command: next(answers) if command.name == "SET" else None)

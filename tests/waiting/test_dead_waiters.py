@@ -22,6 +22,7 @@ def leave_tickets(server, count):
         occupy([server], name)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("dead, lock", [(2, "mutex"), (100, "mutex"), (8, "permit"), (8, "write")])
 def test_dead_waiters_do_not_add_up(interface, masters, dead, lock):
     (server,) = masters(1)
@@ -38,6 +39,7 @@ def test_dead_waiters_do_not_add_up(interface, masters, dead, lock):
     (waiter.result() if lock == "permit" else locks[lock]).release()
 
 
+@pytest.mark.timing
 def test_a_call_that_gives_up_behind_them_does_not_say_that_the_lock_is_held(interface, masters):
     (server,) = masters(1)
     leave_tickets(server, 2)

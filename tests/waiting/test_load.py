@@ -42,6 +42,7 @@ def commands(server):
     return server.info("total_commands_processed")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_calls_are_served_although_each_gets_its_turn_just_before_its_timeout(masters, through, interface, count):
@@ -77,6 +78,7 @@ def test_a_burst_makes_no_more_first_tries_than_can_be_granted(masters, permits)
     nothing_left([server])
 
 
+@pytest.mark.timing
 def test_free_permits_are_granted_to_all_calls_with_short_timeouts_after_a_peak(servers, through):
     semaphore = amanager(far(through, servers, 0.04)).semaphore("r", 10)
 
@@ -94,6 +96,7 @@ def test_free_permits_are_granted_to_all_calls_with_short_timeouts_after_a_peak(
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_no_call_of_a_burst_takes_silent_servers_for_contention(servers):
     adlm = amanager(servers, retry_delay=1)
 
@@ -107,6 +110,7 @@ def test_no_call_of_a_burst_takes_silent_servers_for_contention(servers):
     assert {type(result) for result in asyncio.run(main())} == {QuorumUnavailable}
 
 
+@pytest.mark.timing
 def test_a_wrong_password_ends_all_waits_of_a_burst_without_a_pause_for_each(spawn):
     adlm = AsyncRedlock([f"redis://:wrong@127.0.0.1:{spawn(password='right').port}"], retry_delay=1)
     start = time.monotonic()
@@ -171,6 +175,7 @@ def test_no_thread_is_refused_because_its_set_has_overtaken_the_release_before_i
     assert server.admin.info("commandstats")["cmdstat_set"]["calls"] < 115
 
 
+@pytest.mark.timing
 def test_a_process_with_many_callers_lets_another_one_in_after_eight_grants(masters):
     (server,) = masters(1)
     crowd, other = (Redlock([f"{server.url}?client_name={name}"]) for name in ("crowd", "other"))
@@ -189,6 +194,7 @@ def test_a_process_with_many_callers_lets_another_one_in_after_eight_grants(mast
     assert order.index(other) <= 8
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 40])
 def test_a_semaphore_that_was_full_once_serves_all_calls_again(servers, through, processes):
@@ -231,6 +237,7 @@ def test_the_callers_of_a_large_semaphore_need_little_memory(servers, record_pro
     assert mebibytes < 100  # it is about 60 without the GIL; a copy of all permits for each caller took 952
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
     (server,) = masters(1)
@@ -252,6 +259,7 @@ def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
         lease.release()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("permits", [1, 50])
 @pytest.mark.parametrize("denied", ["-client", "-rpush", "-client -mget"])
@@ -273,6 +281,7 @@ def test_a_waiter_that_polls_sends_fewer_commands_than_redis_pys_lock(masters, p
     assert rate <= 10
 
 
+@pytest.mark.timing
 def test_a_waiter_that_polls_sees_at_once_that_all_names_of_its_lock_are_free(masters):
     (server,) = masters(1)
     names = [f"r{number}" for number in range(200)]

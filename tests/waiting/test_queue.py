@@ -70,6 +70,7 @@ def program(servers, source=WAITS):
     return waiter
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 def test_waiters_are_served_in_the_order_in_which_they_came(servers, through):
     """A waiter passes others if the one ahead is four round trips late, or if it has not learned its own place within
@@ -88,6 +89,7 @@ def test_waiters_are_served_in_the_order_in_which_they_came(servers, through):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through, interface, count):
@@ -236,6 +238,7 @@ def test_a_stopped_process_at_the_head_of_the_queue_is_overtaken(servers):
     nothing_left(servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_distant_waiter_is_not_overtaken_by_a_near_one(servers, through):
     """The second waiter gives the first one enough time to take the lock."""
@@ -269,6 +272,7 @@ def test_the_queue_moves_to_another_master_when_its_master_dies(servers):
     nothing_left(others)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_commands_per_hand_over_do_not_grow_with_the_number_of_waiters(servers):
     """Commands inside scripts count as well. Those that connect or keep a place do not: no hand-over causes them."""

@@ -103,6 +103,7 @@ def test_a_release_on_a_quorum_wakes_the_waiter(servers):
     servers[2].thaw()
 
 
+@pytest.mark.timing
 def test_a_release_on_one_of_three_masters_does_not_wake_the_waiter(servers):
     dlm = manager(servers)
     warm(dlm, servers)  # a master that is not connected yet is not watched
@@ -150,6 +151,7 @@ def test_a_release_wakes_a_waiting_call_of_lock(servers):
     assert now() - begin < PROMPT
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_none_of_twenty_waiters_starves_or_sends_too_many_commands(servers, record_property):
     """In a thousand hand-overs, an even share is fifty. For each, every waiter may send two commands per master."""
@@ -188,6 +190,7 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
     assert caplog.text.count("keeps no queue for locks, so waiters poll") == 1
 
 
+@pytest.mark.timing
 def test_a_waiter_polls_although_an_earlier_one_has_left_before_the_refusal_came(masters, through, caplog):
     (server,) = masters(1)
     proxy = through(server)
@@ -211,6 +214,7 @@ def test_a_waiter_polls_although_an_earlier_one_has_left_before_the_refusal_came
     assert "cmdstat_rpush" not in server.admin.info("commandstats")
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_waiter_asks_again_for_notifications_if_the_server_was_busy(spawn, through):
     server = spawn("--lua-time-limit", "10")
@@ -246,6 +250,7 @@ def test_a_waiter_is_woken_although_one_server_was_restarted(servers):
     assert waiter.took_it()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_call_without_pauses_lets_other_tasks_run(servers):
     """The servers were just started, so with `restart_guard` no round has to wait for their answers."""
