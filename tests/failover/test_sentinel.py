@@ -123,19 +123,18 @@ def test_the_next_sentinel_is_asked_when_one_is_dead(spawn, naming, masters):
 
 
 @pytest.mark.slow
-def test_hung_sentinels_delay_a_lock_only_briefly(masters, watched):
+def test_hung_sentinels_delay_a_lock_only_briefly(masters, kind):
     """All sentinels of a service share one deadline. The other masters decide without the service."""
-    servers = masters(2)
-    for sentinel in watched.sentinels:
-        sentinel.freeze()
+    servers, watched = masters(2), Watched(kind)  # not the shared ones, which would then refuse a failover (TILT)
     try:
+        for sentinel in watched.sentinels:
+            sentinel.freeze()
         start = time.monotonic()
         lock = manager([watched, *servers]).lock("r", TTL)
         alone = manager([watched], retry_count=1).lock("r", TTL)
         assert time.monotonic() - start < PROMPT
     finally:
-        for sentinel in watched.sentinels:
-            sentinel.thaw()
+        watched.stop()
     assert isinstance(lock, Lock)
     assert alone is False
 
