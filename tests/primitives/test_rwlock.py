@@ -420,7 +420,8 @@ def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):
         time.sleep(0.3)
         server.admin.config_resetstat()
         time.sleep(1)
-        assert server.admin.info("commandstats")["cmdstat_eval"]["calls"] < 15
+        stats = server.admin.info("commandstats")
+        assert 0 < sum(stats[name]["calls"] for name in stats if name.startswith("cmdstat_eval")) < 15
     writer.result()
     reader.result().release()
 
