@@ -19,7 +19,7 @@ use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls;
 use crate::runtime::{Handle, Stream};
-use crate::wire::script::{CompareAndDelete, is_unknown_command, unexpected};
+use crate::wire::script::{CompareAndDelete, refuses, unexpected};
 
 /// How many commands can be queued on one connection. There must be room for the releases of all locks when it is
 /// given up.
@@ -332,10 +332,16 @@ fn check_role(hello: &Hello) -> Result<(), Error> {
 }
 
 /// Only a script can extend a lock, and on most servers only a script can release one. So the right to `EVAL` is checked
-/// before the first lock.
+/// before the first lock. So is the right to `EVALSHA`, since the process may end before it reads the refusal of a release.
 async fn ask_eval(connection: &Connection) -> Result<(), Error> {
-    match connection.call(cmd("EVAL").arg("return 1").arg(0), None).await? {
-        Value::ServerError(error) if error.code() == "NOPERM" || is_unknown_command(&error) => {
+    let in_full = cmd("EVAL").arg("return 1").arg(0).take();
+    let by_hash = cmd("EVALSHA").arg(redis::Script::new("return 1").get_hash()).arg(0).take();
+    let (in_full, by_hash) = join(connection.call(&in_full, None), connection.call(&by_hash, None)).await;
+    if matches!(by_hash, Ok(Value::ServerError(error)) if refuses(&error)) {
+        connection.disable_script_cache();
+    }
+    match in_full? {
+        Value::ServerError(error) if refuses(&error) => {
             let why = Error::from(error);
             Err(Error::Denied(
                 format!("locks need scripts, but the user may not run EVAL, so allow +eval: {why}").into(),

@@ -510,7 +510,7 @@ def test_release_uses_evalsha_and_eval_if_the_script_is_unknown(masters, kind):
     start = calls()
     dlm.unlock(dlm.lock("r", TTL))
     before = calls()
-    assert before[1] == start[1]  # the first release on a connection sends the script
+    assert before == [start[0] + 2, start[1] + 1]  # the login tries both, and the first release sends the script
     for _ in range(3):
         dlm.unlock(dlm.lock("r", TTL))
     assert calls() == [before[0], before[1] + 3]

@@ -150,7 +150,7 @@ def test_renewals_that_are_due_together_share_a_wait(pair):
         master.admin.config_resetstat()
         await asyncio.sleep(3.1)
         assert not any(lease.lost.is_set() for lease in leases)
-        assert master.info("cmdstat_wait")["calls"] < master.info("cmdstat_eval")["calls"] / 2
+        assert master.info("cmdstat_wait")["calls"] < master.info("cmdstat_pexpire")["calls"] / 2
         await asyncio.gather(*(lease.release() for lease in leases))
 
     asyncio.run(hold())

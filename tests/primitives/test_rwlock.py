@@ -694,6 +694,24 @@ def test_a_reader_fails_at_once_without_the_commands_that_it_needs(masters, deni
     nothing_left([server])
 
 
+def test_a_user_without_evalsha_leaves_no_read_on_a_server_that_stalls_until_the_process_has_ended(masters):
+    (server,) = masters(1)
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-evalsha")
+    code = """
+        with Redlock(sys.argv[1:]).rwlock("r").read:
+            say("held")
+            hear()
+        os._exit(0)
+        """
+    with Program(code, server.url.replace("//", "//app:secret@")) as reader:
+        assert reader.hear() == "held"
+        server.freeze()
+        reader.say()
+        reader.finish()
+    server.thaw()
+    nothing_left([server])
+
+
 def test_a_right_to_a_prefix_is_enough(masters, pool):
     (server,) = masters(1)
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~lock:*", "+@all", "-time")

@@ -251,7 +251,7 @@ mod dialogs;
 fn is_greeting(command: &Command) -> bool {
     match command[0].as_slice() {
         b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"INFO" => true,
-        b"EVAL" => command[2] == b"0",
+        b"EVAL" | b"EVALSHA" => command[2] == b"0",
         _ => false,
     }
 }

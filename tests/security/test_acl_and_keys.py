@@ -432,7 +432,7 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
     names = [command.split()[0] for command in spoken(server, talk)]
     by_script = ["EVAL"], ["EVALSHA"]  # the first release on a connection sends the script
     release = (["DELIFEQ"], ["DELIFEQ"]) if kind is ServerKind.VALKEY91 else by_script
-    assert names == ["HELLO", "HELLO", "EVAL", "INFO", "SET", *release[0], "SET", *release[1]]
+    assert names == ["HELLO", "HELLO", "EVAL", "EVALSHA", "INFO", "SET", *release[0], "SET", *release[1]]
 
     def talk_more():
         lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
