@@ -7,12 +7,8 @@ use rand::{RngExt, SeedableRng};
 use super::master::Kind;
 use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND};
 
-/// The seeds of `make soak` begin here. Most of them draw small worlds, so that many can run. Smaller seeds always draw
-/// the same worlds, because some of them are kept as tests.
+/// The seeds of `make soak` begin here. Most of them draw small worlds, so that many can run.
 const FRESH: u64 = 1 << 40;
-
-/// Seeds below the first number and from the second on may have readers. Those between are kept as tests.
-const WITHOUT_READERS: std::ops::Range<u64> = 600..1_798_280_400_000_000_000;
 
 /// How late a notification can be.
 pub const LATEST_PUSH: Nanos = 300 * MS;
@@ -253,7 +249,7 @@ impl Plan {
         if broken.is_none() && !plan.is_distant && !plan.hands_over {
             plan.draw_calls(&mut random);
         }
-        if broken.is_none() && !plan.is_semaphore && !WITHOUT_READERS.contains(&seed) {
+        if broken.is_none() && !plan.is_semaphore {
             plan.readers = *[0.0, 0.0, 0.0, 0.5, 0.8].choose(&mut random).unwrap();
             if seed % 20 == 19 && plan.readers > 0.0 {
                 plan.draw_busy_readers(&mut random);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use redlock::clock::{BootClock, Clock};
@@ -177,16 +177,20 @@ pub fn one(seed: u64, bug: Option<Bug>, broken: Option<Broken>, traced: bool) ->
 /// Runs many seeds on all processors.
 pub fn run(seeds: Seeds, bug: Option<Bug>, broken: Option<Broken>) -> Run {
     let next = AtomicU64::new(seeds.first);
+    let failures = AtomicUsize::new(0);
     let began = BootClock.now();
     let is_over = || seeds.lasting.is_some_and(|lasting| BootClock.now().since(began) >= lasting);
     let work = || {
         let mut run = Run::default();
         loop {
             let seed = next.fetch_add(seeds.step, Ordering::Relaxed);
-            if (seed - seeds.first) / seeds.step >= seeds.count || is_over() || run.failures.len() >= seeds.enough {
+            let has_enough = failures.load(Ordering::Relaxed) >= seeds.enough;
+            if (seed - seeds.first) / seeds.step >= seeds.count || is_over() || has_enough {
                 return run;
             }
-            run.add(seed, one(seed, bug, broken, false));
+            let outcome = one(seed, bug, broken, false);
+            failures.fetch_add(usize::from(!outcome.violations.is_empty()), Ordering::Relaxed);
+            run.add(seed, outcome);
         }
     };
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
