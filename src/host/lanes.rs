@@ -46,8 +46,6 @@ impl ProcessPool {
 
     /// Runs an `operation` that releases a lock. If threads wait for that lock, the driver runs it. The next `SET` then
     /// follows on the same connection. Over another one it would often arrive first, and be refused.
-    ///
-    /// The driver does so only if it has its connections. A server that is full would refuse a new one.
     pub fn release<T, E, F>(
         self: &Arc<Self>,
         lock_state: &LockState,
@@ -60,26 +58,12 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let mut interruption = None;
-        if self.contention.has_waiters(&lock_state.resources) {
-            let operation = operation.clone();
-            let resource = lock_state.resources[0].clone();
-            let if_connected = |context: SessionContext, cancel| async move {
-                let is_connected = context.iter().all(|master| master.is_connected(&resource));
-                if is_connected { Some(operation(context, cancel).await) } else { None }
-            };
-            match self.run_on_driver(driver::current(), host_waker, if_connected, &mut wait) {
-                Some(Completion::Finished(Some(value))) => return Completion::Finished(value),
-                Some(Completion::Interrupted(Some(value), why)) => return Completion::Interrupted(value, why),
-                Some(Completion::Abandoned(why)) => return Completion::Abandoned(why),
-                Some(Completion::Interrupted(None, why)) => interruption = Some(why),
-                Some(Completion::Finished(None)) | None => {}
-            }
+        if self.contention.has_waiters(&lock_state.resources)
+            && let Some(ended) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
+        {
+            return ended;
         }
-        match (self.perform(Some(&lock_state.key), answer_timeout, host_waker, operation, wait), interruption) {
-            (Completion::Finished(value), Some(why)) => Completion::Interrupted(value, why),
-            (ended, _) => ended,
-        }
+        self.perform(Some(&lock_state.key), answer_timeout, host_waker, operation, wait)
     }
 
     /// Runs an operation in this thread, as `ProcessPool::try_run` does. If the threads at work already use too

@@ -180,17 +180,18 @@ async fn log_in_over(
     let endpoint = endpoint.with_login(handle).await.map_err(|error| failed(error.into()))?;
     let login = if is_resp3 { endpoint.resp3_login() } else { RedisConnectionInfo::default().set_skip_set_lib_name() };
     let outstanding = Outstanding::default();
+    let source = stream.source();
     let stream = Bounded::new(stream, outstanding.clone());
     let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, config).await.map_err(failed)?;
     let connection = Connection::new(
         connection,
-        driver,
         endpoint.address.clone(),
         handle,
         endpoint.socket_timeout,
         invalidations,
         outstanding,
     );
+    connection.start(driver, source);
     if !is_resp3 {
         log_in_resp2(&connection, &endpoint).await?;
     }

@@ -15,9 +15,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason};
+use crate::master::connection::{Connection, WeakConnection};
 use crate::master::quarantine::{Guards, MasterHistory, Quarantine, ServerIdentity};
 use crate::master::topology::Topology;
-use crate::runtime::lock;
+use crate::runtime::{Handle, lock};
 
 /// How long calls do not wait for a master after it has failed. The time doubles with each further failure.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
@@ -102,6 +103,8 @@ pub struct Health {
     needs_delegate: AtomicBool,
     history: Mutex<MasterHistory>,
     topology: Mutex<Topology>,
+    /// The connections of all sessions, the newest last. Those that have ended are removed when one is added.
+    open: Mutex<Vec<WeakConnection>>,
     /// The connections that `max_connections` allows.
     connections: Arc<Semaphore>,
     _driver_reservation: Option<OwnedSemaphorePermit>,
@@ -145,6 +148,7 @@ impl Health {
             record: Mutex::default(),
             history: Mutex::default(),
             topology: Mutex::default(),
+            open: Mutex::default(),
             connections: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             _driver_reservation: None,
         }
@@ -160,6 +164,20 @@ impl Health {
     #[must_use]
     pub fn reserve_connection(&self, spare: u32) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.connections).try_acquire_many_owned(1 + spare).ok()?.split(1)
+    }
+
+    /// Lets other sessions share a new connection.
+    pub(super) fn record_connection(&self, connection: &Connection, handle: &Handle) {
+        let mut open = lock(&self.open);
+        open.retain(|other| other.upgrade(handle).is_some());
+        open.push(connection.downgrade());
+    }
+
+    /// The open connections of all sessions, for the session of `handle`. The one that has answered last comes first.
+    pub(super) fn open_connections(&self, handle: &Handle) -> Vec<Connection> {
+        let mut open: Vec<_> = lock(&self.open).iter().filter_map(|connection| connection.upgrade(handle)).collect();
+        open.sort_by_key(|connection| std::cmp::Reverse(connection.last_reply_at()));
+        open
     }
 
     /// What is known about its cluster.

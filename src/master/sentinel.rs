@@ -94,11 +94,12 @@ impl Sentinels {
         let now = self.handle.now();
         let refresh = pin!(async {
             let _refreshing = self.refreshing.lock().await;
-            let last = lock(&self.last).clone()?;
-            if last.is_valid_at(now) {
-                return Some(last.master);
-            }
-            let mut attempts = vec![self.ask(last.sentinel, last.is_subscribed).boxed()];
+            let last = lock(&self.last).clone();
+            let mut attempts = match last {
+                Some(last) if last.is_valid_at(now) => return Some(last.master),
+                Some(last) => vec![self.ask(last.sentinel, last.is_subscribed).boxed()],
+                None => Vec::new(),
+            };
             attempts.extend(self.endpoints.iter().map(|sentinel| self.subscribe(sentinel).boxed()));
             let answer = race(attempts, HEAD_START, &self.handle).await?.ok()?;
             Some(lock(&self.last).insert(answer).master.clone())

@@ -1,7 +1,7 @@
 //! What the engine needs from the outside world. A simulation can take its place.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -9,14 +9,24 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::address::{Address, Keepalive};
 use crate::clock::Clock;
-use crate::runtime::Handle;
+use crate::runtime::{Handle, Socket, Source};
 
 /// A byte stream to a master.
 pub type Stream = Box<dyn ByteStream>;
 
-/// The traits that redis-rs needs of a [`Stream`].
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
+/// What redis-rs needs of a [`Stream`], and its socket.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// The socket for which a host waits. A simulated stream has none, so no other session can share it.
+    fn source(&self) -> Weak<Source> {
+        Weak::new()
+    }
+}
+
+impl ByteStream for Socket {
+    fn source(&self) -> Weak<Source> {
+        Arc::downgrade(self.source())
+    }
+}
 
 /// A function that ends the wait of a host.
 pub type HostWaker = Arc<dyn Fn() + Send + Sync>;

@@ -15,7 +15,7 @@ pub(crate) mod tests;
 
 pub use deferrals::{Deferral, Deferrals};
 pub use descriptor::Descriptor;
-pub use effects::{Effects, HostWaker, Stream};
+pub use effects::{ByteStream, Effects, HostWaker, Stream};
 pub(crate) use executor::lock;
 pub use executor::{Executor, Handle, Sleep, Wait};
 pub(crate) use race::race;

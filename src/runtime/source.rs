@@ -115,15 +115,15 @@ pub struct Socket {
 impl Socket {
     /// A stream over `source`. The host watches it until the stream is dropped.
     #[must_use]
-    pub fn new(source: Source, handle: &Handle) -> Self {
-        let source = Arc::new(source);
+    pub fn new(source: impl Into<Arc<Source>>, handle: &Handle) -> Self {
+        let source = source.into();
         handle.watch(Arc::clone(&source));
         Self { source, handle: handle.clone() }
     }
 
     /// The socket, as the host sees it.
     #[must_use]
-    pub fn source(&self) -> &Source {
+    pub const fn source(&self) -> &Arc<Source> {
         &self.source
     }
 }

@@ -1,9 +1,9 @@
 """Random faults for a given time: is an update that was made under the lock ever lost?
 
 Worker processes increment a counter under the lock: they read it, pause, and write it. Meanwhile, masters are frozen,
-killed and restarted with their data. Their connections are delayed, swallowed, cut and dripped. Workers are stopped for
-longer than their locks last. The counter is the last line of a file. Each line names its writer, so the cause of every
-lost update can be found.
+killed and restarted with their data. Their connections are delayed, swallowed, cut and dripped. All of them refuse new
+connections. Workers are stopped for longer than their locks last. The counter is the last line of a file. Each line
+names its writer, so the cause of every lost update can be found.
 
 A worker that is stopped between its last check of the clock and its write writes late. No lock with a time limit can
 prevent that (only a fencing token can), so such losses are counted separately. Any other loss is a bug: the exit code
@@ -187,6 +187,7 @@ class Chaos:
             "half-open connections": self._half_open,
             "dripped bytes": self._drip,
             "reset connections": self._reset,
+            "refused connections": self._refuse,
             "stopped workers": self._stop_worker,
         }
 
@@ -283,6 +284,13 @@ class Chaos:
     def _reset(self) -> Callable[[], object]:
         self._chance.choice(self.proxies).reset()
         return lambda: None
+
+    def _refuse(self) -> Callable[[], object]:
+        """Also cut the newest connections of each proxy, so that the sessions that had them must share another."""
+        for proxy in self.proxies:
+            proxy.refuse()
+            proxy.reset(newest=3)
+        return lambda: [proxy.accept() for proxy in self.proxies]
 
     def _stop_worker(self) -> Callable[[], object]:
         worker = self._chance.choice(self.workers[:-1])  # not the one that measures the ends of its blocks

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use redlock::address::{Address, Keepalive};
 use redlock::clock::{Clock, Instant};
-use redlock::runtime::{Effects, Handle, HostWaker, Stream};
+use redlock::runtime::{ByteStream, Effects, Handle, HostWaker, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frames;
@@ -262,6 +262,8 @@ impl Drop for Pipe {
         self.with(|connection| connection.ended = true);
     }
 }
+
+impl ByteStream for Pipe {}
 
 impl AsyncRead for Pipe {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

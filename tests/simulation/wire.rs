@@ -13,7 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use redlock::address::{Address, Keepalive};
 use redlock::clock::{Clock as EngineClock, Instant};
-use redlock::runtime::{Effects, Handle, HostWaker, Stream};
+use redlock::runtime::{ByteStream, Effects, Handle, HostWaker, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::fencing::EPOCH;
@@ -110,6 +110,8 @@ impl Drop for Near {
         self.note(Action::HungUp { conn: self.conn });
     }
 }
+
+impl ByteStream for Near {}
 
 impl AsyncRead for Near {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

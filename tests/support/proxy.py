@@ -90,9 +90,9 @@ class Proxy:
         """Undo `refuse`."""
         self._listener.start()
 
-    def reset(self) -> None:
-        """Send RST on every open client connection, as a machine does after a reboot."""
-        RIG.run(self._end_links(rst=True))
+    def reset(self, newest: int = 0) -> None:
+        """Send RST on every open client connection, as a machine does after a reboot, or on the ``newest`` only."""
+        RIG.run(self._end_links(rst=True, newest=newest))
 
     def close(self) -> None:
         """Send FIN on every open client connection, as a server does when it closes idle ones."""
@@ -173,8 +173,8 @@ class Proxy:
             if self.mode is Mode.DRIP:
                 await asyncio.sleep(self.drip)
 
-    async def _end_links(self, *, rst: bool) -> None:
-        for link in self.links:
+    async def _end_links(self, *, rst: bool, newest: int = 0) -> None:
+        for link in [link for link in self.links if link.open][-newest:]:
             if link.open and rst:
                 _abort(link.client)
             elif link.open:

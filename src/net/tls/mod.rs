@@ -20,12 +20,15 @@ mod verifier;
 mod tests;
 
 use std::io;
+use std::sync::Weak;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, PeerMisbehaved};
+
+use crate::runtime::{ByteStream, Source, Stream};
 
 pub use config::Tls;
 pub use settings::{TlsError, TlsSettings};
@@ -51,6 +54,12 @@ where
         _ => invalid(error.to_string()),
     })?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| explained(&error).unwrap_or(error))
+}
+
+impl ByteStream for TlsStream<Stream> {
+    fn source(&self) -> Weak<Source> {
+        self.get_ref().0.source()
+    }
 }
 
 /// Gives the verifier's own reasons their text, and tells what rustls does not support from what it refuses.

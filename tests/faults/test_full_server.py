@@ -1,0 +1,118 @@
+"""A server that takes no new connections is no outage for a process that has one open."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import AsyncRedlock, QuorumUnavailable, Redlock
+from support.locks import PROMPT, TTL, amanager, manager, nothing_left, occupy
+from support.loops import run
+from support.proxy import syn_black_hole
+from support.servers import wait_until
+
+
+@pytest.fixture(params=["maxclients", "refused", "no answer", "another password"])
+def full(request, spawn, through):
+    """A server, its URL, and a function after which it takes no new connections."""
+    server = spawn()
+    server.admin.acl_setuser("app", enabled=True, passwords=["+old"], keys=["*"], commands=["+@all"])
+    proxy = through(server)
+    with syn_black_hole() as silent:
+        faults = {
+            "maxclients": lambda: server.admin.config_set("maxclients", 1),
+            "refused": proxy.refuse,
+            "no answer": lambda: setattr(proxy, "target", (proxy.host, silent)),
+            "another password": lambda: server.admin.execute_command("ACL", "SETUSER", "app", "<old", ">new"),
+        }
+        yield server, proxy.url.replace("//", "//app:old@"), faults[request.param]
+
+
+@pytest.mark.timing
+def test_a_lease_is_renewed_and_released(interface, full):
+    server, url, fill = full
+    dlm = interface.redlock([url])
+    with dlm.mutex("r", ttl=1.2) as lease:
+        fill()
+        wait_until(lambda: dlm.stats().extended > 1 or lease.lost)
+    nothing_left([server])
+
+
+@pytest.mark.timing
+def test_a_waiter_and_lock_get_the_lock_when_it_is_free(interface, full):
+    server, url, fill = full
+    dlm = interface.redlock([url], 30, 0.1)
+    assert not dlm.locked("r")
+    fill()
+    occupy([server], ttl=200)
+    with dlm.mutex("r", timeout=3):
+        pass
+    occupy([server], ttl=200)
+    assert dlm.lock("r", TTL)
+
+
+def test_threads_and_event_loops_exclude_each_other_over_one_connection(full):
+    server, url, fill = full
+    dlm, inside, most = Redlock([url]), [], []
+    assert not dlm.locked("r")
+    fill()
+
+    def note():
+        inside.append(threading.get_ident())
+        time.sleep(0.001)
+        most.append(len(inside))
+        inside.pop()
+
+    def in_thread():
+        for _ in range(20):
+            with dlm.mutex("r", timeout=PROMPT):
+                note()
+
+    async def in_loop():
+        for _ in range(20):
+            async with AsyncRedlock([url]).mutex("r", timeout=PROMPT):
+                note()
+
+    with ThreadPoolExecutor(6) as pool:
+        calls = [pool.submit(in_thread) for _ in range(4)] + [pool.submit(asyncio.run, in_loop()) for _ in range(2)]
+    assert [call.result() for call in calls] == [None] * 6
+    assert most == [1] * 120
+    nothing_left([server])
+
+
+@pytest.mark.timing
+def test_a_lease_is_renewed_over_the_connection_of_a_blocked_event_loop(masters, through):
+    proxy = through(masters(1)[0])
+
+    async def main():
+        async with amanager([proxy]).mutex("r", ttl=0.9):
+            proxy.refuse()
+            time.sleep(1.2)  # noqa: ASYNC251
+
+    run(main())
+
+
+@pytest.mark.timing
+def test_a_lease_is_renewed_although_all_three_servers_are_full(interface, servers, through):
+    proxies = [through(server) for server in servers]
+    dlm = interface.manager(proxies)
+    assert dlm.status("r") is None  # this waits for all servers
+    with dlm.mutex("r", ttl=1.2) as lease:
+        for proxy in proxies:
+            proxy.refuse()
+        wait_until(lambda: dlm.stats().extended > 1 or lease.lost)
+    nothing_left(servers)
+
+
+def test_a_process_whose_last_connection_has_ended_is_in_an_outage(masters, through):
+    proxy = through(masters(1)[0])
+    dlm = manager([proxy])
+    assert not dlm.locked("r")
+    proxy.refuse()
+    proxy.reset()
+    with pytest.raises(QuorumUnavailable, match="cannot connect"):
+        run(amanager([proxy]).locked("r"))
