@@ -104,7 +104,7 @@ impl Exit {
 fn newest_hold(owner: &Bound<'_, PyAny>) -> PyResult<Option<Hold>> {
     LOOKED_UP.take(); // another greenlet must not take this lookup for its own
     let lease = match owner.getattr_opt(intern!(owner.py(), "_slot"))? {
-        Some(slot) => slot.cast::<Slot>()?.get().lease(owner.py()),
+        Some(slot) => slot.cast::<Slot>()?.get().lease(owner.py())?,
         None => Some(owner.clone().unbind()),
     };
     lease.map_or(Ok(None), |lease| Hold::last_of(lease.bind(owner.py())))

@@ -4,15 +4,17 @@
 //! mutex is entered again, and it is released with its last hold. Each method changes the state in one step, so no
 //! signal handler and no other thread sees half of a change.
 //!
-//! - A mutex has at most one lease, also after a loss. Callers that share it wait in the engine as all others do. If
-//!   one of them gets a grant while the mutex still has a lease, that lease is lost. The caller gives its grant back,
-//!   and waits until the holder has let go.
+//! - Callers that share a mutex wait in the engine as all others do. If one of them gets a grant while the mutex still
+//!   has a lease, that lease is lost. If only blocks hold the lost lease, the caller becomes their *successor*, since
+//!   each block ends its own hold. But `release` cannot say which hold it means. So after a bare `acquire`, the caller
+//!   gives its grant back, and waits until the holder has let go.
+//! - While a lost block is open, only a caller with the context of a successor sees that successor's lease.
 //! - Letting go is one step in Rust. For a block, it happens before any Python code in which a signal handler could
 //!   raise. If the holder has not sent the release 200 ms later, the driver does. A block also ends if its event loop
 //!   is closed.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -114,11 +116,14 @@ impl Hold {
     }
 }
 
-/// The place for the one lease of a mutex. It is taken for as long as that lease has a hold, also after a loss.
+/// The leases of a mutex that have a hold. All but the newest are lost, and only blocks hold them.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Slot {
     is_reentrant: bool,
-    last: Mutex<Option<Py<Occupant>>>,
+    /// The oldest first. Those without a hold are removed when one is added.
+    occupants: Mutex<Vec<Py<Occupant>>>,
+    /// A context variable with the number of the caller's hold, if the caller is a successor. The first one makes it.
+    successor: OnceLock<Py<PyAny>>,
 }
 
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -143,6 +148,12 @@ impl Occupant {
         self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
     }
 
+    /// Whether the lease has ended, and only blocks hold it.
+    fn makes_way(&self) -> bool {
+        let state = self.state.get();
+        state.end_reason().is_some() && state.with_holds(|holds| holds.iter().all(|id| id.is_block)) != Some(false)
+    }
+
     /// Whether the caller may enter again. Several callers can share a thread, as the requests of a web server do in a
     /// pool of threads, and tasks can share a context. So both must be the same.
     fn is_owned_by_caller(&self, py: Python<'_>) -> PyResult<bool> {
@@ -155,33 +166,51 @@ impl Occupant {
 impl Slot {
     #[new]
     fn new(is_reentrant: bool) -> Self {
-        Self { is_reentrant, last: Mutex::default() }
+        Self { is_reentrant, occupants: Mutex::default(), successor: OnceLock::new() }
     }
 
+    /// The lease that the caller may see. Any caller but a successor may work for the oldest block.
     #[getter]
-    pub(super) fn lease(&self, py: Python<'_>) -> Option<Py<PyAny>> {
-        self.occupant(py).map(|occupant| occupant.get().lease.clone_ref(py))
+    pub(super) fn lease(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let occupants = self.held(py);
+        let hold: u64 = self.successor.get().map_or(Ok(0), |hold| hold.call_method1(py, "get", (0,))?.extract(py))?;
+        let own = occupants.iter().find(|occupant| occupant.get().state.get().owner.hold == hold);
+        Ok(own.or(occupants.first()).map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
-    /// Puts a lease that was just granted here. Returns `false` if another one is here.
+    /// The lease that keeps the caller out. The caller's own lost block does, since both would have the same context.
+    #[getter]
+    fn occupant(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let found =
+            self.find(py, |occupant| Ok(!occupant.makes_way() || occupant.state.get().owner.is_current(py)?))?;
+        Ok(found.map(|occupant| occupant.get().lease.clone_ref(py)))
+    }
+
+    /// Puts a lease that was just granted here. Returns `false` if another one does not make way.
     fn claim(&self, py: Python<'_>, lease: Py<PyAny>, state: Py<LeaseState>) -> PyResult<bool> {
+        let hold = state.get().owner.hold;
         let context = self.is_reentrant.then(|| ContextToken::current(py)).transpose()?;
-        let mut occupant = Some(Py::new(py, Occupant { lease, state, context })?);
-        let mut last = lock(&self.last);
-        let is_free = !last.as_ref().is_some_and(|last| last.get().is_held());
-        if is_free {
-            std::mem::swap(&mut *last, &mut occupant);
+        let occupant = Py::new(py, Occupant { lease, state, context })?;
+        let mut occupants = lock(&self.occupants);
+        let ended: Vec<_> = occupants.extract_if(.., |other| !other.get().is_held()).collect();
+        let is_successor = !occupants.is_empty();
+        let is_free = occupants.iter().all(|other| other.get().makes_way());
+        occupants.extend(is_free.then(|| occupant.clone_ref(py)));
+        drop(occupants); // first, since the end of a lease may run Python code
+        drop(ended);
+        if is_free && is_successor {
+            let new = py.import("contextvars")?.call_method1("ContextVar", ("redlock.successor",))?;
+            self.successor.get_or_init(|| new.unbind()).call_method1(py, "set", (hold,))?;
         }
-        drop(last); // first, since the end of a lease may run Python code
         Ok(is_free)
     }
 
     /// Adds a hold to the lease and returns that, if the caller may enter again.
     fn reenter(&self, py: Python<'_>, hold: &Hold) -> PyResult<Option<Py<PyAny>>> {
-        let Some(occupant) = self.occupant(py) else { return Ok(None) };
+        let Some(occupant) = self.find(py, |occupant| occupant.is_owned_by_caller(py))? else { return Ok(None) };
         let occupant = occupant.get();
         let add = |holds: &mut Vec<HoldId>| (!holds.is_empty()).then(|| holds.push(hold.id));
-        if !occupant.is_owned_by_caller(py)? || occupant.state.get().with_holds(add).flatten().is_none() {
+        if occupant.state.get().with_holds(add).flatten().is_none() {
             return Ok(None);
         }
         hold.attach(occupant.state.clone_ref(py));
@@ -191,7 +220,8 @@ impl Slot {
     /// Ends the hold of the last call of `acquire`. Returns its lease, and the result of [`Hold::end`].
     fn let_go(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
         let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
-        let occupant = self.occupant(py).ok_or_else(|| refusal("it is not held"))?;
+        let own = self.find(py, |occupant| occupant.state.get().owner.is_current(py))?;
+        let occupant = own.or_else(|| self.held(py).pop()).ok_or_else(|| refusal("it is not held"))?;
         let occupant = occupant.get();
         let state = occupant.state.get();
         if self.is_reentrant && !occupant.is_owned_by_caller(py)? {
@@ -208,12 +238,23 @@ impl Slot {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        self.last.try_lock().map_or(Ok(()), |last| visit.call(&*last))
+        self.occupants.try_lock().map_or(Ok(()), |occupants| occupants.iter().try_for_each(|each| visit.call(each)))
     }
 }
 
 impl Slot {
-    fn occupant(&self, py: Python<'_>) -> Option<Py<Occupant>> {
-        lock(&self.last).as_ref().filter(|last| last.get().is_held()).map(|last| last.clone_ref(py))
+    /// The occupants that have a hold, the oldest first.
+    fn held(&self, py: Python<'_>) -> Vec<Py<Occupant>> {
+        lock(&self.occupants).iter().filter(|each| each.get().is_held()).map(|each| each.clone_ref(py)).collect()
+    }
+
+    /// The oldest occupant that has a hold, and that `is_wanted`.
+    fn find(&self, py: Python<'_>, is_wanted: impl Fn(&Occupant) -> PyResult<bool>) -> PyResult<Option<Py<Occupant>>> {
+        for occupant in self.held(py) {
+            if is_wanted(occupant.get())? {
+                return Ok(Some(occupant));
+            }
+        }
+        Ok(None)
     }
 }

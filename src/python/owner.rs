@@ -65,7 +65,7 @@ impl Runner {
 pub(super) struct Owner {
     pub(super) runner: Runner,
     thread: ThreadId,
-    hold: u64,
+    pub(super) hold: u64,
 }
 
 impl Owner {
@@ -76,9 +76,14 @@ impl Owner {
     }
 
     /// Whether the current caller may have inherited the context of this one, as a task that it has started does. A
-    /// caller that has acquired any later lease looks the same, so this only decides about warnings.
+    /// caller that has acquired any later lease looks the same.
     pub(super) fn may_be_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(last_hold(py)? >= self.hold)
+    }
+
+    /// Whether this is the current caller. The requests of a web server share threads, but not contexts.
+    pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.runner == Runner::current(py)? && self.may_be_ancestor(py)?)
     }
 
     /// Whether this caller seems unable to go on while the current one waits. `blocks` says whether that wait blocks

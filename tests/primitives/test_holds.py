@@ -62,22 +62,6 @@ def test_tasks_that_acquire_in_child_tasks_end_their_own_holds(servers):
     nothing_left(servers)
 
 
-@pytest.mark.parametrize("how", ["forced", "released"])
-def test_a_mutex_has_no_second_lease_before_its_block_ends(servers, how, caplog):
-    dlm = manager(servers)
-    mutex = dlm.mutex("r")
-    with ThreadPoolExecutor(1) as pool:
-        with pytest.raises(LockLost), mutex as first:
-            dlm.force_release("r") if how == "forced" else first.release()
-            assert not pool.submit(mutex.acquire, timeout=0.1).result()
-            assert (mutex.lease, mutex.locked(), first.remaining) == (first, True, 0)
-            second = pool.submit(mutex.acquire)
-        assert second.result()
-    assert mutex.lease.remaining
-    mutex.release()
-    assert caplog.text.count("its holder has not released it") == 1
-
-
 def test_exit_stacks_that_close_in_any_order_release_their_own_permits():
     semaphore = Redlock(MemoryServers()).semaphore("r", 3)
     stacks = [contextlib.ExitStack() for _ in range(3)]

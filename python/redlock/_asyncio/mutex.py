@@ -49,7 +49,11 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
 
         As in :class:`asyncio.Lock`, this cannot wait. :meth:`AsyncRedlock.locked` asks the servers about other clients.
         """
-        return self.lease is not None
+        return self._slot.occupant is not None
+
+    async def owned(self) -> bool:
+        """:meth:`Mutex.owned` for asyncio."""
+        return (lease := self.lease) is not None and await lease.owned()
 
     async def _await_own_release(self, timeout: float) -> None:
         """Otherwise a release without ``await`` would make the next try fail."""

@@ -74,7 +74,7 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             await self._await_own_release(timeout)
             while not lease:
                 # This polls, since the holder may be in another loop.
-                while (occupant := self._slot.lease) and self._must_wait(occupant, deadline, hold):  # noqa: ASYNC110
+                while (occupant := self._slot.occupant) and self._must_wait(occupant, deadline, hold):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL)
                 operation = self._acquisition(route, timeout, deadline)
                 outcome = await route.run(operation, before_wait=self._before_wait)

@@ -6,16 +6,21 @@ from redlock._redlock import Hold, now
 
 
 class BaseMutex(BasePrimitive[L]):
-    """A mutex has at most one lease at a time, also after a loss. So its ``release`` is never ambiguous."""
+    """A mutex has at most one lease that ``acquire`` holds, also after a loss. So ``release`` is never ambiguous."""
 
     def __repr__(self) -> str:
         """Show whether it is held through this object. This asks no server."""
-        state = "locked" if self.lease else "unlocked"
+        state = "locked" if self._slot.occupant else "unlocked"
         return f"<{state} redlock.{type(self).__name__} object {self.name!r:.80} at {id(self):#x}>"
 
     @property
     def lease(self) -> L | None:
-        """Its lease while it is held through this object, even if that lease is lost; otherwise ``None``."""
+        """Its lease while it is held through this object, even if that lease is lost; otherwise ``None``.
+
+        A block that has lost its lease does not keep the next caller out, and never sees that caller's lease here.
+        Until the lost block ends, only the next caller and those that inherit its context see the new lease. Other
+        threads see the lost one.
+        """
         lease: L | None = self._slot.lease
         return lease
 
@@ -30,8 +35,6 @@ class BaseMutex(BasePrimitive[L]):
         return True
 
     def _claim(self, lease: L, hold: Hold) -> bool:  # noqa: ARG002
-        if self._slot.claim(lease, lease._state):
-            return True
-        if holder := self.lease:
+        if holder := self._slot.occupant:
             holder._state.yield_to(lease._state)  # two grants of one name show that the older one is lost
-        return False
+        return not (holder and self._slot.occupant) and self._slot.claim(lease, lease._state)

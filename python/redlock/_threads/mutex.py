@@ -54,6 +54,17 @@ class Mutex(BaseMutex[Lease], Primitive):
         Raises:
             QuorumUnavailable: no majority of the servers answered.
         """
-        return bool(
-            self.lease or self._manager._route().query(queries.locked(self._manager, self.name, self._spec.resources))
-        )
+        if self._slot.occupant:
+            return True
+        return self._manager._route().query(queries.locked(self._manager, self.name, self._spec.resources))
+
+    def owned(self) -> bool:
+        """Ask the servers whether a majority has :attr:`lease`. This extends nothing.
+
+        Returns:
+            ``False`` if this object holds nothing, otherwise the result of :meth:`Lease.owned`.
+
+        Raises:
+            QuorumUnavailable: the answers do not decide.
+        """
+        return (lease := self.lease) is not None and lease.owned()

@@ -75,7 +75,7 @@ class Primitive(BasePrimitive[Lease]):
         try:
             lease = self._slot.reenter(hold)
             while not lease:
-                while (occupant := self._slot.lease) and self._must_wait(occupant, deadline, hold):
+                while (occupant := self._slot.occupant) and self._must_wait(occupant, deadline, hold):
                     time.sleep(POLL_INTERVAL)
                 operation = self._acquisition(route, timeout, deadline)
                 lease = self._lease_of(route, operation, route.run(operation, before_wait=self._before_wait), hold)
