@@ -275,7 +275,7 @@ impl AcquireAttempt {
     /// be wrong or late, but a release does no harm unless the key is custom.
     pub(super) async fn undo(&self, masters: &Masters, votes: &[Vote]) {
         self.lock_state.apply(LockEvent::ReleaseBegun);
-        let deliveries = votes.iter().enumerate().map(|(index, vote)| self.delivery(index, vote));
+        let deliveries = votes.iter().enumerate().map(|(index, vote)| self.delivery(&masters[index], index, vote));
         let mut releases = Releases::send(masters, &self.lock_state, deliveries.collect(), RetryOn::Nothing);
         releases.await_majority(Instant::NEVER).await;
         releases.await_written().await;
@@ -283,10 +283,12 @@ impl AcquireAttempt {
     }
 
     /// How the release of a failed round reaches a master that gave this vote.
-    fn delivery(&self, index: usize, vote: &Vote) -> Delivery {
+    fn delivery(&self, master: &Master, index: usize, vote: &Vote) -> Delivery {
         match vote {
             _ if !self.lock_state.at(index).was_asked() => Delivery::Skip,
             Ok(Grant::Refused) if self.lock_state.has_custom_key => Delivery::Skip,
+            // A master that has refused one of several resources may have granted another. A delegate keeps redlock-py's calls.
+            Ok(Grant::Refused) if self.lock_state.resources.len() == 1 && !master.is_delegated() => Delivery::Once,
             // A master that has answered for some of many resources is working, not hung.
             Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => Delivery::FireAndForget,
             _ => Delivery::Awaited,

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import os
 import sys
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,8 +16,9 @@ import redlock
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core.registry import Registry
 from redlock.testing import MemoryServers
-from support.locks import manager, nothing_left, occupy
+from support.locks import PROMPT, TTL, manager, nothing_left, occupy
 from support.programs import run
+from support.scripted import NIL, Late
 from support.servers import wait_until
 
 
@@ -221,3 +223,34 @@ def test_a_single_try_at_a_held_lock_is_one_round(interface, servers):
         server.admin.config_resetstat()
     assert not any(mutex.acquire(timeout=0) for _ in range(30))
     assert max(each.admin.info("commandstats").get("cmdstat_set", {"calls": 0})["calls"] for each in servers) <= 30
+
+
+SINGLE_TRIES = {
+    "blocking=False": lambda dlm: dlm.mutex("r").acquire(blocking=False),
+    "timeout=0": lambda dlm: dlm.rwlock("r").write.acquire(timeout=0),
+    "lock": lambda dlm: dlm.lock("r", 100 * TTL),
+}
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("call", SINGLE_TRIES)
+def test_a_refusal_sends_its_release_but_does_not_wait_for_the_answer(interface, scripted, call, count):
+    def script(command):
+        return NIL if command.name == "SET" else Late(10 * PROMPT, NIL) if b"r" in command.words else None
+
+    servers = [scripted(script) for _ in range(count)]
+    dlm = interface.redlock([f"{server.url}?socket_timeout={10 * PROMPT}" for server in servers], 1, 0.01)
+    start = time.monotonic()
+    assert SINGLE_TRIES[call](dlm) is False
+    assert time.monotonic() - start < PROMPT
+    asked = [server for server in servers if server.named("SET")]
+    wait_until(lambda: all(b"r" in server.named("EVAL")[-1].words for server in asked))
+
+
+def test_a_refusal_of_one_name_waits_for_the_release_of_the_other(interface, masters, through):
+    (server,) = masters(1)
+    proxy = through(server)
+    proxy.delay_requests = 0.05
+    occupy([server])
+    assert not interface.manager([proxy]).mutex(["q", "r"]).acquire(blocking=False)
+    assert server.keys() == {b"r"}
