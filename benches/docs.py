@@ -18,6 +18,7 @@ README_ROWS = [
     "`lock` and `unlock`, a local server",
     "`lock` and `unlock`, three servers",
     "An empty `with` block, a local server",
+    "A refusal, one server",
     "The end of a block, if one of three servers hangs",
     "The end of a block, if the only server hangs",
     "Grants a second to 4 processes of 5 callers",

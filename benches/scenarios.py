@@ -19,10 +19,8 @@ MUTEXES = Library(OURS, "mutex"), Library(f"{OURS} asyncio", "async_mutex")
 LOCKS = Library(OURS, "lock"), Library(f"{OURS} asyncio", "async_lock")
 REDLOCK_PY = Library("redlock-py", "lock", ".venvs/redlock-py")
 POTTERY = Library("pottery", "pottery", ".venvs/pottery")
-ONE_SERVER = (
-    Library("redis-py", "redis_py", ".venvs/redis-py"),
-    Library("python-redis-lock", "python_redis_lock", ".venvs/python-redis-lock"),
-)
+REDIS_PY = Library("redis-py", "redis_py", ".venvs/redis-py")
+ONE_SERVER = REDIS_PY, Library("python-redis-lock", "python_redis_lock", ".venvs/python-redis-lock")
 POSTGRES = Library("PostgreSQL", "postgres")
 
 ROUND_TRIP = 0.01  # seconds
@@ -34,7 +32,7 @@ TIMEOUT = 1  # seconds for which each of these requests waits
 
 
 def free() -> Iterator[Row]:
-    """Measure how long one caller needs to take a free lock and to release it."""
+    """Measure how long one caller needs to take a free lock and to release it, and to learn that a lock is held."""
     for servers, round_trip, where in (
         (1, 0, "a local server"),
         (3, 0, "three local servers"),
@@ -44,19 +42,25 @@ def free() -> Iterator[Row]:
         yield Row(f"`lock` and `unlock`, {where}", _take_turns([*LOCKS, REDLOCK_PY], servers, round_trip))
         blocks = [*MUTEXES, POTTERY, *([*ONE_SERVER, POSTGRES] if servers == 1 else [])]
         yield Row(f"An empty `with` block, {where}", _take_turns(blocks, servers, round_trip))
+        askers = [*MUTEXES, *([REDIS_PY] if servers == 1 else [])]
+        yield Row(f"A refusal, {where}", _take_turns(askers, servers, round_trip, is_held=True))
 
 
-def _take_turns(libraries: list[Library], servers: int, round_trip: float) -> dict[str, Cell]:
+def _take_turns(libraries: list[Library], servers: int, round_trip: float, *, is_held: bool = False) -> dict[str, Cell]:
     """Let the libraries take short turns, so that other load on the machine affects all of them."""
     times: dict[str, list[float]] = {library.name: [] for library in libraries}
     with contextlib.ExitStack() as stack:
-        workers = {each.name: stack.enter_context(deploy(each, servers, round_trip)).workers[0] for each in libraries}
-        for worker in workers.values():
-            worker.ask("prepare", 1, "free", TTL)
+        workers = {}
+        for library in libraries:
+            (worker,), places = stack.enter_context(deploy(library, servers, round_trip))
+            for server in places if is_held else ():
+                server.admin.set("turns", "another")
+            worker.ask("prepare", 1, "turns", 0 if is_held else TTL)
             worker.ask("loop", TURN)
+            workers[library.name] = worker
         for name, worker in [*workers.items()] * TURNS:
             (calls,) = worker.ask("loop", TURN)
-            times[name] += [ended - asked for asked, held, ended in calls if held]
+            times[name] += [ended - asked for asked, held, ended in calls if bool(held) != is_held]
     return {name: duration(statistics.median(sample)) for name, sample in times.items()}
 
 
