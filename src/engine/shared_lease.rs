@@ -189,7 +189,7 @@ impl SharedLease {
         let subject = Subject::Lease { quorum: self.quorum, reads_first: self.needs_read(masters) };
         let own = release::release(masters, &self.lock_state, subject).await;
         let ownership = if is_released_by_key { Ownership::Lost } else { known.ownership(masters.len(), self.quorum) };
-        self.with(|state| state.end_release(ownership));
+        self.with(|state| state.end_release(masters.handle().now(), ownership));
         Some(own.into_iter().enumerate().map(|(index, own)| known.release_answer(index).map_or(own, Ok)).collect())
     }
 

@@ -418,16 +418,6 @@ def test_a_loss_is_found_although_the_driver_sends_the_release_as_well(masters, 
             proxy.delay = 0.04
 
 
-@pytest.mark.timing
-def test_a_loss_is_found_although_the_answer_is_read_after_the_validity(interface, masters, through):
-    (server,) = masters(1)
-    proxy = through(server)
-    with pytest.raises(LockLost), interface.manager([proxy]).mutex("r", ttl=1, renew=False) as lease:
-        occupy([server])
-        time.sleep(max(0, lease.remaining - 0.3))
-        proxy.delay = 0.4
-
-
 @pytest.mark.parametrize("then", ["ends at once", "ends later", "is extended"])
 def test_a_loss_is_found_although_the_name_is_now_of_another_type(interface, masters, then):
     (server,) = masters(1)

@@ -169,5 +169,5 @@ impl DriverSession {
 async fn release_at_exit(masters: &Masters, lease: &SharedLease) {
     lease.begin_release(masters.handle().now());
     release(masters, lease.lock_state(), Subject::Lock).await;
-    lease.with(|state| state.end_release(Ownership::Unknown));
+    lease.with(|state| state.end_release(masters.handle().now(), Ownership::Unknown));
 }
