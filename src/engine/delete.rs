@@ -46,6 +46,10 @@ pub(super) async fn delete(
     let answers: Result<Vec<Release>, Error> =
         for_each_index(lock_state.resources.len(), MAX_AT_ONCE, delete_one).await.into_iter().collect();
     let answer = answers.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
+    // A read may have gone to a replica that lags. Only the caller's own script or client can invent a release.
+    if answer == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated() {
+        lock_state.record_read(index, true);
+    }
     master.log_answer("release", lock_state, answer.as_ref());
     answer.inspect(|_| _ = lock_state.apply_at(index, MasterEvent::Released))
 }

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from redlock import LockLost, QuorumUnavailable
 from redlock.testing import MemoryServers
 from support.locks import held, take, warm
+from support.scripted import NIL
 from support.servers import wait_until
 
 
@@ -47,3 +50,32 @@ def test_a_replica_confirms_nothing(interface, spawn, through):
     old.admin.replicaof("127.0.0.1", 1)
     proxy.target = new.host, new.port
     assert not lease.owned()
+
+
+def test_a_mutex_asks_about_its_lease_if_it_has_one(interface, masters):
+    (server,) = masters(1)
+    mutex, other = interface.manager([server]).mutex("r"), interface.manager([server]).mutex("r")
+    assert mutex.owned() is False
+    with pytest.raises(LockLost), mutex:
+        assert (mutex.owned(), other.owned()) == (True, False)
+        server.admin.delete("r")
+        assert mutex.owned() is False
+
+
+def test_a_client_whose_get_reads_a_replica_that_lags_loses_no_lease(interface, masters):
+    (server,) = masters(1)
+    (client,) = interface.clients([server])
+    client.get = interface.mock(return_value=None)
+    with interface.redlock([client]).mutex("r") as lease:
+        assert lease.owned() is True
+    with pytest.raises(LockLost), interface.redlock([client]).mutex("r") as lease:
+        client.get.return_value = lease.key
+        server.admin.delete("r")
+        assert lease.owned() is False
+
+
+def test_a_release_that_finds_its_key_proves_the_hold_whatever_the_read_has_said(interface, scripted):
+    server = scripted(lambda command: NIL if command.name == "GET" else None)
+    with interface.redlock([server.url]).mutex("r"):
+        time.sleep(0.3)  # so the lease is read before its release
+    assert server.named("GET")
