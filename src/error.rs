@@ -119,10 +119,12 @@ impl Error {
         self.is_proxy_failure() || self.has_code_in(&TRANSIENT)
     }
 
-    /// Whether a proxy has answered in place of its server, which may have executed the command.
+    /// Whether the command may have been executed although this error was the reply. A proxy may answer in place of its
+    /// server, in any words. So only the known refusals rule that out.
     #[must_use]
-    pub fn is_from_proxy(&self) -> bool {
-        self.is_proxy_failure() && !matches!(self, Self::Reply(text) if mentions(text, &PROXY_REFUSALS))
+    pub fn may_be_executed(&self) -> bool {
+        let is_refusal = self.is_denial() || self.has_code_in(&TRANSIENT) || self.has_code_in(&["OOM"]);
+        !is_refusal && !matches!(self, Self::Reply(text) if mentions(text, &PROXY_REFUSALS))
     }
 
     fn is_proxy_failure(&self) -> bool {
@@ -254,10 +256,10 @@ mod tests {
             ("no upstream host", true, false),
             ("MOVED 1 backend:6379", true, false),
             ("NOPERM no permissions to access the connection key", false, false),
-            ("ERR unknown command 'x', with args beginning with: 'timeout'", false, false),
+            ("ERR unknown command 'x', with args beginning with: 'timeout'", false, true),
         ] {
             let error = Error::reply(&text);
-            assert_eq!((error.is_transient(), error.is_from_proxy()), (is_transient, may_be_executed), "{text}");
+            assert_eq!((error.is_transient(), error.may_be_executed()), (is_transient, may_be_executed), "{text}");
         }
     }
 

@@ -86,7 +86,7 @@ pub(super) async fn delete_with_retries(
 pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
     match answer {
         Ok(_) | Err(Error::NotSent | Error::UnsupportedTls(_)) => false,
-        Err(error @ Error::Reply(_)) => error.is_transient(),
+        Err(error @ Error::Reply(_)) => !error.is_denial() && !error.is_wrong_type(),
         Err(_) => true,
     }
 }
@@ -110,14 +110,14 @@ async fn send(
     }
 }
 
-/// What a release has done. That is not known without an answer, or if a proxy has given up on its server.
+/// What a release has done. That is not known without an answer, or after an error of unknown meaning.
 fn result_of(reply: &Result<Reply<Release>, Error>) -> DeleteResult {
     match reply {
         Ok(Ok(Release::Released)) => DeleteResult::Found,
         Ok(Ok(Release::Absent)) => DeleteResult::Absent,
         Ok(Err(refusal)) => match Error::from(refusal.clone()) {
             error if error.is_wrong_type() => DeleteResult::Absent,
-            error if error.is_from_proxy() => DeleteResult::Unknown,
+            error if error.may_be_executed() => DeleteResult::Unknown,
             _ => DeleteResult::NotExecuted,
         },
         Err(error) if error.is_wrong_type() => DeleteResult::Absent,

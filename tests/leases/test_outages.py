@@ -11,7 +11,7 @@ import pytest
 
 from redlock import LockLost, QuorumUnavailable
 from redlock.testing import MemoryServers
-from support.locks import amanager, nothing_left, occupy, take, warm
+from support.locks import PROMPT, amanager, nothing_left, occupy, take, warm
 from support.loops import new_loop
 from support.programs import Program
 from support.servers import wait_until
@@ -251,3 +251,40 @@ def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(inte
         servers[0].freeze()
     assert WARNING not in caplog.text
     servers[0].thaw()
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("block", [0, 0.3])
+def test_a_key_that_expires_while_the_server_stalls_after_the_block_is_no_loss(interface, masters, block):
+    (server,) = masters(1)
+    thaw = threading.Timer(1.3, server.thaw)
+    with interface.redlock([f"{server.url}?socket_timeout={PROMPT}"]).mutex("r", ttl=1):
+        time.sleep(block)
+        server.freeze()
+        thaw.start()
+    thaw.join()
+
+
+@pytest.mark.parametrize("was_executed", [False, True])
+@pytest.mark.parametrize("errors", [1, 20])
+def test_a_release_is_repeated_after_an_error_of_unknown_meaning(interface, scripted, errors, was_executed):
+    """A block makes fewer than twenty tries, and leaves the rest to the background."""
+    replies = iter([b"-ERR internal error\r\n"] * errors)
+
+    def script(command):
+        if command.name.startswith("EVAL") and b"r" in command.words:
+            return next(replies, b":0\r\n" if was_executed else None)
+        return None
+
+    server = scripted(script)
+    with interface.redlock([server.url]).mutex("r"):
+        pass
+    wait_until(lambda: sum(b"r" in command.words for command in server.named("EVAL", "EVALSHA")) > errors)
+    wait_until(lambda: was_executed or not server.keys)
+
+
+def test_the_warning_says_that_a_repeat_through_an_asyncio_client_ends_with_its_loop(interface, spawn, caplog):
+    server = spawn()
+    with interface.manager([server], delegates=True).mutex("r"):
+        server.kill()
+    assert f"for as long as this {'event loop' if interface.is_async else 'process'} runs" in caplog.text

@@ -45,6 +45,7 @@ class AsyncLease(BaseLease):
     __slots__ = ("_loop",)
 
     _route: AsyncRoute
+    _runs_delegates = "event loop"
 
     # There may be thousands of leases, so rare attributes are made late.
     _context: Context | None = None  # that of `acquire`, if there is an `on_lost`
