@@ -138,3 +138,21 @@ def test_a_connection_whose_token_has_expired_is_replaced(scripted):
     provider = redis.UsernamePasswordCredentialProvider("app", "token")
     take(Redlock([{"port": proxy.port, "credential_provider": provider}]), timeout=0).release()
     assert not replies
+
+
+@pytest.mark.parametrize("call", ["acquire", "owned", "release"])
+def test_a_connection_that_has_lost_its_plain_login_is_replaced(interface, scripted, call):
+    logged_out = set()
+    server = scripted(
+        lambda command: b"-NOAUTH Authentication required.\r\n" * (command.connection in logged_out) or None
+    )
+    dlm = interface.redlock([f"redis://:secret@{server.host}:{server.port}"])
+    lease = take(dlm, renew=False)
+    logged_out.update(command.connection for command in server.commands)
+    if call == "acquire":
+        assert dlm.mutex("other", renew=False).acquire(blocking=False)
+    elif call == "owned":
+        assert lease.owned()
+    else:
+        lease.release()
+        assert not server.keys
