@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::{join, join4};
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, Cmd, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, ServerError, Value, cmd,
+    AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, ServerError, Value, cmd,
 };
 
 use crate::error::{DENIALS, Error, TRANSIENT, mentions, one_line, server_text};
@@ -24,11 +24,6 @@ use crate::wire::script::{CompareAndDelete, refuses, unexpected};
 /// How many commands can be queued on one connection. There must be room for the releases of all locks when it is
 /// given up.
 const MAX_QUEUED: usize = 1 << 20;
-
-/// The words by which a server refuses the database for good. redis-rs drops the code of an error of `SELECT`, so only
-/// its text tells such a refusal from a passing state of the server.
-const LOGIN_DENIALS: [&str; 6] =
-    ["password", "authentication required", "no permissions", "db index", "in cluster mode", "unknown command"];
 
 /// The words by which a server says that it takes no more clients.
 const SERVER_FULL: [&str; 2] = ["number of clients", "connections"];
@@ -116,10 +111,14 @@ async fn connect_over(
 ) -> Result<Connection, LoginError> {
     let protocol = if handshake == Handshake::Resp3 { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
     let connection = log_in_over(stream, endpoint, handle, protocol).await?;
-    match handshake {
-        Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await?,
-        Handshake::Bare => greet_minimally(&connection, health, handle).await?,
-    }
+    let greeting = async {
+        match handshake {
+            Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await,
+            Handshake::Bare => greet_minimally(&connection, health, handle).await,
+        }
+    };
+    let (selected, greeted) = join(select_database(&connection, endpoint.db), greeting).await;
+    selected.and(greeted)?;
     Ok(connection)
 }
 
@@ -161,9 +160,6 @@ async fn log_in_over(
         None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
         Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
         _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
-        _ if error.to_string().starts_with("Redis server refused to switch database") => {
-            LoginError::Final(refused(&error))
-        }
         Some(_) if endpoint.password.is_some() || endpoint.credentials.is_some() => auth_error(error),
         _ => LoginError::Final(setup_error(&error)),
     };
@@ -198,26 +194,14 @@ async fn log_in_over(
     Ok(connection)
 }
 
-/// Sends `AUTH` and `SELECT` in one round trip. redis-rs could send them, but it reports any error of `AUTH` as a wrong
-/// password, even that the server has too many clients.
+/// Sends `AUTH`, if there is a password. redis-rs could send it, but it reports any error of `AUTH` as a wrong password,
+/// even that the server has too many clients.
 async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<(), LoginError> {
-    let send = async |command: Option<Cmd>| match command {
-        Some(command) => connection.call_without_timeout(&command).await,
-        None => Ok(Value::Okay),
-    };
+    let Some(password) = &endpoint.password else { return Ok(()) };
     let mut username = endpoint.username.as_deref();
     loop {
-        let auth = endpoint.password.as_ref().map(|password| cmd("AUTH").arg(username).arg(password).take());
-        let select = (endpoint.db != 0).then(|| cmd("SELECT").arg(endpoint.db).take());
-        let (auth, select) = join(send(auth), send(select)).await;
-        match auth? {
-            Value::Okay => {
-                return match select? {
-                    Value::Okay => Ok(()),
-                    Value::ServerError(error) => Err(refused(&error.into()).into()),
-                    other => Err(unexpected("SELECT", &other).into()),
-                };
-            }
+        match connection.call_without_timeout(cmd("AUTH").arg(username).arg(password)).await? {
+            Value::Okay => return Ok(()),
             // Redis before 6 has no users.
             Value::ServerError(error) if username.is_some() && says(&error, &["wrong number of arguments"]) => {
                 username = None;
@@ -226,6 +210,24 @@ async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<()
             other => return Err(unexpected("AUTH", &other).into()),
         }
     }
+}
+
+/// Selects a database other than 0. Each service refuses one in its own words. So an error of unknown meaning is a denial
+/// if the server answers a `PING` and then repeats the error. Otherwise the server is failing, which may pass.
+async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> {
+    let select = cmd("SELECT").arg(db).take();
+    let refusal = async || match connection.call_without_timeout(&select).await? {
+        Value::Okay => Ok(None),
+        Value::ServerError(error) => Ok(Some(RedisError::from(error))),
+        other => Err(unexpected("SELECT", &other)),
+    };
+    let Some(error) = (if db == 0 { None } else { refusal().await? }) else { return Ok(()) };
+    let is_known =
+        is_final(error.code().unwrap_or_default(), error.detail()) || Error::from(error.clone()).is_transient();
+    if is_known || matches!(connection.call(&cmd("PING"), None).await?, Value::ServerError(ping) if !refuses(&ping)) {
+        return Err(refused(&error));
+    }
+    refusal().await?.map_or(Ok(()), |error| Err(Error::Denied(login_refusal(&error))))
 }
 
 /// Why a login has failed. The password counts as wrong unless the server says that the error will pass. The server's
@@ -376,14 +378,14 @@ fn is_final(code: &str, details: Option<&str>) -> bool {
 }
 
 fn refused(error: &RedisError) -> Error {
-    let text = server_text(error);
-    let is_denial = error.code().is_some_and(|code| DENIALS.contains(&code))
-        || LOGIN_DENIALS.iter().any(|words| text.to_lowercase().contains(words));
-    let why = format!("it refused the login: {text}").into();
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
+        (Some(code), _) if DENIALS.contains(&code) => Error::Denied(login_refusal(error)),
         (None, ErrorKind::Parse) => Error::connect(&"not a Redis server: its answer is not RESP"),
-        _ if is_denial => Error::Denied(why),
-        _ => Error::Setup(why),
+        _ => Error::Setup(login_refusal(error)),
     }
+}
+
+fn login_refusal(error: &RedisError) -> Arc<str> {
+    format!("it refused the login: {}", server_text(error)).into()
 }

@@ -205,8 +205,7 @@ impl Endpoint {
     /// it, and each refusal would fill the server's ACL log.
     #[must_use]
     pub fn resp3_login(&self) -> RedisConnectionInfo {
-        let mut info =
-            RedisConnectionInfo::default().set_db(self.db).set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
+        let mut info = RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
         if let Some(username) = &self.username {
             info = info.set_username(username);
         }

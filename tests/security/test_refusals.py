@@ -173,7 +173,26 @@ def test_a_password_that_is_refused_in_unknown_words_ends_the_wait(assert_refuse
 def test_no_lock_is_taken_unless_the_server_confirms_the_login(scripted, name):
     server = scripted(lambda command: NIL if command.name == name else None)
     assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1).lock("r", TTL) is False
-    assert {command.name for command in server.commands} == {"AUTH", "SELECT"}
+    assert not server.named("SET")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_database_that_a_working_server_refuses_in_unknown_words_ends_the_wait(assert_refused, scripted, protocol):
+    reply = b"-ERR Only 0th database is supported! Selected DB: 1\r\n"
+    servers = [scripted(lambda command: reply if command.name == "SELECT" else None) for _ in range(2)]
+    assert_refused(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], "0th", 1)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_server_that_fails_select_as_it_fails_other_commands_is_waited_for(interface, scripted, protocol):
+    server = scripted(lambda command: None if command.name == "HELLO" else b"-ERR internal error\r\n")
+    mutex = interface.redlock([f"redis://{server.host}:{server.port}/1?protocol={protocol}"]).mutex("r")
+    call = start(mutex.acquire)
+    wait_until(lambda: call.done() or server.connections >= 3, PROMPT)
+    assert not call.done()
+    server.script = lambda _: None
+    assert call.result(PROMPT)
+    mutex.release()
 
 
 @pytest.mark.slow
