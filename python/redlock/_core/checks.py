@@ -1,6 +1,7 @@
 """Checks of what callers pass and return. The binding checks names and times: ``src/python/arguments.rs``."""
 
 import inspect
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import AsyncContextDecorator, ContextDecorator
 from datetime import timedelta
@@ -8,6 +9,9 @@ from types import CoroutineType
 from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 
 from redlock._redlock import seconds
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
 
 T = TypeVar("T")
 
@@ -26,6 +30,13 @@ def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
     """Refuse a call of ``lock`` that is written for redis-py's method of that name."""
     mistake = f"got an unexpected keyword argument {min(unknown)!r}" if unknown else "is missing its argument 'ttl'"
     raise TypeError(f"lock(resource, ttl) {mistake}: for a with block, use mutex(name, ttl=..., timeout=...)")
+
+
+def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of a function, even if its annotations name what is not defined, as Python 3.14 allows."""
+    if sys.version_info >= (3, 14):
+        return inspect.signature(function, annotation_format=Format.STRING).parameters
+    return inspect.signature(function).parameters
 
 
 def suspending_kind(function: Callable[..., Any]) -> Literal["async", "a generator"] | None:

@@ -1,12 +1,12 @@
 """What the decorators of threads and of asyncio have in common: which lock a call takes."""
 
 import contextlib
-import inspect
 import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from uuid import UUID
 
+from redlock._core.checks import parameters_of
 from redlock._core.types import Per
 from redlock._redlock import encode
 
@@ -45,10 +45,11 @@ class BaseDecorator(Generic[L]):
     def _check_name(self, function: Callable[..., object]) -> None:
         """Refuse a name that is meant as a template. Other braces are the hash tag of a cluster."""
         parameters: Any = ()
-        with contextlib.suppress(ValueError):  # some built-in functions have no signature
-            parameters = inspect.signature(function).parameters
         for name in self._name if isinstance(self._name, list) else [self._name]:
             text = encode("name", name).decode(errors="replace")
+            if "{" in text:  # to read a signature, Python tries the annotations, which may import modules
+                with contextlib.suppress(ValueError):  # some built-in functions have no signature
+                    parameters = parameters_of(function)
             if field := next((found for found in _FIELD.finditer(text) if found[1] in parameters), None):
                 name_part, rest = text[: field.start()].rstrip(":"), text[field.start() :]
                 arguments = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())

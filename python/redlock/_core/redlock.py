@@ -1,6 +1,5 @@
 """What the managers of threads and of asyncio have in common: their settings, and everything that does not wait."""
 
-import inspect
 import logging
 import os
 import sys
@@ -9,7 +8,7 @@ from importlib import import_module
 from typing import Any, Literal, TypeVar
 
 from redlock._clients.servers import Servers, split_urls, with_hostname_check
-from redlock._core.checks import NO_GUARDS, guards
+from redlock._core.checks import NO_GUARDS, guards, parameters_of
 from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
@@ -127,7 +126,7 @@ class BaseRedlock(Unpicklable):
         """
         if not isinstance(urls, str):
             raise TypeError(f"urls must be a str such as 'redis://localhost:6379', not {type(urls).__name__}")
-        own = {*inspect.signature(cls).parameters, *inspect.signature(BaseRedlock).parameters} if settings else set()
+        own = {*parameters_of(cls), *parameters_of(BaseRedlock)} if settings else set()
         options = {name: settings.pop(name) for name in settings.keys() - own}
         if options and urls.strip() == "memory://":  # a wrong option must fail in tests, too
             cls.from_url("rediss://localhost", **options, **settings)

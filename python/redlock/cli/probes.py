@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 from redis.backoff import NoBackoff
@@ -10,6 +9,7 @@ from redis.connection import AbstractConnection
 from redis.retry import Retry
 
 from redlock._clients.redis_py.clients import client, connect
+from redlock._core.checks import parameters_of
 from redlock.cli.servers import checked
 
 
@@ -37,7 +37,7 @@ def probes(given: list[str], timeout: float) -> list[Any]:
 
 def _quiet_settings() -> dict[str, Any]:
     # Not every version of redis-py has all of them. In newer ones, `driver_info` replaces the two names after it.
-    known = inspect.signature(AbstractConnection.__init__).parameters
+    known = parameters_of(AbstractConnection.__init__)
     names = ["driver_info"] if "driver_info" in known else ["lib_name", "lib_version"]
     names += ["maint_notifications_config", "maint_notifications_pool_handler"]
     settings: dict[str, Any] = dict.fromkeys(name for name in names if name in known)

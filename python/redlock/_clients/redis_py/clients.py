@@ -26,7 +26,7 @@ import redis.connection
 import redis.sentinel
 
 from redlock._clients.redis_py.logins import SharedProvider
-from redlock._core.checks import is_pipeline
+from redlock._core.checks import is_pipeline, parameters_of
 from redlock._core.types import InMemory, Item, SupportsSetEval, UrlWithOptions
 from redlock._redlock import Endpoint
 
@@ -303,7 +303,7 @@ _TCP_OPTIONS = {
     for option in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
     if hasattr(socket, option)
 }
-_DEFAULTS = inspect.signature(redis.connection.AbstractConnection.__init__).parameters
+_DEFAULTS = parameters_of(redis.connection.AbstractConnection.__init__)
 
 _CERT_REQS = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
 # The flags that `ssl.create_default_context` sets, which redis-py calls, and the flags that the engine supports.
