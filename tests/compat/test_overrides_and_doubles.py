@@ -11,6 +11,7 @@ from unittest import mock
 import fakeredis
 import pytest
 import redis
+import redis.asyncio
 import redis.commands.core
 import redis.connection
 import redis.sentinel
@@ -307,6 +308,15 @@ def test_mocked_redis_py_method_is_called(masters, owner, method, spec):
         assert patched.called
     assert is_native(dlm)
     dlm.servers[0].close()
+
+
+def test_autospec_of_a_client_is_synchronous_if_its_class_is():
+    client = mock.create_autospec(redis.Redis, instance=True)
+    dlm = Redlock([client])
+    dlm.unlock(dlm.lock("r", TTL))
+    assert (client.set.call_count, client.eval.call_count) == (1, 1)
+    with pytest.raises(Warning, match="asyncio clients are for AsyncRedlock"):
+        Redlock([mock.create_autospec(redis.asyncio.Redis, instance=True)])
 
 
 def test_execute_command_patched_on_one_client_is_called(masters):

@@ -39,9 +39,11 @@ def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Param
     return inspect.signature(function).parameters
 
 
-def suspending_kind(function: Callable[..., Any]) -> Literal["async", "a generator"] | None:
+def suspending_kind(function: Any) -> Literal["async", "a generator"] | None:
     """Return the kind of a function whose call does not run it. Decorators may hide that."""
     for called in (function, type(function).__call__):
+        if not isinstance(getattr(getattr(called, "__code__", None), "co_flags", 0), int):
+            continue  # the mock of a function, whose flags would seem to be of every kind
         if inspect.iscoroutinefunction(called):
             return "async"
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):

@@ -10,7 +10,6 @@ the options are for the master; ``sentinel_username`` and ``sentinel_password`` 
 
 import contextlib
 import functools
-import inspect
 import os
 import re
 import socket
@@ -26,7 +25,7 @@ import redis.connection
 import redis.sentinel
 
 from redlock._clients.redis_py.logins import SharedProvider
-from redlock._core.checks import is_pipeline, parameters_of
+from redlock._core.checks import is_pipeline, parameters_of, suspending_kind
 from redlock._core.types import InMemory, Item, SupportsSetEval, UrlWithOptions
 from redlock._redlock import Endpoint
 
@@ -260,9 +259,9 @@ def async_client(item: Item) -> Any:
 
 
 def _is_async(item: object) -> bool:
-    return any(base.__module__.startswith(("redis.asyncio", "valkey.asyncio")) for base in type(item).__mro__) or (
-        inspect.iscoroutinefunction(getattr(item, "set", None))
-        and inspect.iscoroutinefunction(getattr(item, "eval", None))
+    bases = item.__class__.__mro__  # for a mock with a spec, this differs from `type`
+    return any(base.__module__.startswith(("redis.asyncio", "valkey.asyncio")) for base in bases) or all(
+        suspending_kind(getattr(item, name, None)) == "async" for name in ("set", "eval")
     )
 
 
