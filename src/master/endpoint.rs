@@ -51,7 +51,8 @@ pub struct Endpoint {
     pub password: Option<String>,
     /// Provides user and password instead, whenever a connection is made.
     pub credentials: Option<Arc<dyn Credentials>>,
-    /// Provides them if the server has refused the password, since the caller may have changed its settings.
+    /// Provides them if the server has refused the password. The caller may have changed its settings, or `credentials`
+    /// may have repeated an expired token because the new one was late.
     pub current_login: Option<Arc<dyn Credentials>>,
     /// The user at the sentinels. They do not get the login of the master.
     pub sentinel_username: Option<String>,
@@ -187,12 +188,11 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// The same endpoint with the login that the caller's settings have now, if that is another one.
+    /// The same endpoint with the login that `current_login` provides, unless that is the endpoint's own.
     pub async fn with_changed_login(&self, handle: &Handle) -> Option<Self> {
-        let settings = self.current_login.as_ref().filter(|_| self.credentials.is_none())?;
-        let Login { username, password } = settings.ask(handle).await.ok()?;
+        let Login { username, password } = self.current_login.as_ref()?.ask(handle).await.ok()?;
         let has_changed = password.is_some() && (&username, &password) != (&self.username, &self.password);
-        has_changed.then(|| Self { username, password, current_login: None, ..self.clone() })
+        has_changed.then(|| Self { username, password, credentials: None, current_login: None, ..self.clone() })
     }
 
     /// Whether it stands for a client that the engine cannot replace.

@@ -80,6 +80,30 @@ def test_a_provider_needs_only_an_async_method_and_renewals_need_no_event_loop(s
     run(main())
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("how", ["awaits", "blocks the loop"])
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_slow_async_provider_is_awaited_if_its_last_token_has_expired(server, how, protocol):
+    class Slow(AsyncOnly):
+        async def get_credentials_async(self):
+            if self.password != "first":
+                await asyncio.sleep(0.35) if how == "awaits" else time.sleep(0.35)  # noqa: ASYNC251
+            return await super().get_credentials_async()
+
+    async def main():
+        settings = {"port": server.port, "protocol": protocol, "credential_provider": (provider := Slow())}
+        async with redis.asyncio.Redis(**settings) as client:
+            job = AsyncRedlock([client]).skip_if_locked("r")(asyncio.sleep)
+            assert await client.ping()
+            assert await job(0, "done") == "done"
+            provider.password = "second"
+            rotate(server, "second")
+            assert await client.ping()  # the control: redis-py survives this
+            assert await job(0, "done") == "done"
+
+    run(main())
+
+
 @pytest.mark.parametrize("first_user", ["nobody", "client", "dict", "threads"])
 def test_the_applications_client_goes_on_logging_in_with_a_shared_provider(server, first_user):
     def logins():

@@ -395,13 +395,14 @@ def _connection(server: Any) -> Connection:
 def _read(server: Any, connection: Connection) -> Endpoint:
     username, password = _text(connection.username), _text(connection.password)
     provider = connection.credential_provider and SharedProvider.of(connection.credential_provider)
+    current_login = provider.late_credentials if provider else functools.partial(_login_in, live_settings(server))
     return Endpoint(
         **_place(server, connection),
         db=int(connection.db or 0),
         username=username,
         password=password or ("" if username else None),  # redis-py logs in with an empty password then
         credentials=functools.partial(_ask_for_login, provider.get_credentials) if provider else None,
-        current_login=functools.partial(_ask_for_login, functools.partial(_login_in, live_settings(server))),
+        current_login=functools.partial(_ask_for_login, current_login),
         credentials_id=id(provider),
         client_name=_text(connection.client_name),
         # Before redis-py 8, the default is RESP2, which has no notifications and so no queue.

@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 from redis.credentials import CredentialProvider
 
-# Seconds after which the last login is used again if the event loop gives no new one. A renewal may be waiting for it.
+# Seconds after which the last login is tried again if the event loop gives no new one. A renewal may be waiting for it.
 LOOP_TIMEOUT = 0.25
 
 
@@ -25,6 +25,7 @@ class SharedProvider(CredentialProvider):
 
     loop: asyncio.AbstractEventLoop | None = None
     _last: Any = None
+    _answer: concurrent.futures.Future[Any] | None = None  # to the latest question in the event loop
 
     def __init__(self, provider: Any) -> None:
         self._provider = provider
@@ -43,11 +44,15 @@ class SharedProvider(CredentialProvider):
                 return provider.get_credentials()
         if not (self.loop and self.loop.is_running()):
             return asyncio.run(self.get_credentials_async())
-        answer = asyncio.run_coroutine_threadsafe(self.get_credentials_async(), self.loop)
+        answer = self._answer = asyncio.run_coroutine_threadsafe(self.get_credentials_async(), self.loop)
         try:
             return answer.result(LOOP_TIMEOUT if self._last else None)
         except concurrent.futures.TimeoutError:
             return self._last
+
+    def late_credentials(self) -> Any:
+        """Wait for the event loop's answer, if it was asked: a server has refused what may be the previous login."""
+        return self._answer.result() if self._answer else (None, None)
 
     async def get_credentials_async(self) -> Any:
         """Ask the provider in the running event loop."""
