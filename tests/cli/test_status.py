@@ -120,3 +120,15 @@ def test_unlock_with_force_deletes_no_data(servers, run):
     assert re.fullmatch(r"error: 'orders' does not look like a lock .* string that never expires.* DEL .orders.\n", err)
     assert [server.get("orders") for server in servers] == [b"data"] * 3
     assert "held by another program (a string), never expires" in run(*urls(servers), "status", "orders")[1]
+
+
+@pytest.mark.parametrize("subcommand", ["list", "status"])
+@pytest.mark.parametrize("scheme", ["redis", "valkeys", "redis+sentinel"])
+def test_a_servers_url_is_not_taken_for_a_name(servers, dlm, run, monkeypatch, subcommand, scheme):
+    monkeypatch.setenv("REDLOCK_URLS", " ".join(server.url for server in servers))
+    with dlm.mutex("https://example.org/"):
+        code, out, err = run(subcommand, f"{scheme}://:Secret@host")
+        assert (code, out) == (2, "")
+        assert "--redis URL" in err
+        assert "Secret" not in err
+        assert run(subcommand, "https://example.org/")[0] == 0

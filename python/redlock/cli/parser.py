@@ -354,8 +354,16 @@ exit codes:
 """
 
 
+def _no_url(text: str) -> str:
+    """Refuse a server's URL in place of a name. The answer would be that no such lock is held."""
+    if re.match(r"(redis|valkey|unix)[+\w]*://", text):
+        raise argparse.ArgumentTypeError("expected a name, not a URL: give each server as --redis URL")
+    return text
+
+
 def _status(commands: Any) -> None:
-    _add_name(_add(commands, "status", "status.status", "show who holds a lock, and since when", STATUS))
+    parser = _add(commands, "status", "status.status", "show who holds a lock, and since when", STATUS)
+    parser.add_argument("name", type=_no_url, metavar="NAME", help="the name of the lock")
 
 
 # -- all of them -------------------------------------------------------------------------------------------------------
@@ -381,7 +389,12 @@ def _positive(text: str) -> int:
 def _list(commands: Any) -> None:
     parser = _add(commands, "list", "status.list_locks", "list the locks that are held", LIST)
     parser.add_argument(
-        "pattern", nargs="?", default="*", metavar="PATTERN", help="which names, with * ? [abc] (default: all)"
+        "pattern",
+        nargs="?",
+        type=_no_url,
+        default="*",
+        metavar="PATTERN",
+        help="which names, with * ? [abc] (default: all)",
     )
 
 
