@@ -97,8 +97,8 @@ impl Endpoint {
 }
 
 fn host_name(host: &str) -> PyResult<String> {
-    if host.contains('@') {
-        return Err(PyValueError::new_err("host: expected a name or an IP address, not a URL with a login"));
+    if host.contains(['@', '=']) {
+        return Err(PyValueError::new_err("host: expected a name or an IP address, not a URL with a login or options"));
     }
     if host.is_empty() || host.contains(['\0', ',', ';', ' ']) {
         return Err(PyValueError::new_err(format!("host {host:?}: expected a name or an IP address")));

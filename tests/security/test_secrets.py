@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import pickle
+import re
 import subprocess
 import sys
 import traceback
@@ -14,7 +15,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from redlock import Lock, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
 from redlock._clients.redis_py.clients import endpoint_of
 from support.locks import TTL
 
@@ -156,6 +157,26 @@ def test_a_url_that_cannot_be_read_is_not_quoted(url):
     with pytest.raises(ValueError) as caught:
         Redlock.from_url(url)
     assert "Secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://cache:6379&password=Secret",
+        "redis://cache:6379&password=Se'cr\"et\\Secret",
+        "redis://cache&password=Secret",
+        "redis://cache:Secret",
+        "redis://cache\N{ACCOUNT OF}Secret",
+        "redis://cache?password:Secret=1",
+        "rediss://cache?ssl_cert_reqs=none;password=Secret",
+        "redis+sentinel://cache:6379&password=Secret/service",
+    ],
+)
+@pytest.mark.parametrize("manager", [Redlock, AsyncRedlock])
+def test_a_password_in_the_wrong_part_of_a_url_is_not_quoted(manager, url):
+    with pytest.raises(ValueError) as caught:
+        manager.from_url(url)
+    assert not re.search("(?i)secret|cache|6379", str(caught.value))
 
 
 @pytest.mark.parametrize("setting", ["ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "host"])

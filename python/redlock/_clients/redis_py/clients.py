@@ -66,6 +66,8 @@ _SENTINEL_URL = re.compile(
 _SEVERAL_URLS = re.compile(
     r"\S[\s,;|]+(redis|valkey|unix)[+\w]*://|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*)?[\s,;|]+[^\s,;|?#@][^@]*$"
 )
+_QUOTED = re.compile(r"""(?<!\w)(['"])(.*)\1(?!\w)""", re.DOTALL)
+_OPTIONS = frozenset(redis.connection.URL_QUERY_ARGUMENT_PARSERS)
 # redis-py has no type annotations for this.
 _parse_url: Any = redis.connection.parse_url
 _sentinel: Any = redis.sentinel.Sentinel
@@ -160,6 +162,9 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
         raise
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
         text = str(error)
+        if type(error) is ValueError and isinstance(source, (str, bytes)):
+            # Any part of a URL that cannot be read may be a password. Only the name of an option may be quoted.
+            text = _QUOTED.sub(lambda found: found[0] if found[2] in _OPTIONS else "***", text)
     # Raise outside the `except` block. The error may quote a password, and would be the Warning's context.
     raise Warning(_masked(text, secrets))
 
@@ -191,6 +196,9 @@ def _secrets_of(item: object) -> set[str]:
     if isinstance(item, Mapping):
         # After a question mark in a password, redis-py takes the rest of the login for an option.
         misread = {str(name) for name, value in item.items() if isinstance(value, str) and "@" in value} - _HONOURED
+        # After a wrong separator, the option `password` is a part of another option.
+        texts = [text for pair in item.items() for text in pair if isinstance(text, str)]
+        misread |= {text for text in texts if re.search(r"password\W", text)}
         return misread | {str(value) for name, value in item.items() if value and "password" in str(name)}
     return set()
 
