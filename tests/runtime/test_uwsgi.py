@@ -1,5 +1,6 @@
-"""uWSGI without threads forks behind Python's back, and holds the GIL between two requests."""
+"""uWSGI forks behind Python's back. Without threads, it also holds the GIL between two requests."""
 
+import contextlib
 import os
 import shutil
 import signal
@@ -35,23 +36,60 @@ def application(environ, respond):
     return [str(os.getpid()).encode()]
 """
 
+# The last line of this module starts a thread, just before uWSGI forks.
+PRELOADED = """
+import asyncio, os
+from redlock import AsyncRedlock, Redlock
 
-def test_renewed_leases_work_while_workers_are_recycled(servers, tmp_path):
+def application(environ, respond):
+    respond("200 OK", [])
+    return [b"served"]
+
+leader = {}(os.environ["MASTERS"].split()).mutex(f"leader-{{os.getpid()}}")
+{}
+"""
+
+
+@contextlib.contextmanager
+def serving(source, servers, folder, *options):
+    """Start uWSGI with this application, and yield a function that gets a path."""
+
     def get(path):
         with urllib.request.urlopen(f"http://{address}/{path}", timeout=20) as response:
             return response.read().decode()
 
-    app, log, address = tmp_path / "app.py", tmp_path / "log", f"127.0.0.1:{free_port()}"
-    app.write_text(APP)
+    app, log, address = folder / "app.py", folder / "log", f"127.0.0.1:{free_port()}"
+    app.write_text(source)
+    log.write_text("")
     packages = os.pathsep.join(path for path in sys.path if path.endswith(("site-packages", "python")))
     environment = {"PATH": "/usr/bin", "PYTHONPATH": packages, "MASTERS": " ".join(each.url for each in servers)}
-    options = ["--master", "--max-requests=2", "--min-worker-lifetime=0", f"--http-socket={address}", f"--logto={log}"]
-    with subprocess.Popen(["uwsgi_python3", *options, f"--wsgi-file={app}"], env=environment) as uwsgi:
+    words = ["uwsgi_python3", "--master", *options, f"--http-socket={address}", f"--logto={log}", f"--wsgi-file={app}"]
+    with subprocess.Popen(words, env=environment, start_new_session=True) as uwsgi:
         try:
-            wait_until(lambda: log.exists() and "spawned uWSGI worker" in log.read_text(), 30)
-            assert len({int(get("")) for _ in range(6)}) > 1
-            assert "--enable-threads" in get("on_lost")
-            assert servers[0].get("leader")
-        finally:
-            uwsgi.send_signal(signal.SIGINT)
+            wait_until(lambda: "spawned uWSGI worker" in log.read_text(), 30)
+            yield get
+        except BaseException:
+            os.killpg(uwsgi.pid, signal.SIGKILL)  # a worker may hang
+            raise
+        uwsgi.send_signal(signal.SIGINT)
     assert "Traceback" not in log.read_text()
+
+
+def test_renewed_leases_work_while_workers_are_recycled(servers, tmp_path):
+    with serving(APP, servers, tmp_path, "--max-requests=2", "--min-worker-lifetime=0") as get:
+        assert len({int(get("")) for _ in range(6)}) > 1
+        assert "--enable-threads" in get("on_lost")
+        assert servers[0].get("leader")
+
+
+@pytest.mark.parametrize(
+    "manager, last_line",
+    [
+        ("Redlock", "leader.acquire()"),
+        ("AsyncRedlock", "asyncio.run(leader.acquire())"),
+    ],
+)
+def test_workers_serve_after_the_master_has_taken_a_lock(servers, tmp_path, manager, last_line):
+    for _ in range(8):  # it is a race, which about half of the starts would lose
+        with serving(PRELOADED.format(manager, last_line), servers, tmp_path, "--enable-threads") as get:
+            assert get("") == "served"

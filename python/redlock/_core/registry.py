@@ -219,17 +219,25 @@ def start_thread(target: Callable[[], object], name: str) -> None:
         RuntimeError: no thread can be started.
     """
     # Such a uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a thread wants it.
-    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+    if not getattr(uwsgi := sys.modules.get("uwsgi"), "has_threads", True):
         raise RuntimeError("can't start the thread that reports lost leases: start uWSGI with --enable-threads")
-    _thread.start_new_thread(_begin, (target, name))
+    starting = _thread.allocate_lock()
+    starting.acquire()
+    _thread.start_new_thread(_begin, (target, name, starting.release))
+    # uWSGI's master may fork next, without Python's hooks. Other callers do not wait: they may be an event loop.
+    if uwsgi and hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
+        starting.acquire(timeout=MAX_WAIT)
 
 
-def _begin(target: Callable[[], object], name: str) -> None:
+def _begin(target: Callable[[], object], name: str, on_started: Callable[[], None]) -> None:
     """Run ``target`` in another thread, which has a name. Signal handlers never interrupt this thread."""
     try:
         threading.Thread(target=target, name=name, daemon=True).start()
     except RuntimeError:  # no other thread can be started
+        on_started()
         target()
+    else:
+        on_started()
 
 
 def _before_fork() -> None:
