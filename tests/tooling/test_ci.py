@@ -56,19 +56,33 @@ def test_the_last_line_is_the_total(targets, status, total, tmp_path):
     assert (done.returncode, done.stdout.splitlines()[-1].strip("= ").partition(" in ")[0]) == (status, total)
 
 
+def ci_run(folder, command, micromamba="true"):
+    """Return the output of `.ci/run`, which runs this command in place of the targets, and installs nothing."""
+    (folder / ".ci").mkdir()
+    (folder / ".ci/run").symlink_to(CI / "run")
+    for name, script in {
+        ".ci/total": command,
+        "bash_env": f"type() {{ :; }}; micromamba() {{ {micromamba}; }}",
+    }.items():
+        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (folder / name).chmod(0o755)
+    env = {"PATH": os.environ["PATH"], "BASH_ENV": folder / "bash_env", "PYTHONPATH": CI.parent / "tests"}
+    return subprocess.run([folder / ".ci/run"], env=env, capture_output=True, text=True, check=False).stdout
+
+
 def test_ci_repeats_only_tests_that_are_marked_timing(tmp_path):
     (tmp_path / "test_it.py").write_text(FAIL_ONCE)
-    (tmp_path / ".ci").mkdir()
-    (tmp_path / ".ci/run").symlink_to(CI / "run")
     command = f'"{sys.executable}" -m pytest -c "{CI.parent}/pyproject.toml" --rootdir=. -p conftest test_it.py'
-    # `.ci/run` finds the programs that it would otherwise install.
-    for name, script in {".ci/total": command, "bash_env": "type() { true; }"}.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / name).chmod(0o755)
-    env = {"PATH": os.environ["PATH"], "BASH_ENV": tmp_path / "bash_env", "PYTHONPATH": CI.parent / "tests"}
-    done = subprocess.run([tmp_path / ".ci/run"], env=env, capture_output=True, text=True, check=False)
-    assert "FAILED test_it.py::test_exclusion" in done.stdout
-    assert "1 failed, 1 passed, 1 rerun" in done.stdout
+    output = ci_run(tmp_path, command)
+    assert "FAILED test_it.py::test_exclusion" in output
+    assert "1 failed, 1 passed, 1 rerun" in output
+
+
+@pytest.mark.parametrize("micromamba, has_it", [("true", True), ("false", False)])
+def test_ci_gets_the_newest_python_or_says_that_it_cannot(micromamba, has_it, tmp_path):
+    output = ci_run(tmp_path, 'echo "runs with $NEWEST_PYTHON."', micromamba)
+    assert ("runs with ." not in output, "is not tested" not in output) == (has_it, has_it)
+    assert "runs with" in output
 
 
 @pytest.mark.parametrize(
