@@ -6,7 +6,9 @@ The test programs run in separate processes, so that pytest itself neither forks
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -1021,3 +1023,10 @@ def test_number_of_file_descriptors_does_not_grow_while_masters_fail(masters):
         code, out, err = program.finish()
     assert (code, out, err) == (0, "True\n", "")
     nothing_left(servers[2:])
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.skipif(shutil.which("valgrind") is None, reason="needs valgrind")
+def test_the_package_can_be_imported_under_valgrind():
+    subprocess.run(["valgrind", "--quiet", "--tool=none", sys.executable, "-c", "import redlock"], check=True)
