@@ -12,7 +12,7 @@ use redlock::net::tls::{self, Tls, TlsSettings};
 
 const SECRET: &str = "canary-of-the-fuzzer";
 
-fuzz_target!(init: forget_the_system(), |data: &[u8]| {
+fuzz_target!(|data: &[u8]| {
     let split = data.first().map_or(0, |&at| usize::from(at).min(data.len()));
     let (name, pem) = data.split_at(split);
     let host = String::from_utf8_lossy(name).into_owned();
@@ -20,15 +20,9 @@ fuzz_target!(init: forget_the_system(), |data: &[u8]| {
     encrypt(&host, TlsSettings { ca_data: Some(pem.to_vec()), ..TlsSettings::default() }, pem);
     let own = std::env::temp_dir().join(format!("redlock-fuzz-{}.pem", std::process::id()));
     if std::fs::write(&own, pem).is_ok() {
-        encrypt(&host, TlsSettings { cert_file: Some(own), ..TlsSettings::default() }, pem);
+        encrypt(&host, TlsSettings { cert_file: Some(own), verify: false, ..TlsSettings::default() }, pem);
     }
 });
-
-/// Otherwise hundreds of certificates of the system would be read each time.
-fn forget_the_system() {
-    // SAFETY: no other thread runs yet.
-    unsafe { std::env::set_var("SSL_CERT_FILE", concat!(env!("CARGO_MANIFEST_DIR"), "/authority.pem")) };
-}
 
 /// Formats an endpoint as logs and reprs do.
 fn show(host: &str) {

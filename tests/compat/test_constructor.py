@@ -446,6 +446,9 @@ TLS = {
     "check_hostname": True,
     "strict": STRICT in FLAGS,
     "partial_chain": PARTIAL_CHAIN in FLAGS,
+    "default_file": mock.ANY,
+    "default_directories": mock.ANY,
+    "default_certificates": mock.ANY,
 }
 PLAIN = {
     "host": "localhost",

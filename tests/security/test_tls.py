@@ -353,6 +353,33 @@ def test_files_named_by_openssl_rehash_in_ssl_ca_path_are_trusted(served, tmp_pa
     assert engine_accepts(place)
 
 
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl to name the files")
+@pytest.mark.parametrize("source", ["cafile", "capath"])
+def test_a_variable_replaces_only_its_own_part_of_pythons_trust_store(interface, served, tmp_path, monkeypatch, source):
+    """A test cannot write to the places that OpenSSL was built with, so ``ssl`` names others."""
+    good, directory = root(), made(tmp_path / "cas")
+    file = written(directory / "ca.pem", good.pem)
+    subprocess.run(["openssl", "rehash", str(directory)], check=True)
+    built_in = ("SSL_CERT_FILE", str(file), "SSL_CERT_DIR", str(directory))
+    monkeypatch.setattr("_ssl.get_default_verify_paths", lambda: built_in)
+    monkeypatch.setenv("SSL_CERT_FILE", str(written(tmp_path / "company.pem", root("company").pem)))
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+    place = served(under(good))
+    assert not interface.redlock([place], 1).lock("r", TTL)
+    monkeypatch.delenv("SSL_CERT_FILE" if source == "cafile" else "SSL_CERT_DIR")
+    assert locked(interface.redlock([place], 20))
+
+
+@pytest.mark.parametrize(
+    "uses, is_trusted", [(True, True), ({ssl.Purpose.SERVER_AUTH.oid}, True), ({ssl.Purpose.CLIENT_AUTH.oid}, False)]
+)
+def test_the_stores_of_windows_are_trusted_as_by_python(served, monkeypatch, uses, is_trusted):
+    good = root()
+    stores = {"ROOT": [(good.der, "x509_asn", uses)], "CA": [(b"other", "pkcs_7_asn", True)]}
+    monkeypatch.setattr("ssl.enum_certificates", stores.get, raising=False)
+    assert engine_accepts(served(under(good))) == is_trusted
+
+
 @pytest.mark.parametrize("form", ["text", "bytes"])
 def test_ssl_ca_data_accepts_pem_text_and_der_bytes(served, form):
     good, other = root(), root("another")

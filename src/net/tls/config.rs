@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{ClientConfig, DEFAULT_VERSIONS, SupportedProtocolVers
 use x509_cert::der::Encode;
 
 use super::certificate::Certificate;
-use super::roots::{self, SystemStore, at, pem_certificates, read};
+use super::roots::{self, at, pem_certificates, read};
 use super::rules::Rules;
 use super::settings::{TlsError, TlsSettings};
 use super::verifier::{Unverified, Verifier};
@@ -26,13 +26,12 @@ use super::verifier::{Unverified, Verifier};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     pub(super) settings: TlsSettings,
-    pub(super) system: SystemStore,
 }
 
 impl Tls {
     /// Checks the settings, and reads once what they name.
     pub fn new(settings: TlsSettings) -> Result<Self, TlsError> {
-        let tls = Self { settings, system: SystemStore::find() };
+        let tls = Self { settings };
         match tls.config() {
             Ok(_) | Err(TlsError::Unsupported { .. }) => Ok(tls),
             Err(error) => Err(error),
@@ -75,12 +74,12 @@ impl Tls {
         if !settings.verify {
             return Ok(Arc::new(Unverified { algorithms }));
         }
-        if named.is_empty() && self.system.trusted().is_empty() {
-            return Err(TlsError::NoRoots { places: self.system.places() });
+        if named.is_empty() && settings.system.trusted().is_empty() {
+            return Err(TlsError::NoRoots { places: settings.system.places() });
         }
         Ok(Arc::new(Verifier {
             named,
-            system: self.system.clone(),
+            system: settings.system.clone(),
             check_name: settings.check_hostname,
             rules: Rules { partial_chain: settings.partial_chain, strict: settings.strict },
             algorithms,

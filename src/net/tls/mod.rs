@@ -31,7 +31,7 @@ use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, PeerMisbeh
 use crate::runtime::{ByteStream, Source, Stream};
 
 pub use config::Tls;
-pub use settings::{TlsError, TlsSettings};
+pub use settings::{SystemStore, TlsError, TlsSettings};
 
 /// Does the TLS handshake over `stream`, with a master called `server_name`: a DNS name or an IP address without
 /// brackets.

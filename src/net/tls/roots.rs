@@ -1,9 +1,8 @@
 //! Which certificates are trusted, and where they are.
 
-use std::env;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
@@ -12,7 +11,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use x509_cert::der::{Reader, SliceReader};
 
 use super::certificate::Certificate;
-use super::settings::{TlsError, TlsSettings};
+use super::settings::{SystemStore, TlsError, TlsSettings};
 use crate::os;
 
 /// A certificate that the settings or the system trust, and where it was found.
@@ -118,18 +117,6 @@ fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     Some(certificates)
 }
 
-/// Where the system's certificates are.
-///
-/// They are looked for when a master is configured, since the environment must not be read while another thread may
-/// change it: Python changes it under its own lock.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SystemStore {
-    pub(super) file: Option<PathBuf>,
-    pub(super) directories: Vec<PathBuf>,
-    /// The system does not keep them in files.
-    pub(super) elsewhere: bool,
-}
-
 /// What was last read from the system's store, and the state of its files then. To read it takes milliseconds.
 struct Cached {
     store: SystemStore,
@@ -143,21 +130,6 @@ type Looks = Option<(u64, u64, SystemTime)>;
 static CACHED: Mutex<Option<Cached>> = Mutex::new(None);
 
 impl SystemStore {
-    /// Takes the places that `SSL_CERT_FILE` and `SSL_CERT_DIR` name or, if neither is set, those of this system.
-    pub(super) fn find() -> Self {
-        let file = env::var_os("SSL_CERT_FILE");
-        let directories = env::var_os("SSL_CERT_DIR");
-        if file.is_none() && directories.is_none() {
-            if cfg!(any(target_vendor = "apple", windows)) {
-                return Self { file: None, directories: Vec::new(), elsewhere: true };
-            }
-            let found = openssl_probe::probe();
-            return Self { file: found.cert_file, directories: found.cert_dir, elsewhere: false };
-        }
-        let directories = directories.iter().flat_map(env::split_paths).collect();
-        Self { file: file.map(PathBuf::from), directories, elsewhere: false }
-    }
-
     /// Its places, for an error message.
     pub(super) fn places(&self) -> String {
         let places: Vec<_> = self.file.iter().chain(&self.directories).map(|path| path.display().to_string()).collect();
@@ -180,7 +152,7 @@ impl SystemStore {
     }
 
     fn load(&self) -> Arc<[Trusted]> {
-        let mut certificates = if self.elsewhere { elsewhere() } else { Vec::new() };
+        let mut certificates: Vec<_> = self.certificates.iter().cloned().map(CertificateDer::from).collect();
         if let Some(file) = &self.file {
             let pem = fs::read(file).unwrap_or_default();
             certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
@@ -197,16 +169,6 @@ impl SystemStore {
 fn looks(path: &Path) -> Looks {
     let metadata = fs::metadata(path).ok()?;
     Some((os::inode(&metadata), metadata.len(), metadata.modified().ok()?))
-}
-
-#[cfg(any(target_vendor = "apple", windows))]
-fn elsewhere() -> Vec<CertificateDer<'static>> {
-    rustls_native_certs::load_native_certs().certs
-}
-
-#[cfg(not(any(target_vendor = "apple", windows)))]
-fn elsewhere() -> Vec<CertificateDer<'static>> {
-    Vec::new()
 }
 
 #[cfg(test)]

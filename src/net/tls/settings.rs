@@ -15,6 +15,8 @@ pub struct TlsSettings {
     pub verify: bool,
     /// Whether the certificate must name the host (`ssl_check_hostname`). Without effect unless `verify` is set.
     pub check_hostname: bool,
+    /// The system's trust store.
+    pub system: SystemStore,
     /// A file of PEM certificates to trust beside the system's (`ssl_ca_certs`).
     pub ca_file: Option<PathBuf>,
     /// A directory of PEM files to trust beside the system's (`ssl_ca_path`), named as `openssl rehash` names them.
@@ -32,6 +34,17 @@ pub struct TlsSettings {
     pub key_file: Option<PathBuf>,
     /// Whether TLS 1.2 is refused (`ssl_min_version`).
     pub tls13_only: bool,
+}
+
+/// The certificates that Python's `ssl` trusts by default.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SystemStore {
+    /// A file of PEM certificates.
+    pub file: Option<PathBuf>,
+    /// Directories of PEM files, named as `openssl rehash` names them.
+    pub directories: Vec<PathBuf>,
+    /// DER certificates that are in no file, as those of Windows.
+    pub certificates: Vec<Vec<u8>>,
 }
 
 /// Why settings cannot be used.
@@ -102,6 +115,7 @@ impl Default for TlsSettings {
         Self {
             verify: true,
             check_hostname: true,
+            system: SystemStore::default(),
             ca_file: None,
             ca_path: None,
             ca_data: None,

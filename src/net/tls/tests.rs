@@ -22,7 +22,6 @@ use tokio_rustls::rustls::{ALL_VERSIONS, RootCertStore, ServerConfig, SupportedP
 use tokio_rustls::server::TlsStream as ServerStream;
 
 use super::*;
-use crate::net::tls::roots::SystemStore;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 type Outcome = (io::Result<TlsStream<DuplexStream>>, io::Result<ServerStream<DuplexStream>>);
@@ -134,14 +133,9 @@ fn failure(settings: &TlsSettings) -> String {
 }
 
 #[test]
-fn by_default_an_unknown_ca_is_refused() {
-    let server = server(&leaf(&ca("unknown"), &["redis.test"]));
-    match Tls::new(TlsSettings::default()) {
-        Err(error) => assert!(matches!(error, TlsError::NoRoots { .. }), "{error}"),
-        Ok(_) => {
-            assert!(refusal(&TlsSettings::default(), "redis.test", server).contains("UnknownIssuer"));
-        }
-    }
+fn an_empty_trust_store_is_named() {
+    let error = failure(&TlsSettings::default());
+    assert!(error.contains("found none"), "{error}");
 }
 
 #[test]
@@ -178,8 +172,8 @@ fn the_ca_is_found_wherever_it_was_put() {
 
 /// The settings, on a system whose trust store is a file.
 fn on_a_system(settings: TlsSettings, file: PathBuf) -> Tls {
-    let system = SystemStore { file: Some(file), directories: Vec::new(), elsewhere: false };
-    Tls { settings, system }
+    let system = SystemStore { file: Some(file), directories: Vec::new(), certificates: Vec::new() };
+    Tls { settings: TlsSettings { system, ..settings } }
 }
 
 #[test]

@@ -11,8 +11,9 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
 use super::chain::Chain;
-use super::roots::{SystemStore, Trusted};
+use super::roots::Trusted;
 use super::rules::Rules;
+use super::settings::SystemStore;
 
 /// Verifies what Python's `ssl` would: chain and name, or the chain alone.
 #[derive(Debug)]

@@ -16,7 +16,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 from urllib.parse import unquote, urlsplit
 
 import redis
@@ -535,7 +535,25 @@ def _tls(connection: Connection) -> dict[str, object] | None:
         "min_version": _min_version(getattr(connection, "ssl_min_version", None)),  # redis-py 5.0 has none
         **{name: os.fspath(path) for name, path in files.items() if path},
     }
-    return {name: value for name, value in settings.items() if value is not None}
+    return {name: value for name, value in settings.items() if value is not None} | _default_trust()
+
+
+def _default_trust() -> dict[str, object]:
+    """Return what ``SSLContext.load_default_certs`` loads. The files need not exist yet."""
+    paths = ssl.get_default_verify_paths()
+    stored: list[Any] = []
+    for store in ("CA", "ROOT"):
+        with contextlib.suppress(AttributeError, PermissionError):  # only Windows has such stores
+            stored += cast("Any", ssl).enum_certificates(store)
+    return {
+        "default_file": os.environ.get(paths.openssl_cafile_env, paths.openssl_cafile),
+        "default_directories": os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep),
+        "default_certificates": [
+            certificate
+            for certificate, encoding, uses in stored
+            if encoding == "x509_asn" and (uses is True or ssl.Purpose.SERVER_AUTH.oid in uses)
+        ],
+    }
 
 
 def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
