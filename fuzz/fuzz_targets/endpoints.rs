@@ -8,7 +8,7 @@
 use futures_util::FutureExt;
 use libfuzzer_sys::fuzz_target;
 use redlock::master::endpoint::{Address, Endpoint};
-use redlock::net::tls::{self, Tls, TlsSettings};
+use redlock::net::tls::{self, TlsSettings};
 
 const SECRET: &str = "canary-of-the-fuzzer";
 
@@ -35,13 +35,13 @@ fn show(host: &str) {
 
 /// Connects with certificates in any encoding to a server with any name. The connection ends at once.
 fn encrypt(host: &str, settings: TlsSettings, pem: &[u8]) {
-    let tls = match Tls::new(settings) {
-        Ok(tls) => tls,
-        Err(error) => return quotes_nothing(&format!("{error} {error:?}"), pem),
-    };
     let (near, far) = tokio::io::duplex(1 << 16);
     drop(far);
-    _ = tls::connect(&tls, host, near).now_or_never();
+    // An error quotes the name, so the first name does not come from the input.
+    if let Some(Err(error)) = tls::connect(&settings, "h", near).now_or_never() {
+        quotes_nothing(&format!("{error} {error:?}"), pem);
+    }
+    _ = tls::connect(&settings, host, tokio::io::duplex(1).0).now_or_never();
 }
 
 /// Checks that an error quotes no line of a file, since the file may contain a private key.

@@ -132,6 +132,9 @@ async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
         Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
             Err(Error::UnsupportedTls(one_line(&error.to_string()).into()))
         }
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
+            Err(Error::Denied(one_line(&error.to_string()).into()))
+        }
         Err(error) => Err(setup_error(&error.into())),
     }
 }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 
 pub use crate::address::{Address, Keepalive};
-use crate::net::tls::Tls;
+use crate::net::tls::TlsSettings;
 use crate::runtime::Handle;
 use crate::timing::DEFAULT_TIMEOUT;
 
@@ -71,7 +71,7 @@ pub struct Endpoint {
     /// A connection that has been idle for longer is asked `PING` before it is used.
     pub health_check_interval: Option<Duration>,
     /// The TLS settings. `None` is a connection without TLS.
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<TlsSettings>>,
 }
 
 impl Endpoint {

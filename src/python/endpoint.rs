@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
 use crate::master::endpoint::{self, Address, Keepalive};
-use crate::net::tls::{Tls, TlsSettings};
+use crate::net::tls::TlsSettings;
 use crate::python::credentials::CredentialProvider;
 
 /// Where one Redis master is and how to log in to it.
@@ -55,10 +55,6 @@ impl Endpoint {
             (None, Some(service)) => sentinel(service, sentinels.unwrap_or_default())?,
             (None, None) => Address::Tcp { host: host_name(host)?, port: port_number(port)? },
         };
-        let tls = tls.map(|settings| {
-            let tls = Tls::new(tls_settings(settings)?).map_err(|error| PyValueError::new_err(error.to_string()))?;
-            Ok::<_, PyErr>(Arc::new(tls))
-        });
         let provider = |ask| Arc::new(CredentialProvider::new(ask, credentials_id)) as Arc<dyn endpoint::Credentials>;
         Ok(Self(Arc::new(endpoint::Endpoint {
             address,
@@ -77,7 +73,7 @@ impl Endpoint {
             connect_timeout: seconds("socket_connect_timeout", socket_connect_timeout)?,
             keepalive: keepalive(socket_keepalive, socket_keepalive_options.unwrap_or_default())?,
             health_check_interval: seconds("health_check_interval", health_check_interval)?,
-            tls: tls.transpose()?,
+            tls: tls.map(tls_settings).transpose()?.map(Arc::new),
         })))
     }
 

@@ -109,7 +109,7 @@ BAD = [
     [f"redis://{USER}:{PASSWORD}@h:port"],
     [f"redis://{USER}:{PASSWORD}@h?cat=hog"],
     [{"host": "h", "username": USER, "password": PASSWORD, "cat": "hog"}],
-    [{"host": "h", "username": USER, "password": PASSWORD, "ssl": True, "ssl_ca_certs": "/nowhere.pem"}],
+    [{"host": "h", "username": USER, "password": PASSWORD, "ssl": True, "ssl_cert_reqs": "perhaps"}],
     [f"redis://{USER}:{PASSWORD}@h", f"redis://{USER}:{PASSWORD}@h"],
 ]
 
@@ -194,12 +194,12 @@ def test_a_login_is_not_sent_as_plain_text_if_the_url_requires_tls(masters, thro
     assert_secret(said(), *(bytes(link.sent).decode("latin-1") for link in proxy.links))
 
 
-def test_the_error_for_a_broken_private_key_file_does_not_quote_it(tmp_path):
+def test_the_error_for_a_broken_private_key_file_does_not_quote_it(masters, tmp_path):
     broken = tmp_path / "client.pem"
     broken.write_text(f"-----BEGIN PRIVATE KEY-----\n{PASSWORD}\n{PASSWORD}=\n-----END PRIVATE KEY-----\n")
     for name in ("ssl_certfile", "ssl_keyfile", "ssl_ca_certs"):
-        with pytest.raises(Warning) as caught:
-            Redlock([{"host": "h", "ssl": True, name: str(broken)}])
+        with pytest.raises(QuorumUnavailable, match="expected") as caught:
+            Redlock([{"port": masters(1)[0].port, "ssl": True, name: str(broken)}]).mutex("r").acquire()
         assert_secret(with_locals(caught.value))
 
 

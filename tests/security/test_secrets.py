@@ -180,10 +180,11 @@ def test_a_password_in_the_wrong_part_of_a_url_is_not_quoted(manager, url):
 
 
 @pytest.mark.parametrize("setting", ["ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "host"])
-def test_a_secret_in_the_wrong_setting_is_not_quoted(authority, setting):
+def test_a_secret_in_the_wrong_setting_is_not_quoted(masters, authority, setting):
     secret = "redis://:Secret@host" if setting == "host" else "-----BEGIN PRIVATE KEY-----\nSecret/Secret\n"
-    with pytest.raises(Warning) as caught:
-        Redlock([{"ssl": True, "ssl_certfile": str(authority.client), setting: secret}])
+    place = {"port": masters(1)[0].port, "ssl": True, "ssl_certfile": str(authority.client), setting: secret}
+    with pytest.raises(Warning if setting == "host" else QuorumUnavailable, match="expected") as caught:
+        Redlock([place]).mutex("r").acquire()
     assert "Secret" not in str(caught.value)
 
 

@@ -489,10 +489,18 @@ def locked(dlm):
     return lock
 
 
-def test_unusable_certificate_files_and_data_raise_a_warning_at_once(tmp_path):
+def test_certificate_files_need_not_exist_before_the_first_call(
+    interface, masters, fronts, mounted, authority, tmp_path
+):
+    front = fronts(masters(1)[0], authority.server, client_ca=authority.ca)
+    dlm = interface.redlock([mutual(front, tmp_path / "mounted")], 20, 0.1)
+    mounted(authority)
+    dlm.unlock(locked(dlm))
+
+
+@pytest.mark.parametrize("name", ["ssl_ca_certs", "ssl_certfile", "ssl_ca_data"])
+def test_unusable_certificate_files_and_data_end_a_wait_at_once(interface, trusting, tmp_path, name):
     nothing = str(written(tmp_path / "nothing.pem", "nothing"))
-    for name in ("ssl_ca_certs", "ssl_certfile"):
-        with pytest.raises(Warning, match="expected well-formed PEM certificates"):
-            Redlock([{"host": "h", "ssl": True, name: nothing}])
-    with pytest.raises(Warning, match="PEM or DER"):
-        Redlock([{"host": "h", "ssl": True, "ssl_ca_data": b"nothing"}])
+    dlm = interface.redlock([{**trusting("nothing"), name: nothing}])
+    with pytest.raises(QuorumUnavailable, match=r"expected .*PEM"):
+        take(dlm)

@@ -19,25 +19,7 @@ use super::rules::Rules;
 use super::settings::{TlsError, TlsSettings};
 use super::verifier::{Unverified, Verifier};
 
-/// TLS to one master, by settings that were checked.
-///
-/// Their files are read again for each connection, as redis-py reads them: certificates are replaced while programs
-/// run.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
-    pub(super) settings: TlsSettings,
-}
-
-impl Tls {
-    /// Checks the settings, and reads once what they name.
-    pub fn new(settings: TlsSettings) -> Result<Self, TlsError> {
-        let tls = Self { settings };
-        match tls.config() {
-            Ok(_) | Err(TlsError::Unsupported { .. }) => Ok(tls),
-            Err(error) => Err(error),
-        }
-    }
-
+impl TlsSettings {
     /// Reads what the settings name, and makes the configuration of one connection.
     ///
     /// Sessions are not resumed, as in Python's `ssl`. Their cache would have a mutex, which another thread may hold
@@ -61,41 +43,40 @@ impl Tls {
 
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
         static NEWEST: &[&SupportedProtocolVersion] = &[&TLS13];
-        if self.settings.tls13_only { NEWEST } else { DEFAULT_VERSIONS }
+        if self.tls13_only { NEWEST } else { DEFAULT_VERSIONS }
     }
 
     /// Trusts the CAs of the settings beside the system's, as redis-py does: it calls `load_verify_locations` on a
     /// default context. The CAs of the settings are read even if nothing is verified, so that a wrong path is always an
     /// error, as it is in Python.
     fn verifier(&self, provider: &CryptoProvider) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-        let settings = &self.settings;
-        let named = roots::named(settings)?;
+        let named = roots::named(self)?;
         let algorithms = provider.signature_verification_algorithms;
-        if !settings.verify {
+        if !self.verify {
             return Ok(Arc::new(Unverified { algorithms }));
         }
-        if named.is_empty() && settings.system.trusted().is_empty() {
-            return Err(TlsError::NoRoots { places: settings.system.places() });
+        if named.is_empty() && self.system.trusted().is_empty() {
+            return Err(TlsError::NoRoots { places: self.system.places() });
         }
         Ok(Arc::new(Verifier {
             named,
-            system: settings.system.clone(),
-            check_name: settings.check_hostname,
-            rules: Rules { partial_chain: settings.partial_chain, strict: settings.strict },
+            system: self.system.clone(),
+            check_name: self.check_hostname,
+            rules: Rules { partial_chain: self.partial_chain, strict: self.strict },
             algorithms,
         }))
     }
 
     fn own_certificate(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, TlsError> {
-        let Some(cert_file) = &self.settings.cert_file else {
-            return match &self.settings.key_file {
+        let Some(cert_file) = &self.cert_file else {
+            return match &self.key_file {
                 Some(file) => Err(TlsError::KeyWithoutCertificate { place: at("client key file", file) }),
                 None => Ok(None),
             };
         };
         let place = at("client certificate file", cert_file);
         let chain = pem_certificates(&read(cert_file, &place)?, &place)?;
-        let key = private_key(self.settings.key_file.as_ref().unwrap_or(cert_file))?;
+        let key = private_key(self.key_file.as_ref().unwrap_or(cert_file))?;
         let (Ok(key), Some(leaf)) = (provider.key_provider.load_private_key(key), Certificate::read(&chain[0])) else {
             return Err(TlsError::Unsupported { place });
         };

@@ -30,19 +30,19 @@ use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, PeerMisbeh
 
 use crate::runtime::{ByteStream, Source, Stream};
 
-pub use config::Tls;
 pub use settings::{SystemStore, TlsError, TlsSettings};
 
 /// Does the TLS handshake over `stream`, with a master called `server_name`: a DNS name or an IP address without
 /// brackets.
 ///
-/// The files of the settings are read now. If one cannot be used, the error names it. If the certificate is refused,
-/// the error has the kind `InvalidData`, and says why. If rustls cannot judge it or load a key, the kind is `Unsupported`.
+/// The files of the settings are read now. If one cannot be used, the error has the kind `InvalidInput`, and names it.
+/// If the certificate is refused, the error has the kind `InvalidData`, and says why. If rustls cannot judge it or load
+/// a key, the kind is `Unsupported`.
 ///
 /// Nothing is sent when the result is dropped, or this future before it ends. So a forked child can drop its parent's
 /// sessions. (Neither tokio-rustls's `TlsStream` and `Connect` nor rustls's `ClientConnection` implement `Drop`, and
 /// only `AsyncWrite::poll_shutdown` queues a `close_notify`.)
-pub async fn connect<S>(tls: &Tls, server_name: &str, stream: S) -> io::Result<TlsStream<S>>
+pub async fn connect<S>(tls: &TlsSettings, server_name: &str, stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {

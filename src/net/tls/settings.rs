@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use tokio_rustls::rustls::Error;
 
 /// The TLS settings of one master, each with the argument of redis-py that it comes from.
+///
+/// The files are read for each connection and not before, as in redis-py: they are mounted and replaced while programs run.
 #[derive(Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an argument of redis-py")]
 pub struct TlsSettings {

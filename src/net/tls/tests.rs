@@ -109,13 +109,9 @@ fn server_of(leaf: &Leaf, versions: &[&'static SupportedProtocolVersion]) -> Ser
 }
 
 fn handshake(settings: &TlsSettings, name: &str, server: ServerConfig) -> Outcome {
-    handshake_of(&Tls::new(settings.clone()).unwrap(), name, server)
-}
-
-fn handshake_of(tls: &Tls, name: &str, server: ServerConfig) -> Outcome {
     let (near, far) = tokio::io::duplex(1 << 16);
     let acceptor = TlsAcceptor::from(Arc::new(server));
-    run(join(connect(tls, name, near), acceptor.accept(far)))
+    run(join(connect(settings, name, near), acceptor.accept(far)))
 }
 
 fn refusal(settings: &TlsSettings, name: &str, server: ServerConfig) -> String {
@@ -129,7 +125,7 @@ fn trusting(ca: &Ca) -> TlsSettings {
 }
 
 fn failure(settings: &TlsSettings) -> String {
-    Tls::new(settings.clone()).unwrap_err().to_string()
+    run(connect(settings, "redis.test", tokio::io::duplex(1).0)).unwrap_err().to_string()
 }
 
 #[test]
@@ -171,9 +167,9 @@ fn the_ca_is_found_wherever_it_was_put() {
 }
 
 /// The settings, on a system whose trust store is a file.
-fn on_a_system(settings: TlsSettings, file: PathBuf) -> Tls {
+fn on_a_system(settings: TlsSettings, file: PathBuf) -> TlsSettings {
     let system = SystemStore { file: Some(file), directories: Vec::new(), certificates: Vec::new() };
-    Tls { settings: TlsSettings { system, ..settings } }
+    TlsSettings { system, ..settings }
 }
 
 #[test]
@@ -181,7 +177,7 @@ fn own_cas_are_added_to_the_systems() {
     let (scratch, ours, theirs, unknown) = (Scratch::new(), ca("ours"), ca("theirs"), ca("unknown"));
     let tls = on_a_system(trusting(&ours), scratch.write("system.pem", theirs.pem()));
     for (ca, accepted) in [(&ours, true), (&theirs, true), (&unknown, false)] {
-        let (client, _) = handshake_of(&tls, "redis.test", server(&leaf(ca, &["redis.test"])));
+        let (client, _) = handshake(&tls, "redis.test", server(&leaf(ca, &["redis.test"])));
         assert_eq!(client.is_ok(), accepted, "{client:?}");
     }
 }
@@ -195,9 +191,9 @@ fn replaced_files_are_read_again() {
     for path in [file, system] {
         let ca = ca("a longer name, so that the length of the file differs");
         let served = || server(&leaf(&ca, &["redis.test"]));
-        assert!(handshake_of(&tls, "redis.test", served()).0.is_err());
+        assert!(handshake(&tls, "redis.test", served()).0.is_err());
         fs::write(path, ca.pem()).unwrap();
-        assert!(handshake_of(&tls, "redis.test", served()).0.is_ok());
+        assert!(handshake(&tls, "redis.test", served()).0.is_ok());
     }
 }
 
@@ -205,13 +201,12 @@ fn replaced_files_are_read_again() {
 fn a_file_broken_later_is_an_error_of_the_connection() {
     let (scratch, ca) = (Scratch::new(), ca("ours"));
     let own = leaf(&ca, &["client.test"]);
-    let settings = TlsSettings {
+    let tls = TlsSettings {
         ca_file: Some(scratch.write("ca.pem", ca.pem())),
         cert_file: Some(scratch.write("client.pem", own.certificate.pem())),
         key_file: Some(scratch.write("client.key", own.key.serialize_pem())),
         ..TlsSettings::default()
     };
-    let tls = Tls::new(settings).unwrap();
     let served = || server(&leaf(&ca, &["redis.test"]));
     for name in ["ca.pem", "client.pem", "client.key"] {
         let path = scratch.0.join(name);
@@ -223,7 +218,7 @@ fn a_file_broken_later_is_an_error_of_the_connection() {
             assert!(error.to_string().contains(&path.display().to_string()), "{error}");
         }
         fs::write(&path, whole).unwrap();
-        assert!(handshake_of(&tls, "redis.test", served()).0.is_ok());
+        assert!(handshake(&tls, "redis.test", served()).0.is_ok());
     }
 }
 
@@ -304,7 +299,7 @@ fn ip_addresses_are_names() {
 
 #[test]
 fn an_impossible_name_is_an_error_that_shows_it() {
-    let tls = Tls::new(trusting(&ca("ours"))).unwrap();
+    let tls = trusting(&ca("ours"));
     let error = run(connect(&tls, "not a name", tokio::io::duplex(1).0)).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
     assert!(error.to_string().contains("\"not a name\""), "{error}");
@@ -423,7 +418,7 @@ fn an_unusable_key_is_named_and_never_shown() {
     ] {
         let key_file = Some(scratch.write("client.key", content));
         let settings = TlsSettings { cert_file: cert_file.clone(), key_file, ..trusting(&ca) };
-        let error = Tls::new(settings).unwrap_err();
+        let error = run(connect(&settings, "redis.test", tokio::io::duplex(1).0)).unwrap_err();
         assert!(error.to_string().contains(message), "{error}");
         let shown = format!("{error} {error:?}");
         let leaks = content.lines().filter(|line| line.len() > 5).any(|line| shown.contains(line));
