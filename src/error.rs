@@ -193,10 +193,17 @@ pub(crate) fn is_cross_slot(error: &redis::ServerError) -> bool {
         || details.contains("slot") && ["same", "cross"].iter().any(|word| details.contains(word))
 }
 
+/// Whether one side has refused the certificate of the other. In TLS 1.3, a server does so only after the handshake.
+pub(crate) fn is_certificate_refusal(error: &RedisError) -> bool {
+    // redis-rs keeps only the text of an error of rustls.
+    error.is_io_error() && mentions(&error.to_string(), &["certificate", "unknownca"])
+}
+
 impl From<RedisError> for Error {
     fn from(error: RedisError) -> Self {
         match error.code() {
             Some(_) => Self::reply(&server_text(&error)),
+            None if is_certificate_refusal(&error) => Self::Denied(one_line(&error.to_string()).into()),
             None if error.is_connection_dropped() || error.is_io_error() => Self::Closed,
             None => Self::reply(&error),
         }

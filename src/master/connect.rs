@@ -10,7 +10,7 @@ use redis::{
     AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, ServerError, Value, cmd,
 };
 
-use crate::error::{DENIALS, Error, TRANSIENT, mentions, one_line, server_text};
+use crate::error::{DENIALS, Error, TRANSIENT, is_certificate_refusal, mentions, one_line, server_text};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -360,10 +360,8 @@ async fn ask_eval(connection: &Connection) -> Result<(), Error> {
 
 /// Why the login failed: there is no connection, or the server refuses it.
 fn setup_error(error: &RedisError) -> Error {
-    // redis-rs keeps only the text of an error of rustls.
-    let text = one_line(&error.to_string());
-    if text.to_lowercase().contains("certificate") || text.contains("UnknownCA") {
-        Error::Denied(text.into())
+    if is_certificate_refusal(error) {
+        error.clone().into()
     } else if error.is_io_error() {
         Error::connect(error)
     } else {

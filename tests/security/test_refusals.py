@@ -101,10 +101,11 @@ def test_an_untrusted_server_certificate_ends_the_wait(assert_refused, spawn, fr
 
 
 @contextlib.contextmanager
-def demanding_a_certificate(authority):
+def demanding_a_certificate(authority, version):
     """Refuse each handshake with an alert, as Redis does. The fixture `fronts` would only close the connection."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
     context.load_cert_chain(authority.server)
+    context.maximum_version = version
     context.verify_mode = ssl.CERT_REQUIRED
 
     def refuse(connection, *_):
@@ -120,10 +121,14 @@ def demanding_a_certificate(authority):
             server.shutdown()
 
 
-def test_a_missing_client_certificate_ends_the_wait(assert_refused, authority):
-    with demanding_a_certificate(authority) as one, demanding_a_certificate(authority) as two:
-        urls = [f"rediss://{each.host}:{each.port}?ssl_ca_certs={authority.ca}" for each in (one, two)]
-        assert_refused([one, two], urls, "CertificateRequired")
+@pytest.mark.parametrize("settings", ["protocol=3", "protocol=2", "protocol=2&password=any"])
+@pytest.mark.parametrize(
+    "version, reason", [(ssl.TLSVersion.TLSv1_3, "CertificateRequired"), (ssl.TLSVersion.TLSv1_2, "client certificate")]
+)
+def test_a_missing_client_certificate_ends_the_wait(assert_refused, authority, settings, version, reason):
+    with demanding_a_certificate(authority, version) as one, demanding_a_certificate(authority, version) as two:
+        urls = [f"rediss://{each.host}:{each.port}?ssl_ca_certs={authority.ca}&{settings}" for each in (one, two)]
+        assert_refused([one, two], urls, reason)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -2,15 +2,16 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::client::{ResolvesClientCert, Resumption};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{ClientConfig, DEFAULT_VERSIONS, SupportedProtocolVersion};
+use tokio_rustls::rustls::{ClientConfig, DEFAULT_VERSIONS, SignatureScheme, SupportedProtocolVersion};
 use x509_cert::der::Encode;
 
 use super::certificate::Certificate;
@@ -19,12 +20,29 @@ use super::rules::Rules;
 use super::settings::{TlsError, TlsSettings};
 use super::verifier::{Unverified, Verifier};
 
+/// Stands in for a client certificate that the settings lack, and records whether the server has asked for one.
+#[derive(Debug, Default)]
+pub(super) struct NoCertificate {
+    pub(super) is_missed: AtomicBool,
+}
+
+impl ResolvesClientCert for NoCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.is_missed.store(true, Ordering::Relaxed);
+        None
+    }
+
+    fn has_certs(&self) -> bool {
+        false
+    }
+}
+
 impl TlsSettings {
     /// Reads what the settings name, and makes the configuration of one connection.
     ///
     /// Sessions are not resumed, as in Python's `ssl`. Their cache would have a mutex, which another thread may hold
     /// when the process forks.
-    pub(super) fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
+    pub(super) fn config(&self, no_certificate: Arc<NoCertificate>) -> Result<Arc<ClientConfig>, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = self.verifier(&provider)?;
         let own = self.own_certificate(&provider)?;
@@ -34,7 +52,7 @@ impl TlsSettings {
             .dangerous()
             .with_custom_certificate_verifier(verifier);
         let mut config = match own {
-            None => builder.with_no_client_auth(),
+            None => builder.with_client_cert_resolver(no_certificate),
             Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         };
         config.resumption = Resumption::disabled();

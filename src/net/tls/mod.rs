@@ -20,7 +20,8 @@ mod verifier;
 mod tests;
 
 use std::io;
-use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
@@ -49,11 +50,15 @@ where
     let invalid = |message| io::Error::new(io::ErrorKind::InvalidInput, message);
     let name = ServerName::try_from(server_name.to_owned())
         .map_err(|_| invalid(format!("TLS server name {server_name:?}: expected a DNS name or an IP address")))?;
-    let config = tls.config().map_err(|error| match error {
+    let no_certificate = Arc::default();
+    let config = tls.config(Arc::clone(&no_certificate)).map_err(|error| match error {
         TlsError::Unsupported { .. } => io::Error::new(io::ErrorKind::Unsupported, error),
         _ => invalid(error.to_string()),
     })?;
-    TlsConnector::from(config).connect(name, stream).await.map_err(|error| explained(&error).unwrap_or(error))
+    TlsConnector::from(config)
+        .connect(name, stream)
+        .await
+        .map_err(|error| explained(&error, no_certificate.is_missed.load(Ordering::Relaxed)).unwrap_or(error))
 }
 
 impl ByteStream for TlsStream<Stream> {
@@ -63,8 +68,12 @@ impl ByteStream for TlsStream<Stream> {
 }
 
 /// Gives the verifier's own reasons their text, and tells what rustls does not support from what it refuses.
-fn explained(error: &io::Error) -> Option<io::Error> {
+fn explained(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
     match error.get_ref()?.downcast_ref::<Error>()? {
+        // TLS 1.2 has no alert of its own for this.
+        Error::AlertReceived(AlertDescription::HandshakeFailure) if lacks_certificate => {
+            Some(io::Error::new(error.kind(), "the server demands a client certificate: set ssl_certfile"))
+        }
         Error::Other(refusal) => Some(io::Error::new(error.kind(), format!("invalid peer certificate: {refusal}"))),
         Error::InvalidCertificate(
             CertificateError::BadEncoding
