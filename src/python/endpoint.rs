@@ -78,8 +78,10 @@ impl Endpoint {
     }
 
     #[staticmethod]
-    fn delegated(name: String) -> Self {
-        Self(Arc::new(endpoint::Endpoint::new(Address::Client(name))))
+    fn delegated(name: String, socket_timeout: &Bound<'_, PyAny>) -> Self {
+        // A test double may have anything in the place of a timeout.
+        let socket_timeout = seconds("socket_timeout", socket_timeout.extract().ok()).unwrap_or_default();
+        Self(Arc::new(endpoint::Endpoint { socket_timeout, ..endpoint::Endpoint::new(Address::Client(name)) }))
     }
 
     #[getter]

@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -200,16 +201,26 @@ FIRST_CALLS = {
 
 
 @pytest.mark.parametrize("first", FIRST_CALLS)
-def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(
-    interface, trusting, logged, monkeypatch, first
-):
+def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interface, trusting, logged, first):
     place = trusting("version 1")
     assert redis_py_accepts(place)
-    # redis-py loads the system's certificates for each connection, which takes long on a busy machine.
-    monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda *_: None)
+    place["socket_timeout"] = 20
     assert FIRST_CALLS[first](interface.redlock([place]))
     assert interface.redlock([place]).lock("r", TTL)
     assert logged().count(FALLBACK) == 1
+
+
+@pytest.mark.parametrize("way", ["fallback", "own client"])
+def test_the_first_status_of_a_distant_delegate_has_its_socket_timeout(interface, trusting, masters, through, way):
+    if way == "fallback":
+        place = trusting("version 1")
+        proxy = through(SimpleNamespace(host="127.0.0.1", port=place["port"]))
+        items = [{**place, "port": proxy.port, "socket_timeout": 20}]
+    else:
+        proxy = through(masters(1)[0])
+        items = interface.clients([proxy], socket_timeout=20, db=1)
+    proxy.delay = 0.3
+    assert interface.redlock(items).status("r") is None
 
 
 @pytest.mark.timing

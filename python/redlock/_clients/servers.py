@@ -114,7 +114,7 @@ class Servers:
                 "without overridden or patched methods"
             )
         endpoints = [
-            Endpoint.delegated(redis_py().name_of(client)) if isinstance(each, str) else each
+            redis_py().delegated_endpoint(client) if isinstance(each, str) else each
             for each, client in zip(found, clients or found, strict=True)
         ]
         self.names = [endpoint.address for endpoint in endpoints]

@@ -334,6 +334,12 @@ def endpoint_of(server: SupportsSetEval) -> Endpoint | str:
         return str(error)
 
 
+def delegated_endpoint(server: object) -> Endpoint:
+    """Return the endpoint of a client whose methods are called."""
+    settings: object = live_settings(server)  # a test double may have anything there
+    return Endpoint.delegated(name_of(server), settings.get("socket_timeout") if isinstance(settings, dict) else None)
+
+
 def name_of(server: object) -> str:
     """Return a server's name for logs: its address and database if they are known, and never a login."""
     if isinstance(server, InMemory):
