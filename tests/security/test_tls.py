@@ -7,6 +7,7 @@ import shutil
 import ssl
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
@@ -221,6 +222,22 @@ def test_the_first_status_of_a_distant_delegate_has_its_socket_timeout(interface
         items = interface.clients([proxy], socket_timeout=20, db=1)
     proxy.delay = 0.3
     assert interface.redlock(items).status("r") is None
+
+
+@pytest.mark.slow
+def test_close_does_not_disturb_the_calls_of_other_threads_through_redis_py(interface, trusting):
+    dlm = interface.redlock([{**trusting("version 1"), "socket_timeout": 20}], 1)
+
+    def work(name):
+        for _ in range(15):
+            assert dlm.status(name) is None
+
+    with ThreadPoolExecutor() as threads:
+        calls = [threads.submit(work, name) for name in "abc"]
+        while wait(calls, 0.01).not_done:
+            dlm.aclose() if interface.is_async else dlm.close()
+    for call in calls:
+        call.result()
 
 
 @pytest.mark.timing

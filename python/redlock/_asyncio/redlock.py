@@ -138,6 +138,8 @@ class AsyncRedlock(BaseRedlock):
         self._is_closed = True
         self._servers.engine.close()
         await LoopHost.of(self._servers.engine).drain()
+        if not self._is_closed:  # a call has begun meanwhile, and may be using the clients
+            return
         for index, client in self._clients.pop(asyncio.get_running_loop(), {}).items():
             if self._is_owned(index):
                 await (getattr(client, "aclose", None) or client.close)()  # redis-py 5.0.0 has no aclose
