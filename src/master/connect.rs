@@ -124,6 +124,14 @@ async fn connect_over(
 
 /// Opens a byte stream to the address of the endpoint, with TLS if that is set.
 async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
+    match open_once(endpoint, handle).await {
+        // A server sends this alert if it shares no algorithm with rustls, but also during a passing fault.
+        Err(Error::UnsupportedTls(why)) if why.contains("HandshakeFailure") => open_once(endpoint, handle).await,
+        first => first,
+    }
+}
+
+async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
     let stream = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
     let stream = stream.map_err(|error| setup_error(&error.into()))?;
     let (Some(tls), Address::Tcp { host, .. }) = (&endpoint.tls, &endpoint.address) else { return Ok(stream) };

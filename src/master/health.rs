@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rand::Rng;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
 use crate::backoff::jittered;
 use crate::clock::Instant;
@@ -101,6 +101,8 @@ pub struct Health {
     record: Mutex<Record>,
     is_new: AtomicBool,
     needs_delegate: AtomicBool,
+    /// Held by the task that tries the engine's own handshake again while `needs_delegate` is set.
+    pub(crate) handshake_retries: AsyncMutex<()>,
     history: Mutex<MasterHistory>,
     topology: Mutex<Topology>,
     /// The connections of all sessions, the newest last. Those that have ended are removed when one is added.
@@ -145,6 +147,7 @@ impl Health {
             guards,
             is_new: AtomicBool::new(true),
             needs_delegate: AtomicBool::new(false),
+            handshake_retries: AsyncMutex::default(),
             record: Mutex::default(),
             history: Mutex::default(),
             topology: Mutex::default(),
@@ -215,7 +218,7 @@ impl Health {
         self.needs_delegate.load(Ordering::Relaxed)
     }
 
-    /// Leaves it to a delegate from now on if the `error` of a connection asks for that. Returns the error for the caller.
+    /// Leaves it to a delegate if the `error` of a connection asks for that. Returns the error for the caller.
     pub(super) fn delegate_after(&self, error: Error) -> Error {
         if error.needs_delegate() && self.guards.are_on() {
             return Error::Denied(format!("{error}; redis-py's client could connect, but cannot be guarded").into());
@@ -226,6 +229,13 @@ impl Health {
                 .push(Level::Warning, format!("redis-py's client is used for {}, so {cost}: {error}", self.name));
         }
         error
+    }
+
+    /// Takes it back from the delegate.
+    pub(super) fn end_fallback(&self) {
+        if self.needs_delegate.swap(false, Ordering::Relaxed) {
+            self.event_log.push(Level::Info, format!("the library's own connections are used for {} again", self.name));
+        }
     }
 
     /// The guards of the manager.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import shutil
 import ssl
@@ -18,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from redlock import QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
 from support.certificates import CLIENT, SERVE, SERVER, SIGN, Made, intermediate, leaf, make, root
 from support.locks import TTL, is_native, take
@@ -238,6 +239,52 @@ def test_close_does_not_disturb_the_calls_of_other_threads_through_redis_py(inte
             dlm.aclose() if interface.is_async else dlm.close()
     for call in calls:
         call.result()
+
+
+# -- handshakes that fail for a while ----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def faulty(masters, fronts, through, authority):
+    """A proxy in front of a server with a good certificate, and its URL."""
+    proxy = through(fronts(masters(1)[0], authority.server))
+    return proxy, f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={authority.ca}"
+
+
+@pytest.mark.parametrize("guards", [{}, {"restart_guard": 0.001}], ids=["plain", "guarded"])
+def test_one_alert_does_not_start_the_fallback(interface, faulty, logged, guards):
+    proxy, url = faulty
+    proxy.alerts = 1
+    take(interface.redlock([url], **guards)).release()
+    assert FALLBACK not in logged()
+
+
+def test_the_fallback_ends_when_the_engines_handshake_works_again(interface, faulty, logged):
+    proxy, url = faulty
+    proxy.alerts = 2
+    dlm = interface.redlock([url])
+    with dlm.mutex("r"):
+        assert FALLBACK in logged()
+        wait_until(lambda: not dlm._servers.engine.has_delegates)
+    take(dlm).release()
+    assert "own connections are used" in logged()
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_a_blocked_event_loop_keeps_its_lease_if_handshakes_fail_for_a_while(faulty):
+    proxy, url = faulty
+
+    async def main():
+        async with AsyncRedlock([url]) as dlm, dlm.mutex("r", ttl=3):
+            proxy.alerts = 2
+            wait_until(lambda: dlm.stats().extended, 4)
+
+    asyncio.run(main())
+    assert proxy.alerts == 0
+
+
+# -- the fallback and other settings -----------------------------------------------------------------------------------
 
 
 @pytest.mark.timing

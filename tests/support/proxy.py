@@ -58,6 +58,7 @@ class Proxy:
         delay_requests: seconds by which requests are delayed.
         jitter: the longest random extra delay, in seconds. The order is kept.
         drip: seconds between bytes in `Mode.DRIP`.
+        alerts: how many of the next connections get the TLS alert ``handshake_failure`` in place of the server.
         links: all connections so far, in order.
     """
 
@@ -67,6 +68,7 @@ class Proxy:
         self.mode = Mode.PASS
         self.delay = self.delay_requests = self.jitter = 0.0
         self.drip = 0.001
+        self.alerts = 0
         self.links: list[Link] = []
         self._random = random.Random(seed)  # seeded, so that a run can be repeated
         self._listener = Listener(self._serve, self.host)
@@ -108,6 +110,11 @@ class Proxy:
         self._listener.stop()
 
     async def _serve(self, client_in: asyncio.StreamReader, client_out: asyncio.StreamWriter) -> None:
+        if self.alerts > 0:
+            self.alerts -= 1
+            await client_in.read(65_536)
+            client_out.write(b"\x15\x03\x03\x00\x02\x02\x28")
+            return
         try:
             server_in, server_out = await asyncio.open_connection(*self.target)
         except OSError:
