@@ -145,6 +145,12 @@ impl Error {
         self.has_code_in(&["READONLY"])
     }
 
+    /// Whether a node of a cluster has named another one, and a delegate has not followed.
+    #[must_use]
+    pub fn is_moved(&self) -> bool {
+        self.has_code_in(&["MOVED"])
+    }
+
     /// Whether a delegate may succeed where the engine's own connection has failed.
     #[must_use]
     pub const fn needs_delegate(&self) -> bool {

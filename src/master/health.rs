@@ -16,6 +16,7 @@ use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason};
 use crate::master::connection::{Connection, WeakConnection};
+use crate::master::endpoint::Endpoint;
 use crate::master::quarantine::{Guards, MasterHistory, Quarantine, ServerIdentity};
 use crate::master::topology::Topology;
 use crate::runtime::{Handle, lock};
@@ -218,17 +219,35 @@ impl Health {
         self.needs_delegate.load(Ordering::Relaxed)
     }
 
-    /// Leaves it to a delegate if the `error` of a connection asks for that. Returns the error for the caller.
-    pub(super) fn delegate_after(&self, error: Error) -> Error {
-        if error.needs_delegate() && self.guards.are_on() {
-            return Error::Denied(format!("{error}; redis-py's client could connect, but cannot be guarded").into());
+    /// Leaves it to a delegate if the `error` of a connection asks for that, and if the delegate can serve. Returns the
+    /// error for the caller.
+    pub(super) fn delegate_after(&self, error: Error, endpoint: &Endpoint) -> Error {
+        if !error.needs_delegate() {
+            return error;
         }
-        if error.needs_delegate() && !self.needs_delegate.swap(true, Ordering::Relaxed) {
+        if let Some(obstacle) = self.obstacle_to_fallback(endpoint) {
+            let why = format!("{error}; redis-py's client may connect, but {obstacle}").into();
+            // A handshake that has worked before will probably work again, so callers go on waiting.
+            return if self.is_identified() { Error::Setup(why) } else { Error::Denied(why) };
+        }
+        if !self.needs_delegate.swap(true, Ordering::Relaxed) {
             let cost = "calls are slower, waiters poll, and renewals need the interpreter or the event loop";
             self.event_log
                 .push(Level::Warning, format!("redis-py's client is used for {}, so {cost}: {error}", self.name));
         }
         error
+    }
+
+    fn obstacle_to_fallback(&self, endpoint: &Endpoint) -> Option<&'static str> {
+        if self.guards.are_on() {
+            Some("cannot be guarded")
+        } else if endpoint.seeds.is_empty() && self.topology().may_redirect() {
+            Some("a cluster needs a RedisCluster")
+        } else if endpoint.tls.as_ref().is_some_and(|tls| !tls.has_fallback) {
+            Some("AsyncRedlock needs an asyncio client")
+        } else {
+            None
+        }
     }
 
     /// Takes it back from the delegate.

@@ -113,10 +113,20 @@ impl Topology {
             self.nodes.push(owner.clone());
         }
         let before = self.owners.insert(Slot::for_key(key), Arc::new(owner.clone()));
-        self.version += u64::from(!std::mem::replace(&mut self.has_redirected, true));
+        self.record_redirection();
         if before.as_deref() != Some(owner) {
             self.mark_stale();
         }
+    }
+
+    /// Records that a node has named another one.
+    pub(super) fn record_redirection(&mut self) {
+        self.version += u64::from(!std::mem::replace(&mut self.has_redirected, true));
+    }
+
+    /// Whether a node has shown that it belongs to a cluster.
+    pub(super) fn may_redirect(&self) -> bool {
+        self.has_redirected || !self.is_unknown()
     }
 
     /// Records that a node has failed, or has left the cluster. Another node is asked for its slots.

@@ -226,6 +226,7 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
             "AuthenticationError" | "NoPermissionError" => Error::Denied(error.to_string().into()),
             _ if text.contains("CERTIFICATE") => Error::Denied(error.to_string().into()),
             "ReadOnlyError" => Error::reply(&format_args!("READONLY {error}")),
+            "MovedError" => Error::reply(&format_args!("MOVED {error}")),
             _ => error,
         })
     } else {

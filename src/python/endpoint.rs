@@ -186,6 +186,7 @@ fn tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
             "strict" => tls.strict = value.extract()?,
             "certfile" => tls.cert_file = value.extract()?,
             "keyfile" => tls.key_file = value.extract()?,
+            "has_fallback" => tls.has_fallback = value.extract()?,
             "min_version" => tls.tls13_only = is_tls13(value.extract::<Option<String>>()?.as_deref())?,
             other => return Err(PyTypeError::new_err(format!("tls has no setting {other:?}"))),
         }

@@ -449,6 +449,7 @@ TLS = {
     "default_file": mock.ANY,
     "default_directories": mock.ANY,
     "default_certificates": mock.ANY,
+    "has_fallback": True,
 }
 PLAIN = {
     "host": "localhost",

@@ -405,6 +405,21 @@ def test_a_redirection_is_followed_with_tls(scripted, encrypted, authority):
     assert target.keys == {b"r": lock.key}
 
 
+@pytest.mark.parametrize("is_known", [False, True], ids=["at the first call", "later"])
+def test_a_cluster_url_is_not_left_to_redis_py(interface, scripted, encrypted, through, authority, caplog, is_known):
+    """A client for one node follows no redirection."""
+    target = scripted()
+    seed = through(encrypted(redirecting(scripted, moved_to("127.0.0.1", (node := through(encrypted(target))).port))))
+    dlm = interface.redlock([f"rediss://127.0.0.1:{seed.port}?ssl_ca_certs={authority.ca}"], 20, 0.05)
+    if is_known:
+        assert dlm.lock("earlier", TTL)
+        seed.reset()
+        node.reset()
+    seed.alerts, node.alerts = 2, 2 * is_known
+    assert dlm.lock("r", TTL).key == target.keys[b"r"]
+    assert not (is_known and "redis-py's client is used" in caplog.text)
+
+
 def test_a_loop_of_redirections_ends_after_five_requests(scripted, caplog):
     first, second = scripted(), scripted()
     for one, other in [(first, second), (second, first)]:

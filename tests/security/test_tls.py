@@ -284,6 +284,21 @@ def test_a_blocked_event_loop_keeps_its_lease_if_handshakes_fail_for_a_while(fau
     assert proxy.alerts == 0
 
 
+def test_asyncio_does_not_fall_back_to_a_synchronous_client(faulty, logged):
+    proxy, url = faulty
+
+    async def main():
+        async with AsyncRedlock([redis.Redis.from_url(url)]) as dlm:
+            assert await dlm.status("r") is None
+            proxy.alerts = 4
+            proxy.reset()
+            async with dlm.mutex("r", timeout=20):
+                assert proxy.alerts == 0
+
+    asyncio.run(main())
+    assert FALLBACK not in logged()
+
+
 # -- the fallback and other settings -----------------------------------------------------------------------------------
 
 

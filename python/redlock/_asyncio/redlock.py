@@ -188,4 +188,6 @@ class AsyncRedlock(BaseRedlock):
         if self._is_closed:
             self._reopen()
         servers = self._servers
-        return AsyncRoute(self, servers if is_unchanged(servers.logins) else self._reconnect(servers.clients), {})
+        if not is_unchanged(servers.logins):
+            servers = self._reconnect(servers.clients, self._items)
+        return AsyncRoute(self, servers, {})

@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import itertools
 import logging
 import re
 import sys
@@ -126,13 +127,15 @@ class Servers:
         self._all_delegated: Servers | None = None
 
     @classmethod
-    def of_clients(cls, clients: Collection[Any], counters: Counters, guards: Guards) -> "Servers":
-        """Return the servers of these clients.
+    def of_clients(
+        cls, clients: Collection[Any], counters: Counters, guards: Guards, async_items: Sequence[Item] = ()
+    ) -> "Servers":
+        """Return the servers of these clients. An asyncio manager also passes its connection list.
 
         Raises:
             Warning: with these settings, no server can be reached.
         """
-        found = [redis_py().endpoint_of(client) for client in clients]
+        found = [redis_py().endpoint_of(*each) for each in itertools.zip_longest(clients, async_items)]
         servers = cls(found, clients, counters, guards)
         for index in () if servers.world else servers.delegated:
             # It is a warning for plain clients and in a mixed list, where callers may not expect it.
@@ -154,7 +157,7 @@ class Servers:
             servers = cls(plain, None, counters, guards)
         else:
             clients = redis_py().connect(items, redis_py().readable_client if is_async else redis_py().client)
-            servers = cls.of_clients(clients, counters, guards)
+            servers = cls.of_clients(clients, counters, guards, items if is_async else ())
         known = servers._native(servers.names)
         if twice := sorted({address for address in known if known.count(address) > 1}):
             raise Warning(f"listed twice: {', '.join(twice)}; each server has one vote")

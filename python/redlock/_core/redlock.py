@@ -217,9 +217,10 @@ class BaseRedlock(Unpicklable):
         """Return the way to the servers for one call."""
         raise NotImplementedError
 
-    def _reconnect(self, clients: Collection[Any]) -> Servers:
+    def _reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> Servers:
         """Make ``_servers`` anew, since the clients or their logins have changed. Leases keep the old ones."""
-        replaced, self._servers = vars(self).get("_servers"), Servers.of_clients(clients, self._counters, self._guards)
+        new = Servers.of_clients(clients, self._counters, self._guards, async_items)
+        replaced, self._servers = vars(self).get("_servers"), new
         if replaced:
             replaced.engine.close()
         return self._servers

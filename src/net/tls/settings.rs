@@ -36,6 +36,8 @@ pub struct TlsSettings {
     pub key_file: Option<PathBuf>,
     /// Whether TLS 1.2 is refused (`ssl_min_version`).
     pub tls13_only: bool,
+    /// Whether the caller can use redis-py's client where rustls fails.
+    pub has_fallback: bool,
 }
 
 /// The certificates that Python's `ssl` trusts by default.
@@ -126,6 +128,7 @@ impl Default for TlsSettings {
             cert_file: None,
             key_file: None,
             tls13_only: false,
+            has_fallback: true,
         }
     }
 }

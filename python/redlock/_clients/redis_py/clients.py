@@ -261,9 +261,12 @@ def async_client(item: Item) -> Any:
     if isinstance(item, Mapping):
         return redis.asyncio.Redis(**_with_shared_provider(item))
     what = "redis+sentinel URL" if isinstance(item, str) else type(item).__qualname__
-    raise TypeError(
-        f"AsyncRedlock cannot use this {what}: with unusual settings, methods or certificates, it must be asynchronous"
-    )
+    raise TypeError(f"AsyncRedlock cannot use this {what}: with unusual settings or methods, it must be asynchronous")
+
+
+def _has_async_client(item: Item) -> bool:
+    text = item.decode() if isinstance(item, bytes) else item
+    return not _is_sentinel_url(text) if isinstance(text, str) else isinstance(item, Mapping) or _is_async(item)
 
 
 def _is_async(item: object) -> bool:
@@ -321,15 +324,18 @@ _KNOWN_FLAGS = ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERI
 _TLS_VERSIONS = {ssl.TLSVersion.TLSv1_2: "1.2", ssl.TLSVersion.TLSv1_3: "1.3"}
 
 
-def endpoint_of(server: SupportsSetEval) -> Endpoint | str:
+def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endpoint | str:
     """Return the endpoint of one redis-py client, or why the engine cannot replace the client.
+
+    ``async_item`` is the item of an asyncio manager from which the client was made.
 
     Raises:
         Warning: with these settings, no server can be reached.
     """
     try:
         connection = _connection(server)
-        return _or_warning(functools.partial(_read, server), connection, _secrets_of(vars(connection)))
+        read = functools.partial(_read, server, has_fallback=async_item is None or _has_async_client(async_item))
+        return _or_warning(read, connection, _secrets_of(vars(connection)))
     except NotNativeError as error:
         return str(error)
 
@@ -406,10 +412,11 @@ def _connection(server: Any) -> Connection:
     return twin(**{option: settings[option] for option in settings.keys() & _HONOURED})
 
 
-def _read(server: Any, connection: Connection) -> Endpoint:
+def _read(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoint:
     username, password = _text(connection.username), _text(connection.password)
     provider = connection.credential_provider and SharedProvider.of(connection.credential_provider)
     current_login = provider.late_credentials if provider else functools.partial(_login_in, live_settings(server))
+    tls = _tls(connection)
     return Endpoint(
         **_place(server, connection),
         db=int(connection.db or 0),
@@ -425,7 +432,7 @@ def _read(server: Any, connection: Connection) -> Endpoint:
         socket_timeout=_chosen("socket_timeout", connection) or None,
         socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
         health_check_interval=connection.health_check_interval or None,
-        tls=_tls(connection),
+        tls=tls and {**tls, "has_fallback": has_fallback},
         max_connections=_max_connections(server),
     )
 
