@@ -18,7 +18,7 @@ use crate::master::identity::{ask_topology, identify};
 use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls;
-use crate::runtime::{Handle, Stream};
+use crate::runtime::{Handle, Stream, on_heap};
 use crate::wire::script::{CompareAndDelete, refuses, unexpected};
 
 /// How many commands can be queued on one connection. There must be room for the releases of all locks when it is
@@ -71,7 +71,7 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
     let mut changed = None;
     loop {
         let endpoint = changed.as_ref().unwrap_or(endpoint);
-        match connect_over(open(endpoint, handle).await?, handshake, endpoint, handle, health).await {
+        match connect_over(on_heap(|| open(endpoint, handle)).await?, handshake, endpoint, handle, health).await {
             Ok(connection) => return Ok(connection),
             Err(LoginError::Final(error)) => return Err(error),
             Err(LoginError::Password(why)) => match endpoint.with_changed_login(handle).await {
@@ -110,10 +110,10 @@ async fn connect_over(
     health: &Health,
 ) -> Result<Connection, LoginError> {
     let protocol = if handshake == Handshake::Resp3 { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
-    let connection = log_in_over(stream, endpoint, handle, protocol).await?;
+    let connection = on_heap(|| log_in_over(stream, endpoint, handle, protocol)).await?;
     let greeting = async {
         match handshake {
-            Handshake::Resp3 | Handshake::Resp2 => greet(&connection, endpoint, handle, health).await,
+            Handshake::Resp3 | Handshake::Resp2 => on_heap(|| greet(&connection, endpoint, handle, health)).await,
             Handshake::Bare => greet_minimally(&connection, health, handle).await,
         }
     };

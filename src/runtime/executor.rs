@@ -23,6 +23,13 @@ pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Makes a future on the heap. With `Box::pin`, the caller's stack frame would have room for the whole future during each
+/// poll. Threads may have only 64 KiB of stack.
+#[inline(never)]
+pub(crate) fn on_heap<'a, F: Future + Send + 'a>(make: impl FnOnce() -> F) -> BoxFuture<'a, F::Output> {
+    Box::pin(make())
+}
+
 /// What a session waits for: descriptors, and the next deadline.
 #[derive(Debug, Default)]
 pub struct Wait {

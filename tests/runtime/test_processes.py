@@ -972,6 +972,27 @@ def test_close_unused_closes_connections_that_no_manager_uses(masters):
 # -- memory ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.check  # only the optimized engine has stack frames this small
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+def test_a_thread_with_64_kib_of_stack_can_lock(masters, fronts, authority, tls):
+    source = """
+    def work():
+        dlm = Redlock(sys.argv[1:])
+        dlm.unlock(dlm.lock("r", 1000))
+        with dlm.mutex("r", fencing=True) as lease, dlm.semaphore("s", 3), dlm.rwlock("w").read:
+            lease.extend()
+            say(lease.owned(), dlm.mutex("r").acquire(timeout=0.1))
+
+    threading.stack_size(64 * 1024)
+    thread = threading.Thread(target=work)
+    thread.start()
+    thread.join()
+    """
+    (server,) = masters(1)
+    url = f"{fronts(server, authority.server).url}?ssl_ca_certs={authority.ca}" if tls else server.url
+    assert run(source, url).strip() == "True False"
+
+
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 @pytest.mark.check
 def test_memory_does_not_grow_over_100_000_pairs_of_lock_and_unlock(masters):
@@ -990,7 +1011,7 @@ def test_memory_does_not_grow_over_100_000_pairs_of_lock_and_unlock(masters):
     pairs(100_000)
     say(rss() - before)
     """
-    grown = int(run(source, *urls(masters(1)), timeout=600))
+    grown = int(run(source, *urls(masters(1)), timeout=280))
     assert grown < 1_000_000  # ten bytes per pair
 
 
