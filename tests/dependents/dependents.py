@@ -51,7 +51,7 @@ def run(python, program, *words, cwd=None):
         capture_output=True,
         text=True,
         cwd=cwd,
-        timeout=600,
+        timeout=280,
         check=False,
     )
     return done.returncode, done.stdout + done.stderr
