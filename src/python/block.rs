@@ -104,7 +104,10 @@ impl Exit {
 fn newest_hold(owner: &Bound<'_, PyAny>) -> PyResult<Option<Hold>> {
     LOOKED_UP.take(); // another greenlet must not take this lookup for its own
     let lease = match owner.getattr_opt(intern!(owner.py(), "_slot"))? {
-        Some(slot) => slot.cast::<Slot>()?.get().lease(owner.py())?,
+        Some(slot) => {
+            let slot = slot.cast::<Slot>()?.get();
+            slot.lease(owner.py())?.or_else(|| slot.oldest_lease(owner.py()))
+        }
         None => Some(owner.clone().unbind()),
     };
     lease.map_or(Ok(None), |lease| Hold::last_of(lease.bind(owner.py())))

@@ -22,7 +22,7 @@ use pyo3::{PyTraverseError, PyVisit, intern};
 
 use crate::python::lease::{HoldId, LeaseState};
 use crate::python::operation::Operation;
-use crate::python::owner::{ContextToken, Runner};
+use crate::python::owner::{ContextToken, Runner, last_hold};
 use crate::runtime::lock;
 
 /// The hold of one block or of one call of `acquire`. It exists before its lease, so an exception can always undo it.
@@ -122,8 +122,16 @@ pub(super) struct Slot {
     is_reentrant: bool,
     /// The oldest first. Those without a hold are removed when one is added.
     occupants: Mutex<Vec<Py<Occupant>>>,
-    /// A context variable with the number of the caller's hold, if the caller is a successor. The first one makes it.
-    successor: OnceLock<Py<PyAny>>,
+    /// Set by the first caller that comes after a lost lease.
+    succession: OnceLock<Succession>,
+}
+
+/// What tells the callers of a mutex apart after a loss. A mutex that has lost no lease does not pay for it.
+struct Succession {
+    /// The number of the first hold that was lost.
+    lost_hold: u64,
+    /// A context variable with the number of the caller's hold.
+    own_hold: Py<PyAny>,
 }
 
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -148,6 +156,11 @@ impl Occupant {
         self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
     }
 
+    /// Whether the lease has ended, and not by the release of its last hold.
+    fn is_lost(&self) -> bool {
+        self.state.get().end_reason().is_some_and(|reason| reason != "released" || self.is_held())
+    }
+
     /// Whether the lease has ended, and only blocks hold it.
     fn makes_way(&self) -> bool {
         let state = self.state.get();
@@ -166,16 +179,22 @@ impl Occupant {
 impl Slot {
     #[new]
     fn new(is_reentrant: bool) -> Self {
-        Self { is_reentrant, occupants: Mutex::default(), successor: OnceLock::new() }
+        Self { is_reentrant, occupants: Mutex::default(), succession: OnceLock::new() }
     }
 
-    /// The lease that the caller may see. Any caller but a successor may work for the oldest block.
+    /// The lease that the caller may see: its own, or else that of the oldest block, for which it may work. A thread or
+    /// a task can outlive the lost block that has started it, so a possible heir of that block sees no later lease.
     #[getter]
     pub(super) fn lease(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let occupants = self.held(py);
-        let hold: u64 = self.successor.get().map_or(Ok(0), |hold| hold.call_method1(py, "get", (0,))?.extract(py))?;
-        let own = occupants.iter().find(|occupant| occupant.get().state.get().owner.hold == hold);
-        Ok(own.or(occupants.first()).map(|occupant| occupant.get().lease.clone_ref(py)))
+        let mut visible = occupants.first();
+        if let Some(succession) = self.succession.get() {
+            let hold: u64 = succession.own_hold.call_method1(py, "get", (0,))?.extract(py)?;
+            let may_be_heir = last_hold(py)? >= succession.lost_hold;
+            let of_hold = |hold| occupants.iter().find(|occupant| occupant.get().state.get().owner.hold == hold);
+            visible = of_hold(hold).or(if may_be_heir { of_hold(succession.lost_hold) } else { visible });
+        }
+        Ok(visible.map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
     /// The lease that keeps the caller out. The caller's own lost block does, since both would have the same context.
@@ -192,15 +211,19 @@ impl Slot {
         let context = self.is_reentrant.then(|| ContextToken::current(py)).transpose()?;
         let occupant = Py::new(py, Occupant { lease, state, context })?;
         let mut occupants = lock(&self.occupants);
+        let lost_hold =
+            occupants.iter().find(|other| other.get().is_lost()).map(|lost| lost.get().state.get().owner.hold);
         let ended: Vec<_> = occupants.extract_if(.., |other| !other.get().is_held()).collect();
-        let is_successor = !occupants.is_empty();
         let is_free = occupants.iter().all(|other| other.get().makes_way());
         occupants.extend(is_free.then(|| occupant.clone_ref(py)));
         drop(occupants); // first, since the end of a lease may run Python code
         drop(ended);
-        if is_free && is_successor {
-            let new = py.import("contextvars")?.call_method1("ContextVar", ("redlock.successor",))?;
-            self.successor.get_or_init(|| new.unbind()).call_method1(py, "set", (hold,))?;
+        if let Some(lost_hold) = lost_hold {
+            let own_hold = py.import("contextvars")?.call_method1("ContextVar", ("redlock.own_hold",))?.unbind();
+            self.succession.get_or_init(|| Succession { lost_hold, own_hold });
+        }
+        if is_free && let Some(succession) = self.succession.get() {
+            succession.own_hold.call_method1(py, "set", (hold,))?;
         }
         Ok(is_free)
     }
@@ -243,6 +266,11 @@ impl Slot {
 }
 
 impl Slot {
+    /// The lease of the oldest occupant that has a hold.
+    pub(super) fn oldest_lease(&self, py: Python<'_>) -> Option<Py<PyAny>> {
+        self.held(py).first().map(|occupant| occupant.get().lease.clone_ref(py))
+    }
+
     /// The occupants that have a hold, the oldest first.
     fn held(&self, py: Python<'_>) -> Vec<Py<Occupant>> {
         lock(&self.occupants).iter().filter(|each| each.get().is_held()).map(|each| each.clone_ref(py)).collect()

@@ -22,7 +22,8 @@ pub(super) fn tools(py: Python<'_>) -> PyResult<&(Py<PyDict>, Py<PyAny>)> {
     })
 }
 
-fn last_hold(py: Python<'_>) -> PyResult<u64> {
+/// The number of the last hold that has acquired a lease in the caller's context, or 0.
+pub(super) fn last_hold(py: Python<'_>) -> PyResult<u64> {
     tools(py)?.1.call_method1(py, intern!(py, "get"), (0,))?.extract(py)
 }
 

@@ -158,6 +158,20 @@ def test_a_lost_task_and_its_children_never_see_the_lease_of_their_successor(mas
     assert seen == [(True, True, False), (True, True, True)]
 
 
+def test_a_thread_that_outlives_its_lost_call_never_sees_the_lease_of_the_successor(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r", timeout=3)
+    with contextlib.suppress(LockLost), mutex as lease:
+        outliving = contextvars.copy_context()  # as in `asyncio.to_thread`
+        dlm.force_release("r")
+        assert not lease.owned()
+    for _ in range(2):
+        with mutex as successor:
+            assert outliving.run(lambda: (mutex.lease, mutex.owned())) == (None, False)
+            assert mutex.lease is contextvars.copy_context().run(lambda: mutex.lease) is successor
+            assert contextvars.Context().run(lambda: mutex.lease) is successor, "a new thread can help the successor"
+
+
 def test_a_lost_block_keeps_its_own_caller_out_since_both_would_have_one_context(masters, caplog):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r")

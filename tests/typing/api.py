@@ -177,6 +177,7 @@ assert_type(mutex.acquire(), bool)
 assert_type(mutex.acquire(blocking=False), bool)
 assert_type(mutex.acquire(timeout=SECOND), bool)
 assert_type(mutex.locked(), bool)
+assert_type(mutex.owned(), bool)
 assert_type(mutex.lease, Lease | None)
 assert_type(mutex.release(), None)
 mutex.lease = None  # type: ignore[misc]  # pyright: ignore[reportAttributeAccessIssue]

@@ -17,9 +17,9 @@ class BaseMutex(BasePrimitive[L]):
     def lease(self) -> L | None:
         """Its lease while it is held through this object, even if that lease is lost; otherwise ``None``.
 
-        A block that has lost its lease does not keep the next caller out, and never sees that caller's lease here.
-        Until the lost block ends, only the next caller and those that inherit its context see the new lease. Other
-        threads see the lost one.
+        A block that has lost its lease does not keep the next caller out. Neither that block nor a task that has
+        inherited its context ever sees the next caller's lease here. Pass the lease itself to other threads: they
+        cannot be told apart, and see the lease of the oldest open block.
         """
         lease: L | None = self._slot.lease
         return lease
