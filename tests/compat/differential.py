@@ -246,7 +246,7 @@ def bad_item(item):
     try:
         return Redlock([item])
     except Warning as error:
-        return [type(error).__name__, str(error)]
+        return [type(error).__name__, str(error).replace("'port'", "***")]  # it may be a password
 
 
 @each(nothing=[], none=None, number=3, mapping={"host": "h"}, text="redis://h")
