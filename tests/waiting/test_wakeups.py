@@ -196,6 +196,7 @@ def test_a_waiter_polls_although_an_earlier_one_has_left_before_the_refusal_came
     proxy = through(server)
     as_user([server], "-client")
     hold([server])
+    server.admin.config_resetstat()
 
     async def main():
         mutex = AsyncRedlock([proxy.url.replace("//", "//waiter:any@")]).mutex("r")
