@@ -179,7 +179,7 @@ impl SharedLease {
 
     /// Releases the lease. Returns what each master answered, or `None` if an earlier release has ended.
     ///
-    /// The lease is lost if the answers show that no quorum had it. Silence is no loss.
+    /// The lease is lost if answers within its validity show that no quorum had it. Silence is no loss.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
         if !self.begin_release(masters.handle().now()) {
             return None;
