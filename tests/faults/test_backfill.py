@@ -260,11 +260,11 @@ def test_releases_are_sent_one_at_a_time_to_a_master_that_refuses_them(servers):
     locks = [dlm.lock(name, TTL) for name in names]
     wait_until(lambda: all(servers[2].get(name) for name in names))
     servers[2].admin.config_set("min-replicas-to-write", 1)
-    before = commands(servers[2], "eval", "evalsha", "delex", "delifeq")
+    before = commands(servers[2], "eval", "evalsha", "delifeq")
     for lock in locks:
         dlm.unlock(lock)
     time.sleep(3)
-    asked = commands(servers[2], "eval", "evalsha", "delex", "delifeq") - before
+    asked = commands(servers[2], "eval", "evalsha", "delifeq") - before
     # Once by `unlock`, once more by the first retry for each lock, and then one lock after another.
     assert asked <= 3 * len(locks)
     servers[2].admin.config_set("min-replicas-to-write", 0)

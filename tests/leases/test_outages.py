@@ -155,7 +155,7 @@ def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, 
         commands = []
         while (seen := monitor.next_command())["command"] != "ECHO end":
             commands += [] if seen["client_type"] == "lua" else seen["command"].split()[:1]
-    assert commands in (["SET", "EVALSHA"], ["SET", "DELIFEQ"], ["SET", "DELEX"])
+    assert commands in (["SET", "EVALSHA"], ["SET", "DELIFEQ"])
 
 
 @pytest.mark.timing
