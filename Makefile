@@ -171,7 +171,7 @@ model: planted # check all states of the fencing protocol within large bounds: t
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
 
 sim-docs: planted # the tables of docs/internals/simulation.md
-	WRITE_DOCS=1 PLANTED_SEEDS=500 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
+	WRITE_DOCS=1 PLANTED_SEEDS=5000 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
 
 chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
 	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
