@@ -90,6 +90,11 @@ pub fn without_signals<T>(start: impl FnOnce() -> T) -> io::Result<T> {
 /// There are no descriptors left.
 pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (near, far) = UnixStream::pair()?;
+    // A write after the other end was closed must not end a program that has restored the default for SIGPIPE.
+    #[cfg(target_vendor = "apple")]
+    for socket in [&near, &far] {
+        rustix::net::sockopt::set_socket_nosigpipe(socket, true)?;
+    }
     Ok((near.into(), far.into()))
 }
 
