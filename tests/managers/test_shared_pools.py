@@ -114,6 +114,7 @@ def test_close_unused_closes_connections_that_no_manager_uses(three):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # fork warns about the tests' threads
+@pytest.mark.linux("an inode for each TCP socket")
 def test_forked_child_does_not_keep_unused_connections_open(three):
     servers, first = three
     reads, writes = os.pipe()

@@ -80,6 +80,7 @@ say(while_held)
 
 
 @pytest.mark.slow
+@pytest.mark.linux("epoll")
 def test_lock_and_unlock_do_not_end_the_next_sleep_early(program, masters):
     """eventlet's `select` switches once for each ready descriptor, and a second switch would end the next wait."""
     said = program(

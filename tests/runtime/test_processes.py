@@ -1047,7 +1047,7 @@ def test_number_of_file_descriptors_does_not_grow_while_masters_fail(masters):
 
 
 @pytest.mark.slow
-@pytest.mark.linux
+@pytest.mark.linux("valgrind")
 @pytest.mark.skipif(shutil.which("valgrind") is None, reason="needs valgrind")
 def test_the_package_can_be_imported_under_valgrind():
     subprocess.run(["valgrind", "--quiet", "--tool=none", sys.executable, "-c", "import redlock"], check=True)

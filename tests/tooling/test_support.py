@@ -211,6 +211,7 @@ def test_proxy_of_a_dead_server_cuts_the_connection(proxied):
         client_of(proxy).ping()
 
 
+@pytest.mark.linux("a backlog of 0")
 def test_syn_black_hole_neither_accepts_nor_refuses():
     with syn_black_hole() as port, pytest.raises(TimeoutError):
         socket.create_connection(("127.0.0.1", port), timeout=0.3)
