@@ -156,6 +156,22 @@ test-windows: .venv/.build .venv/.test # the wheel in Windows' CPython under win
 test-musl: $(TESTABLE) # the engine, built for Linux with musl; installs system packages by apt-get
 	.ci/musl
 
+# zig links for other systems, and conda-forge has their standard libraries of Rust. Both targets need micromamba.
+CROSS := PATH="$(CURDIR)/.venvs/cross/rust/bin:$(CURDIR)/.venvs/cross/bin:$$PATH" CARGO_TARGET_DIR=target/cross
+
+test-arm64: .venvs/cross/rust .venv/.test # the wheel for Linux on arm64, under Debian's qemu
+	rm -rf target/arm64
+	$(CROSS) maturin build --locked --quiet --zig --target aarch64-unknown-linux-gnu --compatibility manylinux_2_28 --out target/arm64
+	.ci/arm64
+
+lint-macos: .venvs/cross/rust # lints the code for macOS, and links a wheel, which nothing here can run
+	$(CROSS) cargo-zigbuild clippy --locked --quiet --target aarch64-apple-darwin --all-targets --features python -- -D warnings
+	$(CROSS) maturin build --locked --quiet --zig --target aarch64-apple-darwin --out target/macos
+
+.venvs/cross/rust: .venvs/cross/.installed
+	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --channel conda-forge --no-deps rust=1.94.0 \
+		rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}=1.94.0
+
 SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
