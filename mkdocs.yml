@@ -54,7 +54,8 @@ nav:
       - Handle timeouts and lost locks: leases.md
       - Use asyncio: asyncio.md
       - Refuse late writes: fencing.md
-      - Migrate from another library: migrating.md
+      - Migrate from redis-py's Lock: from-redis-py.md
+      - Migrate from redlock-py: migrating.md
       - Recipes:
           - A Celery task, once for each order: celery.md
           - A FastAPI endpoint: fastapi.md

@@ -296,7 +296,7 @@ def test_the_unit_tests_of_the_guide_pass_without_a_server(tmp_path, monkeypatch
 
 
 def test_the_key_of_django_redis_in_the_migration_guide_excludes_its_lock(server, tmp_path):
-    (key,) = re.findall(r"django-redis `cache.lock` \| `(\S+)`", (DOCS / "migrating.md").read_text())
+    (key,) = re.findall(r"django-redis `cache.lock` \| `(\S+)`", (DOCS / "from-redis-py.md").read_text())
     caches = {"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": server.url}}
     code = "from django.core.cache import cache\nraise SystemExit(cache.lock('invoices').acquire(blocking=False))"
     module(tmp_path / "old.py", f"import django.conf\ndjango.conf.settings.configure(CACHES={caches})", code)
