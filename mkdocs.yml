@@ -1,7 +1,7 @@
 # `make docs` builds the site into target/site. Nothing is loaded from another host, neither when it is built nor when
 # it is read: no web fonts, no external scripts, no analytics.
 site_name: redlock-rs
-site_description: A distributed lock for Python on Redis or Valkey, which replaces redlock-py without a change in your code
+site_description: A distributed lock for Python on Redis or Valkey, which renews itself and tells you if it is lost
 site_dir: target/site
 docs_dir: docs
 exclude_docs: |
@@ -47,8 +47,9 @@ extra_css: [site.css]
 hooks: [docs/scripts/hooks.py]
 
 nav:
-  - Tutorial:
-      - Your first lock: index.md
+  - Start:
+      - Overview and installation: index.md
+      - Your first lock: tutorial.md
   - How-to guides:
       - Choose a kind of lock: primitives.md
       - Handle timeouts and lost locks: leases.md
