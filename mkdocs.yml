@@ -140,6 +140,7 @@ plugins:
             show_labels: false
             show_signature_annotations: true
             show_object_full_path: false
+            show_overloads: false
             show_root_full_path: false
             show_root_heading: true
             show_source: false

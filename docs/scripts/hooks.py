@@ -31,6 +31,21 @@ class Attributes(griffe.Extension):  # type: ignore[misc] # griffe is in another
             attr.value = None
 
 
+class TypeArguments(griffe.Extension):  # type: ignore[misc] # griffe is in another environment
+    """Shows what mutexes and read-write locks inherit with its real type, in place of a type variable."""
+
+    def on_class(self, *, cls: griffe.Class, **_: object) -> None:
+        """Give the class its own copy of each such attribute. griffe calls this for each class."""
+        if not cls.name.endswith(("Mutex", "RWLock")) or cls.name.startswith("Base"):
+            return
+        base = cls.resolved_bases[0]
+        types = dict(zip(str(base.bases[-1].slice).split(", "), str(cls.bases[0].slice).split(", "), strict=True))
+        for name, member in base.attributes.items():
+            real = " ".join(types.get(word, word) for word in str(member.annotation).split())
+            if real != str(member.annotation):
+                cls.set_member(name, griffe.Attribute(name, annotation=real, docstring=member.docstring, lineno=0))
+
+
 class Twins(griffe.Extension):  # type: ignore[misc] # griffe is in another environment
     """Gives each method for asyncio the description of the method for threads to which its docstring refers."""
 

@@ -148,7 +148,14 @@ def reference(tmp_path_factory):
 def test_the_reference_has_every_public_name(reference):
     shown = re.findall(r'<h\d id="(redlock[\w.]+)"', reference)
     modules = (redlock, instrumentation, otel, testing)
-    assert {name for module in modules for name in public_names(module)} - set(shown) == set()
+    missing = {name for module in modules for name in public_names(module)} - set(shown)
+    assert {name.replace(".AsyncRedlock.", ".Redlock.") for name in missing} - set(shown) == set()
+
+
+def test_the_reference_shows_each_method_of_the_managers_once(reference):
+    shown = re.findall(r'<h\d id="redlock\.(?:Async)?Redlock\.(\w+)"', reference)
+    assert "mutex" in shown
+    assert sorted(shown) == sorted(set(shown))
 
 
 @pytest.fixture(scope="module")
@@ -167,12 +174,14 @@ def test_the_reference_says_which_methods_to_await(texts):
         for name, _ in inspect.getmembers(kind, inspect.iscoroutinefunction)
         if not name.startswith("_")
     }
-    assert "redlock.AsyncRedlock.locked" in coroutines
-    assert {name for name in coroutines if "await" not in texts[name]} == set()
+    (sentence,) = re.findall(r"^Await .*", PAGES["reference/manager.md"].read_text(), re.MULTILINE)
+    listed = {f"redlock.AsyncRedlock.{name}" for name in re.findall(r"`(\w+)`", sentence)}
+    assert listed <= coroutines
+    assert {name for name in coroutines - listed if "await" not in texts[name]} == set()
 
 
 def test_each_entry_of_the_reference_explains_itself(texts):
-    assert {"redlock.Mutex", "redlock.Mutex.acquire", "redlock.AsyncLease.extend"} <= set(texts)
+    assert {"redlock.Mutex", "redlock.Mutex.__enter__", "redlock.AsyncLease.extend"} <= set(texts)
     assert {name for name, text in texts.items() if not text or re.match(r"The same|\S+ for asyncio\.$", text)} == set()
 
 
