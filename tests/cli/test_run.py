@@ -433,6 +433,30 @@ def test_run_reports_processes_of_another_user_that_outlive_the_lock(masters):
         assert run.finish()[0] == 76
 
 
+# macOS refuses signals to a group of zombies. Here, SIGTERM returns only when the command has become a zombie.
+ZOMBIES_REFUSE = """
+import os, signal, sys
+from redlock.cli import main
+
+def killpg(group, number, send=os.killpg):
+    send(group, number)
+    if number == signal.SIGTERM:
+        os.waitid(os.P_PID, group, os.WEXITED | os.WNOWAIT)
+    elif os.waitid(os.P_PID, group, os.WEXITED | os.WNOWAIT | os.WNOHANG):
+        raise PermissionError
+
+os.killpg, sys.argv = killpg, sys.argv[3:]
+main()
+"""
+
+
+@pytest.mark.linux("os.waitid")
+def test_run_does_not_mistake_a_zombie_for_a_process_of_another_user(masters):
+    with Run(masters(1), "exec sleep 60", "--max-hold=500ms", prefix=(sys.executable, "-c", ZOMBIES_REFUSE)) as run:
+        code, _, err = run.finish()
+    assert (code, err) == (76, "error: r: the lock was lost (--max-hold is over); the command ended with 143\n")
+
+
 @pytest.mark.timing
 def test_a_lost_lock_ends_a_stopped_command(masters):
     servers = masters(1)

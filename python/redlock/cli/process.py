@@ -220,6 +220,20 @@ class Command:
         """Send a signal to the whole group."""
         send(self.group, number)
 
+    def is_foreign(self) -> bool:
+        """Whether the whole group runs as another user, so that this process cannot end it: with sudo."""
+        for _ in range(2):  # macOS also refuses signals to a group of zombies, so ask again when those are reaped
+            try:
+                os.killpg(self.group, 0)
+            except PermissionError:
+                time.sleep(POLL)  # gives init the time to reap orphans
+                self.reap()
+                continue
+            except ProcessLookupError:
+                pass
+            return False
+        return True
+
     def pass_on(self, number: int) -> None:
         """Pass a signal on that this process has received."""
         if number == signal.SIGTSTP:
@@ -291,17 +305,6 @@ def send(group: int, number: int) -> bool:
     except PermissionError:  # its members exist, but run as another user
         return True
     return True
-
-
-def is_foreign(group: int) -> bool:
-    """Whether all members of a process group run as another user, so that this process cannot end them: with sudo."""
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return False
 
 
 def terminate(group: int, grace: float) -> bool:

@@ -15,7 +15,7 @@ from redlock._redlock import now
 from redlock.cli import servers
 from redlock.cli.locks import acquired, wait_for
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, as_in_shells, votes
-from redlock.cli.process import POLL, Command, Signals, Terminal, guarded, is_foreign, send, terminate
+from redlock.cli.process import POLL, Command, Signals, Terminal, guarded, send, terminate
 from redlock.cli.status import describe_holder
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ def _wait_for_rest(command: Command, signals: Signals, kill_at: float) -> None:
 
 
 def _report_foreign(out: Output, command: Command, name: str) -> None:
-    if is_foreign(command.group):
+    if command.is_foreign():
         out.warn(f"error: {name}: processes of another user continue without the lock: use `sudo redlock run`")
 
 
