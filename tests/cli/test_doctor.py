@@ -45,7 +45,6 @@ def name(server):
 def test_doctor_finds_no_problem_with_three_good_servers(masters, kind, doctor):
     servers = masters(3)
     code, found = doctor(*places(servers))
-    # Redis 6.2 has no ACL DRYRUN, but the doctor has tried a lock.
     assert (code, found) == (0, [])
     assert all(server.keys() == set() for server in servers)
 
@@ -200,7 +199,6 @@ def test_doctor_finds_a_user_without_rights(spawn, doctor):
         "persistence",
         "clock",
         "commands",
-        "rights",
     }
 
 

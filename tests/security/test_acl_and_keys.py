@@ -283,11 +283,6 @@ def denied(server):
     return {entry["object"]: int(entry["count"]) for entry in server.admin.acl_log()}
 
 
-def test_the_documented_rights_are_those_tested():
-    documented = re.findall(r"ACL SETUSER locker on >password ~lock:\* (.*)", DOCUMENT)
-    assert documented == RULES
-
-
 @pytest.mark.every_kind
 @pytest.mark.parametrize("rights", RULES)
 def test_the_documented_rights_suffice(masters, kind, said, rights):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redlock._redlock import majority
 from redlock.cli.durations import format_duration, percentile
+from redlock.cli.facts import BASIC, RIGHTS
 from redlock.cli.reinstall import REINSTALL
 
 if TYPE_CHECKING:
@@ -293,60 +294,28 @@ def _latency(case: Case) -> Iterator[Finding]:
             )
 
 
-class Right(NamedTuple):
-    """What happens to locks if a user may not call a command."""
-
-    why: str
-    level: Level = "warning"
-
-
-_RIGHTS = {
-    **dict.fromkeys(("set", "eval"), Right("it grants no locks", "wrong")),
-    **dict.fromkeys(("get", "del"), Right("scripts cannot extend or release locks", "wrong")),
-    "pexpire": Right("scripts cannot extend locks"),
-    "evalsha": Right("each call of a script sends its whole text"),
-    "pttl": Right("scripts cannot extend locks, and waiting clients ask more often"),
-    **dict.fromkeys(
-        ("client|tracking", "client|caching"),
-        Right("waiting clients are not notified when the lock is free, and ask more often"),
-    ),
-    **dict.fromkeys(
-        ("psetex", "rpush", "lrange", "lrem"),
-        Right("clients that wait for a lock are served in a random order"),
-    ),
-    "mget": Right("a semaphore reads each of its permits with a command of its own"),
-    "llen": Right("`status` and `inspect` do not show how many clients wait"),
-}
-
-
 def _rights(case: Case) -> Iterator[Finding]:
     for each in case.asked:
-        if each.denied is not None:
-            for command, why, level in _missing(each.denied):
-                remedy = (
-                    "ACL SETUSER: +set +get +del +eval +evalsha +pexpire +pttl +client|tracking +client|caching "
-                    "+psetex +rpush +lrange +mget +lrem +llen, on the locks' names"
-                )
-                yield Finding("rights", level, each.name, f"may not call {command}", why, remedy)
-        elif each.trial != {}:
+        if each.denied is None:
             yield _unknown("rights", each, "ACL DRYRUN is not allowed, or does not exist (before Redis 7)")
-
-
-def _missing(denied: set[str]) -> Iterator[tuple[str, str, Level]]:
-    missing: dict[Right, list[str]] = {}
-    for command, right in _RIGHTS.items():
-        if command in denied:
-            missing.setdefault(right, []).append(command.upper().replace("|", " "))
-    for right, commands in missing.items():
-        yield ", ".join(commands), right.why, right.level
+        elif missing := sorted(f"+{command}" for command in each.denied):
+            features = [name for name, rights in RIGHTS.items() if set(rights.split()).intersection(missing)]
+            yield Finding(
+                "rights",
+                "wrong" if BASIC in features else "warning",
+                each.name,
+                f"does not give the user {' '.join(missing)}",
+                f"that affects {'; '.join(features)}",
+                "add the rights with ACL SETUSER; if the user has them for certain names only, use --name",
+            )
 
 
 def _commands(case: Case) -> Iterator[Finding]:
     for each in case.asked:
-        if each.commands is None:
+        if each.has_eval is None:
             if each.trial is None or not {"lock", "release"}.isdisjoint(each.trial):
                 yield _unknown("commands", each, "COMMAND INFO is not allowed")
-        elif "eval" not in each.commands:
+        elif not each.has_eval:
             yield Finding(
                 "commands",
                 "wrong",
@@ -444,7 +413,7 @@ CHECKS = {
     "persistence": Check("no restart forgets a lock", _persistence, fields=("aof_enabled",)),
     "clock": Check("the clocks agree", _clocks),
     "latency": Check("all are fast enough", _latency),
-    "rights": Check("the user has all rights that locks need", _rights),
+    "rights": Check("the user has the rights for every feature", _rights),
     "commands": Check("each can release locks", _commands),
     "trial": Check("a lock was taken, extended and released on each", _trial),
     "tls": Check("no password is sent without encryption", _encryption, "url"),

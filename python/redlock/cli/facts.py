@@ -31,23 +31,33 @@ if TYPE_CHECKING:
 TIMEOUT = 2.0  # seconds for each question
 CLOCK_SAMPLES = 5
 
-# The commands that locks need, with examples of their arguments. `{name}` is the name of the lock.
-NEEDED: dict[str, tuple[str, ...]] = {
-    "set": ("SET", "{name}", "doctor", "NX", "PX", "1000"),
-    "get": ("GET", "{name}"),
-    "del": ("DEL", "{name}"),
-    "eval": ("EVAL", "return 1", "1", "{name}"),
-    "evalsha": ("EVALSHA", "0" * 40, "1", "{name}"),
-    "pexpire": ("PEXPIRE", "{name}", "1000"),
-    "pttl": ("PTTL", "{name}"),
-    "client|tracking": ("CLIENT", "TRACKING", "ON"),
-    "client|caching": ("CLIENT", "CACHING", "YES"),
-    "psetex": ("PSETEX", "{name}::rlqueue:doctor", "1000", ""),
-    "rpush": ("RPUSH", "{name}::rlqueue", "doctor"),
-    "lrange": ("LRANGE", "{name}::rlqueue", "0", "1"),
-    "mget": ("MGET", "{name}"),
-    "lrem": ("LREM", "{name}::rlqueue", "1", "doctor"),
-    "llen": ("LLEN", "{name}::rlqueue"),
+# The rights of each feature, as docs/security.md shows them. Every feature also needs those of BASIC.
+BASIC = "every lock"
+RIGHTS = {
+    BASIC: "+set +get +del +eval",
+    "sending scripts by their hashes": "+evalsha",
+    "renewal and `min_hold`": "+pttl +pexpire",
+    "the queue": "+client|tracking +client|caching +pttl +psetex +rpush +lrange +lrem +pexpire",
+    "semaphores": "+mget +pttl",
+    "read-write locks": "+pttl +pexpire +zadd +zrem +zscore +zrange +zremrangebyscore",
+    "fencing tokens": "+pttl +pexpire +time",
+    "`status`, `locked`": "+getrange +pttl +llen +mget +type +zrange +zscore",
+    "`force_release`": "+getrange +pttl +llen +mget +type +zrange +zscore +zrem +zremrangebyscore +pexpire",
+    "`locks`": "+getrange +pttl +llen +mget +type +zrange +zscore +scan",
+}
+# SET comes first and DEL last, so that the other commands find a string that expires, and create no key.
+_COMMANDS = ["set", *sorted({word[1:] for each in RIGHTS.values() for word in each.split()} - {"set", "del"}), "del"]
+# Harmless arguments, for the commands that do not just take a key.
+_ARGUMENTS = {
+    "set": "KEY 1 NX PX 60000",
+    "psetex": "KEY 60000 1",
+    "client|tracking": "OFF",
+    "client|caching": "YES",
+    "scan": "0",
+    "time": "",
+    **dict.fromkeys(("eval", "evalsha"), "return 1 KEY"),
+    **dict.fromkeys(("pexpire", "rpush", "zrem", "zscore"), "KEY 60000"),
+    **dict.fromkeys(("getrange", "lrange", "lrem", "zadd", "zrange", "zremrangebyscore"), "KEY 0 0"),
 }
 
 
@@ -65,8 +75,8 @@ class Facts:
         config: the settings of CONFIG GET.
         offset_ms: how far its clock is ahead of ours, with an error of up to ``offset_error_ms``.
         round_trips_ms: how long some round trips took.
-        commands: the commands of :data:`NEEDED` that it has.
-        denied: the commands of :data:`NEEDED` that the user may not call.
+        has_eval: whether it has the command EVAL.
+        denied: the commands of :data:`RIGHTS` that the user may not call.
         sentinels: how many sentinels watch it.
         cluster: the least ID of a node with slots, if it is in a cluster.
         is_delegated: whether redis-py's client has to be used for its TLS.
@@ -84,7 +94,7 @@ class Facts:
     offset_ms: float | None = None
     offset_error_ms: float = 0.0
     round_trips_ms: list[float] = field(default_factory=list)
-    commands: set[str] | None = None
+    has_eval: bool | None = None
     denied: set[str] | None = None
     sentinels: int | None = None
     cluster: str | None = None
@@ -117,7 +127,7 @@ def gather(options: argparse.Namespace) -> list[Facts]:
     clients = probes(urls, TIMEOUT)
     name = f"{options.name}-{secrets.token_hex(4)}"
     with ThreadPoolExecutor(len(clients)) as pool:
-        found = list(pool.map(lambda client: _ask(client, name), clients))
+        found = list(pool.map(lambda client: _ask(client, name, read_only=options.read_only), clients))
     for facts, client, url in zip(found, clients, urls, strict=True):
         if facts.error is None:
             _time(facts, client, name, options.samples)
@@ -131,7 +141,7 @@ def gather(options: argparse.Namespace) -> list[Facts]:
     return found
 
 
-def _ask(client: Any, name: str) -> Facts:
+def _ask(client: Any, name: str, *, read_only: bool) -> Facts:
     facts = _settings(client)
     try:
         _get(client, name)
@@ -142,8 +152,8 @@ def _ask(client: Any, name: str) -> Facts:
         return facts
     facts.info = _allowed(client.info) or {}
     facts.config = _allowed(lambda: {_text(name): _text(value) for name, value in client.config_get("*").items()})
-    facts.commands = _allowed(lambda: _existing(client))
-    facts.denied = _allowed(lambda: _denied(client, name, facts.commands))
+    facts.has_eval = _allowed(lambda: bool(client.execute_command("COMMAND INFO", "eval")[0]))
+    facts.denied = _allowed(lambda: _denied(client, f"{name}-rights", read_only=read_only))
     if facts.info.get("cluster_enabled"):
         facts.cluster = _allowed(lambda: min(_text(each[2][2]) for each in client.execute_command("CLUSTER SLOTS")))
     # Sentinels talk to each other through the masters that they watch.
@@ -183,19 +193,25 @@ def _settings(client: Any) -> Facts:
     return Facts(name_of(client), host, verified, login, by_sentinels)
 
 
-def _existing(client: Any) -> set[str]:
-    names = [name for name in NEEDED if "|" not in name]  # subcommands have no entry before Redis 7
-    found = client.execute_command("COMMAND INFO", *names)
-    return {name for name, entry in zip(names, found, strict=True) if entry} | (NEEDED.keys() - names)
-
-
-def _denied(client: Any, name: str, existing: set[str] | None) -> set[str]:
-    user = client.acl_whoami()
-    denied = set()
-    for command in existing or NEEDED:
-        words = [word.format(name=name) for word in NEEDED[command]]
-        if client.execute_command("ACL DRYRUN", user, *words) not in ("OK", b"OK", True):
-            denied.add(command)
+def _denied(client: Any, name: str, *, read_only: bool) -> set[str] | None:
+    """Return the commands that the user may not call. If ACL DRYRUN is not available, send each command."""
+    user = _allowed(client.acl_whoami)
+    is_dry = _allowed(lambda: client.execute_command("ACL DRYRUN", user, "PING")) is not None
+    if read_only and not is_dry:
+        return None
+    denied, done = set(), set()
+    for command in _COMMANDS:
+        if command in ("rpush", "zadd") and not is_dry and "set" not in done:
+            continue  # it would create a key that never expires
+        words = command.split("|") + [name if w == "KEY" else w for w in _ARGUMENTS.get(command, "KEY").split()]
+        try:
+            answer = client.execute_command(*(("ACL DRYRUN", user) if is_dry else ()), *words)
+            done.add(command)
+            if is_dry and answer not in ("OK", b"OK", True):
+                denied.add(command)
+        except redis.ResponseError as error:  # the server checks the rights before the type and the arguments
+            if isinstance(error, redis.exceptions.NoPermissionError):
+                denied.add(command)
     return denied
 
 

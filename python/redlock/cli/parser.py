@@ -401,8 +401,8 @@ def _list(commands: Any) -> None:
 DOCTOR = """
 Find settings of the servers that can break locks in production, and say what to do about each.
 
-It reads INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. On each server, it also takes, extends and releases a
-lock, unless --read-only is set. If it is not allowed to read something, it reports that as `unknown`.
+It reads INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. Unless --read-only is set, it also takes a test lock, and
+tries the user's rights on a test key. If it is not allowed to read something, it reports that as `unknown`.
 
 exit codes:
     0 if it found no problem
@@ -429,7 +429,7 @@ def _doctor(commands: Any) -> None:
         default="redlock-doctor",
         help="name of the test lock; a random ending is added (default: redlock-doctor)",
     )
-    parser.add_argument("--read-only", action="store_true", help="do not take a test lock")
+    parser.add_argument("--read-only", action="store_true", help="write no test lock and no test key")
     parser.add_argument(
         "--ignore", action="append", default=[], metavar="CHECK", help="leave out the findings of this check"
     )

@@ -1,0 +1,133 @@
+"""One list of rights: docs/security.md shows it, it suffices for each feature, and the doctor checks it."""
+
+from __future__ import annotations
+
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from redlock import Redlock
+from redlock.cli import main
+from redlock.cli.facts import BASIC, RIGHTS
+from support.locks import PROMPT, TTL_SECONDS, manager, take
+from support.servers import wait_until
+
+ALL = {right for rights in RIGHTS.values() for right in rights.split()}
+
+
+def user(server, rights):
+    """Create a user with exactly these rights, and return its URL."""
+    server.admin.execute_command("ACL", "SETUSER", "exact", "reset", "on", ">pw", "~lock:*", *rights)
+    server.admin.acl_log_reset()
+    return f"redis://exact:pw@{server.host}:{server.port}"
+
+
+def mutex(dlm, _):
+    with dlm.mutex("lock:a"):
+        pass
+
+
+def renewal(dlm, _):
+    with dlm.mutex("lock:a", min_hold=TTL_SECONDS) as lease:
+        lease.extend()
+
+
+def queue(dlm, server):
+    lease = take(manager([server]), "lock:a")
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(take, dlm, "lock:a", timeout=PROMPT)
+        wait_until(lambda: server.admin.llen("lock:a::rlqueue") and server.info("tracking_total_keys"))
+        lease.release()
+        waiter.result().release()
+
+
+def semaphore(dlm, _):
+    with dlm.semaphore("lock:a", 2), dlm.semaphore("lock:a", 2):
+        pass
+
+
+def read_and_write(dlm, _):
+    with dlm.rwlock("lock:a").read as lease, dlm.rwlock("lock:a").read:
+        lease.extend()
+    with dlm.rwlock("lock:a").write:
+        pass
+
+
+def fencing(dlm, _):
+    with dlm.mutex("lock:a", fencing=True) as lease:
+        assert lease.token
+
+
+def held_by_others(server):
+    """Hold a mutex, a semaphore and a read lock as the default user. Return the leases by name."""
+    other = manager([server])
+    return {
+        "lock:a": take(other, "lock:a", renew=False),
+        "lock:b": other.semaphore("lock:b", 2, renew=False).acquire(),
+        "lock:c": other.rwlock("lock:c", renew=False).read.acquire(),
+    }
+
+
+def status(dlm, server):
+    for name in held_by_others(server):
+        assert [holder.pid is not None for holder in dlm.status(name).holders] == [True]
+
+
+def forcing(dlm, server):
+    for name in held_by_others(server):
+        assert dlm.force_release(name)
+        assert not dlm.locked(name)
+
+
+def listing(dlm, server):
+    leases = held_by_others(server)
+    assert len(dlm.locks("lock:*")) == len(leases)
+
+
+USES = dict(
+    zip(
+        RIGHTS,
+        (mutex, mutex, renewal, queue, semaphore, read_and_write, fencing, status, forcing, listing),
+        strict=True,
+    )
+)
+
+
+def test_the_page_shows_the_rights_that_the_doctor_checks():
+    page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+    (table,) = re.findall(r"^\| Feature .*?\n\n", page, re.MULTILINE | re.DOTALL)
+    assert dict(re.findall(r"^\| (.*) \| `(.*)` \|$", table, re.MULTILINE)) == RIGHTS
+    (rule,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", page)
+    assert set(rule.split()) == ALL | {"+info", "+config|get"}
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("feature", RIGHTS)
+def test_the_rights_of_a_feature_suffice(masters, feature):
+    (server,) = masters(1)
+    rights = f"{RIGHTS[BASIC]} {RIGHTS[feature]}".split()
+    with Redlock([user(server, rights)]) as dlm:
+        USES[feature](dlm, server)
+    optional = {"info", "evalsha", "delifeq"}
+    assert {entry["object"] for entry in server.admin.acl_log()} <= optional
+
+
+@pytest.mark.every_kind
+def test_the_doctor_names_each_missing_right_and_the_features_that_need_it(masters, capsys):
+    """Such a user may not call ACL DRYRUN."""
+    (server,) = masters(1)
+    for missing in (None, *sorted(ALL)):
+        with pytest.raises(SystemExit):
+            main(["--json", "doctor", user(server, ALL - {missing}), "--name=lock:doctor", "--samples=1"])
+        (found,) = [each for each in json.loads(capsys.readouterr().out)["findings"] if each["check"] == "rights"]
+        if missing is None:
+            assert found["level"] == "ok"
+            assert server.keys() == set()
+            continue
+        assert found["what"] == f"does not give the user {missing}"
+        assert found["level"] == ("wrong" if missing in RIGHTS[BASIC].split() else "warning")
+        assert all(feature in found["why"] for feature, rights in RIGHTS.items() if missing in rights.split())
+        assert all(server.admin.pttl(key) != -1 for key in server.keys())  # noqa: SIM118 - no dictionary
