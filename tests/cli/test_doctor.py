@@ -75,9 +75,16 @@ def test_doctor_with_read_only_writes_nothing(masters, doctor):
     assert before != [server.info("rdb_changes_since_last_save") for server in servers]
 
 
-@pytest.mark.parametrize("count", [1, 2, 4])
-def test_doctor_warns_of_a_bad_number_of_servers(masters, doctor, count):
+@pytest.mark.parametrize("count", [2, 4])
+def test_doctor_warns_of_an_even_number_of_servers(masters, doctor, count):
     assert doctor(*places(masters(count))) == (1, [("count", "warning", None)])
+
+
+def test_doctor_treats_one_server_as_the_ordinary_case(masters, run):
+    code, out, _ = run("doctor", masters(1)[0].url, "--ignore=persistence", "--ignore=latency")
+    assert code == 0
+    assert "ok reach: the server answers" in out
+    assert [word for word in ("servers", " each ", "machines", "twice") if word in out] == []
 
 
 def test_doctor_finds_one_server_under_two_names(masters, doctor):
@@ -100,7 +107,7 @@ def test_doctor_finds_a_server_that_is_down(masters, doctor):
 def test_doctor_finds_that_the_only_server_is_down(masters, doctor):
     (server,) = masters(1)
     server.kill()
-    assert doctor(server.url, ignore=("count",)) == (2, [("reach", "wrong", name(server))])
+    assert doctor(server.url, ignore=()) == (2, [("reach", "wrong", name(server))])
 
 
 @pytest.mark.slow
@@ -112,7 +119,7 @@ def test_doctor_finds_a_server_that_hangs(masters, doctor):
 
 def test_doctor_finds_a_wrong_password(spawn, doctor):
     server = spawn(password="right")
-    code, found = doctor(f"redis://:wrong@127.0.0.1:{server.port}", ignore=("count",))
+    code, found = doctor(f"redis://:wrong@127.0.0.1:{server.port}", ignore=())
     assert (code, found) == (2, [("reach", "wrong", name(server))])
 
 
@@ -148,7 +155,7 @@ def test_doctor_warns_of_replicas_without_sentinels(spawn, doctor):
     master, replica = spawn(), spawn()
     replica.admin.replicaof(master.host, str(master.port))
     wait_until(lambda: master.info("connected_slaves") == 1)
-    assert doctor(master.url, ignore=(*QUIET, "count")) == (1, [("failover", "warning", name(master))])
+    assert doctor(master.url) == (1, [("failover", "warning", name(master))])
 
 
 def test_doctor_finds_an_eviction_policy_if_memory_is_limited(masters, doctor):
@@ -187,12 +194,11 @@ def test_doctor_finds_a_slow_server(masters, doctor, through):
 def test_doctor_finds_a_user_without_rights(spawn, doctor):
     server = spawn(password="pw")
     server.admin.acl_setuser("few", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=["+set", "+get"])
-    code, found = doctor(f"redis://few:pw@127.0.0.1:{server.port}", "--name=lock:doctor", ignore=("count",))
+    code, found = doctor(f"redis://few:pw@127.0.0.1:{server.port}", "--name=lock:doctor", ignore=())
     assert code == 2
     assert ("trial", "wrong", name(server)) in found  # the lock could never be released
     unknown = {check for check, level, _ in found if level == "unknown"}
     assert unknown == {
-        "same-server",
         "role",
         "failover",
         "eviction",
@@ -206,8 +212,8 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
     server = spawn(password="pw")
     server.admin.acl_setuser("some", enabled=True, passwords=["+pw"], keys=["lock:*"], categories=["+@all"])
     url = f"redis://some:pw@127.0.0.1:{server.port}"
-    assert doctor(url, "--name=lock:doctor", ignore=(*QUIET, "count")) == (0, [])
-    code, found = doctor(url, ignore=(*QUIET, "count"))
+    assert doctor(url, "--name=lock:doctor") == (0, [])
+    code, found = doctor(url)
     assert code == 2
     assert ("trial", "wrong", name(server)) in found
 
@@ -231,7 +237,7 @@ def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, leve
             "most", enabled=True, passwords=["+pw"], keys=["*"], categories=["+@all"], commands=f"-{missing}".split()
         )
         url = f"redis://most:pw@127.0.0.1:{server.port}"
-        code, found = doctor(url, "--read-only", ignore=(*QUIET, "count"))
+        code, found = doctor(url, "--read-only")
     finally:
         server.stop()
     assert (code, found) == (2 if level == "wrong" else 1, [("rights", level, name(server))])
@@ -240,21 +246,20 @@ def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, leve
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
 def test_doctor_finds_commands_that_the_provider_disabled(spawn, doctor):
     server = spawn("--rename-command", "EVAL", "")
-    code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "count", "rights"))
+    code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "rights"))
     assert (code, found) == (2, [("commands", "wrong", name(server))])
 
 
 def test_doctor_reports_unknown_persistence_if_config_is_denied(spawn, doctor):
     server = spawn("--rename-command", "CONFIG", "", aof=True)
-    code, found = doctor(server.url, ignore=("count", "latency"))
+    code, found = doctor(server.url, ignore=("latency",))
     assert (code, found) == (1, [("persistence", "unknown", name(server))])
 
 
 def test_doctor_finds_a_certificate_that_is_not_verified(masters, fronts, authority, doctor):
     front = fronts(masters(1)[0], authority.server)
-    ignore = (*QUIET, "count")
-    assert doctor(f"{front.url}?ssl_ca_certs={authority.ca}", ignore=ignore) == (0, [])
-    code, found = doctor(f"{front.url}?ssl_cert_reqs=none", ignore=ignore)
+    assert doctor(f"{front.url}?ssl_ca_certs={authority.ca}") == (0, [])
+    code, found = doctor(f"{front.url}?ssl_cert_reqs=none")
     assert (code, found) == (2, [("tls", "wrong", name(front))])
 
 
@@ -269,7 +274,7 @@ def judged(check, *masters, ttl=10_000):
 @pytest.mark.parametrize("check", ["same-server", "role", "failover", "eviction", "persistence"])
 def test_doctor_reports_what_info_does_not_contain_as_unknown(check):
     """Some providers remove fields."""
-    assert judged(check, Facts("a", info={"redis_version": "99.0.0"})) == [("unknown", "a")]
+    assert judged(check, Facts("a", info={"redis_version": "99.0.0"}), Facts("b", error="down")) == [("unknown", "a")]
 
 
 @pytest.mark.parametrize("offset, level", [(500, None), (-5_000, "warning"), (3_600_000, "wrong")])
@@ -286,6 +291,10 @@ def test_latency_check_compares_with_the_time_of_a_round(slowest, found):
 
 def test_clock_check_blames_this_machine_if_the_servers_agree():
     assert judged("clock", *(Facts(name, offset_ms=7_200_000.0) for name in "abc")) == [("wrong", "this machine")]
+
+
+def test_clock_check_compares_a_single_server_with_this_machine():
+    assert judged("clock", Facts("a", offset_ms=90_000.0)) == [("wrong", "a")]
 
 
 def test_clock_check_does_not_mistake_a_slow_network_for_a_wrong_clock():
@@ -333,7 +342,7 @@ def test_doctor_prints_a_readable_report(masters, capsys, monkeypatch):
     assert lines[first + 2].startswith("    why: ")
     assert lines[first + 3].startswith("    do:  ")
     # A finding that several servers share is printed once.
-    assert f"warning persistence: {name(servers[0])}, {name(servers[1])} has no append-only file" in lines
+    assert f"warning persistence: each of {name(servers[0])}, {name(servers[1])} has no append-only file" in lines
     assert "\x1b" not in out
 
 

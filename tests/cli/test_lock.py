@@ -330,7 +330,7 @@ def test_help(words):
 
 def test_help_lists_exit_codes_and_environment_variables():
     _, out, _ = redlock_("--help")
-    assert "3 if no majority of the servers answered" in out
+    assert "3 if Redis did not answer" in out
     assert "REDLOCK_URLS" in out
 
 

@@ -7,7 +7,6 @@ from collections import defaultdict
 from importlib import metadata
 from typing import TYPE_CHECKING, NamedTuple
 
-from redlock._redlock import majority
 from redlock.cli.durations import format_duration, percentile
 from redlock.cli.facts import BASIC, RIGHTS
 from redlock.cli.reinstall import REINSTALL
@@ -77,9 +76,10 @@ class Check(NamedTuple):
 def judge(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
     """Return all findings, the worst first. A check without problems has one finding that says so."""
     case = Case(servers, options.ttl)
+    left_out = [*options.ignore, *(("count", "same-server", "same-machine") if len(servers) == 1 else ())]
     findings = []
     for name, check in CHECKS.items():
-        if name not in options.ignore and (case.asked or check.needs == "url"):
+        if name not in left_out and (case.asked or check.needs == "url"):
             findings += _findings(name, check, case)
     order: list[Level] = ["wrong", "warning", "unknown", "ok"]
     return sorted(findings, key=lambda finding: order.index(finding.level))
@@ -95,7 +95,8 @@ def _findings(name: str, check: Check, case: Case) -> list[Finding]:
         else:
             known.append(each)
     found += check.find(case._replace(servers=known))
-    return found or [Finding(name, "ok", None, check.title)]
+    title = check.title.format(each="the server" if len(case.servers) == 1 else "each server")
+    return found or [Finding(name, "ok", None, title)]
 
 
 def _reachable(case: Case) -> Iterator[Finding]:
@@ -106,24 +107,19 @@ def _reachable(case: Case) -> Iterator[Finding]:
                 "wrong",
                 each.name,
                 f"does not answer: {each.error}",
-                "a server that does not answer has no vote, so fewer of the others may fail",
+                "it grants no locks" + (", so fewer of the other servers may fail" if case.servers[1:] else ""),
                 "start it, open the network to it, or correct its URL and login",
             )
 
 
 def _count(case: Case) -> Iterator[Finding]:
-    count, least = len(case.servers), 3
-    needed = majority(count)
-    why = f"a majority is {needed} of {count}: {count - needed} may fail"
-    if count < least:
-        yield Finding("count", "warning", None, f"{count} of at least {least} servers", why, "use 3 or 5 servers")
-    elif count % 2 == 0:
+    if (count := len(case.servers)) % 2 == 0:
         yield Finding(
             "count",
             "warning",
             None,
             f"an even number of servers: {count}",
-            f"{why}, as with {count - 1}; and two clients can get one half each",
+            f"no more of them may fail than of {count - 1}, and two clients can get one half each",
             f"use {count - 1} or {count + 1}, and change one at a time",
         )
 
@@ -178,7 +174,7 @@ def _role(case: Case) -> Iterator[Finding]:
                 "wrong",
                 each.name,
                 "is a replica",
-                "it has no vote while it is read-only; if it is writable, its next resynchronization deletes locks",
+                "it grants no locks while it is read-only; if it is writable, a resynchronization deletes locks",
                 "list its master instead, or make it a master: REPLICAOF NO ONE",
             )
 
@@ -259,7 +255,7 @@ def _clocks(case: Case) -> Iterator[Finding]:
     told = [each for each in case.asked if each.offset_ms is not None]
     offsets = [(each.name, each.offset_ms or 0.0, each.offset_error_ms) for each in told]
     clocks = [("this machine", 0.0, 0.0), *offsets]
-    middle = statistics.median(offset for _, offset, _ in clocks)
+    middle = statistics.median(offset for _, offset, _ in clocks) if offsets[1:] else 0.0  # two have no middle
     for name, offset, error in clocks if offsets else []:
         off = abs(offset - middle) - error
         if off > CLOCK_WARNING_MS:
@@ -288,8 +284,8 @@ def _latency(case: Case) -> Iterator[Finding]:
                 "wrong" if p99 > timeout else "warning",
                 each.name,
                 f"is slow: p50 {format_duration(percentile(each.round_trips_ms, 50))}, p99 {format_duration(p99)}",
-                f"with a TTL of {format_duration(case.ttl_ms)}, a round waits up to {format_duration(timeout)} for a "
-                "server, and the lock is valid for less time",
+                f"with a TTL of {format_duration(case.ttl_ms)}, a call waits up to {format_duration(timeout)} for a "
+                "reply, and the lock is valid for less time",
                 "move it nearer, check its SLOWLOG, or use a longer TTL",
             )
 
@@ -403,19 +399,19 @@ def _unknown(check: str, each: Facts, what: str) -> Finding:
 
 
 CHECKS = {
-    "reach": Check("all servers answer", _reachable, "url"),
-    "count": Check("a good number of servers", _count, "url"),
-    "same-server": Check("all are different servers", _distinct, fields=("run_id",)),
-    "same-machine": Check("all are on different machines", _machines, "url"),
-    "role": Check("all are masters", _role, fields=("role",)),
+    "reach": Check("{each} answers", _reachable, "url"),
+    "count": Check("the number of servers is odd", _count, "url"),
+    "same-server": Check("no server is listed twice", _distinct, fields=("run_id",)),
+    "same-machine": Check("the servers are on different machines", _machines, "url"),
+    "role": Check("{each} is a master", _role, fields=("role",)),
     "failover": Check("no replica can be promoted without its locks", _failover, fields=("connected_slaves",)),
     "eviction": Check("no lock is evicted", _eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")),
     "persistence": Check("no restart forgets a lock", _persistence, fields=("aof_enabled",)),
-    "clock": Check("the clocks agree", _clocks),
-    "latency": Check("all are fast enough", _latency),
+    "clock": Check("the clock of {each} agrees with that of this machine", _clocks),
+    "latency": Check("{each} is fast enough", _latency),
     "rights": Check("the user has the rights for every feature", _rights),
-    "commands": Check("each can release locks", _commands),
-    "trial": Check("a lock was taken, extended and released on each", _trial),
-    "tls": Check("no password is sent without encryption", _encryption, "url"),
+    "commands": Check("{each} runs scripts", _commands),
+    "trial": Check("a test lock was taken, extended and released on {each}", _trial),
+    "tls": Check("no password is sent to another machine without encryption", _encryption, "url"),
     "installed": Check("no other package `redlock` is installed", _installed, "url"),
 }

@@ -60,7 +60,7 @@ def _format(servers: Sequence[Facts], findings: Sequence[Finding]) -> str:
         same.setdefault(each._replace(server=None), []).append(each.server or "")
     for each, names in same.items():
         light = colorize("●" if color else each.level, _COLORS[each.level], on=color)
-        whose = ", ".join(filter(None, names))
+        whose = ("each of " if names[1:] and all(names) else "") + ", ".join(filter(None, names))
         lines.append(f"{light} {colorize(each.check, 'bold', on=color)}: {whose}{whose and ' '}{printable(each.what)}")
         lines += [f"    {mark} {text}" for mark, text in (("why:", each.why), ("do: ", each.remedy)) if text]
     return "\n".join(lines)

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 DEMO = "demo"
 EPILOG = """
 environment:
-    REDLOCK_URLS  the servers' URLs, separated by whitespace or commas. It is used if there is no --redis and no
-                  --urls-file. Put URLs with passwords here or into a file, because all users of the machine can read
-                  arguments.
+    REDLOCK_URLS  the server's URL, such as redis://localhost:6379; separate several by whitespace or commas.
+                  It is used if there is no --redis and no --urls-file. Put a URL with a password here or into a
+                  file, because all users of the machine can read arguments.
     NO_COLOR      if set, there are no colours. Colours are used only on a terminal.
 
 durations:
@@ -27,9 +27,9 @@ durations:
 
 exit codes:
     0 if the action succeeded
-    1 if it did not: others hold the lock, or no server held it with this key
+    1 if it did not: others hold the lock, or it was not held with this key
     2 if there was an error with the options
-    3 if no majority of the servers answered
+    3 if Redis did not answer (of several servers: no majority)
     `run`, `status` and `doctor` have others: see their --help
 """
 
@@ -38,7 +38,7 @@ class Parser(argparse.ArgumentParser):
     """A parser that can leave the arguments after ``--`` unread, as ``options.command``, for another program."""
 
     runs_command = False
-    man_short_description = "distributed locks over N independent Redis servers"  # what argparse-manpage looks for
+    man_short_description = "distributed locks on Redis"  # what argparse-manpage looks for
 
     def error(self, message: str) -> NoReturn:
         """Print an error and exit. If a URL is in the wrong place, the error does not contain its secrets.
@@ -79,7 +79,7 @@ def build() -> Parser:
     """Return the parser of the command. ``options.function`` names the module and the function to call."""
     parser = Parser(
         prog="redlock",
-        description="Distributed locks over N independent Redis servers.",
+        description="Distributed locks on one Redis server, or on several independent ones.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=EPILOG,
     )
@@ -102,11 +102,11 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
         default=default,
         action="append",
         metavar="URL",
-        help="the URL of a server; repeat it for each server (default: REDLOCK_URLS)",
+        help="the server's URL; repeat the option for several servers (default: REDLOCK_URLS)",
     )
     suppress = argparse.SUPPRESS
     parser.add_argument(
-        "--urls-file", default=suppress, metavar="FILE", help="read the URLs from a file; - means standard input"
+        "--urls-file", default=suppress, metavar="FILE", help="read URLs from a file; - means standard input"
     )
     parser.add_argument("--json", action="store_true", default=suppress, help="print the result as JSON")
     parser.add_argument("-v", "--verbose", action="store_true", default=suppress, help="print the debug log to stderr")
@@ -153,7 +153,7 @@ def _add_guards(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="count a server only when N of its replicas have the lock (default: 0)",
+        help="accept a lock only when N of the server's replicas have it (default: 0)",
     )
     parser.add_argument(
         "--restart-guard",
@@ -173,14 +173,14 @@ def _add_owner(parser: argparse.ArgumentParser) -> None:
 RUN = """
 Run a command while holding a lock. The lock is renewed while the command runs, and released when it has ended.
 
-`redlock run` passes signals on to the command. If the lock is lost, because too few servers answer or another client
+`redlock run` passes signals on to the command. If the lock is lost, because Redis does not answer or another client
 has taken it, the command and its child processes get SIGTERM shortly before the lock ends, and SIGKILL after
 --kill-after. The same happens when --max-hold is over, and if `redlock run` itself is killed. Background processes
 that are still running when the command ends continue without the lock.
 
 environment of the command:
     REDLOCK_NAME     the name of the lock
-    REDLOCK_KEY      its key, for `redlock extend` and `redlock unlock`
+    REDLOCK_KEY      its key: the secret for `redlock extend` and `redlock unlock`
     REDLOCK_TOKEN    its fencing token, with --fencing
     REDLOCK_HOLDERS  who holds this lock, and the locks of each `redlock run` around this one
     REDLOCK_URLS     the same as for `redlock run`, unless --hide-urls is set
@@ -188,7 +188,7 @@ environment of the command:
 exit codes:
     that of the command, or 128 + n if signal n ended it; 126 if it cannot be run, 127 if it cannot be found
     75 if others hold the lock, so the command was not run (see --conflict-exit-code)
-     3 if no majority of the servers answered, or has fencing tokens, so the command was not run
+     3 if Redis did not answer (of several servers: no majority), or gave no fencing token, so the command was not run
     76 if the lock was lost, or --max-hold was over; the command may have succeeded
      2 if there was an error with the options
 
@@ -198,7 +198,7 @@ examples:
     ENTRYPOINT ["redlock", "run", "leader", "--wait", "forever", "--", "/app"]  (Dockerfile)
 
 in a crontab, on each machine:
-    REDLOCK_URLS="redis://a:6379 redis://b:6379 redis://c:6379"
+    REDLOCK_URLS=redis://cache:6379
     * * * * *  /usr/local/bin/redlock run poll --min-hold 30s --quiet-conflict -- /usr/local/bin/poll
 """
 
@@ -217,7 +217,7 @@ def _run(commands: Any) -> None:
         "--ttl",
         type=durations.ttl,
         default=10_000,
-        help="how long the servers keep the lock if this machine dies (default: 10s)",
+        help="how long Redis keeps the lock if this machine dies (default: 10s)",
     )
     parser.add_argument(
         "-w",
@@ -274,7 +274,7 @@ def _run(commands: Any) -> None:
 
 
 LOCK = """
-Acquire a lock and print its key. The lock ends after VALIDITY, unless it is extended.
+Acquire a lock and print its key: the secret that releases it. The lock ends after VALIDITY, unless it is extended.
 
 To try only once, set --retry-count=0. To wait without a limit, set --retry-count=-1. Otherwise it waits for
 --retry-count times --retry-delay at most, and tries again as soon as the lock is released.
@@ -304,7 +304,7 @@ def _lock(commands: Any) -> None:
         "validity",
         type=durations.bare_ttl,
         metavar="VALIDITY",
-        help="how long the servers keep the lock: a duration, or milliseconds",
+        help="how long Redis keeps the lock: a duration, or milliseconds",
     )
 
 
@@ -337,7 +337,7 @@ def _extend(commands: Any) -> None:
         "ttl",
         type=durations.bare_ttl,
         metavar="TTL",
-        help="how long the servers keep the lock from now on: a duration, or milliseconds",
+        help="how long Redis keeps the lock from now on: a duration, or milliseconds",
     )
 
 
@@ -350,7 +350,7 @@ exit codes:
     0 if the lock, or a permit of the semaphore, is held
     1 if it is free
     2 if there was an error with the options
-    3 if no majority of the servers answered
+    3 if Redis did not answer (of several servers: no majority)
 """
 
 
@@ -371,8 +371,8 @@ def _status(commands: Any) -> None:
 LIST = """
 List the locks that are held, the oldest first.
 
-SCAN goes through all keys of the servers, and the beginning of each string whose name matches is read. So give a
-pattern if the servers also have other data.
+SCAN goes through all keys in Redis, and the beginning of each string whose name matches is read. So give a
+pattern if Redis also has other data.
 
 examples:
     redlock list 'orders:*'
@@ -399,7 +399,7 @@ def _list(commands: Any) -> None:
 
 
 DOCTOR = """
-Find settings of the servers that can break locks in production, and say what to do about each.
+Find settings of Redis that can break locks in production, and say what to do about each.
 
 It reads INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. Unless --read-only is set, it also takes a test lock, and
 tries the user's rights on a test key. If it is not allowed to read something, it reports that as `unknown`.
@@ -410,14 +410,14 @@ exit codes:
     2 if something is wrong, or there was an error with the options
 
 examples:
-    redlock doctor redis://a:6379 redis://b:6379 redis://c:6379
+    redlock doctor redis://localhost:6379
     redlock doctor --ttl 2s --ignore persistence --json
 """
 
 
 def _doctor(commands: Any) -> None:
     parser = _add(commands, "doctor", "doctor.doctor", "find settings that can break locks in production", DOCTOR)
-    parser.add_argument("urls", nargs="*", metavar="URL", help="the URL of a server (default: see --redis)")
+    parser.add_argument("urls", nargs="*", metavar="URL", help="the server's URL, or several (default: see --redis)")
     parser.add_argument(
         "--ttl",
         type=durations.ttl,

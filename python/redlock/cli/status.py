@@ -83,7 +83,7 @@ def describe(found: LockStatus, count: int) -> str:
 
     def hold(holder: Holder) -> str:
         left = "never expires" if holder.remaining is None else f"{_duration(holder.remaining)} left"
-        return f"{describe_holder(holder)}, {left}, on {holder.servers} of {_count(count, 'server', 'servers')}"
+        return f"{describe_holder(holder)}, {left}" + (f", on {holder.servers} of {count} servers" if count > 1 else "")
 
     name = printable(_name(found))
     waiting = f"; {_count(found.waiting, 'process', 'processes')} waiting" if found.waiting else ""
