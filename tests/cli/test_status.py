@@ -19,7 +19,7 @@ from support.servers import wait_until
 pytestmark = pytest.mark.once
 
 ME = f"{socket.gethostname()}:{os.getpid()}"
-SINCE = r"since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC \([\d.]+m?s\)"
+SINCE = r"since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC \([\d.]+m?s ago\)"
 
 
 @pytest.fixture

@@ -354,7 +354,8 @@ def test_a_call_that_gives_up_names_the_holder_and_its_age(interface, servers, p
     semaphore = manager(servers).semaphore("r", permits, owner="worker-7")
     with ThreadPoolExecutor(1) as pool:  # this thread would be told that it waits for itself
         leases = [pool.submit(semaphore.acquire).result() for _ in range(permits)]
-    text = rf"lock 'r' is held by worker-7 \({ME}\) for \d+\.\d s{' and by others' * (permits > 1)}$"
+    others = ", and by others" * (permits > 1)
+    text = rf"lock 'r' is held by worker-7 \({ME}\), which acquired it \d+\.\d s ago{others}$"
     with pytest.raises(LockContended, match=text), interface.manager(servers).semaphore("r", permits, timeout=0.2):
         pass
     for lease in leases:

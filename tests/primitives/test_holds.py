@@ -161,7 +161,7 @@ def test_requests_that_share_a_thread_do_not_share_a_reentrant_mutex(has_held_be
 
     first = dependency()
     contextvars.copy_context().run(next, first)
-    with pytest.raises(LockContended, match=r"held by \S+ for"):
+    with pytest.raises(LockContended, match=r"held by \S+, which acquired it"):
         contextvars.copy_context().run(next, dependency())
     with ThreadPoolExecutor(1) as pool:
         pool.submit(next, first, None).result()

@@ -174,7 +174,6 @@ def describe_holders(outcome: Outcome) -> str:
     oldest = min(holders, key=oldest_first)
     if oldest.age is None:
         return str(oldest)
-    if oldest.state == "min_hold":
-        return f"the min_hold of {oldest}, which got it {oldest.age:.1f} s ago"
-    others = " and by others" if len({each.digest for each in holders}) > 1 else ""
-    return f"{oldest} for {oldest.age:.1f} s{others}"
+    who = f"the min_hold of {oldest}" if oldest.state == "min_hold" else oldest
+    others = ", and by others" if len({each.digest for each in holders}) > 1 else ""
+    return f"{who}, which acquired it {oldest.age:.1f} s ago{others}"

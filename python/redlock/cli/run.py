@@ -99,7 +99,7 @@ def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = Fa
             if any(each.digest in around for each in status.holders):
                 return "held by the `redlock run` around this one"
             if by_name and (holders := [each for each in status.holders if each.permit <= options.permits]):
-                return describe_holder(holders[0]) + (" and by others" if holders[1:] else "")
+                return describe_holder(holders[0]) + (", and by others" if holders[1:] else "")
     return CONTENDED
 
 

@@ -96,10 +96,10 @@ def describe(found: LockStatus, count: int) -> str:
 
 
 def describe_holder(holder: Holder) -> str:
-    """Return who holds a lock, and for how long already."""
+    """Return who holds a lock, and since when."""
     if holder.since is None:
         return f"held by {holder}"
-    since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_duration(holder.age)})"
+    since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_duration(holder.age)} ago)"
     return (
         f"released by {holder}, kept by min_hold {since}" if holder.state == "min_hold" else f"held by {holder} {since}"
     )
