@@ -17,19 +17,22 @@ class Mutex(BaseMutex[Lease], Primitive):
     __module__ = "redlock"
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:  # noqa: FBT001, FBT002
-        """Take the lock. Without a timeout, this also waits for the end of an outage, and logs a warning.
+        """Take the lock.
+
+        If others still hold the lock when this call's ``timeout`` is over, the call returns ``False``. A call without
+        a timeout uses the one from ``mutex(name, timeout=...)``, and raises :class:`LockContended` instead. With
+        neither timeout, the call waits without a limit, even through an outage, of which it logs a warning.
 
         Args:
             blocking: whether to wait while another client holds it.
-            timeout: seconds to wait at most; -1 or ``None``: the ``timeout`` of this object, by default no limit.
+            timeout: seconds to wait at most. -1 and ``None`` mean that this call has no timeout.
 
         Returns:
             Whether it was acquired. ``False`` means that others hold it, or are ahead in the queue.
 
         Raises:
             QuorumUnavailable: no majority of the servers answered, or a majority refuses this client.
-            LockContended: the ``timeout`` of this object has ended a call that set no limit itself. As with
-                :class:`threading.Lock`, such a call never returns ``False``.
+            LockContended: the mutex's own timeout is over.
             LockLost: the lease was lost before this call could return it, or the outer hold has lost it.
             ValueError: another negative timeout, or a timeout without ``blocking``.
             OverflowError: a timeout above :data:`threading.TIMEOUT_MAX`.

@@ -28,7 +28,7 @@ class Primitive(BasePrimitive[Lease]):
         """Wait for the lock, and return its lease. The end of the block releases it.
 
         Raises:
-            LockContended: others still hold it at the end of this object's ``timeout``.
+            LockContended: others still hold it when the ``timeout`` that it was created with is over.
             QuorumUnavailable: no majority of the servers answered until then, or a majority refuses this client.
             FencingUnavailable: no majority of the servers runs the scripts of ``fencing``.
             LockLost: at the end of the block, if the lock was not held all the time and the body raised nothing.
