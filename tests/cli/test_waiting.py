@@ -16,7 +16,7 @@ WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "
 CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "no answer from Redis at 127.0.0.1:{}/0"}
 LIMIT = 1.5  # the second that is promised, and some time for a busy machine
 
-pytestmark = [pytest.mark.once, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
+pytestmark = [pytest.mark.once, pytest.mark.timing, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
 
 
 def next_line(process, timeout):
