@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join3};
 use futures_util::{FutureExt, StreamExt};
 use redis::{Value, cmd};
 
@@ -51,7 +51,7 @@ pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) 
         let readers = readers(master, &entries).await;
         Ok(Known { entries: [entries, readers, held].concat(), waiting, failure })
     };
-    join_all((0..masters.len()).map(look)).await
+    masters.ask_all(look).await
 }
 
 /// Asks whether a `quorum` has a lock now. Also returns what each master has answered.
@@ -78,7 +78,7 @@ pub(super) async fn ownership(
         });
         quorum::ownership(&shown.collect::<Vec<_>>(), quorum)
     };
-    fanout.take_until(|fanout| decide(fanout) != Ownership::Unknown).await;
+    masters.await_needed(fanout.take_until(|fanout| decide(fanout) != Ownership::Unknown)).await;
     let ownership = decide(&fanout);
     masters.handle().spawn(fanout.rest.count().map(drop));
     (ownership, fanout.answers)

@@ -1,6 +1,5 @@
 //! Finds the locks among all keys of the masters, one batch after another. Source: `SCAN` in the Redis documentation.
 
-use futures_util::future::join_all;
 use redis::{Value, cmd};
 
 use crate::address::Address;
@@ -46,7 +45,7 @@ pub async fn next_batch(masters: &Masters, pattern: &[u8], scans: &[Result<Scan,
     let go_on = |index: usize| async move {
         advance(&masters[index], pattern, scans.get(index).cloned().unwrap_or_else(|| Ok(Scan::default()))?).await
     };
-    join_all((0..masters.len()).map(go_on)).await
+    masters.ask_all(go_on).await
 }
 
 async fn advance(master: &Master, pattern: &[u8], scan: Scan) -> Result<Scan, Error> {

@@ -1,5 +1,7 @@
 """Calls wait for a silent server without which they cannot decide. test_differential.py has `lock` and `unlock`."""
 
+import threading
+
 import pytest
 
 from support.locks import TTL, TTL_SECONDS, held
@@ -18,3 +20,17 @@ def test_a_lease_works_on_a_server_that_is_always_slow(interface, masters, throu
         lease.extend(3 * TTL_SECONDS)
         assert servers[0].admin.pttl("r") > TTL
     assert held(servers) == [None]
+
+
+@pytest.mark.parametrize("call", ["owned", "locked", "status", "locks"])
+def test_a_question_outlasts_a_short_stall_of_the_only_server(interface, masters, call):
+    (server,) = masters(1)
+    dlm = interface.manager([server])
+    with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
+        server.freeze()
+        thaw = threading.Timer(0.8, server.thaw)
+        thaw.start()
+        try:
+            assert lease.owned() if call == "owned" else getattr(dlm, call)("r")
+        finally:
+            thaw.join()
