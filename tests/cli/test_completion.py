@@ -52,7 +52,12 @@ def read_until(terminal, text):
     "script, shell, setup",
     [
         ("bash", ["bash", "--norc", "-i"], "source ./_redlock"),
-        ("zsh", ["zsh", "-f", "-i"], "fpath=($PWD $fpath); autoload -Uz compinit; compinit -u -D"),
+        pytest.param(
+            "zsh",
+            ["zsh", "-f", "-i"],
+            "fpath=($PWD $fpath); autoload -Uz compinit; compinit -u -D",
+            marks=pytest.mark.check,
+        ),
     ],
     ids=["bash", "zsh"],
     indirect=["script"],
@@ -74,6 +79,7 @@ def test_tab_completes_in_bash_and_zsh(script, shell, setup):
         os.waitpid(pid, 0)
 
 
+@pytest.mark.check
 @pytest.mark.parametrize("script", ["fish"], indirect=True)
 def test_fish_completes(script):
     for line, completed in LINES.items():
