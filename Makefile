@@ -51,7 +51,8 @@ test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on
 	@.ci/total test-python test-rust
 
 check: dev ## slow tests, lints, types, documentation, recipes, planted bugs, other interpreters, dependents
-	@.ci/total 'test-slow test-matrix test-recipes test-dependents' 'lint check-groups test-schedules test-planted'
+	@.ci/total 'test-slow test-matrix test-recipes test-dependents' \
+		'lint check-groups test-schedules test-planted$(if $(OLDEST_RUST), check-oldest-rust)'
 
 dev: $(TESTABLE) .venv/.check # .venv with the engine and all tools; Python changes need no rebuild
 
@@ -149,6 +150,11 @@ check-groups: | $(UV) # what `demo` and `test` install has wheels for each inter
 			pyproject.toml --extra demo --group build --group test --group redis-py >/dev/null \
 			|| { echo "no wheels for Python $$python on $$platform"; exit 1; }; \
 	done; done
+
+# OLDEST_RUST may name a folder with that Rust's programs. Otherwise rustup installs them.
+check-oldest-rust: | .venv/bin/python # all targets compile with the oldest Rust that Cargo.toml allows
+	$(if $(OLDEST_RUST),PATH="$(OLDEST_RUST):$$PATH",rustup run --install $(RUST_VERSION)) \
+		cargo check --locked --quiet --all-targets --features python --target-dir target/oldest-rust
 
 test-windows: .venv/.build .venv/.test # the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
 	.ci/windows

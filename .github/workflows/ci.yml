@@ -57,7 +57,7 @@ jobs:
           TARGETS: ${{ matrix.targets }}
 
   oldest-rust:
-    name: Rust 1.88
+    name: make check-oldest-rust
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -66,8 +66,7 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.88 --profile minimal # Cargo.toml's rust-version
-      - run: cargo +1.88 check --locked --features python
+      - run: make check-oldest-rust
 
   windows:
     name: The engine on Windows

@@ -60,6 +60,7 @@ def ci_run(folder, command, micromamba="true"):
     """Return the output of `.ci/run`, which runs this command in place of the targets, and installs nothing."""
     (folder / ".ci").mkdir()
     (folder / ".ci/run").symlink_to(CI / "run")
+    (folder / "Cargo.toml").symlink_to(CI.parent / "Cargo.toml")
     for name, script in {
         ".ci/total": command,
         "bash_env": f"type() {{ :; }}; micromamba() {{ {micromamba}; }}",
@@ -78,10 +79,11 @@ def test_ci_repeats_only_tests_that_are_marked_timing(tmp_path):
     assert "1 failed, 1 passed, 1 rerun" in output
 
 
+@pytest.mark.parametrize("variable, excuse", [("NEWEST_PYTHON", "is not tested"), ("OLDEST_RUST", "is not checked")])
 @pytest.mark.parametrize("micromamba, has_it", [("true", True), ("false", False)])
-def test_ci_gets_the_newest_python_or_says_that_it_cannot(micromamba, has_it, tmp_path):
-    output = ci_run(tmp_path, 'echo "runs with $NEWEST_PYTHON."', micromamba)
-    assert ("runs with ." not in output, "is not tested" not in output) == (has_it, has_it)
+def test_ci_gets_other_versions_or_says_that_it_cannot(variable, excuse, micromamba, has_it, tmp_path):
+    output = ci_run(tmp_path, f'echo "runs with ${variable}."', micromamba)
+    assert ("runs with ." not in output, excuse not in output) == (has_it, has_it)
     assert "runs with" in output
 
 
