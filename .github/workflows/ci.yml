@@ -79,5 +79,5 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install stable --profile minimal
-      - run: python tests/simulation/plant.py
-      - run: cargo test --locked --features planted-bugs --manifest-path target/planted/Cargo.toml --lib --test simulation
+      - run: .ci/engine
+        shell: bash
