@@ -88,6 +88,21 @@ def test_ci_gets_other_versions_or_says_that_it_cannot(variable, excuse, microma
 
 
 @pytest.mark.parametrize(
+    "tag, version, section, status",
+    [
+        ("v1.0.0", "1.0.0", "1.0.0", 0),
+        ("v1.0.1", "1.0.0", "1.0.0", 1),
+        ("v1.0.0", "1.0.0-rc.2", "1.0.0", 1),
+        ("v1.0.0", "1.0.0", "Unreleased", 1),
+    ],
+)
+def test_a_release_needs_one_version_in_the_tag_the_package_and_the_changelog(tag, version, section, status, tmp_path):
+    (tmp_path / "Cargo.toml").write_text(f'[package]\nrust-version = "1.88"\nversion = "{version}"\n')
+    (tmp_path / "CHANGELOG.md").write_text(f"# Changelog\n\n## {section}\n\n## 1.0.0\n")
+    assert subprocess.run([CI / "check-version", tag], cwd=tmp_path, check=False).returncode == status
+
+
+@pytest.mark.parametrize(
     "cargo, advice",
     [("exit 127", "Install Rust"), ("echo cargo 1.9.0", "Install Rust"), ("echo cargo 1.200.0", "Install Python")],
 )
