@@ -108,11 +108,15 @@ def test_links_work_in_a_checkout(name):
         assert not anchor or anchor in [re.sub(r"[^\w-]", "", each.lower().replace(" ", "-")) for each in headings]
 
 
-def test_the_readme_for_pypi_has_absolute_links(tmp_path):
+def test_the_page_for_pypi_installs_from_there_and_has_absolute_links(tmp_path):
     readme = tmp_path / "README.md"
     readme.write_text(PAGES["README.md"].read_text())
+    project = tmp_path / "pyproject.toml"
+    project.write_text("[project]\n")
     github = {"GITHUB_SERVER_URL": "https://example.org", "GITHUB_REPOSITORY": "a/b", "GITHUB_SHA": "c"}
     subprocess.run([sys.executable, ROOT / ".ci" / "pypi_readme.py"], cwd=tmp_path, env=github, check=True)
+    assert re.findall(r"pip install .*|not on PyPI", readme.read_text()) == ["pip install redlock-rs"]
+    assert project.read_text().startswith('[project]\n\n[project.urls]\nSource = "https://example.org/a/b"\n')
     assert [link for link in links(readme) if not link.startswith(("https://", "#"))] == []
     assert set(links(readme)) >= {
         "https://example.org/a/b/raw/c/docs/img/demo.svg",
