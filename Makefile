@@ -224,6 +224,11 @@ test-recipes: dev docs-site $(WHEEL) release # the examples of the documentation
 test-matrix: $(TESTABLE) $(WHEEL) # other interpreters
 	.ci/matrix $(PARALLEL)
 
+test-wheel: .venvs/redlock-py/.installed # the fast Python tests on the wheel in dist/, which a release would publish
+	$(UV) venv --quiet --clear --python $(BIN)/python .venvs/wheel
+	$(INSTALL) --python .venvs/wheel --group test dist/*.whl
+	.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (slow or check)'
+
 test-dependents: $(TESTABLE) $(WHEEL) # packages that were written for redlock-py, on this wheel; needs PyPI
 	$(BIN)/python -m pytest tests/dependents/dependents.py
 

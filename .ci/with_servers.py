@@ -4,9 +4,9 @@ import os
 import subprocess
 import sys
 
-from support.servers import Server, ServerKind
+from support.servers import Server, binaries
 
-servers = [Server(ServerKind.VALKEY91) for _ in range(3)]
+servers = [Server(next(iter(binaries()))) for _ in range(3)]
 try:
     os.environ["TEST_MASTERS"] = " ".join(f"localhost:{server.port}" for server in servers)
     sys.exit(subprocess.call(sys.argv[1:], timeout=900))
