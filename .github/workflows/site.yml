@@ -1,5 +1,4 @@
 # Builds the documentation for each change, and publishes it from main.
-# In the repository's settings, "GitHub Actions" must be the source of GitHub Pages.
 name: Documentation
 
 on:
