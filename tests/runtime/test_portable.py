@@ -9,6 +9,7 @@ process, since no real server runs on Windows. This file uses no fixtures of oth
 import _thread
 import asyncio
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -130,6 +131,7 @@ def test_a_process_ends_although_its_lease_is_renewed(urls):
 
 @pytest.mark.timing
 def test_ctrl_c_ends_a_wait(urls):
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job starts with this signal ignored
     dlm = Redlock(urls)
     with dlm.mutex("taken", ttl=TTL_SECONDS, renew=False):
         threading.Timer(0.3, _thread.interrupt_main).start()
