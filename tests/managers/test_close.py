@@ -116,8 +116,9 @@ def test_a_master_that_never_answers_loses_its_connection(interface, servers, th
     dlm = interface.manager([silent, *servers[1:]], retry_count=1)
     warm(dlm, servers)
     # The answer to the last release must have passed the proxy. Otherwise the manager goes on trying that release.
-    with redis.Redis.from_url(silent.url) as client:
-        client.ping()
+    client = redis.Redis.from_url(silent.url)
+    client.ping()
+    client.connection_pool.disconnect()
     silent.mode = Mode.SWALLOW_REPLIES
     is_at_once = dlm.lock("r", 1000)
     assert is_at_once or dlm.lock("another", 1000)
@@ -139,9 +140,9 @@ def test_async_with_closes(servers):
 def test_only_the_managers_own_clients_are_closed(servers, client_class):
     with client_class.from_url(servers[0].url) as mine:
         before = mine.client_id()
-        with Redlock([mine, servers[1].url, servers[2].url]) as dlm:
+        with Redlock([mine, servers[1].url, {"port": servers[2].port}]) as dlm:
             warm(dlm, servers)
-            assert dlm.servers[1].ping()
+            assert all(client.ping() for client in dlm.servers)
         disconnected(servers[1:])
         assert mine.client_id() == before
 

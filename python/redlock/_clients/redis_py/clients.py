@@ -119,12 +119,10 @@ def client(item: Item, kind: Any = None, from_url: Callable[..., Any] | None = N
         if _SEVERAL_URLS.search(item):
             raise ValueError("a URL names several servers: use from_url, or pass a list with one item for each server")
         if _is_sentinel_url(item):
-            return _sentinel_client(item, options)
-        found: SupportsSetEval = (from_url or redis_module().StrictRedis.from_url)(item, **options)
-        return found
+            return _with_own_pool(_sentinel_client(item, options))
+        return _with_own_pool((from_url or redis_module().StrictRedis.from_url)(item, **options))
     if isinstance(item, Mapping):
-        made: SupportsSetEval = (kind or redis_module().StrictRedis)(**_with_shared_provider(item))
-        return made
+        return _mapping_client(item, kind or redis_module().StrictRedis)
     own = type(item)
     if is_pipeline(item):
         raise TypeError(f"a manager cannot use a {own.__qualname__}, which sends nothing at once: pass its client")
@@ -133,6 +131,20 @@ def client(item: Item, kind: Any = None, from_url: Callable[..., Any] | None = N
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
         raise TypeError(f"a server is a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
+
+
+def _mapping_client(settings: Mapping[str, Any], kind: Any) -> SupportsSetEval:
+    made: SupportsSetEval = kind(**_with_shared_provider(settings))
+    if settings.get("connection_pool") or not _is_library(type(made)):
+        return made
+    return _with_own_pool(made)
+
+
+def _with_own_pool(made: SupportsSetEval) -> SupportsSetEval:
+    """Note that no other client uses this client's pool, so that ``close`` disconnects it. redis-py 5.0.0 does not."""
+    if _is_library(type(made)):
+        vars(made).setdefault("auto_close_connection_pool", True)
+    return made
 
 
 def _options_of(url: str) -> Mapping[str, Any]:
