@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from textwrap import dedent
 from types import SimpleNamespace
 from unittest import mock
@@ -321,3 +322,27 @@ def test_from_url_gives_each_url_the_options_of_redis_py(spawn):
     assert [server.keys() for server in servers] == [{b"app:a", b"b"}] * 2
     with pytest.raises(ValueError, match="no_such_option"):
         Redlock.from_url(urls, no_such_option="secret")
+
+
+@pytest.mark.parametrize("form", ["plain URL", "URL with an option", "rediss URL", "client from a URL", "dict"])
+def test_an_item_without_a_protocol_gets_resp3_and_so_the_queue(interface, masters, fronts, authority, form):
+    """Before redis-py 8, the default of its own clients is RESP2."""
+    (server,) = masters(1)
+    secure = f"{fronts(server, authority.server).url}?ssl_ca_certs={authority.ca}"
+    dlm = interface.redlock(
+        {
+            "plain URL": [server.url],
+            "URL with an option": [f"{server.url}?socket_timeout=5"],
+            "rediss URL": [secure],
+            "client from a URL": [redis.Redis.from_url(secure)],
+            "dict": [{"port": server.port, "socket_timeout": 5}],
+        }[form]
+    )
+    occupy([server])
+    with ThreadPoolExecutor() as threads:
+        waiter = threads.submit(take, dlm, timeout=20)
+        try:
+            wait_until(lambda: server.admin.llen("r::rlqueue"), what="a waiter in the queue")
+        finally:
+            server.admin.delete("r")
+        waiter.result().release()

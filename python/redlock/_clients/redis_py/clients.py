@@ -137,6 +137,8 @@ def _mapping_client(settings: Mapping[str, Any], kind: Any) -> SupportsSetEval:
     made: SupportsSetEval = kind(**_with_shared_provider(settings))
     if settings.get("connection_pool") or not _is_library(type(made)):
         return made
+    if "protocol" not in settings and live_settings(made).get("protocol"):
+        del live_settings(made)["protocol"]  # redis-py before 8 writes its default there, as if it were chosen
     return _with_own_pool(made)
 
 
