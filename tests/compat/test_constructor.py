@@ -26,7 +26,7 @@ import redlock
 import redlock.cli
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
 from redlock._clients.redis_py import clients as redis_py_clients
-from support.clients import Own
+from support.clients import Own, needs_option
 from support.locks import TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
@@ -443,7 +443,7 @@ STRICT, PARTIAL_CHAIN = ssl.VerifyFlags.VERIFY_X509_STRICT, ssl.VerifyFlags.VERI
 FLAGS = ssl.create_default_context().verify_flags
 TLS = {
     "cert_reqs": "required",
-    "check_hostname": True,
+    "check_hostname": redis.SSLConnection().check_hostname,  # off in redis-py 5
     "strict": STRICT in FLAGS,
     "partial_chain": PARTIAL_CHAIN in FLAGS,
     "default_file": mock.ANY,
@@ -492,17 +492,21 @@ PLAIN = {
         ({"ssl": True}, {"tls": TLS}),
         ({"ssl": True, "ssl_cert_reqs": ssl.CERT_OPTIONAL}, {"tls": {**TLS, "cert_reqs": "optional"}}),
         ({"ssl": True, "ssl_cert_reqs": None}, {"tls": {**TLS, "cert_reqs": "none", "check_hostname": False}}),
-        (
+        ({"ssl": True, "ssl_check_hostname": True}, {"tls": {**TLS, "check_hostname": True}}),
+        pytest.param(
             {"ssl": True, "ssl_check_hostname": False, "ssl_min_version": ssl.TLSVersion.TLSv1_3},
             {"tls": {**TLS, "check_hostname": False, "min_version": "1.3"}},
+            marks=needs_option("ssl_min_version"),
         ),
-        (
+        pytest.param(
             {"ssl": True, "ssl_include_verify_flags": [STRICT], "ssl_exclude_verify_flags": [PARTIAL_CHAIN]},
             {"tls": {**TLS, "strict": True, "partial_chain": False}},
+            marks=needs_option("ssl_include_verify_flags"),
         ),
-        (
+        pytest.param(
             {"ssl": True, "ssl_include_verify_flags": [PARTIAL_CHAIN], "ssl_exclude_verify_flags": [STRICT]},
             {"tls": {**TLS, "strict": False, "partial_chain": True}},
+            marks=needs_option("ssl_include_verify_flags"),
         ),
     ],
 )
@@ -560,11 +564,6 @@ class DerivedConnection(redis.Connection):
         redis.Redis(connection_pool=redis.ConnectionPool(socket_type=socket.AF_INET)),
         redis.Redis(socket_keepalive=True, socket_keepalive_options={socket.TCP_KEEPINTVL: b"9"}),
         redis.Redis(socket_keepalive=True, socket_keepalive_options={socket.TCP_NODELAY: 1}),
-        redis.Redis(ssl=True, ssl_password="p"),
-        redis.Redis(ssl=True, ssl_ciphers="ALL"),
-        redis.Redis(ssl=True, ssl_min_version=ssl.TLSVersion.MINIMUM_SUPPORTED),
-        redis.Redis(ssl=True, ssl_validate_ocsp=True),
-        redis.Redis(ssl=True, ssl_include_verify_flags=[ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF]),
         mock.MagicMock(),
     ],
 )
@@ -584,12 +583,21 @@ def test_one_unsupported_client_turns_the_engine_off_for_all_masters(caplog):
     assert record.getMessage().endswith(": its setting encoding")
 
 
-def test_unsupported_tls_flags_are_named_in_the_log(caplog):
-    flags = [ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF]
-    assert not is_native(Redlock([redis.Redis(ssl=True, ssl_include_verify_flags=flags)]))
+UNSUPPORTED_TLS = {
+    "ssl_password": "p",
+    "ssl_ciphers": "ALL",
+    "ssl_min_version": ssl.TLSVersion.MINIMUM_SUPPORTED,
+    "ssl_validate_ocsp": True,
+    "ssl_include_verify_flags": [ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF],
+}
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=needs_option(name)) for name in UNSUPPORTED_TLS])
+def test_client_with_an_unsupported_tls_setting_is_called_directly_and_the_log_names_the_setting(caplog, name):
+    assert not is_native(Redlock([redis.Redis(ssl=True, **{name: UNSUPPORTED_TLS[name]})]))
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
-    assert record.getMessage().endswith(": its setting ssl_include_verify_flags")
+    assert record.getMessage().endswith(f": its setting {name}")
 
 
 def test_fakeredis_client_logs_no_warning(caplog):

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import redis
 
 from redlock import Lock
 from support.locks import TTL, held, manager, nothing_left
@@ -31,14 +32,19 @@ def redlock_py():
     if not Path(python).exists():
         message = f"no redlock-py to compare with: {python} is missing; make .venvs/redlock-py/.installed"
         pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
-    version = "import importlib.metadata as m; print(m.version('redlock-py'))"
-    assert subprocess.check_output([python, "-E", "-c", version], text=True) == "1.0.8\n"
+    # PYTHONPATH may give both interpreters another redis-py, but must not give this package to redlock-py's.
+    check = f"""if True:
+        import importlib.metadata, redis, redlock
+        assert importlib.metadata.version("redlock-py") == "1.0.8" and not hasattr(redlock, "AsyncRedlock")
+        assert redis.__version__ == "{redis.__version__}"
+    """
+    subprocess.run([python, "-c", check], check=True)
     return python
 
 
 def outcomes(python, servers):
     """The outcomes of the calls in differential.py under an interpreter."""
-    command = [python, "-E", "-W", "ignore", HERE / "differential.py", *(server.url for server in servers)]
+    command = [python, "-W", "ignore", HERE / "differential.py", *(server.url for server in servers)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
     for server in servers:
@@ -71,7 +77,7 @@ def theirs(redlock_py):
     """Runs redlock-py: ``lock`` returns the lock that it got, any other text is the key to unlock with."""
 
     def run(what, servers):
-        command = [redlock_py, "-E", "-c", THEIR_PROGRAM, what, *(server.url for server in servers)]
+        command = [redlock_py, "-c", THEIR_PROGRAM, what, *(server.url for server in servers)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
         return json.loads(done.stdout or "null")
 
@@ -132,7 +138,7 @@ def run(request):
     def run(places, *lines):
         body = "\n".join(f"    {line if is_async else line.replace('await ', '')}" for line in lines)
         program = PRELUDE.format(manager="AsyncRedlock" if is_async else "Redlock", body=body)
-        subprocess.run([python, "-E", "-c", program, *(place.url for place in places)], timeout=120, check=True)
+        subprocess.run([python, "-c", program, *(place.url for place in places)], timeout=120, check=True)
 
     return run
 

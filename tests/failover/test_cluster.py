@@ -29,7 +29,8 @@ PATIENT = {"retry_count": 400, "retry_delay": 0.05}  # longer than a failover, w
 
 def moved(server):
     """How many commands this node has answered with MOVED."""
-    return server.admin.info("errorstats").get("errorstat_MOVED", {"count": 0})["count"]
+    found = server.admin.info("errorstats").get("errorstat_MOVED", {"count": 0})
+    return int(found.removeprefix("count=")) if isinstance(found, str) else found["count"]  # text in redis-py 5.0
 
 
 @pytest.mark.every_kind

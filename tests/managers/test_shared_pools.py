@@ -47,6 +47,7 @@ def test_new_manager_for_each_call_reuses_the_connections(three):
     assert ids(servers) == first
 
 
+@pytest.mark.skipif(not redis.Connection().socket_keepalive, reason="this redis-py has no keepalive by default")
 @pytest.mark.parametrize(
     "make",
     [

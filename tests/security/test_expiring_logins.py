@@ -10,8 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 import redis.asyncio
-from redis.auth.token import SimpleToken
-from redis.auth.token_manager import RetryPolicy, TokenManagerConfig
 
 from redlock import AsyncRedlock, Redlock
 from support.locks import TTL, nothing_left, occupy, take
@@ -19,6 +17,10 @@ from support.loops import run
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
+
+needs_async_providers = pytest.mark.skipif(
+    not hasattr(redis.CredentialProvider, "get_credentials_async"), reason="this redis-py has no async providers"
+)
 
 
 @pytest.fixture
@@ -49,19 +51,22 @@ class LocalTokens:
     def __init__(self, server):
         self._server, self._numbers = server, itertools.count()
         self.is_accepted = True
+        self._token = pytest.importorskip("redis.auth.token", reason="this redis-py has no tokens").SimpleToken
 
     def request_token(self, force_refresh=False):
         token, now = f"token-{next(self._numbers)}", time.time() * 1000
         if self.is_accepted:
             self._server.admin.execute_command("ACL", "SETUSER", "app", f">{token}")
-        return SimpleToken(token, now + 400, now, {"oid": "app"})
+        return self._token(token, now + 400, now, {"oid": "app"})
 
 
 def entra_id(tokens):
     kind = pytest.importorskip("redis_entraid.cred_provider").EntraIdCredentialsProvider
-    return kind(tokens, TokenManagerConfig(0.5, 0, 1000, RetryPolicy(1, 10)))
+    renewal = redis.auth.token_manager
+    return kind(tokens, renewal.TokenManagerConfig(0.5, 0, 1000, renewal.RetryPolicy(1, 10)))
 
 
+@needs_async_providers
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["client", "dict"])
@@ -80,6 +85,7 @@ def test_a_provider_needs_only_an_async_method_and_renewals_need_no_event_loop(s
     run(main())
 
 
+@needs_async_providers
 @pytest.mark.timing
 @pytest.mark.parametrize("how", ["awaits", "blocks the loop"])
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -22,6 +22,7 @@ from redis.retry import Retry
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
 from support.certificates import CLIENT, SERVE, SERVER, SIGN, Made, intermediate, leaf, make, root
+from support.clients import needs_option
 from support.locks import TTL, is_native, take
 from support.programs import Program
 from support.servers import wait_until
@@ -32,6 +33,7 @@ pytestmark = pytest.mark.once
 FLAGS = [ssl.VerifyFlags.VERIFY_X509_STRICT, ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN]
 # SSL contexts as Python creates them: before 3.13, and since then.
 MODES = {"old": {"ssl_exclude_verify_flags": FLAGS}, "new": {"ssl_include_verify_flags": FLAGS}}
+needs_modes = needs_option("ssl_include_verify_flags")
 
 
 @dataclass
@@ -167,7 +169,7 @@ def engine_accepts(place):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", [*MODES, "system store"])
+@pytest.mark.parametrize("mode", [*(pytest.param(mode, marks=needs_modes) for mode in MODES), "system store"])
 @pytest.mark.parametrize("name", CASES)
 def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, monkeypatch, logged, name, mode):
     case = CASES[name]
@@ -189,7 +191,7 @@ def trusting(served, tmp_path):
 
     def serve(name):
         ca_file = written(tmp_path / "ca.pem", CASES[name].trusted[0].pem)
-        return {**served(CASES[name]), **MODES["old"], "ssl_ca_certs": str(ca_file)}
+        return {**served(CASES[name]), "ssl_ca_certs": str(ca_file)}
 
     return serve
 
@@ -313,7 +315,7 @@ def test_a_lease_is_renewed_at_a_server_that_rustls_cannot_check_beside_one_that
 @pytest.mark.parametrize("form", ["", "version 1, "])
 def test_a_bad_certificate_ends_a_wait_at_once(trusting, logged, form, name):
     with pytest.raises(QuorumUnavailable, match="certificate"):
-        take(Redlock([{**trusting(form + name), "retry": Retry(NoBackoff(), 0)}]))
+        take(Redlock([{**trusting(form + name), "ssl_check_hostname": True, "retry": Retry(NoBackoff(), 0)}]))
     assert (FALLBACK in logged()) == bool(form)
 
 
@@ -377,6 +379,7 @@ def test_any_certificate_is_accepted_if_verification_is_off(served, name):
     assert engine_accepts(place)
 
 
+@needs_modes
 @pytest.mark.parametrize("mode", MODES)
 def test_a_common_name_is_enough_if_host_names_are_not_checked(served, tmp_path, mode):
     case = CASES["common name only"]
@@ -401,6 +404,7 @@ CURES_OF_STRICT = {
 }
 
 
+@needs_modes
 @pytest.mark.parametrize("name", CURES_OF_STRICT)
 def test_the_log_explains_why_a_strict_ssl_context_refuses_a_certificate(served, tmp_path, logged, name):
     case = CASES[name]
@@ -409,6 +413,7 @@ def test_the_log_explains_why_a_strict_ssl_context_refuses_a_certificate(served,
     assert CURES_OF_STRICT[name] in logged()
 
 
+@needs_modes
 @pytest.mark.parametrize("name", CURES)
 def test_the_log_explains_how_to_fix_a_refused_certificate(served, tmp_path, logged, name):
     case = CASES[name]

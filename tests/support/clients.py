@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
 
 # Runs a test on the engine's own connections, and through such clients. See `Interface.manager`.
 also_through_delegates = pytest.mark.parametrize("delegates", [False, True], ids=["native", "delegates"])
+
+
+def needs_option(name: str) -> pytest.MarkDecorator:
+    """Skip a test if the clients of this redis-py do not have the option yet."""
+    is_missing = name not in inspect.signature(redis.Redis).parameters
+    return pytest.mark.skipif(is_missing, reason=f"redis-py {redis.__version__} has no option {name}")
 
 
 class _OwnSet:

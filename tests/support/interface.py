@@ -107,6 +107,7 @@ class Interface:
     def close(self) -> None:
         """Close all that was made. Errors that have reached only the loop's exception handler fail the test."""
         for each in [*self._managers, *self._clients]:
-            self._loop.run(each.aclose()) if self.is_async else each.close()
+            close = getattr(each, "aclose", None) or each.close  # the clients of redis-py 5.0.0 have no aclose
+            self._loop.run(close()) if self.is_async else close()
         self._loop.stop()
         assert self._errors == []

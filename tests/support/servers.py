@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
+import inspect
 import os
 import re
 import shutil
@@ -28,6 +29,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 START_TIMEOUT = 20.0  # seconds; for a loaded machine, never reached on a healthy one
+
+# With these options, a client sends no CLIENT SETINFO. Newer versions of redis-py warn of the two older names.
+NO_SETINFO: dict[str, Any] = dict.fromkeys(
+    ["driver_info"] if "driver_info" in inspect.signature(redis.Redis).parameters else ["lib_name", "lib_version"]
+)
 
 
 class ServerKind(Enum):
@@ -242,7 +248,7 @@ class Server:
                 "protocol": 2,
                 "socket_timeout": 5,
                 "retry": Retry(NoBackoff(), 0),
-                "driver_info": None,
+                **NO_SETINFO,
                 **options,
             }
         )

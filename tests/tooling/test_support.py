@@ -15,14 +15,14 @@ from redis.retry import Retry
 from support.loop import _FIRST, BUS, free_port, reserve_port
 from support.proxy import Mode, syn_black_hole
 from support.scripted import NIL, Act, Late
-from support.servers import ServerKind
+from support.servers import NO_SETINFO, ServerKind
 
 VERSIONS = {ServerKind.REDIS62: (6, 2), ServerKind.REDIS82: (8, 2), ServerKind.VALKEY91: (9, 0)}
 
 
 def client_of(place, **options) -> redis.Redis:
     """Return a redis-py client of a server, proxy or script. It times out after 0.2 s and never retries."""
-    settings = {"protocol": 2, "driver_info": None, "retry": Retry(NoBackoff(), 0), "socket_timeout": 0.2}
+    settings = {"protocol": 2, "retry": Retry(NoBackoff(), 0), "socket_timeout": 0.2, **NO_SETINFO}
     return redis.Redis(host=place.host, port=place.port, **settings | options)
 
 
