@@ -51,7 +51,7 @@ test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on
 	@.ci/total test-python test-rust
 
 check: dev ## slow tests, lints, types, documentation, recipes, planted bugs, other interpreters, dependents
-	@.ci/total 'test-slow test-matrix test-recipes test-dependents' \
+	@.ci/total 'test-slow test-matrix test-recipes test-dependents test-oldest-redis-py' \
 		'lint check-groups test-schedules test-planted$(if $(OLDEST_RUST), check-oldest-rust)'
 
 dev: $(TESTABLE) .venv/.check # .venv with the engine and all tools; Python changes need no rebuild
@@ -231,6 +231,16 @@ test-wheel: .venvs/redlock-py/.installed # the fast Python tests on the wheel in
 
 test-dependents: $(TESTABLE) $(WHEEL) # packages that were written for redlock-py, on this wheel; needs PyPI
 	$(BIN)/python -m pytest tests/dependents/dependents.py
+
+# PYTHONPATH puts this redis-py before those of .venv and of redlock-py, also in the programs that the tests start.
+test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # the tests that depend most on the version of redis-py
+	packages=$$(ls -d "$(CURDIR)"/.venvs/oldest-redis-py/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis} \
+		$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or check)' \
+		tests/cli/test_{doctor,output_and_options}.py \
+		tests/compat/test_{constructor,differential,overrides_and_doubles}.py \
+		tests/failover/test_{cluster,sentinel}.py \
+		tests/managers/test_{clients,close,max_connections,memory_servers}.py \
+		tests/security/test_{credentials,expiring_logins,secrets,tls}.py
 
 test-free-threaded: .venv/.build .venvs/redlock-py/.installed # the Python tests without the GIL; needs python3.14t
 	rm -rf target/free-threaded
