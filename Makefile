@@ -209,9 +209,6 @@ chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILO
 	PYTHONPATH=tests $(BIN)/python -m chaos.failover $(if $(FAILOVERS),--failovers $(FAILOVERS))
 	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
-test-install: .venv/.engine # the wheel and the sdist, installed in an empty home directory; needs the right to mount
-	.ci/install
-
 test-python: $(TESTABLE)
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or check)'
 
