@@ -490,6 +490,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.timing
+@pytest.mark.linux("an inode for each TCP socket")
 def test_forked_child_closes_the_connections_of_its_parents_driver(masters):
     """The parent ends, and only the connections that the child has made are left."""
     servers = masters(3)
