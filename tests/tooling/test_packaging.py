@@ -12,7 +12,7 @@ import pytest
 import redlock
 
 WHEELS = sorted((Path(__file__).parents[2] / "target" / "wheels").glob("*.whl"))
-MOST = 3_000_000  # bytes, as docs/platforms.md promises
+MOST = 3_000_000  # bytes
 
 pytestmark = [
     pytest.mark.check,
