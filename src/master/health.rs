@@ -180,7 +180,8 @@ impl Health {
     /// The open connections of all sessions, for the session of `handle`. The one that has answered last comes first.
     pub(super) fn open_connections(&self, handle: &Handle) -> Vec<Connection> {
         let mut open: Vec<_> = lock(&self.open).iter().filter_map(|connection| connection.upgrade(handle)).collect();
-        open.sort_by_key(|connection| std::cmp::Reverse(connection.last_reply_at()));
+        // Other threads change these times meanwhile, and a sort panics if its keys change.
+        open.sort_by_cached_key(|connection| std::cmp::Reverse(connection.last_reply_at()));
         open
     }
 
