@@ -745,9 +745,9 @@ def test_the_crontab_lines_of_the_help_run_in_the_environment_of_cron(masters, t
     (tmp_path / "poll").write_text("#!/bin/sh\necho polled\n")
     (tmp_path / "poll").chmod(0o755)
     manual = subprocess.run([*WORDS, "run", "--help"], capture_output=True, text=True, check=True).stdout
-    ((name, value, line),) = re.findall(r"^ *(REDLOCK_URLS=)\"(.*)\"\n *(?:\* ){5} *(.+)$", manual, re.MULTILINE)
-    for place, server in zip(("a:6379", "b:6379", "c:6379"), masters(3), strict=True):
-        value = value.replace(place, f"{server.host}:{server.port}")
+    ((name, value, line),) = re.findall(r"^ *(REDLOCK_URLS=)(\S+)\n *(?:\* ){5} *(.+)$", manual, re.MULTILINE)
+    (server,) = masters(1)
+    value = value.replace("cache:6379", f"{server.host}:{server.port}")
     environment = ["env", "-i", "HOME=/", "PATH=/usr/bin:/bin", f"{name}{value}"]
     line = line.replace("/usr/local/bin", str(tmp_path))
     hosts = [
