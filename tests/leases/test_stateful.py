@@ -209,6 +209,9 @@ class Thread:
     def call(self, function):
         return self._pool.submit(function).result()
 
+    def lease_of(self, mutex):
+        return self.call(lambda: mutex.lease)
+
     def begin_block(self, lock):
         """Return the lease of a block, and the function that ends this block."""
 
@@ -253,6 +256,12 @@ class Task:
             return function and await result
 
         return self._loop.run(submit())
+
+    def lease_of(self, mutex):
+        async def look():
+            return mutex.lease
+
+        return self.call(look)
 
     def begin_block(self, lock):
         async def block():
@@ -304,13 +313,14 @@ class Callers(RuleBasedStateMachine):
             lease = caller.call(self.lock.acquire)
             return lease, lambda: lease.release()  # noqa: PLW0108 - looked up by the caller
         caller.call(self.lock.acquire)
-        lease = self.lock.lease
-        return lease, lambda: self.lock.release()  # noqa: PLW0108
+        return caller.lease_of(self.lock), lambda: self.lock.release()  # noqa: PLW0108
 
     @rule(caller=CLIENTS, how=st.sampled_from(["block", "call", "child"]))
     def take(self, caller, how):
         """A child is a thread or a task that only acquires for its parent, as under `asyncio.wait_for`."""
         caller, valid = self.callers[caller], self.valid()
+        if how == "child" and self.kind == "mutex" and self.is_in_a_lost_block(caller):
+            return  # a lost block can release nothing of its successor, not even of its own child
         if how == "child" and self.kind != "reentrant":
             self.callers.append(self.new_caller())
         worker = self.callers[-1] if how == "child" and self.kind != "reentrant" else caller
