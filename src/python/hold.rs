@@ -122,7 +122,7 @@ pub(super) struct Slot {
     is_reentrant: bool,
     /// The oldest first. Those without a hold are removed when one is added.
     occupants: Mutex<Vec<Py<Occupant>>>,
-    /// Set by the first caller that comes after a lost lease.
+    /// Set by the first caller that comes after a lost block.
     succession: OnceLock<Succession>,
 }
 
@@ -139,6 +139,8 @@ struct Occupant {
     /// The `Lease` or `AsyncLease`.
     lease: Py<PyAny>,
     state: Py<LeaseState>,
+    /// Whether a block has acquired the lease, and not a call of `acquire`.
+    is_block: bool,
     /// The context that has acquired the lease, if the mutex is reentrant.
     context: Option<ContextToken>,
 }
@@ -156,9 +158,9 @@ impl Occupant {
         self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
     }
 
-    /// Whether the lease has ended, and not by the release of its last hold.
-    fn is_lost(&self) -> bool {
-        self.state.get().end_reason().is_some_and(|reason| reason != "released" || self.is_held())
+    /// Whether a block has lost the lease. That block may have ended since.
+    fn was_lost_by_block(&self) -> bool {
+        self.makes_way() && (self.is_held() || (self.is_block && self.state.get().end_reason() != Some("released")))
     }
 
     /// Whether the lease has ended, and only blocks hold it.
@@ -209,10 +211,13 @@ impl Slot {
     fn claim(&self, py: Python<'_>, lease: Py<PyAny>, state: Py<LeaseState>) -> PyResult<bool> {
         let hold = state.get().owner.hold;
         let context = self.is_reentrant.then(|| ContextToken::current(py)).transpose()?;
-        let occupant = Py::new(py, Occupant { lease, state, context })?;
+        let is_block = state.get().with_holds(|holds| holds.iter().any(|id| id.is_block)) == Some(true);
+        let occupant = Py::new(py, Occupant { lease, state, is_block, context })?;
         let mut occupants = lock(&self.occupants);
-        let lost_hold =
-            occupants.iter().find(|other| other.get().is_lost()).map(|lost| lost.get().state.get().owner.hold);
+        let lost_hold = occupants
+            .iter()
+            .find(|other| other.get().was_lost_by_block())
+            .map(|lost| lost.get().state.get().owner.hold);
         let ended: Vec<_> = occupants.extract_if(.., |other| !other.get().is_held()).collect();
         let is_free = occupants.iter().all(|other| other.get().makes_way());
         occupants.extend(is_free.then(|| occupant.clone_ref(py)));

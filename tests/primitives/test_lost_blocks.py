@@ -172,6 +172,19 @@ def test_a_thread_that_outlives_its_lost_call_never_sees_the_lease_of_the_succes
             assert contextvars.Context().run(lambda: mutex.lease) is successor, "a new thread can help the successor"
 
 
+def test_after_the_loss_of_a_bare_acquire_each_caller_still_sees_the_lease(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r", timeout=3)
+    mutex.acquire()
+    dlm.force_release("r")
+    assert not mutex.owned()
+    with pytest.raises(LockLost):
+        mutex.release()
+    contextvars.copy_context().run(mutex.acquire)  # as under `asyncio.wait_for` before Python 3.12
+    assert mutex.owned()
+    mutex.release()
+
+
 def test_a_lost_block_keeps_its_own_caller_out_since_both_would_have_one_context(masters, caplog):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r")
