@@ -37,4 +37,6 @@ class BaseMutex(BasePrimitive[L]):
     def _claim(self, lease: L, hold: Hold) -> bool:  # noqa: ARG002
         if holder := self._slot.occupant:
             holder._state.yield_to(lease._state)  # two grants of one name show that the older one is lost
-        return not (holder and self._slot.occupant) and self._slot.claim(lease, lease._state)
+            if self._slot.occupant:  # the older one is lost now, but does not make way
+                return False
+        return self._slot.claim(lease, lease._state)
