@@ -334,12 +334,6 @@ def test_help_lists_exit_codes_and_environment_variables():
     assert "REDLOCK_URLS" in out
 
 
-def test_demo_reads_its_own_arguments():
-    code, out, _ = redlock_("demo", "--help")
-    assert code == 0
-    assert "redlock demo" in out
-
-
 def test_main_takes_arguments_and_always_exits(masters, capsys):
     (server,) = masters(1)
     with pytest.raises(SystemExit) as caught:

@@ -28,13 +28,14 @@ class Server:
 
     Args:
         number: its number, from 1 on.
+        port: its TCP port.
         binary: the server's executable.
         directory: its working directory.
     """
 
-    def __init__(self, number: int, binary: str, directory: Path) -> None:
+    def __init__(self, number: int, port: int, binary: str, directory: Path) -> None:
         self.number = number
-        self.port: int = _free_port()
+        self.port = port
         self.reading: Reading = Reading("starting")
         self._binary, self._directory = binary, directory
         self._frozen = False
@@ -94,11 +95,11 @@ class Server:
         return Reading("up", ping_ms, int(keys[1:]))
 
 
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-    return port
+def _free_ports(count: int) -> list[int]:
+    """Return different free ports. All probes are open at once, since the system may name a closed port again."""
+    with contextlib.ExitStack() as stack:
+        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [probe.getsockname()[1] for probe in probes]
 
 
 def server_binary() -> str | None:
@@ -118,7 +119,7 @@ def running_servers(binary: str, directory: Path, count: int = SERVERS) -> Itera
     Raises:
         TimeoutError: not all of them answered within ``START_TIMEOUT``.
     """
-    servers = [Server(number, binary, directory) for number in range(1, count + 1)]
+    servers = [Server(number, port, binary, directory) for number, port in enumerate(_free_ports(count), 1)]
     try:
         for server in servers:
             server.start()
