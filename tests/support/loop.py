@@ -116,6 +116,10 @@ class Listener:
 
     async def _refuse(self) -> None:
         if self._server is not None:
+            # asyncio must finish accepting before the server is closed: https://github.com/python/cpython/issues/109564.
+            for listening in self._server.sockets:
+                asyncio.get_running_loop().remove_reader(listening)
+            await asyncio.sleep(0)
             self._server.close()
             self._server = None
 
