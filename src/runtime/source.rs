@@ -1,6 +1,6 @@
 //! Non-blocking sockets, for the tasks that use them and for the host that waits for them.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -170,6 +170,17 @@ impl AsyncWrite for Socket {
         }
     }
 
+    /// Sends the slices together. rustls passes each record of a handshake as one slice. A server that refuses the
+    /// first record closes the connection, and a separate write of the second would fail before its alert is read.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        // The slices are copied, since writev(2) could raise SIGPIPE.
+        self.poll_write(cx, &slices.iter().map(|slice| &**slice).collect::<Vec<_>>().concat())
+    }
+
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -242,6 +253,17 @@ mod tests {
         assert!(socket.source.wants_write());
         socket.source.ready(false, true);
         assert!(!socket.source.wants_write());
+    }
+
+    #[test]
+    fn several_slices_are_sent_in_one_write() {
+        let (mut socket, mut far, _executor) = connected();
+        socket.source.ready(false, true);
+        let slices = [IoSlice::new(b"ab"), IoSlice::new(b"c")];
+        assert_eq!(socket.write_vectored(&slices).now_or_never().unwrap().unwrap(), 3);
+        let mut received = [0; 3];
+        far.read_exact(&mut received).unwrap();
+        assert_eq!(&received, b"abc");
     }
 
     #[test]
