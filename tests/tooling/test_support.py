@@ -12,6 +12,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from support.locks import PROMPT
 from support.loop import _FIRST, BUS, free_port, reserve_port
 from support.proxy import Mode, syn_black_hole
 from support.scripted import NIL, Act, Late
@@ -137,11 +138,12 @@ def test_proxy_forwards_and_counts_bytes(proxied):
 
 @pytest.mark.parametrize("attribute", ["delay", "delay_requests", "jitter"])
 def test_proxy_delays_requests_and_replies(proxied, attribute):
-    _, proxy, client = proxied
+    _, proxy, _ = proxied
     setattr(proxy, attribute, 0.1)
     start = time.monotonic()
-    for _ in range(3):
-        client.ping()
+    with client_of(proxy, socket_timeout=PROMPT) as client:
+        for _ in range(3):
+            client.ping()
     assert time.monotonic() - start > 0.05  # the sum of the seeded jitter is larger, too
 
 
