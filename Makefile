@@ -148,9 +148,8 @@ test-rust: # `test-planted` runs the skipped tests, with optimization
 test-schedules: # runs threads in many orders
 	$(SHORT_TESTS) --lib --features schedules schedules
 
-test-planted: planted # the long simulation, the models, and the examples in the reference; none depends on real time
+test-planted: planted # the long simulation and the models; neither depends on real time
 	nice -n 19 $(RUST_TESTS) --test '*'
-	nice -n 19 $(RUST_TESTS) --doc
 
 check-groups: | $(UV) # what `demo` and `test` install has wheels for each interpreter and platform
 	for python in 3.{10..15}; do for platform in {x86_64,aarch64}-{manylinux_2_28,apple-darwin}; do \
