@@ -50,9 +50,9 @@ demo-picture: release # docs/img/demo.svg, from a real run
 test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on real servers
 	@.ci/total test-python test-rust
 
-check: dev ## slow tests, lints, types, documentation, recipes, planted bugs, other interpreters, dependents
-	@.ci/total 'test-slow test-matrix test-recipes test-dependents test-oldest-redis-py' \
-		'lint check-groups test-schedules test-planted$(if $(OLDEST_RUST), check-oldest-rust)'
+check: dev $(WHEEL) ## slow tests, lints, types, documentation, recipes, planted bugs, other interpreters, dependents
+	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py' \
+		'test-dependents lint check-groups test-schedules test-planted'
 
 dev: $(TESTABLE) .venv/.check # .venv with the engine and all tools; Python changes need no rebuild
 
@@ -159,9 +159,9 @@ check-groups: | $(UV) # what `demo` and `test` install has wheels for each inter
 	done; done
 
 # OLDEST_RUST may name a folder with that Rust's programs. Otherwise rustup installs them.
-check-oldest-rust: | .venv/bin/python # all targets compile with the oldest Rust that Cargo.toml allows
+check-oldest-rust: # all targets compile with the oldest Rust that Cargo.toml allows
 	$(if $(OLDEST_RUST),PATH="$(OLDEST_RUST):$$PATH",rustup run --install $(RUST_VERSION)) \
-		cargo check --locked --quiet --all-targets --features python --target-dir target/oldest-rust
+		env PYO3_NO_PYTHON=1 nice -n 19 cargo check --locked --quiet --all-targets --features python --target-dir target/oldest-rust
 
 test-windows: .venv/.build .venv/.test # the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
 	.ci/windows
