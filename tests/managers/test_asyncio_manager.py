@@ -838,7 +838,12 @@ def test_child_forked_inside_a_loop_makes_its_own_connections(masters, through):
         program.say()
         code, out, _ = program.finish()  # Python 3.12 and later warn about such forks
         assert (code, out) == (0, "")
-    assert [len(proxy.links) for proxy in proxies] == [2, 2, 2]
+    # The parent locks 11 times before the fork and 20 times after it, and the child 20 times. A call may leave out a
+    # server that is late, or open a further connection to it.
+    for proxy in proxies:
+        by_parent, by_child = (link.sent.count(b"\r\nSET\r\n") for link in proxy.links[:2])
+        assert 11 < by_parent <= 31
+        assert 0 < by_child <= 20
     nothing_left(servers)
 
 
