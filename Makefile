@@ -161,7 +161,8 @@ check-groups: | $(UV) # what `demo` and `test` install has wheels for each inter
 # OLDEST_RUST may name a folder with that Rust's programs. Otherwise rustup installs them.
 check-oldest-rust: # all targets compile with the oldest Rust that Cargo.toml allows
 	$(if $(OLDEST_RUST),PATH="$(OLDEST_RUST):$$PATH",rustup run --install $(RUST_VERSION)) \
-		env PYO3_NO_PYTHON=1 nice -n 19 cargo check --locked --quiet --all-targets --features python --target-dir target/oldest-rust
+		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 nice -n 19 \
+		cargo check --locked --quiet --all-targets --features python --target-dir target/oldest-rust
 
 test-windows: .venv/.build .venv/.test # the wheel in Windows' CPython under wine; needs micromamba, and installs packages by apt-get
 	.ci/windows
