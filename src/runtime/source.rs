@@ -3,18 +3,22 @@
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use rustix::fd::OwnedFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::runtime::{Descriptor, Handle, lock};
+use crate::runtime::{Descriptor, Handle};
+use crate::sync::{Mutex, lock};
 
 /// Our replies are not longer than this. A longer one is read in pieces.
 const READ_SIZE: usize = 1024;
 
 /// A socket that the host waits for, and the tasks to wake when it is ready.
+///
+/// Readiness is cleared *before* each system call, never after it. On a shared connection, another host may report new
+/// readiness during the call, and an edge-triggered host reports it only once.
 #[derive(Debug)]
 pub struct Source {
     socket: Descriptor<TcpStream>,
@@ -89,19 +93,21 @@ impl Source {
         Poll::Pending
     }
 
-    fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
+    /// Waits until the socket is ready to write, and clears that readiness.
+    fn take_writable(&self, cx: &Context<'_>) -> Poll<()> {
+        std::task::ready!(self.poll_writable(cx));
+        lock(&self.state).writable = false;
+        Poll::Ready(())
+    }
+
+    /// Waits until the socket is ready to read, and clears that readiness. Returns whether the peer has closed it.
+    fn take_readable(&self, cx: &Context<'_>) -> Poll<bool> {
         let mut state = lock(&self.state);
-        if state.readable {
-            return Poll::Ready(());
+        if std::mem::take(&mut state.readable) {
+            return Poll::Ready(state.ended);
         }
         state.reader = Some(cx.waker().clone());
         Poll::Pending
-    }
-
-    /// Records that all bytes were read. The end of the connection may be left.
-    fn emptied(&self) {
-        let mut state = lock(&self.state);
-        state.readable = state.ended;
     }
 }
 
@@ -138,19 +144,18 @@ impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let room = buf.remaining().min(READ_SIZE);
         loop {
-            std::task::ready!(self.source.poll_readable(cx));
-            match self.source.socket().read(buf.initialize_unfilled_to(room)) {
-                Ok(count) => {
-                    // A short read has emptied the socket, so the next call would only return `EAGAIN`.
-                    if count < room && count > 0 {
-                        self.source.emptied();
-                    }
-                    buf.advance(count);
-                    return Poll::Ready(Ok(()));
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => lock(&self.source.state).readable = false,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Poll::Ready(Err(error)),
+            let has_ended = std::task::ready!(self.source.take_readable(cx));
+            let result = self.source.socket().read(buf.initialize_unfilled_to(room));
+            let is_drained = match &result {
+                // After a short read, the next call would only return `EAGAIN`, unless the end of the stream is left.
+                Ok(count) => (1..room).contains(count) && !has_ended,
+                Err(error) => error.kind() == ErrorKind::WouldBlock,
+            };
+            if !is_drained {
+                self.source.ready(true, false);
+            }
+            if !result.as_ref().is_err_and(is_retryable) {
+                return Poll::Ready(result.map(|count| buf.advance(count)));
             }
         }
     }
@@ -159,13 +164,14 @@ impl AsyncRead for Socket {
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         loop {
-            std::task::ready!(self.source.poll_writable(cx));
+            std::task::ready!(self.source.take_writable(cx));
             // Unlike write(2), this raises no SIGPIPE if the other side has closed the connection.
-            match self.source.socket().write(buf) {
-                Ok(count) => return Poll::Ready(Ok(count)),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => lock(&self.source.state).writable = false,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Poll::Ready(Err(error)),
+            let result = self.source.socket().write(buf);
+            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+                self.source.ready(false, true);
+            }
+            if !result.as_ref().is_err_and(is_retryable) {
+                return Poll::Ready(result);
             }
         }
     }
@@ -188,6 +194,10 @@ impl AsyncWrite for Socket {
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
+}
+
+fn is_retryable(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
 // On Windows, a pair of sockets uses TCP, so that bytes may arrive a moment after they were written.
