@@ -1,22 +1,33 @@
-//! Runs the driver, the pool and parked threads in thousands of schedules. No wait has a time limit here. So after a
+//! Runs the driver, the pool, parked threads and shared connections in thousands of schedules. No wait has a time limit here. So after a
 //! lost wake-up there is a deadlock, or a thread checks its descriptors without end. shuttle reports both.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, RedisConnectionInfo, Value};
+use rustix::event::{PollFd, PollFlags};
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, MaxSteps, Runner};
+use tokio::io::AsyncReadExt;
 use tokio::sync::oneshot;
 
+use crate::address::Address;
 use crate::engine::SessionContext;
 use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion, host_waker, poll};
 use crate::host::driver::Driver;
+use crate::host::poller::Poller;
 use crate::host::pool::{Pool, ProcessPool};
-use crate::os::getpid;
-use crate::runtime::{HostWaker, Source};
+use crate::master::connection::Connection;
+use crate::net::bounded::Outstanding;
+use crate::os::{getpid, socket_pair};
+use crate::runtime::{Handle, HostWaker, Socket, Source};
 use crate::sync::atomic::{AtomicBool, Ordering};
-use crate::sync::thread;
+use crate::sync::{self, thread};
 
 const SCHEDULES: usize = 3000;
 const LONG: Duration = Duration::from_secs(3600);
@@ -141,5 +152,97 @@ fn the_driver_starts_again_for_a_call_during_a_fork() {
         call(&driver, &pool, 2);
         driver.finish(LONG);
         fork.join().unwrap();
+    });
+}
+
+/// Replies `:1` to each command, with one write per reply, until the connection closes.
+fn serve(mut socket: TcpStream) {
+    let mut bytes = [0; 256];
+    while sync::poll(&mut [PollFd::new(&socket, PollFlags::IN)], None).is_ok()
+        && let Ok(count @ 1..) = socket.read(&mut bytes)
+    {
+        for _ in bytes[..count].iter().filter(|&&byte| byte == b'*') {
+            _ = socket.write_all(b":1\r\n");
+            thread::yield_now();
+        }
+    }
+}
+
+/// Opens a connection in the session of `handle`, and starts a server thread for it.
+fn connect(handle: &Handle) -> Connection {
+    let (near, far) = socket_pair().unwrap();
+    thread::spawn(|| serve(far.into()));
+    let socket = Socket::new(Source::new(near), handle);
+    socket.source().socket().set_nonblocking(true).unwrap();
+    socket.source().ready(false, true);
+    let source = Arc::downgrade(socket.source());
+    let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+    let login = RedisConnectionInfo::default().set_skip_set_lib_name();
+    let (inner, driver) =
+        MultiplexedConnection::new_with_config(&login, socket, config).now_or_never().unwrap().unwrap();
+    let connection =
+        Connection::new(inner, Address::Unix("s".into()), handle, Some(LONG), None, Outstanding::default());
+    connection.start(driver, source);
+    connection
+}
+
+/// A thread sends a command and a `WAIT`, and stops running its session after the first reply. An event loop, which
+/// is notified of readiness only once, shares the connection and needs its own replies.
+#[test]
+fn a_shared_connection_does_not_depend_on_the_session_that_opened_it() {
+    explore(|| {
+        let (mut owner, mut sharer) = (pool().wake_session(), pool().wake_session());
+        let own = connect(owner.handle());
+        let shared = own.downgrade().upgrade(sharer.handle()).unwrap();
+        owner.handle().enable_remote_wake(None);
+        let caller = thread::spawn(move || {
+            let operation = |_, _| async move {
+                drop(own.wait_for_replicas(1));
+                own.call(&redis::cmd("SET"), None).await
+            };
+            assert!(matches!(blocking::run(&mut owner, getpid(), operation, wait), Completion::Finished(Ok(_))));
+            owner
+        });
+
+        let mut poller = Poller::new().unwrap();
+        let edge_triggered = |sources: &[Arc<Source>], timeout: Duration| {
+            poller.watch(sources);
+            if !timeout.is_zero() {
+                sync::poll(&mut [PollFd::new(&poller.descriptor(), PollFlags::IN)], None)?;
+            }
+            poller.read_events();
+            Ok::<_, rustix::io::Errno>(())
+        };
+        let operation = |_, _| async move {
+            shared.share().await.unwrap();
+            shared.wait_for_replicas(1).await
+        };
+        let ended = blocking::run(&mut sharer, getpid(), operation, edge_triggered);
+        assert!(matches!(ended, Completion::Finished(Ok(Ok(Value::Int(1))))));
+        drop(caller.join().unwrap());
+    });
+}
+
+/// One session reads a shared socket while the edge-triggered host of another reports the next reply.
+#[test]
+fn readiness_that_is_reported_during_a_read_is_not_lost() {
+    explore(|| {
+        let ((near, far), session) = (socket_pair().unwrap(), pool().wake_session());
+        let (mut socket, far) = (Socket::new(Source::new(near), session.handle()), TcpStream::from(far));
+        socket.source().socket().set_nonblocking(true).unwrap();
+        let source = Arc::clone(socket.source());
+        let reply = move || {
+            (&far).write_all(b"+").unwrap();
+            source.ready(true, false);
+        };
+        reply();
+        let other_host = thread::spawn(move || {
+            reply();
+            reply // keeps the socket open
+        });
+        let mut read = || socket.read(&mut [0; 8]).now_or_never().map_or(0, Result::unwrap);
+        let first = read();
+        let _open = other_host.join().unwrap();
+        assert_eq!(first + read(), 2);
     });
 }

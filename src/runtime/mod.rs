@@ -8,6 +8,7 @@ mod descriptor;
 mod effects;
 mod executor;
 mod race;
+mod shared_task;
 mod socket_waker;
 mod source;
 #[cfg(test)]
@@ -19,5 +20,6 @@ pub use effects::{ByteStream, Effects, HostWaker, Stream};
 pub use executor::{Executor, Handle, Sleep, Wait};
 pub(crate) use executor::{lock, on_heap};
 pub(crate) use race::race;
+pub(crate) use shared_task::SharedTask;
 pub use socket_waker::{SocketWaker, WakeReceiver, socket_waker};
 pub use source::{Socket, Source};

@@ -10,6 +10,7 @@ import pytest
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, QuorumUnavailable, Redlock
 from support.command import redlock_
 from support.locks import PROMPT, TTL, TTL_SECONDS, atake, occupy, take
+from support.proxy import Mode
 from support.scripted import NIL, Act
 from support.servers import wait_until
 from support.topology import replicate
@@ -163,3 +164,40 @@ def test_the_doctor_suggests_it_for_a_single_master_with_replicas(pair):
 def test_a_negative_number_is_refused():
     with pytest.raises(ValueError, match="min_replicas: expected a number from 0 to 1000, not -1"):
         Redlock(["redis://a"], min_replicas=-1)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("caller", ["idle thread", "blocked loop"])
+def test_renewals_on_a_shared_connection_do_not_depend_on_the_other_session(pair, through, caller):
+    """A failed attempt returns before its `WAIT` has a reply, and the caller's session then stops running."""
+    master, _ = pair
+    proxy = through(master)
+    occupy([master], "taken")
+
+    def stay_until_renewed(dlm, lease):
+        renewals = dlm.stats().extended
+        wait_until(lambda: dlm.stats().extended > renewals + 1 or lease.lost)
+
+    def in_thread(dlm):
+        with dlm.mutex("r", ttl=1.5) as lease:
+            proxy.refuse()  # so the driver shares this thread's connection
+            stay_until_renewed(dlm, lease)
+            proxy.mode = Mode.DRIP  # so the reply to `WAIT` arrives after the reply to `SET`
+            assert not dlm.mutex("taken").acquire(blocking=False)
+            proxy.mode = Mode.PASS
+            stay_until_renewed(dlm, lease)
+
+    async def in_loop(dlm):
+        async with dlm.mutex("r", ttl=1.5) as lease:
+            proxy.refuse()
+            stay_until_renewed(dlm, lease)
+            proxy.mode = Mode.DRIP
+            assert not await dlm.mutex("taken").acquire(blocking=False)
+            proxy.mode = Mode.PASS
+            stay_until_renewed(dlm, lease)
+
+    proxy.drip = 0.002
+    if caller == "idle thread":
+        in_thread(manager(proxy))
+    else:
+        asyncio.run(in_loop(AsyncRedlock([proxy.url], min_replicas=1)))

@@ -1,0 +1,52 @@
+//! A task that several executors drive together.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures_util::future::BoxFuture;
+
+use crate::sync::{Mutex, lock};
+
+/// A task that makes progress as long as any one of the executors that poll it is running.
+///
+/// Unlike with `futures_util`'s `Shared`, a second executor waits for a poll in progress. Otherwise its host could wait
+/// for a socket before the task has registered what to wait for.
+pub(crate) struct SharedTask {
+    /// `None` once the task has finished.
+    task: Mutex<Option<BoxFuture<'static, ()>>>,
+    wakers: Arc<Wakers>,
+}
+
+/// The waker of each executor that has polled the task since the task was last woken.
+#[derive(Default)]
+struct Wakers(Mutex<Vec<Waker>>);
+
+impl Wake for Wakers {
+    fn wake(self: Arc<Self>) {
+        let wakers = std::mem::take(&mut *lock(&self.0));
+        wakers.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl SharedTask {
+    pub(crate) fn new(task: impl Future<Output = ()> + Send + 'static) -> Arc<Self> {
+        Arc::new(Self { task: Mutex::new(Some(Box::pin(task))), wakers: Arc::default() })
+    }
+
+    /// Polls the task. When the task is woken or finishes, every executor that has polled it is woken.
+    pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut slot = lock(&self.task);
+        let Some(task) = &mut *slot else { return Poll::Ready(()) };
+        let mut wakers = lock(&self.wakers.0);
+        if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
+            wakers.push(cx.waker().clone());
+        }
+        drop(wakers);
+        let wake_all = Waker::from(Arc::clone(&self.wakers));
+        std::task::ready!(task.as_mut().poll(&mut Context::from_waker(&wake_all)));
+        *slot = None;
+        drop(slot);
+        wake_all.wake();
+        Poll::Ready(())
+    }
+}
