@@ -10,13 +10,13 @@ import logging
 import signal
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
-from support.locks import amanager, awarm, held, manager, nothing_left
+from support.locks import amanager, awarm, held, manager, nothing_left, occupy
 from support.loops import run
 from support.programs import Program
 from support.servers import wait_until
@@ -208,7 +208,7 @@ def test_a_task_that_waits_for_itself_is_told_and_other_tasks_are_not(servers, c
 
 
 @pytest.mark.slow
-def test_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(servers, caplog, monkeypatch):
+def test_a_long_wait_for_a_lock_of_this_process_is_logged_once(servers, caplog, monkeypatch):
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 1)
     dlm = amanager(servers)
 
@@ -227,11 +227,38 @@ def test_a_child_that_still_waits_for_its_parent_is_logged_as_a_deadlock(servers
             await stack.enter_async_context(dlm.mutex("of a child"))
             await stack.enter_async_context(dlm.mutex("a later one"))
             tasks += [asyncio.create_task(take_in_task("of a child")) for _ in range(2)]
-            await asyncio.to_thread(wait_until, lambda: "deadlock" in caplog.text)
+            await asyncio.to_thread(wait_until, lambda: caplog.text.count("a deadlock") >= 2)
         await asyncio.gather(*tasks)
 
     run(main())
-    assert ["of a child" in message for message in caplog.messages if "deadlock" in message] == [True]
+    assert [record.args for record in caplog.records] == [("of a stranger",), ("of a child",)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("permits", [1, 2])
+def test_waiters_that_fill_the_thread_pool_of_the_holder_are_logged(masters, caplog, monkeypatch, permits):
+    """FastAPI runs each step of a synchronous dependency in a pool, so the holder needs a free thread to release."""
+    monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.5)
+    (server,) = masters(1)
+    dlm, names = manager([server]), ["r", "r::rlpermit:2"][:permits]
+
+    def dependency():
+        with dlm.semaphore("r", permits) if permits > 1 else dlm.mutex("r"):
+            yield
+
+    for name in names:
+        occupy([server], name)  # so the waits begin before this process holds anything
+    requests = [dependency() for _ in range(4)]
+    with ThreadPoolExecutor(4) as pool:
+        steps = {pool.submit(contextvars.Context().run, next, request): request for request in requests}
+        wait_until(lambda: dlm.stats().waiting == 4)
+        server.admin.delete(names[-1])
+        try:
+            wait_until(lambda: "a deadlock" in caplog.text)
+            assert len(caplog.records) == 1
+        finally:
+            for step in as_completed(steps):
+                next(steps[step], None)
 
 
 # -- callers that cannot send the release ------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ import logging
 import os
 import sys
 import threading
-from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 from weakref import ref
@@ -32,7 +31,7 @@ logger = logging.getLogger("redlock")
 
 # Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
 MAX_WAIT = 1.0
-# Seconds after which a call is logged if it waits for a holder that may be waiting for this call.
+# Seconds that a call may wait for one lease of its own process before a warning is logged.
 DEADLOCK_WARNING_DELAY = 5.0
 
 _Place = tuple[object, bytes]  # the servers, and a name in Redis
@@ -54,22 +53,21 @@ class Registered(Protocol):
 class _Entry(ref[Registered]):
     """A weak reference to a lease, and what is needed when it is garbage."""
 
-    __slots__ = ("counters", "name", "number", "places", "state")
+    __slots__ = ("counters", "name", "number", "places", "since", "state")
 
     counters: Counters
     name: Any
     number: int
     places: tuple[_Place, ...]
+    since: float
     state: ref[LeaseState]
 
 
 class _Wait(NamedTuple):
-    """A call that may be part of a deadlock with the leases that this process had on a name when the call began."""
+    """When a call began to wait, and for which names."""
 
-    operation: ref[Operation]
-    start: float
-    place: _Place
-    newest_lease: int
+    since: float
+    places: tuple[_Place, ...]
 
 
 class Registry:
@@ -83,7 +81,7 @@ class Registry:
         self.events = Events()
         self._entries: dict[int, _Entry] = {}
         self._by_place: dict[_Place, list[_Entry]] = {}  # only for warnings, so a race may lose an entry
-        self._waits: deque[_Wait] = deque(maxlen=10_000)  # bounded, since some processes cannot start the thread
+        self._waits: dict[ref[Operation], _Wait] = {}  # an entry is removed when its operation is freed
         self._renewed: set[int] = set()
         self._numbers = itertools.count()
         self._running = threading.Lock()  # only the thread takes it
@@ -100,7 +98,7 @@ class Registry:
         """Add a lease of the manager with these ``counters``, and return its number. ``scope`` names its servers."""
         entry = _Entry(lease, self._on_garbage)
         entry.number, entry.name, entry.counters = next(self._numbers), lease.name, counters
-        entry.state = ref(lease._state)
+        entry.since, entry.state = now(), ref(lease._state)
         entry.places = tuple(itertools.product([scope], lease._state.names))
         self._entries[entry.number] = entry
         for place in entry.places:
@@ -123,30 +121,29 @@ class Registry:
         return [state for entry in self._entries_at((scope, name)) if (state := entry.state())]
 
     def watch_for_deadlock(self, scope: object, operation: Operation) -> None:
-        """Have a long wait logged if it is for a read of this process, or for a holder that may be the caller's parent.
+        """Log a warning if this operation waits a long time for a lease that this process holds and renews.
 
-        The library cannot see whether that holder waits for the caller in turn. A lease that is not renewed ends such a
-        wait by itself.
+        The library cannot see whether that holder is waiting for the caller. A lease that is not renewed expires, so
+        it cannot cause a deadlock.
         """
-        for name in operation.names:
-            entries = self._entries_at((scope, name))
-            lease = entries[-1]() if entries and self._renewed else None
-            if lease and (lease._state.is_read or lease._state.may_be_held_by_ancestor()):
-                self._waits.append(_Wait(ref(operation), now(), (scope, name), entries[-1].number))
+        places = tuple(itertools.product([scope], operation.permit_names or operation.names))
+        self._waits.setdefault(ref(operation, self._waits.pop), _Wait(now(), places))
 
     def _entries_at(self, place: _Place) -> list[_Entry]:
         """Return the leases on one name, the oldest first."""
         return list(self._by_place.get(place, ()))
 
     def _take_deadlock_events(self) -> list[tuple[int, str]]:
-        """Return an event for each lease for which a watched call has waited all the time, and for too long."""
-        events = []
-        while self._waits and now() >= self._waits[0].start + DEADLOCK_WARNING_DELAY:
-            wait = self._waits.popleft()
-            operation = wait.operation()
-            entries = self._entries_at(wait.place) if operation and operation.is_running else []
-            if entries and entries[0].number <= wait.newest_lease:
-                events.append((entries[0].number, "deadlock"))
+        """Return an event for each renewed lease that has kept a call waiting too long. Each call is reported once."""
+        events, limit = [], now() - DEADLOCK_WARNING_DELAY
+        for key, wait in self._waits.copy().items():
+            if wait.since <= limit and (operation := key()) and operation.is_running:
+                leases = (entry for place in wait.places for entry in self._entries_at(place))
+                if held := next(
+                    (each for each in leases if each.since <= limit and each.number in self._renewed), None
+                ):
+                    del self._waits[key]
+                    events.append((held.number, "deadlock"))
         return events
 
     def held(self, counters: Counters) -> list[Registered]:
