@@ -3,7 +3,7 @@
 //! costs no connection.
 //!
 //! Only the main thread and greenlets wait for a descriptor of their own. Signals must be able to interrupt the main
-//! thread, and gevent and eventlet switch greenlets in `select`.
+//! thread, and gevent and eventlet switch greenlets in their `select` modules.
 
 use std::iter;
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! Credentials from a provider in Python, which runs in a thread of its own.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{io, mem, thread};
 
@@ -12,6 +11,7 @@ use pyo3::types::{PyCFunction, PyModule};
 
 use crate::host::per_process::PerProcess;
 use crate::master::endpoint::{Credentials, Login};
+use crate::python::greenlets;
 use crate::runtime::{Handle, SocketWaker, lock, socket_waker};
 
 type LoginSlot = Arc<Mutex<io::Result<Login>>>;
@@ -37,9 +37,6 @@ struct Question {
     done: Arc<SocketWaker>,
 }
 
-/// Whether gevent or eventlet had patched `select` at the last call.
-pub(super) static HAS_GREENLETS: AtomicBool = AtomicBool::new(false);
-
 /// The questions for the next thread that can run greenlets.
 static QUESTIONS: PerProcess<Mutex<Vec<Question>>> = PerProcess::new();
 
@@ -52,7 +49,7 @@ impl Credentials for CredentialProvider {
         let answer = Arc::new(Mutex::new(unanswered()));
         let begun = socket_waker(handle).and_then(|(done, receiver)| {
             let question = Question { ask: Arc::clone(&self.ask), answer: Arc::clone(&answer), done: Arc::new(done) };
-            if HAS_GREENLETS.load(Ordering::Relaxed) {
+            if greenlets::are_threads_patched() {
                 lock(QUESTIONS.current()).push(question);
             } else {
                 thread::Builder::new().name("redlock-login".into()).spawn(|| question.put())?;
@@ -75,7 +72,7 @@ impl CredentialProvider {
 
 /// Asks the providers, in greenlets of this thread.
 pub(super) fn start_greenlets() {
-    if HAS_GREENLETS.load(Ordering::Relaxed) {
+    if greenlets::are_threads_patched() {
         let questions = mem::take(&mut *lock(QUESTIONS.current()));
         questions.into_iter().for_each(Question::put);
     }

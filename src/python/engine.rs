@@ -15,6 +15,7 @@ use crate::os::{Pid, getpid};
 use crate::python::counters::{Counters, Counts};
 use crate::python::debug_log;
 use crate::python::endpoint::Endpoint;
+use crate::python::greenlets;
 use crate::python::hold::Hold;
 use crate::python::lease::LeaseState;
 use crate::python::operation::{NativeOperation, Operation};
@@ -49,7 +50,7 @@ impl Engine {
         let shares = !endpoints.iter().any(|endpoint| endpoint.0.is_client());
         let mut guards = Guards::new(restart_guard_ms.is_some(), restart_guard_ms.unwrap_or_default());
         guards.min_replicas = min_replicas;
-        waiting::patched_select(py)?; // notes for event loops whether there are greenlets
+        greenlets::cooperative_select(py)?; // records for event loops whether threads are patched
         let endpoints = endpoints.iter().map(|endpoint| Arc::clone(&endpoint.0)).collect();
         let pool = if shares { SharedPool::of(endpoints, guards) } else { SharedPool::alone(endpoints, guards) };
         let before = (getpid(), pool.current().summaries());
@@ -67,7 +68,7 @@ impl Engine {
             return Err(error);
         }
         native.begin(pool);
-        let ended = match waiting::patched_select(py)? {
+        let ended = match greenlets::cooperative_select(py)? {
             None => py.detach(|| run(pool, native, DEFAULT_TIMEOUT, blocking::host_waker, caller.detached())),
             // Do not wait for another thread's session: other greenlets, and threads that want the interpreter, would
             // wait, too.

@@ -9,7 +9,9 @@ mod delegate;
 mod endpoint;
 mod engine;
 mod event_loop;
+mod greenlets;
 mod hold;
+mod latch;
 mod lease;
 mod operation;
 mod options;
@@ -47,6 +49,7 @@ mod _redlock {
         debug_log::sync,
         delegate::ClientCall,
         hold::{Hold, Slot},
+        latch::Latch,
         options::Options,
         spec::LockSpec,
         steps::Steps,

@@ -15,8 +15,9 @@ use crate::host::pool::ProcessPool;
 use crate::python::debug_log;
 use crate::python::delegate::{ClientCall, Outbox, PyDelegate};
 use crate::python::engine::Engine;
+use crate::python::greenlets;
 use crate::python::operation::Operation;
-use crate::python::waiting::{self, Caller};
+use crate::python::waiting::Caller;
 use crate::runtime::lock;
 
 /// An operation in progress, and the session that it has borrowed.
@@ -57,7 +58,7 @@ impl Steps {
 
     fn next(&self, py: Python<'_>) -> PyResult<Vec<ClientCall>> {
         let caller = Caller::current(py, &self.pool)?;
-        let select = waiting::patched_select(py)?;
+        let select = greenlets::cooperative_select(py)?;
         caller.check_not_forked()?;
         debug_log::write_overdue(py, self.pool.event_log())?;
         let mut slot = lock(&self.session);

@@ -1,21 +1,25 @@
-//! How a Python thread waits: with `poll(2)`, or through `select` if gevent or eventlet have patched that.
+//! How a Python thread waits: with `poll(2)`, or through the `select` module of gevent or eventlet.
 
-use std::sync::atomic::Ordering;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use futures_util::future::select;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyCFunction, PyDict, PyModule};
+use pyo3::types::{PyCFunction, PyDict};
 use rustix::fd::{AsRawFd, OwnedFd, RawFd};
 use rustix::io::Errno;
 
-use crate::host::blocking;
+use crate::engine::SessionContext;
+use crate::engine::request::Cancel;
+use crate::host::blocking::{self, Completion};
 use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
-use crate::python::{credentials, debug_log};
+use crate::os::getpid;
+use crate::python::{credentials, debug_log, greenlets};
 use crate::runtime::{Descriptor, Source};
 
 /// The longest wait of the thread that runs signal handlers, on Windows. There, Ctrl-C only makes a note for the
@@ -164,14 +168,29 @@ pub(super) fn last(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) 
     Some(second)
 }
 
-/// Returns the module `select` if it is patched. Then other greenlets must run while this one waits.
-pub(super) fn patched_select(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
-    static SELECT: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
-    let module = SELECT.get_or_try_init(py, || py.import("select").map(Bound::unbind))?.bind(py);
-    let select = module.getattr(pyo3::intern!(py, "select"))?;
-    let is_patched = !select.is_instance_of::<PyCFunction>();
-    credentials::HAS_GREENLETS.store(is_patched, Ordering::Relaxed);
-    Ok(is_patched.then(|| module.as_any().clone()))
+/// Waits until another thread completes `event`, or `timeout` elapses. Yields to other greenlets if necessary.
+pub(super) fn wait_for(
+    py: Python<'_>,
+    pool: &Arc<ProcessPool>,
+    timeout: Duration,
+    event: impl Future<Output = ()> + Send + 'static,
+) -> PyResult<()> {
+    let caller = Caller::current(py, pool)?;
+    let mut session = pool.wake_session();
+    let operation = |context: SessionContext, cancel: Cancel| async move {
+        select(select(pin!(event), cancel), context.handle().sleep(timeout)).await;
+    };
+    let ended = if let Some(select) = greenlets::cooperative_select(py)? {
+        session.handle().enable_remote_wake(None);
+        blocking::run(&mut session, getpid(), operation, |sources, timeout| caller.through(&select, sources, timeout))
+    } else {
+        session.handle().enable_remote_wake(blocking::host_waker());
+        py.detach(|| blocking::run(&mut session, getpid(), operation, caller.detached()))
+    };
+    match ended {
+        Completion::Finished(()) => Ok(()),
+        Completion::Interrupted((), error) | Completion::Abandoned(error) => Err(error),
+    }
 }
 
 fn numbers(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<RawFd> {

@@ -130,7 +130,7 @@ def test_remaining_time_of_a_lease_shrinks_when_the_clock_is_moved(redlock_serve
 @pytest.fixture
 def _no_second_look(monkeypatch):
     """Otherwise, a wait for a loss checks the clock each second."""
-    monkeypatch.setattr("redlock._threads.latch.MAX_WAIT", AN_HOUR)
+    monkeypatch.setattr("redlock._threads.lease.MAX_WAIT", AN_HOUR)
     monkeypatch.setattr("redlock._asyncio.lease.MAX_WAIT", AN_HOUR)
 
 

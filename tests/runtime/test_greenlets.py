@@ -6,6 +6,7 @@ Each program runs in its own process, since monkey-patching cannot be undone.
 from __future__ import annotations
 
 import importlib.util
+import itertools
 import sys
 
 import pytest
@@ -15,7 +16,7 @@ from support.programs import run
 
 LIBRARIES = {
     "gevent": """
-from gevent import monkey; monkey.patch_all()
+from gevent import monkey; monkey.patch_all(**PATCHES)
 import gevent
 from gevent import Timeout, sleep, spawn
 def join(*all):
@@ -23,7 +24,7 @@ def join(*all):
 """,
     "eventlet": """
 import warnings; warnings.simplefilter("ignore")  # its import warns that it is deprecated
-import eventlet; eventlet.monkey_patch()
+import eventlet; eventlet.monkey_patch(**PATCHES)
 from eventlet import Timeout, sleep, spawn
 def join(*all):
     for one in all:
@@ -51,12 +52,18 @@ dlm = Redlock(urls, 1000, 0.02)
 
 @pytest.fixture(params=LIBRARIES)
 def program(request):
-    """Return a function that runs a program with everything monkey-patched, and returns the words that it printed."""
+    """Return a function that runs a monkey-patched program, and returns the words that it printed.
+
+    Its keyword arguments select the patches. By default, everything is patched.
+    """
     if importlib.util.find_spec(request.param) is None:
         pytest.skip(f"{request.param} is not installed: it has no wheel for Python {sys.version_info[:2]}")
-    return lambda source, servers: run(
-        LIBRARIES[request.param] + TOOLS + source, *(server.url for server in servers)
-    ).split()
+
+    def run_patched(source, servers, **patches):
+        source = f"PATCHES = {patches}" + LIBRARIES[request.param] + TOOLS + source
+        return run(source, *(server.url for server in servers), timeout=30).split()
+
+    return run_patched
 
 
 @pytest.mark.timing
@@ -317,3 +324,104 @@ with dlm.mutex("r", ttl=20):
     sleep(0.1)
 """
     assert program(source, servers) == ["True"]
+
+
+# -- partial monkey patching -------------------------------------------------------------------------------------------
+
+MODULES = ("socket", "select", "time", "thread")
+COMMON_SUBSETS = [("socket", "time", "thread"), ("socket", "time")]  # patch_all(select=False); import grequests
+SUBSETS = [
+    pytest.param(subset, id="+".join(subset), marks=() if subset in COMMON_SUBSETS else pytest.mark.slow)
+    for size in range(1, len(MODULES) + 1)
+    for subset in itertools.combinations(MODULES, size)
+]
+
+EVERY_KIND_OF_WAIT = """
+from redlock import LockLost
+
+def lock():
+    held = dlm.lock("lock", 20_000)
+    sleep(0.02)
+    dlm.unlock(held)
+    say("locked")
+
+def block(manager):
+    with manager.mutex("mutex", timeout=5):
+        sleep(0.02)
+    say("entered")
+
+join(*[spawn(lock) for _ in range(3)])
+for manager in (dlm, Redlock.from_url("memory://")):
+    join(*[spawn(block, manager) for _ in range(3)])
+
+# A waiter for the loss must let the holder run, and so must a waiter for the release of a lost mutex.
+shared, calls = dlm.mutex("shared", on_lost=lambda lease: calls.append(lease)), []
+shared.acquire()
+
+def lose():
+    sleep(0.05)
+    dlm.force_release("shared")
+    shared.owned()
+    sleep(0.1)
+    try:
+        shared.release()
+    except LockLost:
+        say("released")
+
+holder = spawn(lose)
+say(shared.lease.lost.wait(5))
+say(shared.acquire(timeout=5))
+shared.release()
+join(holder)
+while not calls:
+    sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize("subset", SUBSETS)
+def test_every_wait_yields_with_any_subset_of_the_patches(program, masters, subset):
+    servers = masters(1)
+    said = program(EVERY_KIND_OF_WAIT, servers, **{module: module in subset for module in MODULES})
+    assert said == ["locked"] * 3 + ["entered"] * 6 + ["True", "released", "True"]
+    nothing_left(servers)
+
+
+def test_a_wait_does_not_yield_if_nothing_is_patched(masters):
+    """Code that does not patch expects to be switched out only where it calls gevent."""
+    pytest.importorskip("gevent")
+    source = """
+        import gevent, gevent.monkey
+        other = gevent.spawn(say, "switched")
+        with Redlock(sys.argv[1:]).mutex("r") as lease:
+            say(lease.lost.wait(0.05))
+        other.join()
+    """
+    assert run(source, masters(1)[0].url).split() == ["False", "switched"]
+
+
+def test_a_native_thread_without_greenlets_waits_without_a_hub(masters):
+    """At exit, Python may unwind a daemon thread that runs a hub, which is not safe below a Rust frame."""
+    pytest.importorskip("gevent")
+    source = """
+        from gevent import monkey; monkey.patch_all(thread=False, select=False)
+        from gevent.hub import _get_hub
+        def work():
+            with Redlock(sys.argv[1:]).mutex("r") as lease:
+                say(lease.lost.wait(0.05), _get_hub())
+        threading.Thread(target=work).start()
+    """
+    assert run(source, masters(1)[0].url).split() == ["False", "None"]
+
+
+def test_a_greenlet_that_waits_for_the_loss_sees_it_in_a_forked_child(program, masters):
+    source = """
+import warnings; warnings.simplefilter("ignore")  # the fork happens while the driver thread runs
+lease = take(dlm, renew=False)
+waiter = spawn(lambda: say(lease.lost.wait(), lease.lost.reason))
+sleep(0.05)
+if child := os.fork():
+    os.waitpid(child, 0)
+    os._exit(0)
+join(waiter)
+"""
+    assert program(source, masters(1)) == ["True", "forked"]

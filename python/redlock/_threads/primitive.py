@@ -1,6 +1,5 @@
 """What the mutexes and semaphores of threads have in common: the wait for a lease, the block and the decorator."""
 
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
@@ -8,7 +7,7 @@ from redlock._core.exceptions import LockContended
 from redlock._core.primitive import POLL_INTERVAL, BasePrimitive, may_return_false
 from redlock._core.route import Manager
 from redlock._core.types import Seconds
-from redlock._redlock import ExitMethod, Hold, entering, now
+from redlock._redlock import ExitMethod, Hold, Latch, entering, now
 from redlock._threads.decorator import Decorator
 from redlock._threads.lease import BlockExit, Lease
 from redlock._threads.route import Route
@@ -76,7 +75,7 @@ class Primitive(BasePrimitive[Lease]):
             lease = self._slot.reenter(hold)
             while not lease:
                 while (occupant := self._slot.occupant) and self._must_wait(occupant, deadline, hold):
-                    time.sleep(POLL_INTERVAL)
+                    Latch().wait(POLL_INTERVAL)  # `time.sleep` may not yield to other greenlets
                 operation = self._acquisition(route, timeout, deadline)
                 lease = self._lease_of(route, operation, route.run(operation, before_wait=self._before_wait), hold)
                 if self._claim(lease, hold):

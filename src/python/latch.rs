@@ -1,0 +1,44 @@
+//! `_redlock.Latch`: a one-time event for threads and greenlets.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use tokio::sync::SetOnce;
+
+use crate::host::pool::Pool;
+use crate::python::waiting;
+
+/// A pool without masters, whose sessions only wait.
+static POOL: LazyLock<Pool> = LazyLock::new(Pool::default);
+
+/// An event that is set once. Unlike with `threading.Event`, a signal handler may set it at any time, and a greenlet
+/// that waits for it yields even if `threading` is not monkey-patched.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct Latch(Arc<SetOnce<()>>);
+
+#[pymethods]
+impl Latch {
+    #[new]
+    fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    fn open(&self) {
+        _ = self.0.set(());
+    }
+
+    fn wait(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
+        let opened = Arc::clone(&self.0);
+        let timeout = Duration::try_from_secs_f64(seconds).unwrap_or_default();
+        let pool = POOL.current();
+        match waiting::wait_for(py, pool, timeout, async move {
+            opened.wait().await;
+        }) {
+            // Another greenlet forked. Unlike an operation, this wait can simply return early in the child.
+            Err(error) if !pool.is_current() && error.is_instance_of::<PyRuntimeError>(py) => Ok(()),
+            result => result,
+        }
+    }
+}
