@@ -6,6 +6,7 @@
 //! `__new__` ends the hold, and whose `__init__` in Python then sends the release.
 
 use std::cell::Cell;
+use std::sync::atomic::Ordering;
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::intern;
@@ -89,6 +90,7 @@ impl Exit {
             return Err(PyRuntimeError::new_err("cannot leave the block of a lock that was not entered"));
         };
         let reason = state.get().end_reason();
+        state.get().owner.has_lost_block.store(true, Ordering::Relaxed);
         let release = hold.end(py).map(|release| Py::new(py, release)).transpose()?;
         Ok(Self { lease, release, reason, duration: state.get().age() })
     }
@@ -104,10 +106,7 @@ impl Exit {
 fn newest_hold(owner: &Bound<'_, PyAny>) -> PyResult<Option<Hold>> {
     LOOKED_UP.take(); // another greenlet must not take this lookup for its own
     let lease = match owner.getattr_opt(intern!(owner.py(), "_slot"))? {
-        Some(slot) => {
-            let slot = slot.cast::<Slot>()?.get();
-            slot.lease(owner.py())?.or_else(|| slot.oldest_lease(owner.py()))
-        }
+        Some(slot) => slot.cast::<Slot>()?.get().lease_to_exit(owner.py())?,
         None => Some(owner.clone().unbind()),
     };
     lease.map_or(Ok(None), |lease| Hold::last_of(lease.bind(owner.py())))

@@ -4,17 +4,17 @@
 //! mutex is entered again, and it is released with its last hold. Each method changes the state in one step, so no
 //! signal handler and no other thread sees half of a change.
 //!
-//! - Callers that share a mutex wait in the engine as all others do. If one of them gets a grant while the mutex still
-//!   has a lease, that lease is lost. If only blocks hold the lost lease, the caller becomes their *successor*, since
-//!   each block ends its own hold. But `release` cannot say which hold it means. So after a bare `acquire`, the caller
-//!   gives its grant back, and waits until the holder has let go.
-//! - While a lost block is open, only a caller with the context of a successor sees that successor's lease.
+//! - Callers that share a mutex wait in the engine like any others. If one acquires the lock while the mutex still has
+//!   a lease, that lease is lost. If only `with` blocks hold the lost lease, the caller becomes their *successor*,
+//!   because each block ends its own hold. `release()` and a manual `__exit__` cannot name a hold, so after `acquire()`
+//!   or a manual `__enter__`, the caller releases its lock again and waits until the lost hold ends.
+//! - Code that runs for a lost block never sees a successor's lease: see [`Slot::lease`].
 //! - Letting go is one step in Rust. For a block, it happens before any Python code in which a signal handler could
 //!   raise. If the holder has not sent the release 200 ms later, the driver does. A block also ends if its event loop
 //!   is closed.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -22,7 +22,7 @@ use pyo3::{PyTraverseError, PyVisit, intern};
 
 use crate::python::lease::{HoldId, LeaseState};
 use crate::python::operation::Operation;
-use crate::python::owner::{ContextToken, Runner, last_hold};
+use crate::python::owner::{ContextToken, Record, Runner};
 use crate::runtime::lock;
 
 /// The hold of one block or of one call of `acquire`. It exists before its lease, so an exception can always undo it.
@@ -122,16 +122,8 @@ pub(super) struct Slot {
     is_reentrant: bool,
     /// The oldest first. Those without a hold are removed when one is added.
     occupants: Mutex<Vec<Py<Occupant>>>,
-    /// Set by the first caller that comes after a lost block.
-    succession: OnceLock<Succession>,
-}
-
-/// What tells the callers of a mutex apart after a loss. A mutex that has lost no lease does not pay for it.
-struct Succession {
-    /// The number of the first hold that was lost.
-    lost_hold: u64,
-    /// A context variable with the number of the caller's hold.
-    own_hold: Py<PyAny>,
+    /// Identifies this mutex in the [`Record`] of a context.
+    id: Arc<()>,
 }
 
 #[pyclass(frozen, module = "redlock._redlock")]
@@ -139,8 +131,8 @@ struct Occupant {
     /// The `Lease` or `AsyncLease`.
     lease: Py<PyAny>,
     state: Py<LeaseState>,
-    /// Whether a block has acquired the lease, and not a call of `acquire`.
-    is_block: bool,
+    /// Whether a manual call to `__enter__` acquired the lease.
+    is_manual: bool,
     /// The context that has acquired the lease, if the mutex is reentrant.
     context: Option<ContextToken>,
 }
@@ -158,15 +150,11 @@ impl Occupant {
         self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
     }
 
-    /// Whether a block has lost the lease. That block may have ended since.
-    fn was_lost_by_block(&self) -> bool {
-        self.makes_way() && (self.is_held() || (self.is_block && self.state.get().end_reason() != Some("released")))
-    }
-
-    /// Whether the lease has ended, and only blocks hold it.
+    /// Whether the lease has ended, and only `with` blocks hold it.
     fn makes_way(&self) -> bool {
         let state = self.state.get();
-        state.end_reason().is_some() && state.with_holds(|holds| holds.iter().all(|id| id.is_block)) != Some(false)
+        let has_only_blocks = || state.with_holds(|holds| holds.iter().all(|id| id.is_block)) != Some(false);
+        !self.is_manual && state.end_reason().is_some() && has_only_blocks()
     }
 
     /// Whether the caller may enter again. Several callers can share a thread, as the requests of a web server do in a
@@ -181,22 +169,23 @@ impl Occupant {
 impl Slot {
     #[new]
     fn new(is_reentrant: bool) -> Self {
-        Self { is_reentrant, occupants: Mutex::default(), succession: OnceLock::new() }
+        Self { is_reentrant, occupants: Mutex::default(), id: Arc::default() }
     }
 
-    /// The lease that the caller may see: its own, or else that of the oldest block, for which it may work. A thread or
-    /// a task can outlive the lost block that has started it, so a possible heir of that block sees no later lease.
+    /// The lease that the caller entered or inherited; `None` if that was a lost block that has exited. Any other
+    /// caller sees the oldest lease that has a hold, because a plain thread may be working for an open lost block.
     #[getter]
-    pub(super) fn lease(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+    fn lease(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let occupants = self.held(py);
-        let mut visible = occupants.first();
-        if let Some(succession) = self.succession.get() {
-            let hold: u64 = succession.own_hold.call_method1(py, "get", (0,))?.extract(py)?;
-            let may_be_heir = last_hold(py)? >= succession.lost_hold;
-            let of_hold = |hold| occupants.iter().find(|occupant| occupant.get().state.get().owner.hold == hold);
-            visible = of_hold(hold).or(if may_be_heir { of_hold(succession.lost_hold) } else { visible });
+        for owner in Record::get(py)?.iter().rev() {
+            if let Some(own) = occupants.iter().find(|occupant| Arc::ptr_eq(&occupant.get().state.get().owner, owner)) {
+                return Ok(Some(own.get().lease.clone_ref(py)));
+            }
+            if owner.has_lost_block() && owner.slot.get().is_some_and(|slot| slot.as_ptr() == Arc::as_ptr(&self.id)) {
+                return Ok(None);
+            }
         }
-        Ok(visible.map(|occupant| occupant.get().lease.clone_ref(py)))
+        Ok(occupants.first().map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
     /// The lease that keeps the caller out. The caller's own lost block does, since both would have the same context.
@@ -208,28 +197,16 @@ impl Slot {
     }
 
     /// Puts a lease that was just granted here. Returns `false` if another one does not make way.
-    fn claim(&self, py: Python<'_>, lease: Py<PyAny>, state: Py<LeaseState>) -> PyResult<bool> {
-        let hold = state.get().owner.hold;
+    fn claim(&self, py: Python<'_>, lease: Py<PyAny>, state: Py<LeaseState>, hold: &Hold) -> PyResult<bool> {
+        _ = state.get().owner.slot.set(Arc::downgrade(&self.id));
         let context = self.is_reentrant.then(|| ContextToken::current(py)).transpose()?;
-        let is_block = state.get().with_holds(|holds| holds.iter().any(|id| id.is_block)) == Some(true);
-        let occupant = Py::new(py, Occupant { lease, state, is_block, context })?;
+        let occupant = Py::new(py, Occupant { lease, state, is_manual: hold.is_unpaired_block(), context })?;
         let mut occupants = lock(&self.occupants);
-        let lost_hold = occupants
-            .iter()
-            .find(|other| other.get().was_lost_by_block())
-            .map(|lost| lost.get().state.get().owner.hold);
         let ended: Vec<_> = occupants.extract_if(.., |other| !other.get().is_held()).collect();
         let is_free = occupants.iter().all(|other| other.get().makes_way());
         occupants.extend(is_free.then(|| occupant.clone_ref(py)));
         drop(occupants); // first, since the end of a lease may run Python code
         drop(ended);
-        if let Some(lost_hold) = lost_hold {
-            let own_hold = py.import("contextvars")?.call_method1("ContextVar", ("redlock.own_hold",))?.unbind();
-            self.succession.get_or_init(|| Succession { lost_hold, own_hold });
-        }
-        if is_free && let Some(succession) = self.succession.get() {
-            succession.own_hold.call_method1(py, "set", (hold,))?;
-        }
         Ok(is_free)
     }
 
@@ -248,8 +225,7 @@ impl Slot {
     /// Ends the hold of the last call of `acquire`. Returns its lease, and the result of [`Hold::end`].
     fn let_go(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
         let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
-        let own = self.find(py, |occupant| occupant.state.get().owner.is_current(py))?;
-        let occupant = own.or_else(|| self.held(py).pop()).ok_or_else(|| refusal("it is not held"))?;
+        let occupant = self.own_or_newest(py)?.ok_or_else(|| refusal("it is not held"))?;
         let occupant = occupant.get();
         let state = occupant.state.get();
         if self.is_reentrant && !occupant.is_owned_by_caller(py)? {
@@ -271,9 +247,15 @@ impl Slot {
 }
 
 impl Slot {
-    /// The lease of the oldest occupant that has a hold.
-    pub(super) fn oldest_lease(&self, py: Python<'_>) -> Option<Py<PyAny>> {
-        self.held(py).first().map(|occupant| occupant.get().lease.clone_ref(py))
+    /// The lease that a manual call to `__exit__` releases.
+    pub(super) fn lease_to_exit(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        Ok(self.own_or_newest(py)?.map(|occupant| occupant.get().lease.clone_ref(py)))
+    }
+
+    /// The occupant that the caller acquired, or else the only one that another caller can release.
+    fn own_or_newest(&self, py: Python<'_>) -> PyResult<Option<Py<Occupant>>> {
+        let own = self.find(py, |occupant| occupant.state.get().owner.is_current(py))?;
+        Ok(own.or_else(|| self.held(py).pop()))
     }
 
     /// The occupants that have a hold, the oldest first.

@@ -1,6 +1,11 @@
-//! Tells the callers of a process apart: by their thread, task or greenlet, and by their `contextvars` context.
+//! Records which caller acquired a lease: a thread, task or greenlet, and a `contextvars` context.
+//!
+//! Each context has a [`Record`] of the leases it acquired. A copy of the context, such as a child task's, inherits
+//! the record. The acquiring context forgets a lease with its last hold. A copy remembers a lost block for as long as
+//! the mutex exists, so code that outlives the block never sees a later lease.
 
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::{self, ThreadId};
 
 use pyo3::exceptions::PyValueError;
@@ -11,24 +16,47 @@ use pyo3::{PyTraverseError, PyVisit, intern};
 
 use crate::runtime::lock;
 
-/// `sys.modules`, and a context variable with the number of the last hold that has acquired a lease in a context.
-static TOOLS: PyOnceLock<(Py<PyDict>, Py<PyAny>)> = PyOnceLock::new();
-
-/// Looks these up. The first call must come while the interpreter can still import.
-pub(super) fn tools(py: Python<'_>) -> PyResult<&(Py<PyDict>, Py<PyAny>)> {
+/// Returns `sys.modules`, and the context variables for [`Record`] and [`ContextToken`]. The first call must come
+/// before the interpreter shuts down.
+pub(super) fn tools(py: Python<'_>) -> PyResult<&(Py<PyDict>, Py<PyAny>, Py<PyAny>)> {
+    static TOOLS: PyOnceLock<(Py<PyDict>, Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
     TOOLS.get_or_try_init(py, || {
-        let last_hold = py.import("contextvars")?.call_method1("ContextVar", ("redlock.last_hold",))?;
-        Ok((py.import("sys")?.getattr("modules")?.extract()?, last_hold.unbind()))
+        let variable = |name| py.import("contextvars")?.call_method1("ContextVar", (name,)).map(Bound::unbind);
+        Ok((py.import("sys")?.getattr("modules")?.extract()?, variable("redlock.holds")?, variable("redlock.context")?))
     })
 }
 
-/// The number of the last hold that has acquired a lease in the caller's context, or 0.
-pub(super) fn last_hold(py: Python<'_>) -> PyResult<u64> {
-    tools(py)?.1.call_method1(py, intern!(py, "get"), (0,))?.extract(py)
+/// The leases that a context acquired or inherited, oldest first.
+#[pyclass(frozen, module = "redlock._redlock")]
+pub(super) struct Record(Vec<Arc<Owner>>);
+
+#[pymethods]
+impl Record {
+    const fn __len__(&self) -> usize {
+        self.0.len()
+    }
 }
 
-fn set_last_hold(py: Python<'_>, number: u64) -> PyResult<Py<PyAny>> {
-    tools(py)?.1.call_method1(py, intern!(py, "set"), (number,))
+impl Record {
+    /// Returns the entries of the current context.
+    pub(super) fn get(py: Python<'_>) -> PyResult<Vec<Arc<Owner>>> {
+        let record = tools(py)?.1.bind(py).call_method1(intern!(py, "get"), (py.None(),))?;
+        Ok(record.cast::<Self>().map(|record| record.get().0.clone()).unwrap_or_default())
+    }
+
+    /// Replaces the record of the current context. Keeps only the held leases, and one lost block per live mutex.
+    fn set(py: Python<'_>, mut owners: Vec<Arc<Owner>>) -> PyResult<()> {
+        let mut lost_in = Vec::new();
+        owners.retain(|owner| match owner.slot.get() {
+            _ if owner.is_held.load(Relaxed) => true,
+            Some(slot) if owner.has_lost_block() && slot.strong_count() > 0 && !lost_in.contains(&slot.as_ptr()) => {
+                lost_in.push(slot.as_ptr());
+                true
+            }
+            _ => false,
+        });
+        tools(py)?.1.call_method1(py, intern!(py, "set"), (Self(owners),)).map(drop)
+    }
 }
 
 /// What runs the caller's code.
@@ -62,29 +90,48 @@ impl Runner {
     }
 }
 
-/// The caller that has acquired a lease.
+/// The caller that acquired a lease. Does not keep the lease or its mutex alive.
 pub(super) struct Owner {
     pub(super) runner: Runner,
     thread: ThreadId,
-    pub(super) hold: u64,
+    /// Identifies the mutex. Set when the lease enters the mutex's slot.
+    pub(super) slot: OnceLock<Weak<()>>,
+    /// Cleared when the last hold ends, or the lease is garbage-collected.
+    pub(super) is_held: AtomicBool,
+    /// Set when a block exits, and cleared when the release finishes without showing a loss.
+    pub(super) has_lost_block: AtomicBool,
 }
 
 impl Owner {
-    /// The current caller, which acquires a lease for the hold with this number.
-    pub(super) fn current(py: Python<'_>, hold: u64) -> PyResult<Self> {
-        set_last_hold(py, hold)?;
-        Ok(Self { runner: Runner::current(py)?, thread: thread::current().id(), hold })
+    /// Creates an owner for the current caller, and adds it to the record of the current context.
+    pub(super) fn record(py: Python<'_>) -> PyResult<Arc<Self>> {
+        let (slot, has_lost_block) = Default::default();
+        let (runner, thread) = (Runner::current(py)?, thread::current().id());
+        let owner = Arc::new(Self { runner, thread, slot, is_held: true.into(), has_lost_block });
+        let mut owners = Record::get(py)?;
+        owners.push(Arc::clone(&owner));
+        Record::set(py, owners).map(|()| owner)
     }
 
-    /// Whether the current caller may have inherited the context of this one, as a task that it has started does. A
-    /// caller that has acquired any later lease looks the same.
-    pub(super) fn may_be_ancestor(&self, py: Python<'_>) -> PyResult<bool> {
-        Ok(last_hold(py)? >= self.hold)
+    /// Records that the last hold ended, and removes this owner from the record of the current context.
+    pub(super) fn forget(&self, py: Python<'_>) -> PyResult<()> {
+        self.is_held.store(false, Relaxed);
+        let mut owners = Record::get(py)?;
+        let Some(index) = owners.iter().rposition(|owner| std::ptr::eq(&raw const **owner, self)) else {
+            return Ok(());
+        };
+        owners.remove(index);
+        Record::set(py, owners)
+    }
+
+    pub(super) fn has_lost_block(&self) -> bool {
+        self.has_lost_block.load(Relaxed)
     }
 
     /// Whether this is the current caller. The requests of a web server share threads, but not contexts.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        Ok(self.runner == Runner::current(py)? && self.may_be_ancestor(py)?)
+        let is_recorded = Record::get(py)?.iter().any(|owner| std::ptr::eq(&raw const **owner, self));
+        Ok(is_recorded && self.runner == Runner::current(py)?)
     }
 
     /// Whether this caller seems unable to go on while the current one waits. `blocks` says whether that wait blocks
@@ -93,7 +140,7 @@ impl Owner {
         let is_same_thread = self.thread == thread::current().id();
         Ok(match (self.runner, Runner::current(py)?) {
             // It is the current caller, or has called it in a copy of its context.
-            (own, current) if own == current => self.may_be_ancestor(py)?,
+            (own, current) if own == current => self.is_current(py)?,
             (Runner::Thread(_), Runner::Task(_)) => is_same_thread, // it runs the event loop
             (Runner::Task(_), _) => is_same_thread && blocks,
             _ => false,
@@ -106,15 +153,17 @@ pub(super) struct ContextToken(Mutex<Py<PyAny>>);
 
 impl ContextToken {
     pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
-        Ok(Self(Mutex::new(set_last_hold(py, last_hold(py)?)?)))
+        Ok(Self(Mutex::new(tools(py)?.2.call_method1(py, intern!(py, "set"), (true,))?)))
     }
 
-    /// Only the runner that has made this token may ask, since each question replaces it.
+    /// Only the runner that created this token may call this, because each call replaces the token.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let number = last_hold(py)?;
-        let token = lock(&self.0).clone_ref(py);
-        match tools(py)?.1.call_method1(py, intern!(py, "reset"), (&token,)) {
-            Ok(_) => set_last_hold(py, number).map(|fresh| *lock(&self.0) = fresh).map(|()| true),
+        let (variable, token) = (&tools(py)?.2, lock(&self.0).clone_ref(py));
+        match variable.call_method1(py, intern!(py, "reset"), (&token,)) {
+            Ok(_) => {
+                *lock(&self.0) = variable.call_method1(py, intern!(py, "set"), (true,))?;
+                Ok(true)
+            }
             Err(error) if error.is_instance_of::<PyValueError>(py) => Ok(false),
             Err(error) => Err(error),
         }

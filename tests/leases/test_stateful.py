@@ -313,7 +313,10 @@ class Callers(RuleBasedStateMachine):
             lease = caller.call(self.lock.acquire)
             return lease, lambda: lease.release()  # noqa: PLW0108 - looked up by the caller
         caller.call(self.lock.acquire)
-        return caller.lease_of(self.lock), lambda: self.lock.release()  # noqa: PLW0108
+        # While a lost block is open, other threads may be working for it, so they must not see its successor.
+        has_lost_block = any(self.is_in_a_lost_block(each) for each in self.callers)
+        lease = caller.lease_of(self.lock) if has_lost_block else self.lock.lease
+        return lease, lambda: self.lock.release()  # noqa: PLW0108
 
     @rule(caller=CLIENTS, how=st.sampled_from(["block", "call", "child"]))
     def take(self, caller, how):
@@ -369,6 +372,12 @@ class Callers(RuleBasedStateMachine):
         for lease in self.valid():
             assert lease.remaining, "another hold has ended this lease"
             assert held(self.servers, lease.name).count(lease.key) >= 2
+
+    @invariant()
+    def a_bystander_sees_the_lease_of_the_oldest_hold(self):
+        if self.kind != "semaphore":
+            with self.operator.mutex("another lock"):
+                assert self.lock.lease is (self.holds[0].lease if self.holds else None)
 
     def teardown(self):
         for hold in reversed(self.holds):

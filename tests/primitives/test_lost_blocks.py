@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
-from redlock import LockContended, LockLost
+from redlock import LockContended, LockLost, Redlock
+from redlock.testing import MemoryServers
 from support.locks import PROMPT, amanager, held, manager
 from support.loops import run
 from support.servers import wait_until
@@ -193,3 +195,188 @@ def test_a_lost_block_keeps_its_own_caller_out_since_both_would_have_one_context
         assert not mutex.acquire(timeout=0.1)
         assert mutex.lease is lost
     assert caplog.text.count("its holder has not released it") == 1
+
+
+# -- ownership is recorded, not inferred -------------------------------------------------------------------------------
+
+
+def lose_a_block(dlm, mutex):
+    """Enter a block, lose its lock and exit. Return a copy of the context inside the block."""
+    with pytest.raises(LockLost), mutex as lease:
+        inherited = contextvars.copy_context()
+        dlm.force_release(mutex.name)
+        assert not lease.owned()
+    return inherited
+
+
+def test_an_abandoned_generator_does_not_block_the_next_request_in_its_thread(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r", max_hold=0.3, timeout=3)
+
+    def stream():
+        with mutex as lease:
+            yield lease
+
+    def next_request():
+        with dlm.mutex("another lock"), mutex as lease:
+            assert mutex.lease is lease
+
+    abandoned = stream()
+    assert contextvars.Context().run(next, abandoned).lost.wait(PROMPT)
+    contextvars.Context().run(next_request)
+
+
+def test_a_health_check_sees_the_current_lease_after_a_loss(masters):
+    dlm = manager(masters(1))
+    leader = dlm.mutex("r")
+
+    def check():
+        with dlm.mutex("another lock"):
+            return leader.lease, leader.owned()
+
+    with ThreadPoolExecutor(1) as health_check:
+        for _ in range(2):
+            lose_a_block(dlm, leader)
+            with leader as lease:
+                assert health_check.submit(check).result() == (lease, True)
+
+
+def test_a_health_check_task_sees_the_current_lease_after_a_loss(masters):
+    dlm = amanager(masters(1))
+    leader = dlm.mutex("r")
+
+    async def check():
+        async with dlm.mutex("another lock"):
+            return leader.lease, await leader.owned()
+
+    async def main():
+        async with leader:
+            healthy = contextvars.copy_context()
+        with pytest.raises(LockLost):
+            async with leader:
+                await dlm.force_release("r")
+        after_the_loss = contextvars.copy_context()
+        async with leader as lease:
+            for context in (contextvars.Context(), healthy, after_the_loss):
+                assert await context.run(asyncio.create_task, check()) == (lease, True)
+
+    run(main())
+
+
+def test_the_caller_of_a_lost_block_sees_the_current_lease_after_it_exits(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r")
+    lose_a_block(dlm, mutex)
+    contextvars.Context().run(mutex.acquire)
+    assert mutex.owned()
+    mutex.release()
+
+
+def test_code_started_by_any_lost_block_never_sees_a_later_lease(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r")
+    inherited = [lose_a_block(dlm, mutex) for _ in range(3)]
+
+    def use_locks():
+        with dlm.mutex("another lock"), mutex as own:
+            assert mutex.lease is own
+
+    inherited[1].run(use_locks)
+    gc.collect()
+    with mutex:
+        assert [context.run(lambda: (mutex.lease, mutex.owned())) for context in inherited] == [(None, False)] * 3
+
+
+def test_code_started_by_a_lost_block_sees_the_lease_of_another_mutex(masters):
+    dlm = manager(masters(1))
+    inherited = lose_a_block(dlm, lost := dlm.mutex("r"))
+    with (other := dlm.mutex(lost.name)) as lease:
+        assert inherited.run(lambda: other.lease) is lease
+
+
+@pytest.mark.parametrize("use", ["block", "acquire", "lost block", "lost acquire", "inherited", "new mutexes"])
+def test_the_ownership_record_does_not_grow(use, caplog):
+    caplog.set_level("ERROR", "redlock")
+    dlm = Redlock(MemoryServers(1))
+    mutex, context = dlm.mutex("r"), contextvars.Context()
+
+    def once():
+        if use == "block":
+            with mutex:
+                pass
+        elif "acquire" in use:
+            mutex.acquire()
+            if use == "lost acquire":
+                dlm.force_release("r")
+            with contextlib.suppress(LockLost):
+                contextvars.Context().run(mutex.release)
+        else:
+            inherited = lose_a_block(dlm, dlm.mutex("r") if use == "new mutexes" else mutex)
+            if use != "lost block":
+                return inherited  # as if each block started the task that runs the next one
+        return None
+
+    for _ in range(50):
+        context = context.run(once) or context
+    gc.collect()  # tracebacks refer to the mutexes
+    context = context.run(once) or context
+    (record,) = (value for variable, value in context.items() if variable.name == "redlock.holds")
+    assert len(record) <= 3
+
+
+@pytest.mark.timing
+def test_a_task_without_renewal_is_cancelled_as_its_successor_enters(masters):
+    dlm = amanager(masters(1))
+    mutex = dlm.mutex("r", renew=False)
+
+    async def first(has_entered):
+        async with mutex:
+            has_entered.set()
+            await asyncio.sleep(PROMPT)
+
+    async def main():
+        task = asyncio.create_task(first(has_entered := asyncio.Event()))
+        await has_entered.wait()
+        await dlm.force_release("r")
+        async with mutex:
+            await asyncio.wait([task], timeout=0.4)  # the periodic check would take a second
+            assert task.done()
+        assert isinstance(task.exception(), LockLost)
+
+    run(main())
+
+
+@pytest.mark.timing
+def test_a_thread_without_renewal_is_notified_as_its_successor_enters(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r", renew=False)
+    with hung_in(mutex) as (lost, _), ThreadPoolExecutor(1) as pool:
+        is_lost = pool.submit(lost.lost.wait)
+        wait_until(lambda: "_ended" in vars(lost))
+        dlm.force_release("r")
+        with mutex:
+            assert is_lost.result(0.4)
+
+
+def test_a_lost_manual_enter_keeps_the_next_caller_out_until_its_exit(interface, masters):
+    """A manual `__exit__` cannot tell which hold is its own, so there must be only one candidate."""
+    dlm = interface.manager(masters(1))
+    mutex = dlm.mutex("r", timeout=0.1)
+    contextvars.Context().run(mutex.__enter__)
+    dlm.force_release("r")
+    with pytest.raises(LockContended):
+        contextvars.Context().run(mutex.__enter__)
+    with pytest.raises(LockLost):
+        contextvars.Context().run(mutex.__exit__, None, None, None)
+    contextvars.Context().run(mutex.__enter__)
+    contextvars.Context().run(mutex.__exit__, None, None, None)
+
+
+def test_a_manual_exit_does_not_end_a_lost_with_block(masters):
+    dlm = manager(masters(1))
+    mutex = dlm.mutex("r", timeout=3)
+    with hung_in(mutex):
+        dlm.force_release("r")
+        lease = contextvars.Context().run(mutex.__enter__)
+        contextvars.Context().run(mutex.__exit__, None, None, None)
+        assert (lease.remaining, lease.lost.is_set()) == (0, False)

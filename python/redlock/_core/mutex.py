@@ -15,11 +15,14 @@ class BaseMutex(BasePrimitive[L]):
 
     @property
     def lease(self) -> L | None:
-        """Its lease while it is held through this object, even if that lease is lost; otherwise ``None``.
+        """The lease while the lock is held through this object, even if that lease is lost; otherwise ``None``.
 
-        A block that has lost its lease does not keep the next caller out. Neither that block nor a task that has
-        inherited its context ever sees the next caller's lease here. Pass the lease itself to other threads: they
-        cannot be told apart, and see the lease of the oldest open block.
+        A caller sees the lease that it acquired, or inherited with its ``contextvars`` context. A ``with`` block that
+        has lost its lock does not keep the next caller out, but code that runs for that block never sees the next
+        caller's lease: after the block exits, the tasks that it started see ``None``.
+
+        All other callers see the current lease. The exception is while a lost block is still open: they see that
+        block's lease, because a plain thread may be working for it. Pass the lease itself to such threads.
         """
         lease: L | None = self._slot.lease
         return lease
@@ -34,9 +37,10 @@ class BaseMutex(BasePrimitive[L]):
         occupant._warn_of_waiter()
         return True
 
-    def _claim(self, lease: L, hold: Hold) -> bool:  # noqa: ARG002
+    def _claim(self, lease: L, hold: Hold) -> bool:
         if holder := self._slot.occupant:
             holder._state.yield_to(lease._state)  # two grants of one name show that the older one is lost
+            holder._check()  # notifies the holder, which may have no renewal to do so
             if self._slot.occupant:  # the older one is lost now, but does not make way
                 return False
-        return self._slot.claim(lease, lease._state)
+        return self._slot.claim(lease, lease._state, hold)

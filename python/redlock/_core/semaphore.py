@@ -31,7 +31,7 @@ class BaseSemaphore(BasePrimitive[L]):
         return False
 
     def _claim(self, lease: L, hold: Hold) -> bool:
-        return not hold.is_unpaired_block or self._slot.claim(lease, lease._state)
+        return not hold.is_unpaired_block or self._slot.claim(lease, lease._state, hold)
 
 
 def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:
