@@ -72,6 +72,22 @@ def test_such_a_lock_is_only_a_decorator(dlm):
             dlm.mutex(name, **{"per": str, **options})
 
 
+@pytest.mark.parametrize(
+    "make, advice",
+    [
+        (lambda dlm: dlm.skip_if_locked("job"), r"mutex\('job', timeout=0\).* catch LockContended"),
+        (lambda dlm: dlm.skip_if_locked("job", per=str), r"mutex\('job:<value>', timeout=0\).* catch LockContended"),
+        (lambda dlm: dlm.mutex("job", per=str), "omit per= and pass the full name, 'job:<value>'"),
+        (lambda dlm: dlm.semaphore("job", 2, per=str), "omit per= and pass the full name, 'job:<value>'"),
+    ],
+)
+def test_a_decorator_used_as_a_lock_suggests_the_equivalent_lock(dlm, make, advice):
+    decorator = make(dlm)
+    for method in ("__enter__", "__aenter__", "__bool__", "acquire", "release", "locked"):
+        with pytest.raises(TypeError, match=advice):
+            getattr(decorator, method)()
+
+
 def test_the_remedy_for_a_template_has_all_fields_and_defaults():
     with pytest.raises(ValueError, match=r"per=lambda i, j=1, \*\*more: f'{i}:{j}'"):
         Redlock.from_url("memory://").mutex("order:{i}:{j}")(lambda i, j=1, **more: None)

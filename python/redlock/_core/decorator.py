@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from uuid import UUID
 
 from redlock._core.checks import parameters_of
-from redlock._core.types import Per
+from redlock._core.types import Per, as_text
 from redlock._redlock import encode
 
 L = TypeVar("L")
@@ -37,10 +37,17 @@ class BaseDecorator(Generic[L]):
             )
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
-        raise TypeError(f"this lock on {self._name!r:.80} is only a decorator: for a block, pass mutex the whole name")
+        name = f"{as_text(self._name)}:<value>" if self._per else self._name
+        if self._skips:
+            what = f"skip_if_locked({self._name!r:.80})"
+            advice = f"use mutex({name!r:.80}, timeout=0) with the same options, and catch LockContended"
+        else:
+            what = f"lock {self._name!r:.80} with per="
+            advice = f"omit per= and pass the full name, {name!r:.80}"
+        raise TypeError(f"{what} is only a decorator: for a with statement, {advice}")
 
     if not TYPE_CHECKING:  # so type checkers refuse these calls, too
-        acquire = __enter__ = __exit__ = __aenter__ = __aexit__ = _refuse
+        acquire = release = locked = __enter__ = __exit__ = __aenter__ = __aexit__ = __bool__ = _refuse
 
     def _check_name(self, function: Callable[..., object]) -> None:
         """Refuse a name that is meant as a template. Other braces are the hash tag of a cluster."""
