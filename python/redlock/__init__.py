@@ -19,6 +19,7 @@ from redlock._core.exceptions import (
     LockLost,
     MultipleRedlockException,
     QuorumUnavailable,
+    RedlockError,
 )
 from redlock._core.stats import ServerStats, Stats
 from redlock._core.status import Holder, LockStatus
@@ -49,6 +50,7 @@ __all__ = [
     "QuorumUnavailable",
     "RWLock",
     "Redlock",
+    "RedlockError",
     "Semaphore",
     "ServerStats",
     "Stats",

@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import pytest
 
+import redlock
 from redlock import AsyncRedlock, LockContended, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support.locks import take
@@ -143,6 +144,27 @@ def test_nothing_can_be_pickled_but_a_manager_can_be_copied():
 
 
 # -- decorators --------------------------------------------------------------------------------------------------------
+
+
+def test_every_exception_class_is_a_redlock_error_and_can_be_pickled():
+    exported = (getattr(redlock, name) for name in redlock.__all__)
+    classes = [each for each in exported if isinstance(each, type) and issubclass(each, BaseException)]
+    assert redlock.RedlockError in classes
+    for kind in classes:
+        error = kind(["message"])
+        restored = pickle.loads(pickle.dumps(error))
+        assert isinstance(error, redlock.RedlockError)
+        assert (type(restored), str(restored), vars(restored)) == (kind, str(error), vars(error))
+        assert kind.__module__ == "redlock"
+
+
+def test_redlock_error_catches_contention_and_loss(interface, masters):
+    (server,) = masters(1)
+    dlm = interface.manager([server])
+    with pytest.raises(redlock.RedlockError, match="not held"), dlm.mutex("r"):
+        server.admin.set("r", "another")
+    with pytest.raises(redlock.RedlockError, match="is held"):
+        take(dlm, timeout=0)
 
 
 def test_an_async_wrapper_of_a_plain_function_can_be_decorated():

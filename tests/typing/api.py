@@ -30,6 +30,7 @@ from redlock import (
     Mutex,
     QuorumUnavailable,
     Redlock,
+    RedlockError,
     RWLock,
     Semaphore,
     ServerStats,
@@ -42,6 +43,7 @@ from redlock.testing import MemoryServers
 
 version: str = __version__
 SECOND = timedelta(seconds=1)
+error_classes: list[type[RedlockError]] = [CannotObtainLock, LockLost, MultipleRedlockException]
 
 # -- creating a manager ------------------------------------------------------------------------------------------------
 

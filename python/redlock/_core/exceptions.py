@@ -8,7 +8,16 @@ from redlock._core.types import Encodable, NotObtained, Reason, as_text
 from redlock._redlock import Outcome
 
 
-class CannotObtainLock(Exception):
+class RedlockError(Exception):
+    """Base class of all exceptions that this library defines.
+
+    Invalid arguments and misuse raise built-in exceptions instead, such as ``TypeError`` and ``ValueError``.
+    """
+
+    __module__ = "redlock"
+
+
+class CannotObtainLock(RedlockError):
     """No lease was granted, or no servers were given.
 
     Attributes:
@@ -61,7 +70,7 @@ class FencingUnavailable(CannotObtainLock):
     __module__ = "redlock"
 
 
-class LockLost(Exception):
+class LockLost(RedlockError):
     """A lease has ended, or cannot be relied on.
 
     Attributes:
@@ -79,7 +88,7 @@ class LockLost(Exception):
         self.reason: Reason = reason
 
 
-class MultipleRedlockException(Exception):
+class MultipleRedlockException(RedlockError):
     """Several servers failed.
 
     Attributes:
