@@ -222,10 +222,19 @@ def dlm(servers):
     return made
 
 
+def test_the_token_of_any_lock_without_fencing_raises(interface, servers):
+    dlm = interface.manager(servers)
+    for lock in (dlm.mutex("a"), dlm.semaphore("b", 2), dlm.rwlock("c").write, dlm.rwlock("d").read):
+        with lock as lease, pytest.raises(RuntimeError, match="fencing=True"):
+            _ = lease.token
+
+
 @pytest.mark.every_kind
 def test_a_lease_has_a_token_only_if_fencing_is_requested(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
-        assert lease.token is None
+        with pytest.raises(RuntimeError, match=r"lock 'r' has no fencing token.*fencing=True"):
+            _ = lease.token
+        assert not lease.lost
     tokens = []
     for _ in range(3):
         with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:

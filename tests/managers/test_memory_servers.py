@@ -269,7 +269,9 @@ def test_fencing_tokens_increase_from_holder_to_holder(redlock_servers, manager,
             server.recover()
         result(lease.release())
     assert tokens == sorted(set(tokens))
-    assert lease_of(manager(redlock_servers), "r", ttl=TTL_SECONDS, renew=False).token is None
+    unfenced = lease_of(manager(redlock_servers), "r", ttl=TTL_SECONDS, renew=False)
+    with pytest.raises(RuntimeError, match="no fencing token"):
+        _ = unfenced.token
 
 
 # -- what managers accept ----------------------------------------------------------------------------------------------

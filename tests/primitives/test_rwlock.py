@@ -90,7 +90,7 @@ def waiting_writer(pool, client, **terms):
 def test_readers_share_the_lock_and_exclude_all_writers(interface, servers):
     other = manager(servers)
     with interface.manager(servers).rwlock("r").read as first, interface.manager(servers).rwlock("r").read as second:
-        assert (first.name, first.token) == ("r", None)
+        assert (first.name, first._token) == ("r", None)
         assert first.key != second.key
         assert not can_write(other)
         assert not other.mutex("r").acquire(blocking=False)
@@ -682,7 +682,7 @@ def test_some_options_are_only_for_writers(interface, servers, option):
     with pytest.raises(ValueError, match=f"{next(iter(option))} is only for writers"):
         _ = lock.read
     with lock.write as lease:
-        assert bool(lease.token) == ("fencing" in option)
+        assert bool(lease._token) == ("fencing" in option)
 
 
 @pytest.mark.parametrize("denied", ["-@scripting", "-@sortedset", "-zadd", "-set"])

@@ -126,7 +126,7 @@ with manager.mutex("name") as lease:
     assert_type(lease, Lease)
     assert_type(lease.remaining, float)
     assert_type(lease.key, bytes)
-    assert_type(lease.token, int | None)
+    assert_type(lease.token, int)
     assert_type(lease.lost.is_set(), bool)
     assert_type(lease.lost.wait(), bool)
     assert_type(lease.lost.wait(1.5), bool)
@@ -335,7 +335,7 @@ async def mutexes(adlm: AsyncRedlock) -> None:
     async with adlm.mutex(["a", b"b"], ttl=10, timeout=5, reentrant=True, on_lost=told) as lease:
         assert_type(lease, AsyncLease)
         assert_type(lease.remaining, float)
-        assert_type(lease.token, int | None)
+        assert_type(lease.token, int)
         assert_type(lease.lost.is_set(), bool)
         assert_type(await lease.lost.wait(), bool)
         lease.ensure(0.5)

@@ -150,7 +150,7 @@ def test_each_caller_of_a_turn_gets_its_own_ttl_owner_and_token(masters):
     def work(number):
         with dlm.mutex("r", ttl=100 * number, owner=f"caller {number}", fencing=number % 2 == 0) as lease:
             left = -(-server.admin.ttl("r") // 100)
-            seen.append((left, server.get("r").startswith(b"caller %d" % number), lease.token is not None))
+            seen.append((left, server.get("r").startswith(b"caller %d" % number), lease._token is not None))
 
     with ThreadPoolExecutor(4) as pool, dlm.mutex("r"):
         for number in range(1, 5):

@@ -187,7 +187,7 @@ def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     environment.pop("REDLOCK_TOKEN", None)  # it may belong to a lock around this one
     if options.hide_urls:
         environment.pop("REDLOCK_URLS", None)
-    return environment if lease.token is None else {**environment, "REDLOCK_TOKEN": str(lease.token)}
+    return {**environment, "REDLOCK_TOKEN": str(lease.token)} if options.fencing else environment
 
 
 def _verdict(out: Output, lease: Lease, options: argparse.Namespace, held_since: float, code: int) -> int:
