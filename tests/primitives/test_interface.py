@@ -6,7 +6,9 @@ import asyncio
 import copy
 import functools
 import pickle
+import threading
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -144,6 +146,46 @@ def test_nothing_can_be_pickled_but_a_manager_can_be_copied():
 
 
 # -- decorators --------------------------------------------------------------------------------------------------------
+
+
+async def async_without_arguments():
+    pass
+
+
+def generator(lease):
+    yield
+
+
+@both
+@pytest.mark.parametrize(
+    "on_lost",
+    [
+        lambda: None,
+        lambda lease, reason: None,
+        lambda lease, *, reason: None,
+        lambda **options: None,
+        threading.Event().set,
+        functools.partial(lambda lease: None, "bound"),
+        async_without_arguments,
+        generator,
+    ],
+)
+def test_an_on_lost_that_cannot_run_with_a_lease_is_rejected(make, on_lost):
+    dlm = make(MemoryServers())
+    for lock in (dlm.mutex, dlm.rwlock, dlm.skip_if_locked, functools.partial(dlm.semaphore, permits=2)):
+        with pytest.raises(TypeError, match="on_lost"):
+            lock("r", on_lost=on_lost)
+
+
+@both
+def test_an_on_lost_that_may_accept_a_lease_is_accepted(make):
+    def needs_two(database, lease):
+        pass
+
+    injecting = functools.wraps(needs_two)(lambda lease: needs_two("database", lease))
+    mocks = mock.Mock(), mock.MagicMock(), mock.Mock(spec=lambda lease: None), mock.create_autospec(lambda lease: None)
+    for on_lost in (print, max, [].append, lambda *_: None, lambda lease, extra=1: None, injecting, *mocks):
+        make(MemoryServers()).mutex("r", on_lost=on_lost)
 
 
 def test_every_exception_class_is_a_redlock_error_and_can_be_pickled():

@@ -14,7 +14,7 @@ from redlock._asyncio.rwlock import AsyncRWLock
 from redlock._asyncio.semaphore import AsyncSemaphore
 from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
-from redlock._core.checks import NO_TTL, refuse_lock_arguments
+from redlock._core.checks import NO_TTL, check_on_lost, refuse_lock_arguments
 from redlock._core.redlock import BaseRedlock, lock_of
 from redlock._core.status import LockStatus
 from redlock._core.types import (
@@ -73,7 +73,7 @@ class AsyncRedlock(BaseRedlock):
             per: as in :meth:`Redlock.mutex`.
             **options: those of :meth:`Redlock.mutex`. Here ``on_lost`` runs in the event loop, and may be async.
         """
-        make = functools.partial(AsyncMutex, self, options=Options(**options), reentrant=reentrant)
+        make = functools.partial(AsyncMutex, self, options=_options(options), reentrant=reentrant)
         return make(name) if per is None else AsyncDecorator(make, name, per)
 
     @overload
@@ -88,12 +88,12 @@ class AsyncRedlock(BaseRedlock):
         self, name: Encodable, permits: int, *, per: Per | None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncSemaphore | AsyncDecorator:
         """:meth:`Redlock.semaphore` for asyncio."""
-        make = functools.partial(AsyncSemaphore, self, options=Options(**options), permits=permits)
+        make = functools.partial(AsyncSemaphore, self, options=_options(options), permits=permits)
         return make(name) if per is None else AsyncDecorator(make, name, per)
 
     def rwlock(self, name: Encodable, **options: Unpack[AsyncLockOptions]) -> AsyncRWLock:
         """:meth:`Redlock.rwlock` for asyncio."""
-        return AsyncRWLock(self, name, Options(**options))
+        return AsyncRWLock(self, name, _options(options))
 
     def skip_if_locked(
         self, name: Names, *, per: Per | None = None, **options: Unpack[AsyncLockOptions]
@@ -103,7 +103,7 @@ class AsyncRedlock(BaseRedlock):
         Without a ``timeout``, a call tries once. An outage raises :class:`QuorumUnavailable`.
         """
         make = functools.partial(
-            AsyncMutex, self, options=Options(**{**options, "timeout": options.get("timeout") or 0})
+            AsyncMutex, self, options=_options({**options, "timeout": options.get("timeout") or 0})
         )
         return AsyncDecorator(make, name, per, skips=True)
 
@@ -191,3 +191,10 @@ class AsyncRedlock(BaseRedlock):
         if not is_unchanged(servers.logins):
             servers = self._reconnect(servers.clients, self._items)
         return AsyncRoute(self, servers, {})
+
+
+def _options(options: Any) -> Options:
+    made = Options(**options)
+    if made.on_lost is not None:
+        check_on_lost(made.on_lost, allows_async=True)
+    return made

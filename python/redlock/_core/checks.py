@@ -32,11 +32,16 @@ def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
     raise TypeError(f"lock(resource, ttl) {mistake}: for a with block, use mutex(name, ttl=..., timeout=...)")
 
 
-def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters of a function, even if its annotations name what is not defined, as Python 3.14 allows."""
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of a function, even if its annotations use undefined names, as Python 3.14 allows."""
     if sys.version_info >= (3, 14):
-        return inspect.signature(function, annotation_format=Format.STRING).parameters
-    return inspect.signature(function).parameters
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of a function by name."""
+    return signature_of(function).parameters
 
 
 def suspending_kind(function: Any) -> Literal["async", "a generator"] | None:
@@ -49,6 +54,23 @@ def suspending_kind(function: Any) -> Literal["async", "a generator"] | None:
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
             return "a generator"
     return None
+
+
+def check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> None:
+    """Reject an ``on_lost`` callback that would otherwise fail only when the lock is lost, with a ``TypeError``."""
+    kind = suspending_kind(callback)
+    if kind and not (allows_async and kind == "async"):
+        raise TypeError(f"on_lost: {callback!r:.80} is {kind}, so a call would not run it")
+    try:
+        signature = signature_of(callback, follow_wrapped=False)  # a decorator may supply arguments of its own
+    except (TypeError, ValueError):  # some built-in functions and mocks have no signature
+        return
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise TypeError(
+            f"on_lost must accept one argument, the lease, but {callback!r:.80} does not: {error}"
+        ) from None
 
 
 def check_plain_function(function: Callable[..., Any]) -> None:
