@@ -58,6 +58,18 @@ def test_from_url_refuses_what_it_cannot_use(make, urls, error):
     assert "secret" not in str(caught.value)
 
 
+@both
+@pytest.mark.parametrize("urls", ["redis://:secret@a", "redis://:secret@a redis://b", "memory://"])
+@pytest.mark.parametrize(
+    "option", ["ttl", "timeout", "renew", "min_hold", "max_hold", "fencing", "owner", "on_lost", "reentrant", "per"]
+)
+def test_from_url_refers_lock_options_to_mutex(make, urls, option):
+    with pytest.raises(ValueError, match=rf"{option} is an option of mutex\(\)") as caught:
+        make.from_url(urls, password="secret", **{option: 10})
+    assert ("socket_timeout" in str(caught.value)) == (option == "timeout")
+    assert "secret" not in str(caught.value) + repr(caught.traceback[-1].locals)
+
+
 MODULE_LEVEL = Redlock.from_url("memory://")
 
 

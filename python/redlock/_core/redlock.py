@@ -13,13 +13,15 @@ from redlock._core.exceptions import CannotObtainLock
 from redlock._core.registry import Registry
 from redlock._core.route import BaseRoute
 from redlock._core.stats import ServerStats, Stats
-from redlock._core.types import Encodable, Item, Lock, Seconds, Self, Unpicklable, UrlWithOptions, as_text
+from redlock._core.types import Encodable, Item, Lock, LockOptions, Seconds, Self, Unpicklable, UrlWithOptions, as_text
 from redlock._redlock import UNLOCK_SCRIPT, Counters, Operation, Outcome, encode, majority, random_key
 from redlock.instrumentation import Hook
 
 logger = logging.getLogger("redlock")
 
 _Route = TypeVar("_Route", bound=BaseRoute)
+
+_LOCK_OPTIONS = {*LockOptions.__optional_keys__, "on_lost", "reentrant", "per"}
 
 # `socket` would take longer to import. `ascii` escapes bytes that are no text.
 _HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
@@ -122,16 +124,22 @@ class BaseRedlock(Unpicklable):
 
         Raises:
             TypeError: ``urls`` is not a string.
-            ValueError: there is no URL, or one that cannot be used. The message contains no password.
+            ValueError: there is no URL, a URL cannot be used, or a setting is unknown or belongs to :meth:`mutex`.
+                The message contains no password.
         """
         if not isinstance(urls, str):
             raise TypeError(f"urls must be a str such as 'redis://localhost:6379', not {type(urls).__name__}")
         own = {*parameters_of(cls), *parameters_of(BaseRedlock)} if settings else set()
         options = {name: settings.pop(name) for name in settings.keys() - own}
+        misplaced = min(options.keys() & _LOCK_OPTIONS, default=None)
         if options and urls.strip() == "memory://":  # a wrong option must fail in tests, too
             cls.from_url("rediss://localhost", **options, **settings)
         items: list[Any] = _Items(_item_of(url, options) for url in split_urls(urls))
         urls, options = "", {}  # error trackers show the variables of every frame
+        if misplaced:
+            hint = "; for connections, use socket_timeout" if misplaced == "timeout" else ""
+            advice = f"write mutex(name, {misplaced}=...){hint}"
+            raise ValueError(f"{misplaced} is an option of mutex(), not of from_url(): {advice}")
         if not items:
             raise ValueError("urls is empty: expected a URL such as 'redis://localhost:6379'")
         if len(items) > 1 and not all("://" in each for each in items):  # the other part may end with a password
