@@ -5,8 +5,6 @@
 >>> with dlm.mutex("invoices", timeout=5):
 ...     print("only one process at a time is here")
 only one process at a time is here
-
-PYTEST_DONT_REWRITE: otherwise pytest warns if a program has imported this package before it starts pytest.
 """
 
 from importlib import import_module
@@ -23,13 +21,15 @@ from redlock._core.exceptions import (
 )
 from redlock._core.stats import ServerStats, Stats
 from redlock._core.status import Holder, LockStatus
-from redlock._core.types import Lock
+from redlock._core.types import Lock, PluginDocstring
 from redlock._redlock import __version__
 from redlock._threads.lease import Lease
 from redlock._threads.mutex import Mutex
 from redlock._threads.redlock import Redlock
 from redlock._threads.rwlock import RWLock
 from redlock._threads.semaphore import Semaphore
+
+__doc__ = PluginDocstring(__doc__ or "")
 
 __all__ = [
     "AsyncLease",

@@ -6,11 +6,13 @@ import asyncio
 import copy
 import functools
 import pickle
+import pydoc
 import threading
 from datetime import timedelta
 from unittest import mock
 
 import pytest
+from _pytest.assertion.rewrite import AssertionRewritingHook
 
 import redlock
 from redlock import AsyncRedlock, LockContended, QuorumUnavailable, Redlock
@@ -198,6 +200,28 @@ def test_an_on_lost_that_may_accept_a_lease_is_accepted(make):
     mocks = mock.Mock(), mock.MagicMock(), mock.Mock(spec=lambda lease: None), mock.create_autospec(lambda lease: None)
     for on_lost in (print, max, [].append, lambda *_: None, lambda lease, extra=1: None, injecting, *mocks):
         make(MemoryServers()).mutex("r", on_lost=on_lost)
+
+
+@both
+def test_repr_and_help_show_no_implementation_details(make):
+    def shown(thing):
+        return pydoc.plaintext.document(thing)
+
+    dlm = make(["redis://a"])
+    assert repr(dlm) == f"<{make.__name__} over 1 server, quorum 1>"
+    assert "PYTEST" not in shown(redlock)
+    assert "Distributed locks" in shown(redlock)
+    for detail in ("Ellipsis", "NoReturn", "unknown"):
+        assert detail not in shown(dlm.lock)
+    assert "Self" in shown(make.from_url)
+
+
+def test_pytest_sees_that_the_package_opts_out_of_assertion_rewriting(pytestconfig):
+    """At startup, pytest marks the package of each plugin, and warns if it was already imported."""
+    hook = AssertionRewritingHook(pytestconfig)
+    with mock.patch.object(redlock, "__loader__", None), mock.patch.object(hook, "_warn_already_imported") as warn:
+        hook.mark_rewrite("redlock")
+    warn.assert_not_called()
 
 
 def test_every_exception_class_is_a_redlock_error_and_can_be_pickled():

@@ -14,7 +14,7 @@ from redlock._asyncio.rwlock import AsyncRWLock
 from redlock._asyncio.semaphore import AsyncSemaphore
 from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
-from redlock._core.checks import NO_TTL, check_on_lost, refuse_lock_arguments
+from redlock._core.checks import NO_TTL, check_on_lost, refuse_lock_arguments, with_public_signature
 from redlock._core.redlock import BaseRedlock, lock_of
 from redlock._core.status import LockStatus
 from redlock._core.types import (
@@ -150,6 +150,7 @@ class AsyncRedlock(BaseRedlock):
     async def lock(self, resource: Encodable, ttl: int) -> Lock | Literal[False]: ...
     @overload
     async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]: ...
+    @with_public_signature
     async def lock(self, resource: Encodable, ttl: Milliseconds = NO_TTL, **unknown: NoReturn) -> Lock | Literal[False]:
         """:meth:`Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind."""
         if unknown or ttl is NO_TTL:

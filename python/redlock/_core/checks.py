@@ -13,6 +13,7 @@ from redlock._redlock import seconds
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
+F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 # No server has more replicas.
@@ -30,6 +31,14 @@ def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
     """Refuse a call of ``lock`` that is written for redis-py's method of that name."""
     mistake = f"got an unexpected keyword argument {min(unknown)!r}" if unknown else "is missing its argument 'ttl'"
     raise TypeError(f"lock(resource, ttl) {mistake}: for a with block, use mutex(name, ttl=..., timeout=...)")
+
+
+def with_public_signature(lock: F) -> F:
+    """Hide from ``help()`` the parts of ``lock``'s signature that exist only for :func:`refuse_lock_arguments`."""
+    signature = inspect.signature(lock)
+    manager, resource, ttl, _unknown = signature.parameters.values()
+    vars(lock)["__signature__"] = signature.replace(parameters=[manager, resource, ttl.replace(default=ttl.empty)])
+    return lock
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:

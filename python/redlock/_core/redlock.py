@@ -160,7 +160,8 @@ class BaseRedlock(Unpicklable):
     def __repr__(self) -> str:
         """Show the number of servers, but not the clients, whose repr contains passwords."""
         count = len(vars(self).get("servers") or self._items)
-        return f"<{type(self).__name__} over {count} servers, quorum {getattr(self, 'quorum', None)}>"
+        servers = "1 server" if count == 1 else f"{count} servers"
+        return f"<{type(self).__name__} over {servers}, quorum {getattr(self, 'quorum', None)}>"
 
     def get_unique_id(self) -> Encodable:
         """Make the key for one try of :meth:`lock`. Subclasses may override this.

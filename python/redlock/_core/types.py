@@ -26,7 +26,7 @@ if TYPE_CHECKING:
         key: Any
 
 else:
-    Self = Any  # `typing` has both from Python 3.11 on
+    Self = getattr(typing, "Self", typing.TypeVar("Self"))  # `typing` has both from Python 3.11 on
     Unpack = getattr(typing, "Unpack", Mapping)
 
     # A plain namedtuple, in redlock-py's module: locks that either library pickled can be loaded by the other.
@@ -70,6 +70,18 @@ class UrlWithOptions(str):
     __slots__ = ("options",)
 
     options: Mapping[str, Any]
+
+
+class PluginDocstring(str):
+    """A package docstring that opts out of pytest's assertion rewriting without showing the marker in ``help()``.
+
+    pytest warns if a package with a plugin was imported before pytest started, unless its docstring has the marker.
+    """
+
+    __slots__ = ()
+
+    def __contains__(self, text: Any) -> bool:
+        return text == "PYTEST_DONT_REWRITE" or super().__contains__(text)
 
 
 class Unpicklable:
