@@ -249,7 +249,7 @@ def test_run_exits_with_75_if_its_wait_times_out(masters):
     words = [*urls(map(patient, servers)), "run", "--wait=100ms", "r", "--", "echo", "no"]
     code, stdout, stderr = redlock_(*words)
     assert (code, stdout) == (75, "")
-    assert stderr.startswith(f"{WAITING}r: held by a caller of lock() (")
+    assert stderr.startswith(f"{WAITING}r: held by lock() or other data (unverified, ")
     assert redlock_("--quiet-conflict", *words) == (75, "", "")
 
 

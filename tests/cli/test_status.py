@@ -80,6 +80,18 @@ def test_list_shows_the_locks_and_only_those(servers, dlm, run, decoded):
     assert re.match(rf"done: released by {ME}, kept by min_hold {SINCE}", run(*urls(servers), "status", "done")[1])
 
 
+def test_data_that_looks_like_a_lock_value_is_marked_as_unverified(servers, dlm, run, decoded):
+    for server in servers:
+        server.admin.set("session:1", "Zq3hVnXw8TkLmB0aYcR7sA", px=TTL)  # from secrets.token_urlsafe(16)
+    assert dlm.lock("plain", TTL)
+    with dlm.mutex("leased"):
+        states = {each["name"]: each["holders"][0]["state"] for each in decoded(*urls(servers), "list")[1]["locks"]}
+        assert states == {"leased": "held", "plain": "unverified", "session:1": "unverified"}
+        rows = run(*urls(servers), "list")[1].splitlines()
+        assert [row.split()[0] for row in rows if "unverified" in row] == ["plain", "session:1"]
+    assert "held by lock() or other data (unverified, " in run(*urls(servers), "status", "session:1")[1]
+
+
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_list_shows_its_progress_only_on_a_terminal(servers, run, monkeypatch, is_terminal):
     monkeypatch.setattr(status, "PROGRESS_DELAY", 0)

@@ -105,7 +105,7 @@ def test_lock_keeps_its_keys_and_has_no_known_holder(interface, servers):
     dlm = interface.manager(servers)
     assert len(dlm.lock("r", TTL).key) == 22
     status = dlm.status("r")
-    assert (status.owner, status.since, status.holders[0].state) == (None, None, "held")
+    assert (status.owner, status.since, status.holders[0].state) == (None, None, "unverified")
 
 
 def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(interface, servers):

@@ -28,8 +28,9 @@ class Holder(NamedTuple):
 
     Attributes:
         state: ``"held"``; ``"shared"`` for a reader; ``"min_hold"`` if the holder has released it, and only
-            ``min_hold`` keeps the name; or ``"foreign"`` if the name is in use for something else, such as another
-            library's lock or other data.
+            ``min_hold`` keeps the name; ``"unverified"`` if the value only looks like that of :meth:`Redlock.lock`,
+            22 letters and digits with a TTL, as a session ID may; or ``"foreign"`` if the name is in use for something
+            else, such as another library's lock or other data.
         permit: the number of its permit, from 1. A mutex has the one permit 1.
         owner: the ``owner`` that it has given; otherwise ``None``.
         host: the name of its machine or container. ``host``, ``pid`` and ``since`` are ``None`` for a lock of
@@ -43,7 +44,7 @@ class Holder(NamedTuple):
         type: the type of the key in Redis, such as ``"string"`` or ``"hash"``; ``None`` if the server does not say.
     """
 
-    state: Literal["held", "shared", "min_hold", "foreign"]
+    state: Literal["held", "shared", "min_hold", "unverified", "foreign"]
     permit: int
     owner: str | None
     host: str | None
@@ -63,8 +64,10 @@ class Holder(NamedTuple):
         """Return its owner, host and process, or what is known instead."""
         if self.state == "foreign":
             return f"another program (a {self.type or 'key of another type'})"
+        if self.state == "unverified":
+            return f"lock() or other data (unverified, {self.digest})"
         if self.host is None:
-            return "readers" if self.state == "shared" else f"a caller of lock() ({self.digest})"
+            return "readers"
         process = f"{self.host}:{self.pid}"
         return f"{printable(self.owner)} ({process})" if self.owner else process
 
@@ -161,7 +164,7 @@ def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
             since=datetime.fromtimestamp(int(since_ms) / 1000, timezone.utc),
             digest=digest(key),
         )
-    return holder._replace(state="shared" if key == SHARED_MARKER else "held", digest=digest(key))
+    return holder._replace(state="shared" if key == SHARED_MARKER else "unverified", digest=digest(key))
 
 
 def describe_holders(outcome: Outcome) -> str:

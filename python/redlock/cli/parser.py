@@ -313,7 +313,8 @@ Release a lock.
 
 With --force, no key is needed. Use it only if you know that the holder is dead: if it is alive, it continues without
 the lock until it next renews or extends it. On a terminal, `redlock` asks before it releases the lock.
-It releases all permits of a semaphore; NAME::rlpermit:2 names a single one. It deletes nothing that is no lock.
+It releases all permits of a semaphore; NAME::rlpermit:2 names a single one. It deletes only values that look
+like a lock. That includes those that `redlock status` shows as unverified, which may be application data.
 
 examples:
     redlock unlock nightly-report "$key"
