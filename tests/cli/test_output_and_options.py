@@ -355,3 +355,49 @@ def test_error_for_a_bad_url_does_not_contain_its_password(url, words):
     assert re.match(r"error: server 2 of [23]: ", err)
     for piece in (CANARY, "7b1e", "tail", "user:", "Error", "__init__"):
         assert piece not in err
+
+
+@pytest.mark.parametrize("source", ["before", "after", "environment"])
+def test_every_subcommand_applies_the_prefix(masters, run, decoded, monkeypatch, source):
+    (server,) = masters(1)
+    server.admin.set("other", "k" * 22, px=20_000)
+    monkeypatch.setenv("REDLOCK_URLS", server.url)
+    monkeypatch.setenv("REDLOCK_PREFIX", "app:" if source == "environment" else "overridden:")
+
+    def call(*words):
+        before, after = (["--prefix=app:"] if source == place else [] for place in ("before", "after"))
+        code, facts = decoded(*before, *words, *after)
+        assert code == 0
+        return facts
+
+    key = call("lock", "r", TTL)["key"]
+    assert server.get("app:r") == key.encode()
+    assert call("status", "r")["name"] == "r"
+    assert [each["name"] for each in call("list")["locks"]] == ["r"]
+    assert run("--prefix=", "status", "app:r")[0] == 0
+    call("extend", "r", key, "1h")
+    call("unlock", "r", key)
+    call("lock", "r", TTL)
+    call("unlock", "--force", "r")
+    assert server.keys() == {b"other"}
+
+
+@pytest.mark.parametrize("prefix", ["app:", ""])
+def test_run_passes_its_prefix_on_to_the_child_process(masters, prefix):
+    (server,) = masters(1)
+    script = f'"$@" extend "$REDLOCK_NAME" "$REDLOCK_KEY" 1m && "$@" --prefix= status {prefix}r'
+    words = ["run", f"--prefix={prefix}", "r", "--", "sh", "-c", script, "sh", *WORDS]
+    code, out, _ = redlock_(*words, env={"REDLOCK_URLS": server.url, "REDLOCK_PREFIX": "overridden:"})
+    assert (code, out.partition(": held")[0]) == (0, f"{prefix}r")
+
+
+def test_doctor_puts_its_test_keys_under_the_prefix(spawn, decoded):
+    server = spawn("--user", "locker", "on", ">pw", "~app:*", "+@all")
+    url = server.url.replace("//", "//locker:pw@")
+
+    def failed_checks(*words):
+        findings = decoded("doctor", "--samples=1", *words, url)[1]["findings"]
+        return {each["check"] for each in findings if each["level"] != "ok"} & {"trial", "rights"}
+
+    assert failed_checks()
+    assert not failed_checks("--prefix=app:")

@@ -17,8 +17,9 @@ WORDS = (sys.executable, "-m", "redlock")
 
 
 def environment(env: Mapping[str, str] | None = None) -> dict[str, str]:
-    """The environment of this process, without REDLOCK_URLS and with ``env`` added."""
-    return {**{name: value for name, value in os.environ.items() if name != "REDLOCK_URLS"}, **(env or {})}
+    """The environment of this process, without the CLI's variables and with ``env`` added."""
+    own = {"REDLOCK_URLS", "REDLOCK_PREFIX"}
+    return {**{name: value for name, value in os.environ.items() if name not in own}, **(env or {})}
 
 
 class Command(subprocess.Popen[str]):

@@ -122,7 +122,7 @@ _LOSSES: dict[Reason, str] = {
 
 
 def shown(name: Any, prefix: Encodable) -> str:
-    """Return the name of a lock for messages. It has the manager's prefix, as ``redlock status`` needs it."""
+    """Return the name of a lock for messages. It includes the manager's prefix, as the key in Redis does."""
     if prefix and isinstance(name, list):
         name = [as_text(prefix) + as_text(each) for each in name]
     elif prefix:

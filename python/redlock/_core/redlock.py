@@ -84,7 +84,7 @@ class BaseRedlock(Unpicklable):
             min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
                 for which they have 125 ms. See ``WAIT`` in the Redis documentation.
             prefix: put this before each name in Redis, for example ``"app:"``. Locks and exceptions have the name
-                that you passed. Their messages show it with the prefix, as the command ``redlock`` needs it.
+                that you passed. Their messages show it with the prefix, as it is stored in Redis.
 
         Raises:
             Warning: a server that cannot be used or guarded, or one that is listed twice.

@@ -125,7 +125,7 @@ def gather(options: argparse.Namespace) -> list[Facts]:
     """Ask all servers at once. Only the round trips are measured one server after another."""
     urls = servers.urls(options)
     clients = probes(urls, TIMEOUT)
-    name = f"{options.name}-{secrets.token_hex(4)}"
+    name = f"{options.prefix}{options.name}-{secrets.token_hex(4)}"
     with ThreadPoolExecutor(len(clients)) as pool:
         found = list(pool.map(lambda client: _ask(client, name, read_only=options.read_only), clients))
     for facts, client, url in zip(found, clients, urls, strict=True):

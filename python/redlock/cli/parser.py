@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import textwrap
 
@@ -17,10 +18,11 @@ if TYPE_CHECKING:
 DEMO = "demo"
 EPILOG = """
 environment:
-    REDLOCK_URLS  the server's URL, such as redis://localhost:6379; separate several by whitespace or commas.
-                  It is used if there is no --redis and no --urls-file. Put a URL with a password here or into a
-                  file, because all users of the machine can read arguments.
-    NO_COLOR      if set, there are no colours. Colours are used only on a terminal.
+    REDLOCK_URLS    the server's URL, such as redis://localhost:6379; separate several by whitespace or commas.
+                    It is used if there is no --redis and no --urls-file. Put a URL with a password here or into a
+                    file, because all users of the machine can read arguments.
+    REDLOCK_PREFIX  the default for --prefix
+    NO_COLOR        if set, there are no colours. Colours are used only on a terminal.
 
 durations:
     500ms, 10s, 2m, 1h
@@ -85,7 +87,7 @@ def build() -> Parser:
     )
     parser.add_argument("--version", action="version", version=f"redlock-rs {__version__}")
     parser.set_defaults(more_redis=None, json=False, urls_file=None, quiet=False, min_replicas=0, restart_guard=False)
-    parser.set_defaults(verbose=False)
+    parser.set_defaults(verbose=False, prefix=os.environ.get("REDLOCK_PREFIX", ""))
     _add_common(parser, "redis")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     for add in (_run, _lock, _unlock, _extend, _status, _list, _doctor, _demo, _completion):
@@ -107,6 +109,12 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
     suppress = argparse.SUPPRESS
     parser.add_argument(
         "--urls-file", default=suppress, metavar="FILE", help="read URLs from a file; - means standard input"
+    )
+    parser.add_argument(
+        "--prefix",
+        default=suppress,
+        metavar="TEXT",
+        help="prefix of all lock names in Redis, like prefix= in Python (default: REDLOCK_PREFIX)",
     )
     parser.add_argument("--json", action="store_true", default=suppress, help="print the result as JSON")
     parser.add_argument("-v", "--verbose", action="store_true", default=suppress, help="print the debug log to stderr")
@@ -179,7 +187,8 @@ has taken it, the command and its child processes get SIGTERM shortly before the
 that are still running when the command ends continue without the lock.
 
 environment of the command:
-    REDLOCK_NAME     the name of the lock
+    REDLOCK_NAME     the name of the lock, without the prefix
+    REDLOCK_PREFIX   the prefix, if there is one
     REDLOCK_KEY      its key: the secret for `redlock extend` and `redlock unlock`
     REDLOCK_TOKEN    its fencing token, with --fencing
     REDLOCK_HOLDERS  who holds this lock, and the locks of each `redlock run` around this one

@@ -77,7 +77,7 @@ def manager(options: argparse.Namespace, retry_count: float | None = None, retry
         ValueError: a URL cannot be used, or :func:`urls` raises it.
     """
     guards = {"min_replicas": options.min_replicas, "restart_guard": options.restart_guard}
-    return Redlock(checked(urls(options)), retry_count, retry_delay, **guards)
+    return Redlock(checked(urls(options)), retry_count, retry_delay, prefix=os.fsencode(options.prefix), **guards)
 
 
 def checked(given: list[str]) -> list[str]:
