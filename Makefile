@@ -212,7 +212,7 @@ chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILO
 test-python: $(TESTABLE)
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or check)'
 
-test-slow: $(TESTABLE) # the slow tests, and the repeats on uvloop and on further servers
+test-slow: $(TESTABLE) # the slow tests, and the repeats on other event loops and on further servers
 	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not check'
 
 test-recipes: dev docs-site $(WHEEL) release # the examples of the documentation, the wheel's content, and the largest tests

@@ -59,7 +59,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the repeats of a test on uvloop and on further kinds of servers as ``slow``.
+    """Mark the repeats of a test on other event loops and on further kinds of servers as ``slow``.
 
     For `.ci/run`, repeat a failed test that is marked ``timing``, unless it has hung.
     """
@@ -68,7 +68,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except="from pytest-timeout"))
         params = item.callspec.params if hasattr(item, "callspec") else {}
         is_further_kind = item.get_closest_marker("every_kind") and params["kind"] is not next(iter(binaries()))
-        if is_further_kind or "uvloop" in item.name:
+        if is_further_kind or "uvloop" in item.name or "rloop" in item.name:
             item.add_marker("slow")
 
 

@@ -15,7 +15,7 @@ import pytest
 from redlock import AsyncLease, AsyncRedlock, LockLost
 from redlock._redlock import now
 from support.locks import PROMPT, TTL_SECONDS, amanager, atake, awarm, flush, held, nothing_left, occupy
-from support.loops import KINDS, Turns, new_loop, run
+from support.loops import ALL_KINDS, Turns, new_loop, run
 from support.programs import Program
 from support.servers import wait_until
 
@@ -24,7 +24,7 @@ SHORT = 0.3  # seconds: a lease that expires within a test
 counts_cancellations = pytest.mark.skipif(sys.version_info < (3, 11), reason="tasks do not count cancellations")
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=ALL_KINDS)
 def loop(request):
     """An event loop that is not running; `run` closes it."""
     made = new_loop(request.param)

@@ -28,7 +28,7 @@ from redlock import AsyncRedlock, CannotObtainLock, Lock, LockContended
 from redlock._redlock import close_unused
 from support.clients import Own
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, held, is_held, manager, nothing_left
-from support.loops import KINDS, Turns, new_loop, run
+from support.loops import ALL_KINDS, KINDS, Turns, new_loop, run
 from support.programs import Program
 from support.programs import run as run_program
 from support.proxy import Mode
@@ -36,12 +36,16 @@ from support.scripted import OK, Act
 from support.servers import wait_until
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=ALL_KINDS)
 def loop(request):
     """An event loop that is not running; `run` closes it."""
     made = new_loop(request.param)
     yield made
     made.close()
+
+
+# `loop.close()` is documented to discard pending callbacks, but rloop keeps them.
+discards_callbacks_on_close = pytest.mark.parametrize("loop", KINDS, indirect=True)
 
 
 async def lock_and_unlock(adlm, resource="r"):
@@ -573,6 +577,20 @@ def test_manager_works_in_several_loops_one_after_another(masters):
     nothing_left(servers)
 
 
+def test_a_loop_whose_timer_handles_do_not_support_weak_references(masters):
+    rloop = pytest.importorskip("rloop")
+    servers = masters(3)
+
+    async def main():
+        async with amanager(servers) as adlm, adlm.mutex("r") as lease:
+            assert not await adlm.mutex("r").acquire(timeout=0.05)
+            await lease.extend()
+
+    run(main(), rloop.new_event_loop())
+    nothing_left(servers)
+
+
+@discards_callbacks_on_close
 def test_a_closed_loop_leaves_no_connection(masters, loop):
     servers = masters(3)
     adlm = amanager(servers)
@@ -614,6 +632,7 @@ def test_connections_close_when_their_pool_leaves_the_cache(masters, loop_kind):
 
 
 @pytest.mark.timing
+@discards_callbacks_on_close
 def test_loop_closed_with_pending_operations_leaves_no_lock(masters, through, loop):
     servers = masters(3)
     proxies = [through(server) for server in servers]
@@ -652,6 +671,7 @@ def test_call_can_be_closed_without_a_loop_after_its_grant(masters, loop):
     call.close()
 
 
+@discards_callbacks_on_close
 def test_task_leaves_the_queue_when_its_loop_is_closed(masters, loop):
     servers = masters(3)
     dlm = manager(servers)

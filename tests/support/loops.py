@@ -18,16 +18,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 KINDS = ["asyncio", *(["uvloop"] if importlib.util.find_spec("uvloop") else [])]
+# For the tests of how the library uses the event loop itself.
+ALL_KINDS = [*KINDS, *(["rloop"] if importlib.util.find_spec("rloop") else [])]
 LONGEST = 60.0  # seconds: a test that takes longer hangs
 
 
 def new_loop(kind: str) -> asyncio.AbstractEventLoop:
-    """Return a new loop of one of the `KINDS`."""
+    """Return a new loop of one of `ALL_KINDS`."""
     if kind == "asyncio":
         return asyncio.SelectorEventLoop()
-    import uvloop  # noqa: PLC0415 - not on every interpreter
-
-    return uvloop.new_event_loop()
+    loop: asyncio.AbstractEventLoop = importlib.import_module(kind).new_event_loop()
+    return loop
 
 
 def run(main: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None = None) -> T:

@@ -122,7 +122,9 @@ class AsyncLease(BaseLease):
 
         if release:
             self._registry.remove(self._number)
-        if not asyncio._get_running_loop():
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
             return finish(None)  # for a loop that the caller starts; otherwise the driver releases the lock
         task = self._release_task = self._start(finish(self._route.start(release) if release else None))
         result = asyncio.shield(task)

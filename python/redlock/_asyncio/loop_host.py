@@ -42,7 +42,7 @@ class LoopHost:
         self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
         self._is_turn_due = False
         self._due = math.inf
-        self._timer: ref[asyncio.TimerHandle] | None = None  # a strong reference would keep the loop alive
+        self._timer: ref[_Timer] | None = None  # the loop refers to it
         self._watched: int | None = None
         self._thread: ref[WatchingThread] | None = None  # the loop refers to it
 
@@ -205,16 +205,38 @@ class LoopHost:
         # A timer that goes off too early costs one turn. A new timer for each operation would cost more.
         if due < self._due:
             self._cancel_timer()
-            self._due, self._timer = due, ref(loop.call_at(due, self._on_timer, context=Context()))
+            timer = _Timer(self)
+            loop.call_at(due, timer.fire, context=Context())
+            self._due, self._timer = due, ref(timer)
 
     def _cancel_timer(self) -> None:
         if timer := self._timer and self._timer():
-            timer.cancel()
+            timer.host = None
         self._due, self._timer = math.inf, None
 
     def _on_timer(self) -> None:
         self._due, self._timer = math.inf, None
         self._turn()
+
+
+class _Timer:
+    """A timer callback that can be cancelled without the loop's timer handle.
+
+    A strong reference to the handle would keep the loop alive, and not every loop's handles support weak references.
+
+    Attributes:
+        host: the host to wake; cleared to cancel the timer.
+    """
+
+    __slots__ = ("__weakref__", "host")
+
+    def __init__(self, host: LoopHost) -> None:
+        self.host: LoopHost | None = host
+
+    def fire(self) -> None:
+        """Wake the host, unless the timer was cancelled."""
+        if self.host:
+            self.host._on_timer()
 
 
 class _Call:
@@ -254,7 +276,7 @@ def _advance(generator: AsyncGenerator[None, None]) -> None:
 
 
 # The hosts of each loop, by `Engine.pool_id`: engines with the same number share a host. A forked child has other
-# numbers than its parent.
+# numbers than its parent. Every subclass of `AbstractEventLoop` supports weak references.
 _HOSTS: WeakKeyDictionary[asyncio.AbstractEventLoop, WeakValueDictionary[int, LoopHost]] = WeakKeyDictionary()
 
 
