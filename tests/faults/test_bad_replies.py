@@ -258,6 +258,24 @@ def test_unlock_uses_eval_after_a_noscript_error(scripted):
         assert server.keys == {}
 
 
+@pytest.mark.parametrize(
+    "reply", [b"-ERR NOSCRIPT No matching script. Please use EVAL\r\n", b"-ERR upstream said: NOSCRIPT\r\n"]
+)
+def test_a_script_is_resent_after_any_error_that_mentions_noscript(interface, scripted, reply):
+    def script(command):
+        if command.name == "EVAL" and b"pexpire" in command.words[1]:  # the extension, which returns the lock value
+            return b"$%d\r\n%s\r\n" % (len(command.words[4]), command.words[4])
+        return reply if command.name == "EVALSHA" else None
+
+    server = scripted(script)
+    dlm = interface.manager([server])
+    for _ in range(2):
+        with dlm.mutex("r") as lease:
+            lease.extend()
+            lease.extend()
+        assert server.keys == {}
+
+
 @pytest.mark.parametrize("denied", ["EVALSHA", "SCRIPT"])
 def test_a_user_without_evalsha_still_releases(scripted, denied):
     error = b"-NOPERM this user has no permissions to run the '%s' command\r\n" % denied.lower().encode()
