@@ -19,7 +19,7 @@ use crate::master::health::Health;
 use crate::master::quarantine::{Promotion, ServerIdentity};
 use crate::master::topology::{SlotRange, parse_slots};
 use crate::runtime::{Handle, lock};
-use crate::wire::script::Reply;
+use crate::wire::script::{Reply, with_bulk_strings};
 
 /// The fields of replies to `INFO`.
 type Info = HashMap<String, String>;
@@ -152,8 +152,8 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
     let id = replication.get("master_replid")?.clone();
     let get = cmd("GET").arg(MARKER).take();
     let pttl = cmd("PTTL").arg(MARKER).take();
-    let marker = join(connection.call(&get, None), connection.call(&pttl, None)).await;
-    let age_ms = match marker {
+    let (marker, ttl) = join(connection.call(&get, None), connection.call(&pttl, None)).await;
+    let age_ms = match (marker.map(with_bulk_strings), ttl) {
         (Ok(Value::BulkString(value)), Ok(Value::Int(left @ 0..))) if value == id.as_bytes() => {
             MARKER_TTL_MS.saturating_sub(left.unsigned_abs())
         }

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::net::bounded::Expected;
 use crate::runtime::lock;
+use crate::wire::script::with_bulk_strings;
 
 /// The keys whose changes are waited for on one connection. They are sorted, so that a simulated run can be repeated:
 /// when the connection ends, the tasks are woken in this order.
@@ -54,8 +55,8 @@ impl Invalidations {
     }
 
     fn changed(&self, key: &Value) {
-        let Value::BulkString(key) = key else { return };
-        let waiting = lock(&self.keys).remove(key);
+        let Value::BulkString(key) = with_bulk_strings(key.clone()) else { return };
+        let waiting = lock(&self.keys).remove(&key);
         waiting.into_iter().flatten().for_each(wake);
     }
 }

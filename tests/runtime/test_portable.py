@@ -205,3 +205,16 @@ def test_unsupported_features_are_refused_on_windows(urls):
         assert "works only on" in refused.stderr
     with pytest.raises(QuorumUnavailable, match="Unix sockets do not work on Windows"):
         Redlock(["unix:///tmp/redis"]).mutex("r").acquire(blocking=False)
+
+
+def test_locks_can_be_inspected(urls):
+    """fakeredis replies to GET and GETRANGE with simple strings, where Redis sends bulk strings."""
+    dlm = Redlock(urls, prefix="inspected:")
+    assert (dlm.locked("r"), dlm.status("r")) == (False, None)
+    with dlm.mutex("r", owner="me") as lease:
+        assert (dlm.locked("r"), lease.owned(), dlm.status("r").owner) == (True, True, "me")
+        assert [each.name for each in dlm.locks()] == ["r"]
+        assert asyncio.run(AsyncRedlock(urls, prefix="inspected:").locked("r"))
+    assert dlm.lock("forced", TTL)
+    assert dlm.force_release("forced")
+    assert not dlm.locked("forced")
