@@ -6,7 +6,8 @@ use std::time::Duration;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDelta, PyDict, PyFloat, PyInt, PyMemoryView, PyString, PyTuple};
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBool, PyBytes, PyDelta, PyDict, PyFloat, PyInt, PyMemoryView, PyString, PyTuple, PyType};
 
 use crate::lease::Ttl;
 use crate::wire::script::{UNLOCK, UnlockScript};
@@ -54,6 +55,21 @@ pub(super) fn encode(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> 
         return Err(PyValueError::new_err(message));
     }
     Ok(bytes)
+}
+
+/// Validates a lock name and returns it in a type that redis-py can send: a UUID becomes its text. `lock()` does not
+/// use this, because it accepts the same names as redlock-py.
+#[pyfunction]
+pub(super) fn lock_name<'py>(name: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    static UUID: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+    let py = name.py();
+    match encode("name", name) {
+        Ok(bytes) if bytes.is_empty() => Err(PyValueError::new_err(format!("name must not be empty: {}", shown(name)))),
+        Ok(_) => Ok(name.clone()),
+        Err(error) if !error.is_instance_of::<PyTypeError>(py) => Err(error),
+        Err(_) if name.is_instance(UUID.import(py, "uuid", "UUID")?)? => Ok(name.str()?.into_any()),
+        Err(_) => Err(wrong_type("name", "str, bytes, memoryview, int, float or UUID", name)),
+    }
 }
 
 /// A TTL in milliseconds. A negative one is 0: callers of redlock-py test with these, and get `False`.

@@ -43,7 +43,7 @@ mod _redlock {
     use super::{BootClock, Bound, Clock, PyModule, PyModuleMethods, PyResult, pyfunction, script};
     #[pymodule_export]
     use super::{
-        arguments::{encode, is_unchanged, milliseconds, seconds},
+        arguments::{encode, is_unchanged, lock_name, milliseconds, seconds},
         block::{Exit, ExitMethod, entering},
         counters::Counters,
         debug_log::sync,

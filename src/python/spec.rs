@@ -11,7 +11,7 @@ use pyo3::types::{PyList, PyTuple};
 use crate::engine::request::{Request, Retry, Role, Target};
 use crate::key;
 use crate::lease::Ttl;
-use crate::python::arguments::{Object, Settings, encode, shown, whole_ms};
+use crate::python::arguments::{Object, Settings, encode, lock_name, shown, whole_ms};
 use crate::python::operation::{LeaseTerms, Operation, request};
 use crate::python::options::Options;
 
@@ -98,14 +98,14 @@ impl LockSpec {
 
 /// The names of a mutex, which has one name or a list. A tuple looks like one name in several parts, and is refused.
 fn resources_of(name: Object<'_, '_>) -> PyResult<Vec<Py<PyAny>>> {
-    let mistake = if name.is_instance_of::<PyList>() {
-        return name.extract();
+    let mistake = if let Ok(names) = name.cast::<PyList>() {
+        return names.iter().map(|each| lock_name(&each).map(Bound::unbind)).collect();
     } else if name.is_instance_of::<PyTuple>() {
         format!("name must not be a tuple: {}; use a string, or a list for several locks", shown(name))
     } else if name.is_callable() {
         format!("name must be the name of the lock, not {}: write @dlm.mutex(\"name\") or the like", shown(name))
     } else {
-        return Ok(vec![name.clone().unbind()]);
+        return Ok(vec![lock_name(name)?.unbind()]);
     };
     Err(PyTypeError::new_err(mistake))
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,6 +12,69 @@ from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Re
 from support.clients import also_through_delegates
 from support.locks import TTL, TTL_SECONDS, held, manager, nothing_left, take
 from support.servers import wait_until
+
+# -- names -------------------------------------------------------------------------------------------------------------
+
+
+@also_through_delegates
+@pytest.mark.parametrize("prefix", ["", "app:"])
+def test_a_uuid_names_the_same_lock_as_its_text(interface, delegates, masters, prefix):
+    (server,) = masters(1)
+    dlm, name = interface.manager([server], delegates=delegates, prefix=prefix), uuid.uuid4()
+    locks = [dlm.mutex(name), dlm.mutex([name, uuid.uuid4()]), dlm.semaphore(name, 1)]
+    for lock in locks if delegates else [*locks, dlm.rwlock(name).read, dlm.rwlock(name).write]:
+        with lock:
+            assert server.get(f"{prefix}{name}")
+            assert dlm.locked(name)
+            assert dlm.status(name).name is name
+    semaphore = dlm.semaphore(name, 2)
+    leases = [semaphore.acquire(), semaphore.acquire()]
+    assert {lease.name for lease in leases} == {str(name), f"{name}::rlpermit:2"}
+    assert dlm.force_release(name)
+    assert not dlm.status(name)
+    for lease in leases:
+        with pytest.raises(LockLost):
+            lease.release()
+    server.admin.set(f"{prefix}{name}", "another")
+    with pytest.raises(LockContended, match=f"'{prefix}{name}'") as caught:
+        take(dlm, name, timeout=0)
+    assert caught.value.name is name
+
+
+def test_a_decorator_accepts_a_uuid_as_its_name(masters):
+    (server,) = masters(1)
+    dlm, name = manager([server]), uuid.uuid4()
+    assert dlm.mutex(name)(server.keys)() == dlm.skip_if_locked(name)(server.keys)() == {str(name).encode()}
+    assert dlm.mutex(name, per=lambda: 7)(server.keys)() == {f"{name}:7".encode()}
+
+
+@pytest.mark.parametrize(
+    "name, error, text",
+    [
+        ("", ValueError, "name must not be empty"),
+        (b"", ValueError, "name must not be empty"),
+        (memoryview(b""), ValueError, "name must not be empty"),
+        (None, TypeError, "name must be .* UUID, not NoneType"),
+    ],
+)
+def test_an_empty_name_is_rejected(interface, masters, name, error, text):
+    dlm = interface.manager(masters(1), prefix="app:")
+    for call in (
+        *(dlm.mutex, dlm.rwlock, dlm.skip_if_locked, dlm.locked, dlm.status, dlm.force_release),
+        lambda name: dlm.mutex(["a", name]),
+        lambda name: dlm.mutex(name, per=str),
+        lambda name: dlm.semaphore(name, 2),
+    ):
+        with pytest.raises(error, match=text):
+            call(name)
+
+
+def test_lock_keeps_the_names_of_redlock_py(interface, masters):
+    dlm = interface.manager(masters(1))
+    assert dlm.lock("", TTL)
+    with pytest.raises(TypeError, match="not UUID"):
+        dlm.lock(uuid.uuid4(), TTL)
+
 
 # -- owner -------------------------------------------------------------------------------------------------------------
 

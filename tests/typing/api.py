@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Literal
+from uuid import uuid4
 
 import redis
 import redis.asyncio
@@ -172,6 +173,10 @@ manager.mutex("name", ttl=None)  # type: ignore[call-overload]  # pyright: ignor
 manager.mutex(("a", "b"))  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
 manager.mutex({"a"})  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
 manager.mutex("name", on_lost=lambda: None)  # type: ignore[arg-type, misc]  # pyright: ignore[reportCallIssue, reportArgumentType]
+
+assert_type(manager.mutex(uuid4()), Mutex)
+assert_type(manager.semaphore(uuid4(), 2), Semaphore)
+assert_type(manager.locked(uuid4()), bool)
 
 mutex = manager.mutex("name")
 assert_type(mutex, Mutex)

@@ -22,6 +22,7 @@ from redlock._core.types import (
     Lock,
     LockOptions,
     Milliseconds,
+    Name,
     Names,
     Per,
     Self,
@@ -61,7 +62,7 @@ class AsyncRedlock(BaseRedlock):
         self, name: Names, *, reentrant: bool = False, per: None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncMutex: ...
     @overload
-    def mutex(self, name: Encodable, *, per: Per, **options: Unpack[AsyncLockOptions]) -> AsyncDecorator: ...
+    def mutex(self, name: Name, *, per: Per, **options: Unpack[AsyncLockOptions]) -> AsyncDecorator: ...
     def mutex(
         self, name: Names, *, reentrant: bool = False, per: Per | None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncMutex | AsyncDecorator:
@@ -78,20 +79,20 @@ class AsyncRedlock(BaseRedlock):
 
     @overload
     def semaphore(
-        self, name: Encodable, permits: int, *, per: None = None, **options: Unpack[AsyncLockOptions]
+        self, name: Name, permits: int, *, per: None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncSemaphore: ...
     @overload
     def semaphore(
-        self, name: Encodable, permits: int, *, per: Per, **options: Unpack[AsyncLockOptions]
+        self, name: Name, permits: int, *, per: Per, **options: Unpack[AsyncLockOptions]
     ) -> AsyncDecorator: ...
     def semaphore(
-        self, name: Encodable, permits: int, *, per: Per | None = None, **options: Unpack[AsyncLockOptions]
+        self, name: Name, permits: int, *, per: Per | None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncSemaphore | AsyncDecorator:
         """:meth:`Redlock.semaphore` for asyncio."""
         make = functools.partial(AsyncSemaphore, self, options=_options(options), permits=permits)
         return make(name) if per is None else AsyncDecorator(make, name, per)
 
-    def rwlock(self, name: Encodable, **options: Unpack[AsyncLockOptions]) -> AsyncRWLock:
+    def rwlock(self, name: Name, **options: Unpack[AsyncLockOptions]) -> AsyncRWLock:
         """:meth:`Redlock.rwlock` for asyncio."""
         return AsyncRWLock(self, name, _options(options))
 
@@ -107,11 +108,11 @@ class AsyncRedlock(BaseRedlock):
         )
         return AsyncDecorator(make, name, per, skips=True)
 
-    async def locked(self, name: Encodable) -> bool:
+    async def locked(self, name: Name) -> bool:
         """:meth:`Redlock.locked` for asyncio."""
         return await self._route().query(queries.locked(self, name, [name]))
 
-    async def status(self, name: Encodable) -> LockStatus | None:
+    async def status(self, name: Name) -> LockStatus | None:
         """:meth:`Redlock.status` for asyncio."""
         return await self._route().query(queries.status(self, name))
 
@@ -121,7 +122,7 @@ class AsyncRedlock(BaseRedlock):
         """:meth:`Redlock.locks` for asyncio. ``on_progress`` is a plain function."""
         return await self._route().query(queries.locks(self, pattern, on_progress))
 
-    async def force_release(self, name: Encodable) -> bool:
+    async def force_release(self, name: Name) -> bool:
         """:meth:`Redlock.force_release` for asyncio."""
         return await self._route().query(queries.force_release(self, name))
 

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from redlock._core.checks import parameters_of
 from redlock._core.types import Per, as_text
-from redlock._redlock import encode
+from redlock._redlock import encode, lock_name
 
 L = TypeVar("L")
 
@@ -53,7 +53,7 @@ class BaseDecorator(Generic[L]):
         """Refuse a name that is meant as a template. Other braces are the hash tag of a cluster."""
         parameters: Any = ()
         for name in self._name if isinstance(self._name, list) else [self._name]:
-            text = encode("name", name).decode(errors="replace")
+            text = encode("name", lock_name(name)).decode(errors="replace")
             if "{" in text:  # to read a signature, Python tries the annotations, which may import modules
                 with contextlib.suppress(ValueError):  # some built-in functions have no signature
                     parameters = parameters_of(function)
@@ -72,5 +72,6 @@ class BaseDecorator(Generic[L]):
         if isinstance(part, bool) or not isinstance(part, (str, int, UUID)):
             raise TypeError(f"per must return a str, an int or a UUID, not {type(part).__name__}: {part!r:.80}")
         part = int(part) if isinstance(part, int) else str(part) if isinstance(part, UUID) else part
-        name = encode("name", self._name) + b":" + encode("per", part)
-        return self._make(name.decode() if isinstance(self._name, str) else name)
+        stem = lock_name(self._name)
+        name = encode("name", stem) + b":" + encode("per", part)
+        return self._make(name.decode() if isinstance(stem, str) else name)

@@ -23,8 +23,8 @@ from redlock._core.status import (
     oldest_first,
     readers_by_name,
 )
-from redlock._core.types import Encodable
-from redlock._redlock import SHARED_MARKER, Operation, Outcome, encode
+from redlock._core.types import Name
+from redlock._redlock import SHARED_MARKER, Operation, Outcome, encode, lock_name
 
 R = TypeVar("R")
 Query: TypeAlias = Generator[Operation, Outcome, R]
@@ -35,14 +35,14 @@ logger = logging.getLogger("redlock")
 _MAX_LEASE_DELETES = 3
 
 
-def locked(manager: Manager[BaseRoute], name: object, names: Sequence[Encodable]) -> Query[bool]:
+def locked(manager: Manager[BaseRoute], name: object, names: Sequence[Name]) -> Query[bool]:
     """Find out whether one holder has any of ``names`` on a majority. ``name`` is for errors."""
-    found = yield Operation.inspect(manager, names, ())
+    found = yield Operation.inspect(manager, [lock_name(each) for each in names], ())
     check_available(name, found)
     return any(each.servers >= manager.quorum for each in holders_by_name(found.entries, manager.quorum).values())
 
 
-def status(manager: Manager[BaseRoute], name: Encodable) -> Query[LockStatus | None]:
+def status(manager: Manager[BaseRoute], name: Name) -> Query[LockStatus | None]:
     """:meth:`Redlock.status`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
@@ -85,7 +85,7 @@ def locks(
     return sorted(listed, key=oldest_first)
 
 
-def force_release(manager: Manager[BaseRoute], name: Encodable) -> Query[bool]:
+def force_release(manager: Manager[BaseRoute], name: Name) -> Query[bool]:
     """:meth:`Redlock.force_release`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
@@ -114,8 +114,9 @@ def force_release(manager: Manager[BaseRoute], name: Encodable) -> Query[bool]:
     return bool(forced)
 
 
-def _inspect_permits(manager: Manager[BaseRoute], name: Encodable) -> Operation:
+def _inspect_permits(manager: Manager[BaseRoute], name: Name) -> Operation:
     """Return the operation that reads a lock and all permits that it may have, or the one permit that is named."""
+    name = lock_name(name)
     stem, permit = split_permit(encode("name", name))
     if permit is None:
         return Operation.inspect(manager, [name], permit_names(name, MAX_PERMITS)[1:])

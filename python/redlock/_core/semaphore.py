@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 from redlock._core.primitive import BasePrimitive, L
 from redlock._core.route import BaseRoute, Manager
-from redlock._core.types import Encodable
-from redlock._redlock import Hold, Options, encode
+from redlock._core.types import Encodable, Name
+from redlock._redlock import Hold, Options, encode, lock_name
 
 # Each try reads all permits, and the first waiters watch all of them.
 MAX_PERMITS = 1000
@@ -15,7 +15,7 @@ MAX_PERMITS = 1000
 class BaseSemaphore(BasePrimitive[L]):
     """A semaphore hands out leases, and keeps none of them. Each is released through its own handle."""
 
-    def __init__(self, manager: Manager[BaseRoute], name: Encodable, permits: int, options: Options) -> None:
+    def __init__(self, manager: Manager[BaseRoute], name: Name, permits: int, options: Options) -> None:
         names = permit_names(name, permits)
         self._permits = names if permits > 1 else ()
         super().__init__(manager, name, options)
@@ -34,17 +34,18 @@ class BaseSemaphore(BasePrimitive[L]):
         return not hold.is_unpaired_block or self._slot.claim(lease, lease._state, hold)
 
 
-def permit_names(name: Encodable, permits: int) -> Sequence[Encodable]:
+def permit_names(name: Name, permits: int) -> Sequence[Encodable]:
     """Return the locks of a semaphore. The first is ``name`` itself, so a mutex is a semaphore with one permit.
 
     Raises:
         TypeError: ``permits`` is not an int, or ``name`` cannot be sent.
-        ValueError: ``permits`` is out of range.
+        ValueError: ``permits`` is out of range, or ``name`` is empty.
     """
     if isinstance(permits, bool) or not isinstance(permits, int):
         raise TypeError(f"permits must be an int, not {type(permits).__name__}: {permits!r:.80}")
     if not 1 <= permits <= MAX_PERMITS:
         raise ValueError(f"permits must be from 1 to {MAX_PERMITS}, not {permits}")
+    name = lock_name(name)
     stem = encode("name", name)
     others = (b"%s::rlpermit:%d" % (stem, number) for number in range(2, permits + 1))
     return (name, *(each.decode() if isinstance(name, str) else each for each in others))

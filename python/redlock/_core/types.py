@@ -45,7 +45,10 @@ Milliseconds: TypeAlias = int | timedelta
 Seconds: TypeAlias = float | timedelta
 """A time in all other calls. A number is in seconds."""
 
-Names: TypeAlias = Encodable | list[Any]
+Name: TypeAlias = Encodable | UUID
+"""A lock name, except in redlock-py's API. It must not be empty. A UUID is equivalent to its text."""
+
+Names: TypeAlias = Name | list[Any]
 """The name of a mutex: one name, or a list of names that are taken together."""
 
 Snapshot: TypeAlias = tuple[tuple[object, str, object], ...]
@@ -154,6 +157,8 @@ def digest(key: bytes) -> str:
     return sha256(key).hexdigest()[:16]
 
 
-def as_text(resource: Encodable) -> str:
+def as_text(resource: Name) -> str:
     """Return a resource as text. `str` of bytes is an error under ``python -bb``."""
+    if isinstance(resource, UUID):
+        return str(resource)
     return resource if isinstance(resource, str) else repr(resource)
