@@ -286,7 +286,8 @@ impl Call {
             if cancel.is_terminated() || is_final(&votes, request) {
                 return Some(Err(votes));
             }
-            if request.retry.has_second_try() {
+            // A denied `lock()` only keeps redlock-py's timing. The denial is already logged as an error.
+            if request.retry.has_second_try() && !is_denied(&votes, request.quorum) {
                 let votes: Vec<_> = masters.iter().zip(&votes).map(|(master, vote)| blame(master, vote)).collect();
                 masters.warn_of_outage(request, &votes);
             }

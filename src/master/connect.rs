@@ -244,13 +244,14 @@ async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> 
 /// Why a login has failed. The password counts as wrong unless the server says that the error will pass. The server's
 /// text is not repeated, since it may contain the password.
 fn auth_error(error: RedisError) -> LoginError {
-    let why = |reason: &str| format!("it refused the login: {reason}").into();
+    let wrong = |reason: &str| LoginError::Password(format!("authentication failed: {reason}").into());
+    let transient = |reason: &str| Error::Setup(format!("connection setup failed: {reason}").into()).into();
     let is_full = error.detail().is_some_and(|details| mentions(details, &SERVER_FULL));
     match DENIALS.into_iter().find(|&code| Some(code) == error.code()) {
-        Some(code) => LoginError::Password(why(&format!("{code}, the password was not accepted"))),
-        None if is_full => Error::Setup(why("it has too many clients")).into(),
-        None if Error::from(error).is_transient() => Error::Setup(why("it cannot check the password for now")).into(),
-        None => LoginError::Password(why("the password was not accepted")),
+        Some(code) => wrong(&format!("{code}, the password was not accepted")),
+        None if is_full => transient("the server has too many clients"),
+        None if Error::from(error).is_transient() => transient("the server cannot check the password right now"),
+        None => wrong("the password was not accepted"),
     }
 }
 
@@ -396,5 +397,6 @@ fn refused(error: &RedisError) -> Error {
 }
 
 fn login_refusal(error: &RedisError) -> Arc<str> {
-    format!("it refused the login: {}", server_text(error)).into()
+    let step = if matches!(error.code(), Some("NOAUTH" | "WRONGPASS")) { "authentication" } else { "connection setup" };
+    format!("{step} failed: {}", server_text(error)).into()
 }

@@ -37,4 +37,4 @@ def test_extend_exits_with_3_in_an_outage(masters, run):
         server.kill()
     code, out, err = run(*urls(servers), "extend", "r", key.strip(), "1h")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the servers answered\n")
+    assert err.startswith("error: cannot use a majority of the Redis servers\n")

@@ -55,7 +55,7 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     ):
         code, out, err = redlock_(*urls(servers), "--quiet", *words)
         assert (code, out) == (3, "")
-        assert err.startswith("error: no majority of the servers answered\n  127.0.0.1:")
+        assert err.startswith("error: cannot use a majority of the Redis servers\n  127.0.0.1:")
     code, out, err = redlock_("--quiet", "--redis", "http://h", "lock", "r", TTL)
     assert (code, out) == (2, "")
     assert err.startswith("error: ")
@@ -75,7 +75,7 @@ def test_lock_and_unlock_exit_with_3_in_an_outage_and_list_each_server(masters, 
     code, out, err = redlock_(*urls(servers), *words)
     assert (code, out) == (3, "")
     lines = err.splitlines()
-    assert lines[0] == "error: no majority of the servers answered"
+    assert lines[0] == "error: cannot use a majority of the Redis servers"
     assert [line.split(": ")[0].strip() for line in lines[1:]] == [f"127.0.0.1:{server.port}/0" for server in servers]
     assert len(lines) == 4
     nothing_left(servers[2:])

@@ -143,7 +143,7 @@ def test_json_of_an_outage_and_of_a_bad_url(masters, decoded):
     for server in servers:
         server.kill()
     code, facts = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
-    assert (code, facts["error"]) == (3, "no majority of the servers answered")
+    assert (code, facts["error"]) == (3, "cannot use a majority of the Redis servers")
     assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
     code, facts = decoded("--redis", "http://h", "status", "r")
     assert code == 2
@@ -401,3 +401,15 @@ def test_doctor_puts_its_test_keys_under_the_prefix(spawn, decoded):
 
     assert failed_checks()
     assert not failed_checks("--prefix=app:")
+
+
+@pytest.mark.parametrize("words", [["lock", "r", TTL], ["run", "r", "--", "true"], ["status", "r"], ["list"]])
+@pytest.mark.parametrize(
+    "password, db, cause",
+    [("wrong", 0, "authentication failed"), ("right", 99, "connection setup failed: ERR DB index is out of range")],
+)
+def test_a_server_that_rejects_the_client_is_not_called_unresponsive(spawn, words, password, db, cause):
+    server = spawn(password="right")
+    code, _, err = redlock_("--redis", f"redis://:{password}@127.0.0.1:{server.port}/{db}", *words)
+    assert code == 3
+    assert err.startswith(f"error: cannot use the Redis server\n  127.0.0.1:{server.port}/{db}: {cause}")

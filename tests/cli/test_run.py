@@ -319,7 +319,7 @@ def test_run_exits_with_3_in_an_outage_and_lists_each_server(masters):
         server.kill()
     code, out, err = redlock_(*urls(servers), "run", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the servers answered\n")
+    assert err.startswith("error: cannot use a majority of the Redis servers\n")
     assert len(err.splitlines()) == 4
     nothing_left(servers[2:])
 

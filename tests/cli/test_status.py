@@ -60,7 +60,7 @@ def test_an_outage_exits_with_3_but_a_dead_minority_does_not(servers, dlm, run, 
     servers[1].kill()
     code, out, err = run(*urls(servers), *words)
     assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the servers answered\n  127.0.0.1:")
+    assert err.startswith("error: cannot use a majority of the Redis servers\n  127.0.0.1:")
 
 
 def test_list_shows_the_locks_and_only_those(servers, dlm, run, decoded):

@@ -74,6 +74,6 @@ def test_a_refused_login_exits_with_3_at_once(spawn, words, login):
     given = [f"redis://{login}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]
     code, out, err = redlock_(*words, env={"REDLOCK_URLS": " ".join(given)})
     assert (code, out) == (3, "")
-    assert err.startswith("error: no majority of the servers answered\n")
+    assert err.startswith("error: cannot use a majority of the Redis servers\n")
     assert err.count("WRONGPASS" if login else "NOAUTH") == 2
     assert "still waiting" not in err

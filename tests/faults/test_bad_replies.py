@@ -220,7 +220,8 @@ def test_refused_login_is_not_taken_for_missing_resp3_support(scripted, caplog, 
     assert prompt(lambda: manager([server], retry_count=1).lock("r", TTL)) is False
     assert server.keys == {}
     assert {command.name for command in server.commands} == {"HELLO"}
-    assert f"refused the login: {code.decode()} no" in caplog.text
+    step = "connection setup" if code == b"NOPERM" else "authentication"
+    assert f"{step} failed: {code.decode()} no" in caplog.text
 
 
 def test_login_is_repeated_without_the_username_for_a_server_without_users(scripted):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import threading
 import time
 from types import SimpleNamespace
@@ -126,10 +127,36 @@ def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(interface, servers, capl
 def test_a_wrong_password_ends_a_wait_at_once_but_lock_returns_false(interface, spawn, caplog):
     server = spawn(password="right")
     dlm = interface.redlock([f"redis://:wrong@127.0.0.1:{server.port}"])
-    with pytest.raises(QuorumUnavailable, match=rf"127.0.0.1:{server.port}/0: it refused the login: WRONGPASS"):
+    with pytest.raises(QuorumUnavailable, match=rf"127.0.0.1:{server.port}/0: authentication failed: WRONGPASS"):
         dlm.mutex("r").acquire()
     assert dlm.lock("r", 1000) is False
     assert "WRONGPASS" in caplog.text
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize(
+    "password, db, max_clients, cause",
+    [
+        ("wrong", 0, 100, "authentication failed: WRONGPASS"),
+        ("", 0, 100, "authentication failed: NOAUTH"),
+        ("right", 99, 100, "connection setup failed: ERR DB index is out of range"),
+        ("right", 0, 1, "connection setup failed: .*clients"),
+    ],
+)
+def test_a_server_that_rejects_the_client_is_reported_with_the_cause(
+    interface, spawn, caplog, protocol, password, db, max_clients, cause
+):
+    server = spawn(password="right")
+    wait_until(lambda: server.info("connected_clients") == 1)
+    server.admin.config_set("maxclients", max_clients)
+    url = f"redis://:{password}@127.0.0.1:{server.port}/{db}?protocol={protocol}"
+    dlm = interface.redlock([url], retry_delay=0.01)
+    assert dlm.lock("r", 1000) is False
+    assert re.search(cause, caplog.text)
+    assert ("still waiting" in caplog.text) == (max_clients == 1)  # only a full server may accept a later attempt
+    for call in (lambda: take(dlm, timeout=0), lambda: dlm.status("r")):
+        with pytest.raises(QuorumUnavailable, match=f"^cannot use Redis for lock 'r': .*{cause}"):
+            call()
 
 
 @pytest.mark.slow

@@ -129,7 +129,7 @@ def test_asyncio_manager_calls_the_credential_provider(three):
         ((), "the credential provider raised ValueError"),
         (None, "the credential provider raised TypeError"),
         ((USER, ["canary"]), "the credential provider raised NotNativeError"),
-        ((USER, "canary"), "refused the login"),
+        ((USER, "canary"), "authentication failed"),
     ],
 )
 @pytest.mark.slow

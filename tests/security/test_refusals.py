@@ -164,7 +164,7 @@ def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface,
     server.script = lambda _: None
     assert call.result(PROMPT)
     mutex.release()
-    assert "refused the login" in caplog.text
+    assert "cannot check the password" in caplog.text
     assert "canary" not in caplog.text
 
 

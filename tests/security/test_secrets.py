@@ -140,7 +140,7 @@ def test_command_line_reveals_no_password(spawn, where):
             check=False,
         )
         assert done.returncode == 3
-        assert "the server did not answer" in done.stderr
+        assert "authentication failed" in done.stderr
         assert CANARY not in done.stdout + done.stderr
 
 

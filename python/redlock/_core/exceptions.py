@@ -56,7 +56,10 @@ class LockContended(CannotObtainLock):
 
 
 class QuorumUnavailable(CannotObtainLock):
-    """Too few servers answered to grant the lock, or to tell who holds it: ``reason`` is ``"unavailable"``."""
+    """Too few servers could be used to grant the lock, or to report its holder: ``reason`` is ``"unavailable"``.
+
+    The message gives the cause for each server, such as a timeout or failed authentication.
+    """
 
     __module__ = "redlock"
 
@@ -168,7 +171,7 @@ def refusal(
         what += f"; {causes}" if failed else ""
     else:
         servers = "a majority of the Redis servers" if len(outcome.names) > 1 else "Redis"
-        kind, what = QuorumUnavailable, f"cannot reach {servers} for lock {shown(name, prefix)}: {causes}"
+        kind, what = QuorumUnavailable, f"cannot use {servers} for lock {shown(name, prefix)}: {causes}"
     return kind(message or what, name=name, reason=refusal_reason(outcome), servers=votes, failed=failed)
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 DONE, NOT_DONE, USAGE, OUTAGE = 0, 1, 2, 3
 
 CONTENDED = "others hold it"
-NO_MAJORITY = "no majority of the servers answered"
+NO_MAJORITY = "cannot use a majority of the Redis servers"
 
 _COLORS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1}
 
@@ -57,8 +57,8 @@ class Output:
             self.result({"error": text, **facts, **({"servers": votes(servers)} if servers else {})})
 
     def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
-        """Print that no majority answered, and the answer of each server. Return the exit code."""
-        self.error(NO_MAJORITY if len(servers) > 1 else "the server did not answer", servers, name=name)
+        """Print that no majority can be used, and the answer of each server. Return the exit code."""
+        self.error(NO_MAJORITY if len(servers) > 1 else "cannot use the Redis server", servers, name=name)
         return OUTAGE
 
 

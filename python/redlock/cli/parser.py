@@ -31,7 +31,7 @@ exit codes:
     0 if the action succeeded
     1 if it did not: others hold the lock, or it was not held with this key
     2 if there was an error with the options
-    3 if Redis did not answer (of several servers: no majority)
+    3 if Redis did not answer or rejected the client (of several servers: no usable majority)
     `run`, `status` and `doctor` have others: see their --help
 """
 
@@ -197,7 +197,8 @@ environment of the command:
 exit codes:
     that of the command, or 128 + n if signal n ended it; 126 if it cannot be run, 127 if it cannot be found
     75 if others hold the lock, so the command was not run (see --conflict-exit-code)
-     3 if Redis did not answer (of several servers: no majority), or gave no fencing token, so the command was not run
+     3 if Redis did not answer or rejected the client (of several servers: no usable majority), or gave
+       no fencing token, so the command was not run
     76 if the lock was lost, or --max-hold was over; the command may have succeeded
      2 if there was an error with the options
 
@@ -360,7 +361,7 @@ exit codes:
     0 if the lock, or a permit of the semaphore, is held
     1 if it is free
     2 if there was an error with the options
-    3 if Redis did not answer (of several servers: no majority)
+    3 if Redis did not answer or rejected the client (of several servers: no usable majority)
 """
 
 

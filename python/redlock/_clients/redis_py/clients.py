@@ -186,7 +186,7 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
 def error_text(server: Any, error: Exception) -> str:
     """Return the text of a client's error without its password, which a server may echo in its reply to the login."""
     if type(error).__name__ == "AuthenticationError":
-        return "it refused the login: the password was not accepted"
+        return "authentication failed: the password was not accepted"
     return _masked(str(error).partition(", with args beginning with")[0], _secrets_of(live_settings(server)))
 
 
