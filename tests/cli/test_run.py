@@ -237,7 +237,18 @@ def test_run_exits_with_75_or_the_chosen_code_if_others_hold_the_lock(masters, o
     servers = masters(3)
     redlock_(*urls(servers), "lock", "r", "60s")
     words = [*urls(map(patient, servers)), "run", *options, "r", "--", "echo", "no"]
-    assert redlock_(*words) == (code, "", "r: others hold it\n")
+    exit_code, stdout, stderr = redlock_(*words)
+    assert (exit_code, stdout) == (code, "")
+    assert re.fullmatch(r"r: held by lock\(\) or other data \(unverified, \w{16}\)\n", stderr)
+
+
+def test_run_names_the_holder_without_waiting(masters):
+    servers = masters(1)
+    words = [*urls(servers), "run", "r", "--", "true"]
+    with manager(servers).mutex("r", owner="worker-7"):
+        code, _, err = redlock_(*words)
+        assert (code, err.partition(" (")[0]) == (75, "r: held by worker-7")
+        assert redlock_("--quiet", *words) == (75, "", "")
 
 
 WAITING = "r: others hold it; waiting\n"

@@ -92,7 +92,7 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
 
 
 def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = False) -> str:
-    """Say who holds the lock. A conflict without a wait is normal for cron jobs, so it is not worth a read."""
+    """Describe the holder. Only ``by_name`` always reads it, since a slow server would delay the start of a wait."""
     around = os.environ.get("REDLOCK_HOLDERS", "").split()
     with suppress(QuorumUnavailable):
         if (around or by_name) and (status := manager.status(servers.lock_name(options))):
@@ -105,7 +105,7 @@ def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = Fa
 
 def _refused(out: Output, manager: Redlock, options: argparse.Namespace, error: CannotObtainLock) -> int:
     if isinstance(error, LockContended):
-        out.say(f"{options.name}: {_holder(manager, options, by_name=options.wait != 0)}")
+        out.say(f"{options.name}: {_holder(manager, options, by_name=not (out.quiet or out.json))}")
         out.result({"error": "contended", "name": options.name, "servers": votes(error.servers)})
         return int(options.conflict_exit_code)
     if not isinstance(error, FencingUnavailable):
