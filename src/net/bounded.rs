@@ -4,7 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -16,11 +16,16 @@ const BYTES_PER_COMMAND: u64 = 1024;
 
 /// Compares what is read with what was asked for, so that no reply can fill the memory. The replies to our commands are
 /// short.
+///
+/// Nothing is read before the first write. A full server sends its error unprompted, and redis-rs would discard that
+/// error if no command were pending.
 #[derive(Debug)]
 pub(crate) struct Bounded<S> {
     inner: S,
     allowance: u64,
     outstanding: Outstanding,
+    /// Wakes the reader at the first write, which clears this field.
+    before_first_write: Option<Waker>,
 }
 
 /// How many replies are expected on one connection: to commands, and for changes of keys.
@@ -56,13 +61,17 @@ impl Drop for Expected {
 
 impl<S> Bounded<S> {
     /// Reads and writes `inner`, with a bound for what is read that follows `outstanding`.
-    pub(crate) const fn new(inner: S, outstanding: Outstanding) -> Self {
-        Self { inner, allowance: BASE_BYTES, outstanding }
+    pub(crate) fn new(inner: S, outstanding: Outstanding) -> Self {
+        Self { inner, allowance: BASE_BYTES, outstanding, before_first_write: Some(Waker::noop().clone()) }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(reader) = &mut self.before_first_write {
+            reader.clone_from(cx.waker());
+            return Poll::Pending;
+        }
         let before = buf.filled().len();
         std::task::ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
         let read = (buf.filled().len() - before) as u64;
@@ -81,6 +90,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.allowance = self.outstanding.allowance();
+        if let Some(reader) = self.before_first_write.take() {
+            reader.wake();
+        }
         Pin::new(&mut self.inner).poll_write(cx, buf)
     }
 
@@ -111,6 +123,16 @@ mod tests {
         let error = near.read_to_end(&mut flood).now_or_never().unwrap().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         flood.len()
+    }
+
+    #[test]
+    fn an_unprompted_error_is_read_only_after_the_first_write() {
+        let (near, mut far) = tokio::io::duplex(64);
+        far.write_all(b"-").now_or_never().unwrap().unwrap();
+        let mut near = Bounded::new(near, Outstanding::default());
+        assert!(near.read_u8().now_or_never().is_none());
+        near.write_all(b"?").now_or_never().unwrap().unwrap();
+        assert_eq!(near.read_u8().now_or_never().unwrap().unwrap(), b'-');
     }
 
     #[test]
