@@ -382,13 +382,13 @@ def test_every_subcommand_applies_the_prefix(masters, run, decoded, monkeypatch,
     assert server.keys() == {b"other"}
 
 
-@pytest.mark.parametrize("prefix", ["app:", ""])
-def test_run_passes_its_prefix_on_to_the_child_process(masters, prefix):
+def test_the_prefix_option_of_run_does_not_change_which_locks_its_child_process_uses(masters):
     (server,) = masters(1)
-    script = f'"$@" extend "$REDLOCK_NAME" "$REDLOCK_KEY" 1m && "$@" --prefix= status {prefix}r'
-    words = ["run", f"--prefix={prefix}", "r", "--", "sh", "-c", script, "sh", *WORDS]
-    code, out, _ = redlock_(*words, env={"REDLOCK_URLS": server.url, "REDLOCK_PREFIX": "overridden:"})
-    assert (code, out.partition(": held")[0]) == (0, f"{prefix}r")
+    server.admin.set("backup", "k" * 22, px=20_000)
+    script = '"$@" --prefix=app: extend "$REDLOCK_NAME" "$REDLOCK_KEY" 1m && "$@" status backup'
+    words = ["run", "--prefix=app:", "r", "--", "sh", "-c", script, "sh", *WORDS]
+    code, out, _ = redlock_(*words, env={"REDLOCK_URLS": server.url})
+    assert (code, out.partition(": held")[0]) == (0, "backup")
 
 
 def test_doctor_puts_its_test_keys_under_the_prefix(spawn, decoded):

@@ -188,7 +188,6 @@ that are still running when the command ends continue without the lock.
 
 environment of the command:
     REDLOCK_NAME     the name of the lock, without the prefix
-    REDLOCK_PREFIX   the prefix, if there is one
     REDLOCK_KEY      its key: the secret for `redlock extend` and `redlock unlock`
     REDLOCK_TOKEN    its fencing token, with --fencing
     REDLOCK_HOLDERS  who holds this lock, and the locks of each `redlock run` around this one

@@ -185,9 +185,6 @@ def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     holders = f"{digest(lease.key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": key, "REDLOCK_HOLDERS": holders}
     environment.pop("REDLOCK_TOKEN", None)  # it may belong to a lock around this one
-    environment.pop("REDLOCK_PREFIX", None)  # --prefix may have overridden it
-    if options.prefix:
-        environment["REDLOCK_PREFIX"] = options.prefix
     if options.hide_urls:
         environment.pop("REDLOCK_URLS", None)
     return {**environment, "REDLOCK_TOKEN": str(lease.token)} if options.fencing else environment
