@@ -90,7 +90,7 @@ impl Exit {
             return Err(PyRuntimeError::new_err("cannot leave the block of a lock that was not entered"));
         };
         let reason = state.get().end_reason();
-        state.get().owner.has_lost_block.store(true, Ordering::Relaxed);
+        state.get().owner.may_be_lost.store(true, Ordering::Relaxed);
         let release = hold.end(py).map(|release| Py::new(py, release)).transpose()?;
         Ok(Self { lease, release, reason, duration: state.get().age() })
     }

@@ -26,7 +26,7 @@ pub(super) fn are_threads_patched() -> bool {
 /// A native thread without a hub has no other greenlets, so it blocks unless it may have to run patched threads.
 /// Starting a hub there would be unsafe: at exit, Python unwinds a daemon thread that wakes up, Rust frames included.
 pub(super) fn cooperative_select<'py>(py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
-    let modules = owner::tools(py)?.0.bind(py);
+    let modules = owner::globals(py)?.modules.bind(py);
     let attribute = |module: &Bound<'py, PyString>, name| match modules.get_item(module)? {
         Some(module) => module.getattr_opt(name),
         None => Ok(None),

@@ -181,7 +181,7 @@ impl Slot {
             if let Some(own) = occupants.iter().find(|occupant| Arc::ptr_eq(&occupant.get().state.get().owner, owner)) {
                 return Ok(Some(own.get().lease.clone_ref(py)));
             }
-            if owner.has_lost_block() && owner.slot.get().is_some_and(|slot| slot.as_ptr() == Arc::as_ptr(&self.id)) {
+            if owner.may_be_lost() && owner.slot.get().is_some_and(|slot| slot.as_ptr() == Arc::as_ptr(&self.id)) {
                 return Ok(None);
             }
         }

@@ -82,7 +82,7 @@ mod _redlock {
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         super::waiting::prepare(module.py())?;
-        super::owner::tools(module.py())?;
+        super::owner::globals(module.py())?;
         super::debug_log::install(module.py())?;
         module.add("UNLOCK_SCRIPT", script::UNLOCK)?;
         module.add("SHORTEN_SCRIPT", script::SHORTEN)?;

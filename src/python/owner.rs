@@ -16,13 +16,23 @@ use pyo3::{PyTraverseError, PyVisit, intern};
 
 use crate::runtime::lock;
 
-/// Returns `sys.modules`, and the context variables for [`Record`] and [`ContextToken`]. The first call must come
-/// before the interpreter shuts down.
-pub(super) fn tools(py: Python<'_>) -> PyResult<&(Py<PyDict>, Py<PyAny>, Py<PyAny>)> {
-    static TOOLS: PyOnceLock<(Py<PyDict>, Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
-    TOOLS.get_or_try_init(py, || {
+/// Python objects that must stay available while the interpreter shuts down.
+pub(super) struct Globals {
+    /// `sys.modules`.
+    pub(super) modules: Py<PyDict>,
+    /// The context variable that holds the [`Record`].
+    record: Py<PyAny>,
+    /// The context variable that issues each [`ContextToken`].
+    context: Py<PyAny>,
+}
+
+/// Returns the [`Globals`]. The first call must come before the interpreter shuts down.
+pub(super) fn globals(py: Python<'_>) -> PyResult<&Globals> {
+    static GLOBALS: PyOnceLock<Globals> = PyOnceLock::new();
+    GLOBALS.get_or_try_init(py, || {
         let variable = |name| py.import("contextvars")?.call_method1("ContextVar", (name,)).map(Bound::unbind);
-        Ok((py.import("sys")?.getattr("modules")?.extract()?, variable("redlock.holds")?, variable("redlock.context")?))
+        let modules = py.import("sys")?.getattr("modules")?.extract()?;
+        Ok(Globals { modules, record: variable("redlock.holds")?, context: variable("redlock.context")? })
     })
 }
 
@@ -40,7 +50,7 @@ impl Record {
 impl Record {
     /// Returns the entries of the current context.
     pub(super) fn get(py: Python<'_>) -> PyResult<Vec<Arc<Owner>>> {
-        let record = tools(py)?.1.bind(py).call_method1(intern!(py, "get"), (py.None(),))?;
+        let record = globals(py)?.record.bind(py).call_method1(intern!(py, "get"), (py.None(),))?;
         Ok(record.cast::<Self>().map(|record| record.get().0.clone()).unwrap_or_default())
     }
 
@@ -49,13 +59,13 @@ impl Record {
         let mut lost_in = Vec::new();
         owners.retain(|owner| match owner.slot.get() {
             _ if owner.is_held.load(Relaxed) => true,
-            Some(slot) if owner.has_lost_block() && slot.strong_count() > 0 && !lost_in.contains(&slot.as_ptr()) => {
+            Some(slot) if owner.may_be_lost() && slot.strong_count() > 0 && !lost_in.contains(&slot.as_ptr()) => {
                 lost_in.push(slot.as_ptr());
                 true
             }
             _ => false,
         });
-        tools(py)?.1.call_method1(py, intern!(py, "set"), (Self(owners),)).map(drop)
+        globals(py)?.record.call_method1(py, intern!(py, "set"), (Self(owners),)).map(drop)
     }
 }
 
@@ -71,7 +81,7 @@ pub(super) enum Runner {
 
 impl Runner {
     pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
-        let modules = tools(py)?.0.bind(py);
+        let modules = globals(py)?.modules.bind(py);
         let call = |module, function| -> PyResult<Option<Bound<'_, PyAny>>> {
             let function = modules.get_item(module)?.map(|module| module.getattr_opt(function)).transpose()?.flatten();
             Ok(function.map(|function| function.call0()).transpose()?.filter(|result| !result.is_none()))
@@ -99,15 +109,15 @@ pub(super) struct Owner {
     /// Cleared when the last hold ends, or the lease is garbage-collected.
     pub(super) is_held: AtomicBool,
     /// Set when a block exits, and cleared when the release finishes without showing a loss.
-    pub(super) has_lost_block: AtomicBool,
+    pub(super) may_be_lost: AtomicBool,
 }
 
 impl Owner {
     /// Creates an owner for the current caller, and adds it to the record of the current context.
     pub(super) fn record(py: Python<'_>) -> PyResult<Arc<Self>> {
-        let (slot, has_lost_block) = Default::default();
+        let (slot, may_be_lost) = Default::default();
         let (runner, thread) = (Runner::current(py)?, thread::current().id());
-        let owner = Arc::new(Self { runner, thread, slot, is_held: true.into(), has_lost_block });
+        let owner = Arc::new(Self { runner, thread, slot, is_held: true.into(), may_be_lost });
         let mut owners = Record::get(py)?;
         owners.push(Arc::clone(&owner));
         Record::set(py, owners).map(|()| owner)
@@ -124,8 +134,8 @@ impl Owner {
         Record::set(py, owners)
     }
 
-    pub(super) fn has_lost_block(&self) -> bool {
-        self.has_lost_block.load(Relaxed)
+    pub(super) fn may_be_lost(&self) -> bool {
+        self.may_be_lost.load(Relaxed)
     }
 
     /// Whether this is the current caller. The requests of a web server share threads, but not contexts.
@@ -153,12 +163,12 @@ pub(super) struct ContextToken(Mutex<Py<PyAny>>);
 
 impl ContextToken {
     pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
-        Ok(Self(Mutex::new(tools(py)?.2.call_method1(py, intern!(py, "set"), (true,))?)))
+        Ok(Self(Mutex::new(globals(py)?.context.call_method1(py, intern!(py, "set"), (true,))?)))
     }
 
     /// Only the runner that created this token may call this, because each call replaces the token.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let (variable, token) = (&tools(py)?.2, lock(&self.0).clone_ref(py));
+        let (variable, token) = (&globals(py)?.context, lock(&self.0).clone_ref(py));
         match variable.call_method1(py, intern!(py, "reset"), (&token,)) {
             Ok(_) => {
                 *lock(&self.0) = variable.call_method1(py, intern!(py, "set"), (true,))?;
