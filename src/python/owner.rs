@@ -38,20 +38,20 @@ pub(super) fn globals(py: Python<'_>) -> PyResult<&Globals> {
 
 /// The leases that a context acquired or inherited, oldest first.
 #[pyclass(frozen, module = "redlock._redlock")]
-pub(super) struct Record(Vec<Arc<Owner>>);
+pub(super) struct Record(Arc<[Arc<Owner>]>);
 
 #[pymethods]
 impl Record {
-    const fn __len__(&self) -> usize {
+    fn __len__(&self) -> usize {
         self.0.len()
     }
 }
 
 impl Record {
     /// Returns the entries of the current context.
-    pub(super) fn get(py: Python<'_>) -> PyResult<Vec<Arc<Owner>>> {
+    pub(super) fn get(py: Python<'_>) -> PyResult<Arc<[Arc<Owner>]>> {
         let record = globals(py)?.record.bind(py).call_method1(intern!(py, "get"), (py.None(),))?;
-        Ok(record.cast::<Self>().map(|record| record.get().0.clone()).unwrap_or_default())
+        Ok(record.cast::<Self>().map(|record| Arc::clone(&record.get().0)).unwrap_or_default())
     }
 
     /// Replaces the record of the current context. Keeps only the held leases, and one lost block per live mutex.
@@ -65,7 +65,7 @@ impl Record {
             }
             _ => false,
         });
-        globals(py)?.record.call_method1(py, intern!(py, "set"), (Self(owners),)).map(drop)
+        globals(py)?.record.call_method1(py, intern!(py, "set"), (Self(owners.into()),)).map(drop)
     }
 }
 
@@ -118,7 +118,7 @@ impl Owner {
         let (slot, may_be_lost) = Default::default();
         let (runner, thread) = (Runner::current(py)?, thread::current().id());
         let owner = Arc::new(Self { runner, thread, slot, is_held: true.into(), may_be_lost });
-        let mut owners = Record::get(py)?;
+        let mut owners = Record::get(py)?.to_vec();
         owners.push(Arc::clone(&owner));
         Record::set(py, owners).map(|()| owner)
     }
@@ -126,7 +126,7 @@ impl Owner {
     /// Records that the last hold ended, and removes this owner from the record of the current context.
     pub(super) fn forget(&self, py: Python<'_>) -> PyResult<()> {
         self.is_held.store(false, Relaxed);
-        let mut owners = Record::get(py)?;
+        let mut owners = Record::get(py)?.to_vec();
         let Some(index) = owners.iter().rposition(|owner| std::ptr::eq(&raw const **owner, self)) else {
             return Ok(());
         };
