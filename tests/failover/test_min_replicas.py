@@ -182,7 +182,7 @@ def test_renewals_on_a_shared_connection_do_not_depend_on_the_other_session(pair
         with dlm.mutex("r", ttl=1.5) as lease:
             proxy.refuse()  # so the driver shares this thread's connection
             stay_until_renewed(dlm, lease)
-            proxy.mode = Mode.DRIP  # so the reply to `WAIT` arrives after the reply to `SET`
+            proxy.mode = Mode.DRIP_REPLIES  # so the reply to `WAIT` arrives after the reply to `SET`
             assert not dlm.mutex("taken").acquire(blocking=False)
             proxy.mode = Mode.PASS
             stay_until_renewed(dlm, lease)
@@ -191,12 +191,12 @@ def test_renewals_on_a_shared_connection_do_not_depend_on_the_other_session(pair
         async with dlm.mutex("r", ttl=1.5) as lease:
             proxy.refuse()
             stay_until_renewed(dlm, lease)
-            proxy.mode = Mode.DRIP
+            proxy.mode = Mode.DRIP_REPLIES
             assert not await dlm.mutex("taken").acquire(blocking=False)
             proxy.mode = Mode.PASS
             stay_until_renewed(dlm, lease)
 
-    proxy.drip = 0.002
+    proxy.drip = 0.02
     if caller == "idle thread":
         in_thread(manager(proxy))
     else:

@@ -29,6 +29,7 @@ class Mode(Enum):
     SWALLOW = auto()  # data is lost in both directions, both connections stay open
     SWALLOW_REPLIES = auto()  # the server receives and executes commands, but its replies are lost
     DRIP = auto()  # a byte at a time, `drip` seconds apart
+    DRIP_REPLIES = auto()  # like `DRIP`, but requests pass unchanged
     HALF_OPEN = auto()  # the server's side is closed, but the client is never told
 
 
@@ -165,19 +166,20 @@ class Proxy:
             if self.mode is Mode.HALF_OPEN:
                 link.server.close()
             elif not (link.forgotten or self._lost(up=up)):
-                await self._write(sink, data)
+                await self._write(sink, data, up=up)
 
     def _lost(self, *, up: bool) -> bool:
         return self.mode is Mode.SWALLOW or (self.mode is Mode.SWALLOW_REPLIES and not up)
 
-    async def _write(self, sink: asyncio.StreamWriter, data: bytes) -> None:
+    async def _write(self, sink: asyncio.StreamWriter, data: bytes, *, up: bool) -> None:
         if not data:
             sink.write_eof()
             return
-        for piece in (data[i : i + 1] for i in range(len(data))) if self.mode is Mode.DRIP else [data]:
+        drips = (Mode.DRIP,) if up else (Mode.DRIP, Mode.DRIP_REPLIES)
+        for piece in (data[i : i + 1] for i in range(len(data))) if self.mode in drips else [data]:
             sink.write(piece)
             await sink.drain()
-            if self.mode is Mode.DRIP:
+            if self.mode in drips:
                 await asyncio.sleep(self.drip)
 
     async def _end_links(self, *, rst: bool, newest: int = 0) -> None:
