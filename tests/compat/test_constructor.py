@@ -473,7 +473,8 @@ PLAIN = {
         ({"socket_timeout": 0.5}, {"socket_timeout": 0.5}),
         ({"socket_timeout": 0.5, "socket_connect_timeout": None}, {"socket_connect_timeout": 0.5}),
         ({"socket_connect_timeout": 0.1}, {"socket_connect_timeout": 0.1}),
-        ({"protocol": 2}, {"protocol": 2}),
+        ({"protocol": 2}, {"protocol": 2 if redis.VERSION >= (8,) else None}),  # older versions default to 2
+        ({"connection_pool": redis.ConnectionPool(protocol=2)}, {"protocol": 2}),
         ({"protocol": "3"}, {"protocol": 3}),
         ({"client_name": "me"}, {"client_name": "me"}),
         ({"socket_keepalive": False}, {"socket_keepalive": False, "socket_keepalive_options": None}),

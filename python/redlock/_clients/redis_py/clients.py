@@ -137,8 +137,8 @@ def _mapping_client(settings: Mapping[str, Any], kind: Any) -> SupportsSetEval:
     made: SupportsSetEval = kind(**_with_shared_provider(settings))
     if settings.get("connection_pool") or not _is_library(type(made)):
         return made
-    if "protocol" not in settings and live_settings(made).get("protocol"):
-        del live_settings(made)["protocol"]  # redis-py before 8 writes its default there, as if it were chosen
+    if settings.get("protocol"):
+        live_settings(made)["protocol"] = str(settings["protocol"])  # a string, as from a URL, is never the default
     return _with_own_pool(made)
 
 
@@ -440,8 +440,7 @@ def _read(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoin
         current_login=functools.partial(_ask_for_login, current_login),
         credentials_id=id(provider),
         client_name=_text(connection.client_name),
-        # Before redis-py 8, the default is RESP2, which has no notifications and so no queue.
-        protocol=connection.protocol if "protocol" in connection_settings(server)[1] else None,
+        protocol=connection.protocol if _has_chosen_protocol(server, connection) else None,
         # For redis-py, 0 means no timeout either.
         socket_timeout=_chosen("socket_timeout", connection) or None,
         socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
@@ -449,6 +448,17 @@ def _read(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoin
         tls=tls and {**tls, "has_fallback": has_fallback},
         max_connections=_max_connections(server),
     )
+
+
+def _has_chosen_protocol(server: Any, connection: Connection) -> bool:
+    """Return whether the caller chose RESP2 or RESP3. If not, the engine tries RESP3, which client tracking needs.
+
+    Before redis-py 8, ``Redis(protocol=2)`` is indistinguishable from ``Redis()``, so it does not count as a choice.
+    """
+    settings, library = connection_settings(server)[1], sys.modules[type(connection).__module__.partition(".")[0]]
+    # `Redis()` copies all of its defaults into the settings. A pool or a URL only has what the caller wrote.
+    default = parameters_of(library.Redis.__init__)["protocol"].default if "encoding_errors" in settings else None
+    return bool(settings.get("protocol", default) != default)
 
 
 def _max_connections(server: Any) -> int | None:
