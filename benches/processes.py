@@ -71,8 +71,10 @@ class Deployment(NamedTuple):
 
 
 @contextlib.contextmanager
-def deploy(library: Library, servers: int, round_trip: float, processes: int = 1) -> Iterator[Deployment]:
-    """Run new servers, and workers that are a ``round_trip`` of so many seconds away from them."""
+def deploy(
+    library: Library, servers: int, round_trip: float, processes: int = 1, query: str = ""
+) -> Iterator[Deployment]:
+    """Start new servers, and workers that are ``round_trip`` seconds away. ``query`` is appended to each Redis URL."""
     with contextlib.ExitStack() as stack:
 
         def start(*command: Any) -> Child:
@@ -88,7 +90,7 @@ def deploy(library: Library, servers: int, round_trip: float, processes: int = 1
             for _ in range(servers):
                 started.append(Server(SERVER))
                 stack.callback(started[-1].stop)
-            url, ports = "redis://127.0.0.1:{}", [server.port for server in started]
+            url, ports = "redis://127.0.0.1:{}" + query, [server.port for server in started]
         if round_trip:
             ports = [start(sys.executable, "delay.py", port, round_trip / 2).receive() for port in ports]
         command = (

@@ -34,16 +34,16 @@ TIMEOUT = 1  # seconds for which each of these requests waits
 def free() -> Iterator[Row]:
     """Measure how long one caller needs to take a free lock and to release it, and to learn that a lock is held."""
     for servers, round_trip, where in (
-        (1, 0, "a local server"),
-        (3, 0, "three local servers"),
-        (1, ROUND_TRIP, "one server"),
-        (3, ROUND_TRIP, "three servers"),
+        (1, 0, "1 local server"),
+        (3, 0, "3 local servers"),
+        (1, ROUND_TRIP, "1 server"),
+        (3, ROUND_TRIP, "3 servers"),
     ):
-        yield Row(f"`lock` and `unlock`, {where}", _take_turns([*LOCKS, REDLOCK_PY], servers, round_trip))
+        yield Row(f"`lock()` + `unlock()`, {where}", _take_turns([*LOCKS, REDLOCK_PY], servers, round_trip))
         blocks = [*MUTEXES, POTTERY, *([*ONE_SERVER, POSTGRES] if servers == 1 else [])]
-        yield Row(f"An empty `with` block, {where}", _take_turns(blocks, servers, round_trip))
+        yield Row(f"Empty `with` block, {where}", _take_turns(blocks, servers, round_trip))
         askers = [*MUTEXES, *([REDIS_PY] if servers == 1 else [])]
-        yield Row(f"A refusal, {where}", _take_turns(askers, servers, round_trip, is_held=True))
+        yield Row(f"Failed attempt, {where}", _take_turns(askers, servers, round_trip, is_held=True))
 
 
 def _take_turns(libraries: list[Library], servers: int, round_trip: float, *, is_held: bool = False) -> dict[str, Cell]:
@@ -65,12 +65,13 @@ def _take_turns(libraries: list[Library], servers: int, round_trip: float, *, is
 
 
 def outage() -> Iterator[Row]:
-    """Measure the end of a block during which a server has failed."""
-    for fault, verb in ("freeze", "hangs"), ("kill", "is killed"):
-        for servers, which in (3, "one of three servers"), (1, "the only server"):
-            libraries = *MUTEXES, REDLOCK_PY, POTTERY, *(ONE_SERVER if servers == 1 else ())
-            cells = {each.name: sorted(_end_block(each, servers, fault) for _ in range(3))[1] for each in libraries}
-            yield Row(f"The end of a block, if {which} {verb}", cells)
+    """Measure the release of a lock after a server has failed."""
+    for fault, verb in ("freeze", "hung"), ("kill", "killed"):
+        for servers, which in (3, "1 of 3 servers"), (1, "only server"):
+            blocks = *MUTEXES, POTTERY, *(ONE_SERVER if servers == 1 else ())
+            for what, libraries in ("`unlock()`", (*LOCKS, REDLOCK_PY)), ("Exit from `with`", blocks):
+                cells = {each.name: sorted(_end_block(each, servers, fault) for _ in range(3))[1] for each in libraries}
+                yield Row(f"{what}, {which} {verb}", cells)
 
 
 def _end_block(library: Library, servers: int, fault: str) -> Cell:
@@ -88,22 +89,26 @@ def _end_block(library: Library, servers: int, fault: str) -> Cell:
 
 
 def contention() -> Iterator[Row]:
-    """Count the grants of one lock whose callers ask again at once."""
-    for processes, callers, servers, who in (
-        (4, 5, 1, "4 processes of 5 callers"),
-        (12, 1, 1, "12 processes of 1 caller"),
-        (4, 5, 3, "4 processes of 5 callers, three servers"),
+    """Measure the throughput and the longest wait of one lock whose callers all acquire it in a loop."""
+    peers = *ONE_SERVER, POSTGRES
+    for who, processes, callers, servers, query, libraries in (
+        ("12 processes", 12, 1, 1, "", (*MUTEXES, *peers)),
+        ("4 processes of 5 callers", 4, 5, 1, "", (*MUTEXES, *peers)),
+        ("12 processes, no client tracking", 12, 1, 1, "?protocol=2", (*MUTEXES, *ONE_SERVER)),
+        ("12 processes, 3 servers", 12, 1, 3, "", MUTEXES),
+        ("4 processes of 5 callers, 3 servers", 4, 5, 3, "", MUTEXES),
     ):
-        rates, shares = {}, {}
-        for library in (*MUTEXES, *ONE_SERVER, POSTGRES) if servers == 1 else MUTEXES:
-            with deploy(library, servers, ROUND_TRIP, processes) as deployment:
-                deployment.ask_all("prepare", callers, "contended", TTL)
-                begin = time.perf_counter() + WARM_UP
-                grants = _grants(deployment.ask_all("loop", WARM_UP + WINDOW), begin)
-            rates[library.name] = _rate(grants)
-            shares[library.name] = Cell(min(grants), f"{min(grants)} to {max(grants)}")
-        yield Row(f"Grants a second to {who}", rates)
-        yield Row(f"Grants for each caller, {who}", shares)
+        for hold, block in (0, "empty block"), (0.005, "5 ms block"):
+            cells = {}
+            for library in libraries:
+                with deploy(library, servers, ROUND_TRIP, processes, query) as deployment:
+                    deployment.ask_all("prepare", callers, "contended", TTL)
+                    begin = time.perf_counter() + WARM_UP
+                    calls = _calls(deployment.ask_all("loop", WARM_UP + WINDOW, hold))
+                rate = _rate(calls, begin)
+                longest_wait = max((call.held or call.ended) - max(call.asked, begin) for call in calls)
+                cells[library.name] = Cell(rate.value, f"{rate.text} ({duration(longest_wait).text})")
+            yield Row(f"{who}, {block}", cells)
 
 
 def load() -> Iterator[Row]:
@@ -120,19 +125,19 @@ def load() -> Iterator[Row]:
                 for number, worker in enumerate(deployment.workers):
                     worker.send("offer", times[number::processes])
                 answers = [worker.receive() for worker in deployment.workers]
-            cells[library.name] = _rate(_grants(answers, begin + WARM_UP))
-        yield Row(f"Grants a second for {rate} requests a second", cells, rate)
+            cells[library.name] = _rate(_calls(answers), begin + WARM_UP)
+        yield Row(f"{rate} requests/s", cells, rate)
 
 
-def _grants(answers: list[Any], begin: float) -> list[int]:
-    """Count for each caller the grants within the window that starts at ``begin``."""
-    callers = [calls for answer in answers for calls in answer]
-    return [sum(begin <= (Call(*call).held or 0) < begin + WINDOW for call in calls) for calls in callers]
+def _calls(answers: list[Any]) -> list[Call]:
+    """Return the calls of all callers in all workers."""
+    return [Call(*call) for answer in answers for calls in answer for call in calls]
 
 
-def _rate(grants: list[int]) -> Cell:
-    rate = sum(grants) / WINDOW
-    return Cell(rate, f"{rate:.0f}")
+def _rate(calls: list[Call], begin: float) -> Cell:
+    """Return the acquisitions per second within the window that starts at ``begin``."""
+    rate = sum(begin <= (call.held or 0) < begin + WINDOW for call in calls) / WINDOW
+    return Cell(rate, f"{rate:.0f}/s")
 
 
 SCENARIOS = {scenario.__name__: scenario for scenario in (free, outage, contention, load)}

@@ -140,14 +140,14 @@ class Worker:
         with ThreadPoolExecutor(16) as pool:
             self._callers = list(pool.map(lambda _: self._prepare(name, timeout), range(callers)))
 
-    async def loop(self, seconds: float) -> list[list[Call]]:
-        """Have each caller run empty blocks without a pause. Return the calls of each."""
+    async def loop(self, seconds: float, hold: float = 0) -> list[list[Call]]:
+        """Make each caller hold the lock for ``hold`` seconds, over and over. Return the calls of each."""
         end = perf_counter() + seconds
-        return await self._run(takewhile(lambda now: now < end, iter(perf_counter, None)))
+        return await self._run(takewhile(lambda now: now < end, iter(perf_counter, None)), hold)
 
     async def offer(self, times: list[float]) -> list[list[Call]]:
         """Have an idle caller ask at each of these times, whether or not the earlier ones were served."""
-        return await self._run(iter(times))
+        return await self._run(iter(times), 0)
 
     async def enter(self) -> None:
         """Begin a block."""
@@ -165,16 +165,16 @@ class Worker:
             return perf_counter() - begin, True
         return perf_counter() - begin, False
 
-    async def _run(self, times: Iterator[float]) -> list[list[Call]]:
+    async def _run(self, times: Iterator[float], hold: float) -> list[list[Call]]:
         if self._is_async:
-            return await asyncio.gather(*(_task_calls(block, times) for block in self._callers))
+            return await asyncio.gather(*(_task_calls(block, times, hold) for block in self._callers))
         with ThreadPoolExecutor(len(self._callers)) as pool:
-            others = pool.map(lambda block: _thread_calls(block, times), self._callers[1:])
-            return [_thread_calls(self._callers[0], times), *others]
+            others = pool.map(lambda block: _thread_calls(block, times, hold), self._callers[1:])
+            return [_thread_calls(self._callers[0], times, hold), *others]
 
 
-def _thread_calls(block: Block, times: Iterator[float]) -> list[Call]:
-    """Run an empty block at each of the times that no other caller has taken."""
+def _thread_calls(block: Block, times: Iterator[float], hold: float) -> list[Call]:
+    """Hold the lock for ``hold`` seconds at each of the times that no other caller has taken."""
     calls = []
     for due in times:
         if (early := due - perf_counter()) > 0:
@@ -183,6 +183,8 @@ def _thread_calls(block: Block, times: Iterator[float]) -> list[Call]:
         try:
             with block():
                 held = perf_counter()
+                if hold:
+                    sleep(hold)
         except Exception as error:
             if type(error).__name__ not in TIMED_OUT:
                 raise
@@ -190,7 +192,7 @@ def _thread_calls(block: Block, times: Iterator[float]) -> list[Call]:
     return calls
 
 
-async def _task_calls(block: Block, times: Iterator[float]) -> list[Call]:
+async def _task_calls(block: Block, times: Iterator[float], hold: float) -> list[Call]:
     """Do the same in asyncio, where only this library is measured."""
     calls, ignore_timeout = [], contextlib.suppress(import_module("redlock").LockContended)
     for due in times:
@@ -200,6 +202,8 @@ async def _task_calls(block: Block, times: Iterator[float]) -> list[Call]:
         with ignore_timeout:
             async with block():
                 held = perf_counter()
+                if hold:
+                    await asyncio.sleep(hold)
         calls.append(Call(asked, held, perf_counter()))
     return calls
 
