@@ -141,9 +141,10 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
 planted: | .venv/bin/python
 	$(BIN)/python tests/simulation/plant.py
 
-test-rust: # `test-planted` runs the skipped tests, with optimization
+test-rust: .venv/.test # `test-planted` runs the skipped tests, with optimization
 	SEEDS=20 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
 		--skip broken_assumptions --skip replays --skip no_bytes_make
+	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SHORT_TESTS) --test simulation -- --ignored real_script
 
 test-schedules: # runs threads in many orders
 	$(SHORT_TESTS) --lib --features schedules schedules

@@ -74,8 +74,8 @@ pub const BACKFILL_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How long a waiter relies on notifications before it reads again, since a server may lose one.
 pub const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a key is read if no notification can show its change: a key whose slot moves, or the queue of a lock that
-/// a process takes again and again without waiting. redis-py's `Lock` polls at the same rate.
+/// How often a process that keeps acquiring a lock without waiting checks whether there is a queue, and how often waiters
+/// far behind the head check for expired tickets, at most. redis-py's `Lock` polls at the same rate.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// After this time, a call for a lease finds out whether it waits for something that never expires. Most waits end
@@ -90,39 +90,28 @@ pub const SPLIT_MEMORY: Duration = Duration::from_secs(1);
 
 // ---- The queue and the gate ----
 
-/// How long a waiter that has died keeps its place, in milliseconds.
-///
-/// In 3,000 simulated worlds, a quarter of this cost 7 % more commands, and four times this 7 % longer waits.
-pub const TICKET_TTL_MS: u64 = 3000;
+/// The longest time between two refreshes of a ticket. A ticket expires after a second (`queue.lua`), so any number of
+/// dead waiters are gone by then, and a live one may be 250 ms late.
+pub const TICKET_REFRESH_INTERVAL: Duration = Duration::from_millis(750);
 
-/// How often a waiter refreshes its ticket, or tries to get one. It can miss one refresh.
-pub const TICKET_REFRESH_INTERVAL: Duration = Duration::from_millis(TICKET_TTL_MS / 3);
+/// The shortest delay between two polls of a waiter in the queue. An event loop's timers are no more precise.
+pub const MIN_POLL_DELAY: Duration = Duration::from_millis(1);
 
-/// How long the list of tickets stays after its last waiter has died, in milliseconds. It must outlive each ticket.
-pub const LIST_TTL_MS: u64 = 2 * TICKET_TTL_MS;
+/// The longest delay between two polls of a waiter in the queue. With the refreshes of its ticket, a long-waiting call
+/// then sends fewer than 6 requests/s. It is independent of `retry_delay`, because a slow head would delay all others.
+pub const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
 
-/// How much earlier than the second waiter the first one may ask for the lock, at least.
-///
-/// Measured with four processes: without a minimum, a grant costs 30 commands. With 5 ms or 25 ms it costs 26. With
-/// 5 ms, the second waiter passes the first whenever a busy machine delays one answer.
-pub const MIN_HEAD_START: Duration = Duration::from_millis(25);
+/// The least time that the head has to take a free lock. With less, a busy machine gets it bypassed.
+pub const MIN_RESPONSE_TIME: Duration = Duration::from_millis(50);
 
-/// The longest head start. With [`QUEUE_CHECK_INTERVAL`] and [`QUEUE_STALL_TIME`], it adds up to a second. So a waiter
-/// gets an idle lock within that time, however many others have died.
-pub const MAX_HEAD_START: Duration = Duration::from_millis(500);
+/// The most time that the head has to react to a notification, however high its latency.
+pub const MAX_RESPONSE_TIME: Duration = Duration::from_millis(500);
 
-/// How often a waiter that is further behind looks whether the lock is idle.
-pub const QUEUE_CHECK_INTERVAL: Duration = Duration::from_millis(400);
-
-/// How long the queue of an idle lock must stand still before such a waiter passes the others.
-pub const QUEUE_STALL_TIME: Duration = Duration::from_millis(100);
+/// Below this round-trip time, even an empty `with` block outlasts the delay of a speculative round.
+pub const MIN_SPECULATION_ROUND_TRIP: Duration = Duration::from_millis(1);
 
 /// How long a writer that has died stops readers with its gate, in milliseconds. They go on within a second.
 pub const GATE_TTL_MS: u64 = 900;
 
 /// How often a writer refreshes its gate, or tries to set it while it belongs to another. It can miss one refresh.
 pub const GATE_REFRESH_INTERVAL: Duration = Duration::from_millis(GATE_TTL_MS / 3);
-
-/// A gate compares whole milliseconds of two clocks. A read understates its wait by one, so that a gate that it finds open
-/// is also open to the try that follows. Otherwise a caller as old as the gate's owner would ask in vain without a pause.
-pub const GATE_PRECISION: Duration = Duration::from_millis(1);

@@ -189,7 +189,7 @@ class MemoryServer(InMemory):
             return found[0]
 
     def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:
-        """Do what ``src/wire/shared.lua`` does. Calls poll servers in memory, so there is no action ``poll``."""
+        """Do what ``src/wire/shared.lua`` does."""
         (ttl, waited), time = ttl_and_waited, self._world.now()
         age, _, owner = ((gate and self.get(gate)) or b"").partition(b":")
         is_gated = bool(gate and age and int(age) - self.pttl(gate) >= waited)

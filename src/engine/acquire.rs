@@ -14,7 +14,7 @@ use crate::clock::Instant;
 use crate::engine::attempt::RoundPlan;
 use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
-use crate::engine::waiting::{Try, Waiting, queue};
+use crate::engine::waiting::{self, Try, Waiting};
 use crate::engine::{Masters, SessionContext, inspect, permits};
 use crate::error::Error;
 use crate::master::Master;
@@ -90,7 +90,7 @@ impl Call {
         }
         let result = self.ask_outside_queue(masters, request, None, cancel).await;
         if gives_way && matches!(result, Some(Ok(_))) {
-            queue::probe(masters, request);
+            waiting::probe(masters, request);
         }
         match request.retry {
             Retry::Never => result.or_else(|| self.votes.take().map(Err)),
@@ -131,10 +131,13 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> Result<Held, Vec<Vote>> {
-        let mut waiting = Waiting::new(context, &context.local_queues, request, self.start);
+        let mut waiting = Waiting::new(context, &context.waiters, request, self.start);
         while let Some(next) = waiting.next_try(self.votes.as_deref(), cancel).await {
             if let Some(result) = self.ask(context, request, next, 0, cancel).await {
-                return result.inspect(|_| waiting.waiter.record_grant());
+                if result.is_ok() {
+                    waiting.record_grant();
+                }
+                return result;
             }
         }
         let skipped = waiting.schedule.skipped;
@@ -166,7 +169,7 @@ impl Call {
                 self.asked_at < Some(self.after_pauses(request, tries.saturating_sub(1), waiting.schedule.skipped))
             }
             // The timeout may have been too short to learn that the lock is free, or that the masters are silent.
-            Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.waiter.is_behind_others(),
+            Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.is_behind_others(),
         }
     }
 
@@ -299,7 +302,7 @@ impl Call {
 
 /// Whether others are ahead of a new call: they wait, or as many are `asking` as can be granted.
 fn is_behind(masters: &Masters, request: &Request, asking: usize) -> bool {
-    asking >= request.target.capacity() || queue::has_waiters(masters, request)
+    asking >= request.target.capacity() || waiting::has_waiters(masters, request)
 }
 
 /// Whether a failed round ends the call, because another one would fail in the same way. After a denial, `lock()` still

@@ -34,8 +34,8 @@ pub(super) struct RoundPlan<'a> {
     pub(super) key: Option<&'a [u8]>,
     /// The master to ask first. If it refuses, the others are not asked.
     pub(super) first_master: Option<usize>,
-    /// Since when the call has waited for the lock.
-    pub(super) waiting_since: Instant,
+    /// When the call began to wait. `None` if its turn has come in the queue, so that no gate stops it.
+    pub(super) waiting_since: Option<Instant>,
     /// When the round must end.
     pub(super) limit: Instant,
     /// How long the call may still wait for silent masters that it needs.
@@ -88,7 +88,7 @@ impl AcquireAttempt {
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
             proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
-            waiting_since: request.target.meets_gate().then_some(waiting_since),
+            waiting_since: waiting_since.filter(|_| request.target.meets_gate()),
             handle: masters.handle().clone(),
             state: Mutex::new(AttemptState {
                 is_decided: false,
@@ -310,7 +310,7 @@ mod tests {
             resources,
             key: None,
             first_master: None,
-            waiting_since: now,
+            waiting_since: None,
             limit: now,
             stall_budget: Duration::ZERO,
         };

@@ -11,6 +11,7 @@
 //!   not wait, and the first two calls of a new process, can still pass the queue.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
@@ -52,6 +53,8 @@ pub(super) enum Probe {
 #[derive(Debug, Default)]
 struct Contention {
     remembered_until: Mutex<Option<Instant>>,
+    /// Set when a waiting call finds the lock held or other sessions ahead. Cleared when a call is the first to wait.
+    has_met_others: AtomicBool,
     /// Says that this process has sent a release.
     released: Arc<Notify>,
 }
@@ -67,7 +70,11 @@ impl ContentionTracker {
         if tracker.len() == tracker.capacity() {
             tracker.retain(|_, contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now));
         }
-        WaiterGuard(Arc::clone(tracker.entry(resource.to_vec()).or_default()))
+        let contention = tracker.entry(resource.to_vec()).or_default();
+        if Arc::strong_count(contention) == 1 {
+            contention.has_met_others.store(false, Ordering::Relaxed);
+        }
+        WaiterGuard(Arc::clone(contention))
     }
 
     /// Counts the caller among those whose first try for `resource` is on its way, until the result is dropped.
@@ -184,6 +191,16 @@ impl WaiterGuard {
     /// Records whether others competed for the resource. If they did, the next call joins the queue before it asks.
     pub(super) fn remember(&self, is_contended: bool, now: Instant) {
         *lock(&self.0.remembered_until) = is_contended.then(|| now.after(CONTENTION_MEMORY));
+    }
+
+    /// Records that the lock is held, or that other sessions are ahead.
+    pub(super) fn record_others(&self) {
+        self.0.has_met_others.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether any of the calls that wait now has recorded that.
+    pub(super) fn has_met_others(&self) -> bool {
+        self.0.has_met_others.load(Ordering::Relaxed)
     }
 
     /// Says that this process has sent a release of the resource.

@@ -11,7 +11,7 @@ use crate::engine::exchange::{MAX_AT_ONCE, for_each_resource, has, tolerate_erro
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Entry, Request, Stored};
-use crate::engine::waiting::queue;
+use crate::engine::waiting::queue_length;
 use crate::error::{Error, mentions, one_line};
 use crate::lock_state::LockState;
 use crate::master::connection::Connection;
@@ -44,7 +44,7 @@ pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) 
     let handle = masters.handle();
     let look = |index: usize| async move {
         let master = &masters[index];
-        let waiting = each(master, names, |name| queue::length(master, name, handle));
+        let waiting = each(master, names, |name| queue_length(master, name));
         let (entries, waiting, held) = join3(entries(master, names), waiting, held(master, permits, handle)).await;
         let (held, failure) = held?;
         let entries = entries?;

@@ -1,21 +1,19 @@
 //! Reads whether keys exist on one master, and has the master notify of their next change.
 
-use std::time::Duration;
+use std::pin::pin;
 
-use futures_util::StreamExt;
-use futures_util::future::{Either, join3, pending, select};
-use futures_util::stream::{self, FuturesUnordered};
+use futures_util::FutureExt;
+use futures_util::future::{join, pending, select};
 
 use crate::clock::Instant;
-use crate::engine::exchange::{MAX_AT_ONCE, for_all_resources, for_each_index, tolerate_error};
+use crate::engine::exchange::{ask, tolerate_error};
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
-use crate::timing::POLL_INTERVAL;
 use crate::wire::script;
-use crate::wire::shared::{Action, gate_of};
+use crate::wire::shared::MARKER;
 
 /// Whether a read asks the master for a notification of the next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,93 +26,58 @@ pub(super) enum Tracking {
 #[derive(Debug)]
 pub(super) struct KeyStatus {
     pub(super) exists: bool,
-    /// When this status is out of date at the latest, which is usually when the key expires.
+    /// When the key expires, if it exists and that is known.
     pub(super) expires_at: Option<Instant>,
-    changes: Vec<KeyInvalidated>,
+    change: Option<KeyInvalidated>,
 }
 
 impl KeyStatus {
     /// Whether the master notifies of the next change.
     pub(super) const fn is_tracked(&self) -> bool {
-        !self.changes.is_empty()
+        self.change.is_some()
     }
 
-    /// Waits until the key has changed or expired. `Err` if the connection is lost, so that no notification can come.
-    pub(super) async fn changed(&mut self, handle: &Handle) -> Result<(), Error> {
-        let expired = self.expires_at.map_or(Either::Right(pending()), |at| Either::Left(handle.sleep_until(at)));
-        let notified: FuturesUnordered<_> = self.changes.iter_mut().map(KeyInvalidated::notified).collect();
-        match select(expired, notified.chain(stream::pending()).next()).await {
-            Either::Right((Some(Err(_)), _)) => Err(Error::Closed),
-            _ => Ok(()),
-        }
+    /// Waits for the master's notification. Fails if the connection is lost, so that none can come.
+    pub(super) async fn notified(&mut self) -> Result<(), Error> {
+        let Some(change) = &mut self.change else { return pending().await };
+        change.notified().await.map_err(|_| Error::Closed)
     }
+
+    /// Like [`Self::notified`], but also returns when the key expires, which a server may report seconds late.
+    pub(super) async fn changed(&mut self, handle: &Handle) -> Result<(), Error> {
+        let expired = handle.sleep_until(self.expires_at.unwrap_or(Instant::NEVER));
+        select(expired.map(Ok), pin!(self.notified())).await.factor_first().0
+    }
+}
+
+/// Enables client tracking on the node that serves `key`. Only a connection's first call sends a command.
+pub(super) async fn track(master: &Master, key: &[u8]) -> Result<(), Error> {
+    let exchange = |connection: Connection| async move { Ok(Ok(connection.track().await)) };
+    master.call(Purpose::Ask, key, exchange, || true).await?.reply?
+}
+
+/// Like [`one`], but a lock that readers hold does not count as existing.
+pub(super) async fn for_reader(
+    master: &Master,
+    key: &[u8],
+    tracking: Tracking,
+    handle: &Handle,
+) -> Result<KeyStatus, Error> {
+    let (status, value) = join(one(master, key, tracking, handle), ask(master, key, &script::get(key))).await;
+    let is_shared = value.and_then(script::holder).is_ok_and(|value| value.as_deref() == Some(MARKER));
+    status.map(|status| KeyStatus { exists: status.exists && !is_shared, ..status })
 }
 
 /// Reads one key with `PTTL`.
 pub(super) async fn one(master: &Master, key: &[u8], tracking: Tracking, handle: &Handle) -> Result<KeyStatus, Error> {
-    status(master, key, || script::pttl(key), tracking, handle).await
-}
-
-/// Reads whether anything refuses a reader that has `waited` for so long: a writer that holds the lock, or its gate.
-pub(super) async fn for_reader(
-    master: &Master,
-    name: &[u8],
-    waited: impl Fn() -> Option<Duration> + Sync,
-    tracking: Tracking,
-    handle: &Handle,
-) -> Result<KeyStatus, Error> {
-    let poll = || Action::Poll.command(name, b"", 0, waited());
-    let obstacle = status(master, name, poll, Tracking::Off, handle);
-    if tracking == Tracking::Off {
-        return obstacle.await;
-    }
-    let gate_name = gate_of(name);
-    let (lock, obstacle, gate) =
-        Box::pin(join3(one(master, name, tracking, handle), obstacle, one(master, &gate_name, Tracking::Off, handle)))
-            .await;
-    let mut obstacle = KeyStatus { changes: lock?.changes, ..obstacle? };
-    // The server would track a gate that nobody sets for ever.
-    if !(obstacle.exists && gate?.exists) {
-        return Ok(obstacle);
-    }
-    let gate = one(master, &gate_name, Tracking::On, handle).await?;
-    obstacle.changes.extend(gate.changes);
-    if !gate.exists {
-        obstacle.expires_at = Some(handle.now());
-    }
-    Ok(obstacle)
-}
-
-/// Sends a `command` that reads `key`, and replies as `PTTL` does.
-async fn status(
-    master: &Master,
-    key: &[u8],
-    command: impl Fn() -> redis::Cmd + Sync,
-    tracking: Tracking,
-    handle: &Handle,
-) -> Result<KeyStatus, Error> {
-    let command = &command;
     let exchange = |connection: Connection| async move {
-        let (reply, changes) = call(&connection, &command(), &[key], tracking).await?;
-        // `ASKING` and `CLIENT CACHING` each apply only to the very next command, so such a read cannot be tracked.
-        let interval = connection.is_asking().then_some(POLL_INTERVAL);
-        Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes, interval)))
+        let (reply, mut changes) = call(&connection, &script::pttl(key), &[key], tracking).await?;
+        Ok(tolerate_error(script::read(reply, script::expiry)).map(|expiry| (expiry, changes.pop())))
     };
-    let (expiry, changes, interval) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;
+    let (expiry, change) = master.call(Purpose::Ask, key, exchange, || true).await?.reply?;
     let expiry = expiry?;
     let exists = expiry.is_none_or(|left| !left.is_zero());
-    let expires_at = expiry.filter(|_| exists).into_iter().chain(interval).min().map(|left| handle.now().after(left));
-    Ok(KeyStatus { exists, expires_at, changes })
-}
-
-/// Reads each key with a command of its own.
-pub(super) async fn each(
-    master: &Master,
-    keys: &[&[u8]],
-    tracking: Tracking,
-    handle: &Handle,
-) -> Result<Vec<KeyStatus>, Error> {
-    for_all_resources(keys, |key| one(master, key, tracking, handle)).await
+    Ok(KeyStatus { exists, expires_at: expiry.filter(|_| exists).map(|left| handle.now().after(left)), change })
 }
 
 /// Reads several keys with one `MGET`, which says nothing about their expiry. Returns `None` if the master refuses
@@ -141,7 +104,7 @@ pub(super) async fn together(
             connection.learn(|server| server.refuses_mget = true);
         }
         let mut changes = changes.into_iter();
-        let status = |exists| KeyStatus { exists, expires_at: None, changes: changes.next().into_iter().collect() };
+        let status = |exists| KeyStatus { exists, expires_at: None, change: changes.next() };
         Ok(existence.map(|existence| Some(existence.ok()?.into_iter().map(status).collect())))
     };
     Ok(master.call(Purpose::Ask, keys[0], exchange, || true).await?.reply?)
@@ -154,23 +117,11 @@ async fn call(
     keys: &[&[u8]],
     tracking: Tracking,
 ) -> Result<(redis::Value, Vec<KeyInvalidated>), Error> {
-    if tracking == Tracking::Off {
+    // `ASKING` and `CLIENT CACHING` each apply only to the very next command, so they cannot be combined.
+    if tracking == Tracking::Off || connection.is_asking() {
         return Ok((connection.call(command, None).await?, Vec::new()));
     }
     let changes = keys.iter().filter_map(|key| connection.watch_key(key)).collect();
     let (reply, is_tracked) = connection.call_tracked(command).await?;
     Ok((reply, if is_tracked { changes } else { Vec::new() }))
-}
-
-/// Has a master forget those of the tracked `keys` that do not exist. Errors are ignored, since nothing depends on it.
-pub(super) async fn untrack(master: &Master, keys: &[Vec<u8>]) {
-    let untrack = async |keys: &[Vec<u8>]| {
-        let command = &redis::cmd("EVAL").arg(script::UNTRACK).arg(keys.len()).arg(keys).take();
-        let exchange = |connection: Connection| async move {
-            Ok(tolerate_error(script::read(connection.call(command, None).await?, Ok)))
-        };
-        _ = master.call(Purpose::Ask, &keys[0], exchange, || true).await;
-    };
-    let at_once = if master.is_cluster() { 1 } else { keys.len() };
-    for_each_index(keys.len() / at_once, MAX_AT_ONCE, |index| untrack(&keys[index..index + at_once])).await;
 }

@@ -11,7 +11,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::ContentionTracker;
 use crate::engine::repair_queue::{RepairKind, RepairQueue};
-use crate::engine::waiting::LocalQueues;
+use crate::engine::waiting::Waiters;
 use crate::master::Master;
 use crate::master::delegate::Delegate;
 use crate::master::endpoint::Endpoint;
@@ -24,7 +24,7 @@ use crate::runtime::{Effects, Executor, Handle, Wait};
 pub struct Session {
     executor: Executor,
     pub(super) masters: Arc<Masters>,
-    local_queues: Arc<LocalQueues>,
+    waiters: Arc<Waiters>,
     /// Its share of `max_connections` at each master.
     reservations: Vec<OwnedSemaphorePermit>,
 }
@@ -33,7 +33,7 @@ pub struct Session {
 #[derive(Debug)]
 pub struct SessionContext {
     masters: Arc<Masters>,
-    pub(super) local_queues: Arc<LocalQueues>,
+    pub(super) waiters: Arc<Waiters>,
 }
 
 impl Deref for SessionContext {
@@ -48,7 +48,7 @@ impl SessionContext {
     /// The same connections for one operation in which `delegate` takes part. It shares no queue with other calls.
     #[must_use]
     pub fn with_delegate(&self, delegate: Arc<dyn Delegate>) -> Self {
-        Self { masters: self.masters.with_delegate(delegate), local_queues: Arc::default() }
+        Self { masters: self.masters.with_delegate(delegate), waiters: Arc::default() }
     }
 }
 
@@ -71,7 +71,7 @@ impl Session {
         Self {
             executor,
             masters: Masters::new(list, handle, contention, repair_queue),
-            local_queues: Arc::default(),
+            waiters: Arc::default(),
             reservations: Vec::new(),
         }
     }
@@ -118,8 +118,7 @@ impl Session {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let context =
-            SessionContext { masters: Arc::clone(&self.masters), local_queues: Arc::clone(&self.local_queues) };
+        let context = SessionContext { masters: Arc::clone(&self.masters), waiters: Arc::clone(&self.waiters) };
         self.handle().spawn(operation(context));
     }
 

@@ -25,8 +25,17 @@ use crate::runtime::{Handle, lock};
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long a master that has refused to keep a queue is not asked for one.
-const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How long after a refusal a [`Feature`] is tried again.
+const FEATURE_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Something that waiters use if the server and its ACL allow it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    /// The script of the wait queue.
+    Queue,
+    /// Client tracking, which notifies waiters so that they need not poll.
+    Tracking,
+}
 
 /// The log level of an event. The values are those of Python's `logging`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +131,8 @@ struct Record {
     reported: Option<Error>,
     identified: bool,
     is_overdue: bool,
-    queue_refused_at: Option<Instant>,
+    /// For each [`Feature`], when to try it again. Set by its first refusal, and never cleared.
+    unsupported_until: [Option<Instant>; 2],
     errors: u64,
     timeouts: u64,
 }
@@ -382,19 +392,24 @@ impl Health {
         }
     }
 
-    /// Records that it keeps no queue of the callers that wait for a lock. This is logged once.
-    pub fn record_queue_refusal(&self, why: &Error, now: Instant) {
-        if lock(&self.record).queue_refused_at.replace(now).is_none() {
-            let message =
-                format!("Redis at {} keeps no queue for locks, so waiters poll and may starve: {why}", self.name);
-            self.event_log.push(Level::Info, message);
+    /// Records that the master refused `feature`. Only the first refusal is logged.
+    pub fn record_refusal(&self, feature: Feature, why: &Error, now: Instant) {
+        // A key of the wrong type affects only one lock.
+        let until = if why.is_wrong_type() { now } else { now.after(FEATURE_RETRY_DELAY) };
+        if lock(&self.record).unsupported_until[feature as usize].replace(until).is_none() {
+            let (what, effect) = match feature {
+                Feature::Queue => ("the wait queue", "waiters poll and may starve"),
+                Feature::Tracking => ("client tracking", "waiters poll and lock() does not queue"),
+            };
+            self.event_log
+                .push(Level::Info, format!("{what} is unavailable on Redis at {}, so {effect}: {why}", self.name));
         }
     }
 
-    /// Whether it keeps such queues, as far as is known. One that has refused is asked again after a while.
+    /// Whether `feature` is available, as far as is known.
     #[must_use]
-    pub fn can_queue(&self, now: Instant) -> bool {
-        lock(&self.record).queue_refused_at.is_none_or(|at| now.since(at) > QUEUE_RETRY_DELAY)
+    pub fn supports(&self, feature: Feature, now: Instant) -> bool {
+        lock(&self.record).unsupported_until[feature as usize].is_none_or(|until| now >= until)
     }
 
     /// How often it has failed so far.

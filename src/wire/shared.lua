@@ -5,7 +5,6 @@
 -- renew  Moves the deadline of a reader forward. Replies as read does.
 -- leave  Removes a reader, and the lock if no reader is left. Replies 1, or 0 if the caller was no reader.
 -- read   Replies with the caller's key if it is a reader, with the writer's key if a writer holds the lock, or nil.
--- poll   Replies with the PTTL of the lock or the gate that would refuse a join, or -2 if neither would.
 -- list   Replies with the key of each reader and its time left, or with the writer's key.
 -- close  Sets or refreshes the gate, unless a writer that has waited longer has set it. Replies OK or nil.
 -- open   Removes the gate if the caller has set it. Replies 1 or 0.
@@ -25,9 +24,7 @@ end
 
 local found = call('get', lock)
 local is_taken = found and found ~= marker
-if action == 'poll' then
-    return is_taken and call('pttl', lock) or is_gated and call('pttl', gate) or -2
-elseif is_taken and action == 'leave' then
+if is_taken and action == 'leave' then
     call('del', readers)
     return 0
 elseif is_taken then

@@ -46,8 +46,6 @@ pub enum Action {
     Leave,
     /// Asks whether a reader has the lock.
     Read,
-    /// Asks for how long a join would be refused.
-    Poll,
     /// Lists the readers. [`readers`] reads the reply.
     List,
     /// Sets the gate of a writer.
@@ -57,8 +55,7 @@ pub enum Action {
 }
 
 /// The name of the gate of `resource`.
-#[must_use]
-pub fn gate_of(resource: &[u8]) -> Vec<u8> {
+fn gate_of(resource: &[u8]) -> Vec<u8> {
     name_beside(resource, b"::rlgate")
 }
 
@@ -83,7 +80,6 @@ impl Action {
             Self::Renew => "renew",
             Self::Leave => "leave",
             Self::Read => "read",
-            Self::Poll => "poll",
             Self::List => "list",
             Self::Close => "close",
             Self::Open => "open",

@@ -226,8 +226,8 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
         ("get", "wrong"),
         ("pexpire", "warning"),
         ("pttl", "warning"),
-        ("rpush -lrem", "warning"),
-        ("llen", "warning"),
+        ("zadd -zrank", "warning"),
+        ("zcount", "warning"),
     ],
 )
 def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, level):

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
 import threading
 import time
 
@@ -12,31 +9,8 @@ import pytest
 
 from redlock import LockLost, QuorumUnavailable, Redlock
 from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
-from support.loop import free_port
 
 pytestmark = [pytest.mark.once, pytest.mark.check]
-
-
-@pytest.fixture
-def twemproxy(tmp_path):
-    """Puts twemproxy in front of a server, and returns its URL."""
-    program = shutil.which("nutcracker") or shutil.which("/usr/sbin/nutcracker")
-    if not program:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("needs twemproxy: the package nutcracker")
-    processes = []
-
-    def start(server):
-        address, config = f"127.0.0.1:{free_port()}", tmp_path / "proxy.yml"
-        servers = f"servers:\n   - {server.host}:{server.port}:1"
-        config.write_text(f"pool:\n  listen: {address}\n  redis: true\n  timeout: 300\n  {servers}\n")
-        processes.append(subprocess.Popen([program, "-c", config, "-a", "127.0.0.1", "-s", str(free_port())]))
-        take(Redlock([f"redis://{address}"]), "ready", ttl=TTL_SECONDS, timeout=PROMPT, renew=False).release()
-        return f"redis://{address}"
-
-    yield start
-    for process in processes:
-        process.kill()
-        process.wait()
 
 
 def test_a_release_reaches_a_server_that_restarts_with_its_data(spawn, twemproxy):

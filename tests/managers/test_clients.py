@@ -324,8 +324,10 @@ def test_from_url_gives_each_url_the_options_of_redis_py(spawn):
         Redlock.from_url(urls, no_such_option="secret")
 
 
-@pytest.mark.parametrize("form", ["plain URL", "URL with an option", "rediss URL", "client from a URL", "dict"])
-def test_an_item_without_a_protocol_gets_resp3_and_so_the_queue(interface, masters, fronts, authority, form):
+@pytest.mark.parametrize(
+    "form", ["plain URL", "URL with an option", "rediss URL", "client from a URL", "dict", "client"]
+)
+def test_an_item_without_a_protocol_gets_resp3_and_so_notifications(interface, masters, fronts, authority, form):
     """Before redis-py 8, the default of its own clients is RESP2."""
     (server,) = masters(1)
     secure = f"{fronts(server, authority.server).url}?ssl_ca_certs={authority.ca}"
@@ -336,13 +338,28 @@ def test_an_item_without_a_protocol_gets_resp3_and_so_the_queue(interface, maste
             "rediss URL": [secure],
             "client from a URL": [redis.Redis.from_url(secure)],
             "dict": [{"port": server.port, "socket_timeout": 5}],
+            "client": [redis.Redis(host=server.host, port=server.port)],
         }[form]
     )
     occupy([server])
     with ThreadPoolExecutor() as threads:
         waiter = threads.submit(take, dlm, timeout=20)
         try:
-            wait_until(lambda: server.admin.llen("r::rlqueue"), what="a waiter in the queue")
+            wait_until(lambda: server.info("tracking_clients"), what="a connection with client tracking")
         finally:
             server.admin.delete("r")
         waiter.result().release()
+
+
+@pytest.mark.parametrize("form", ["URL", "client from a URL", "dict", "pool"])
+def test_resp2_can_be_forced(interface, masters, through, form):
+    proxy = through(*masters(1))
+    settings = {"host": proxy.host, "port": proxy.port, "protocol": 2}
+    item = {
+        "URL": f"{proxy.url}?protocol=2",
+        "client from a URL": redis.Redis.from_url(f"{proxy.url}?protocol=2"),
+        "dict": settings,
+        "pool": redis.Redis(connection_pool=redis.ConnectionPool(**settings)),
+    }[form]
+    take(interface.redlock([item])).release()
+    assert not any(b"HELLO\r\n$1\r\n3" in link.sent for link in proxy.links)

@@ -72,7 +72,7 @@ def test_a_waiter_warns_once_for_each_outage(interface, masters, caplog):
     occupy([server])
     waiter = threading.Thread(target=lambda: take(interface.manager([server]), timeout=30).release())
     waiter.start()
-    wait_until(lambda: server.admin.llen("r::rlqueue"))
+    wait_until(server.waiters)
     assert not caplog.records
     server.kill()
     wait_until(lambda: "still waiting for lock 'r'" in caplog.text)

@@ -84,7 +84,7 @@ def test_a_waiter_of_another_process_does_not_poll_and_gets_any_permit(masters):
     occupy([server], "r", ttl=600_000)
     occupy([server], "r::rlpermit:2", ttl=600_000)
     with Program(WAITER, server.url) as waiter:
-        wait_until(lambda: server.admin.llen("r::rlqueue"), timeout=30)
+        wait_until(server.waiters, timeout=30)
         before = server.info("total_commands_processed")
         time.sleep(1)  # a hundred of its pauses
         assert server.info("total_commands_processed") - before < 30

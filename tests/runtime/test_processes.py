@@ -596,7 +596,7 @@ def test_fork_in_a_signal_handler_leaves_the_waiting_call_to_the_parent(masters,
         program.interrupt(signal.SIGUSR1)
         time.sleep(0.5)
         later = [word for link, length in before for word in bytes(link.sent[length:]).split()]
-        assert {b"LREM", b"DEL"} & set(later) == set()  # the parent keeps its place in the queue
+        assert b"leave" not in later  # the parent keeps its position in the queue
         manager(servers).unlock(lock)
         code, locked, key = program.hear().split()
         assert (code, locked) == ("0", "True")

@@ -340,7 +340,7 @@ def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
     dlm.unlock(lock)
     (listed,) = re.findall(r"^\*\*The ACL LOG\*\*.*?\n\n(.*?)\n\n", DOCUMENT, re.MULTILINE | re.DOTALL)
     names = {entry.partition("|")[0] for entry in denied(server)}  # Redis 6.2 logs `client`, others `client|tracking`
-    assert {"client", "llen"} <= names <= {*re.findall(r"`(\w+)", listed)}
+    assert {"client", "zcount"} <= names <= {*re.findall(r"`(\w+)", listed)}
 
 
 @pytest.mark.every_kind
@@ -440,7 +440,7 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
             other.result().release()
 
     names += [command.split()[0] for command in spoken(server, talk_more)]
-    assert {"PTTL", "RPUSH", "LREM", "LLEN"} <= set(names)
+    assert {"PTTL", "CLIENT", "ZCOUNT"} <= set(names)
     assert [name for name in names if f"`{name}" not in DOCUMENT] == []
 
 

@@ -153,7 +153,7 @@ def test_a_standby_goes_on_waiting_while_its_token_is_refused(interface, server,
     occupy([server])
     with ThreadPoolExecutor() as threads:
         standby = threads.submit(take, dlm, timeout=20)
-        wait_until(lambda: server.admin.llen("r::rlqueue"))
+        wait_until(server.waiters)
         tokens.is_accepted = False
         rotate(server, "another")
         wait_until(lambda: "still waiting" in caplog.text or standby.done())

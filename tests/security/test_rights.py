@@ -35,13 +35,17 @@ def renewal(dlm, _):
         lease.extend()
 
 
-def queue(dlm, server):
+def queue(dlm, server, *, is_tracked=False):
     lease = take(manager([server]), "lock:a")
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(take, dlm, "lock:a", timeout=PROMPT)
-        wait_until(lambda: server.admin.llen("lock:a::rlqueue") and server.info("tracking_total_keys"))
+        wait_until(lambda: server.waiters("lock:a") and bool(server.info("tracking_total_keys")) == is_tracked)
         lease.release()
         waiter.result().release()
+
+
+def notifications(dlm, server):
+    queue(dlm, server, is_tracked=True)
 
 
 def semaphore(dlm, _):
@@ -90,7 +94,7 @@ def listing(dlm, server):
 USES = dict(
     zip(
         RIGHTS,
-        (mutex, mutex, renewal, queue, semaphore, read_and_write, fencing, status, forcing, listing),
+        (mutex, mutex, renewal, queue, notifications, semaphore, read_and_write, fencing, status, forcing, listing),
         strict=True,
     )
 )
@@ -109,9 +113,13 @@ def test_the_page_shows_the_rights_that_the_doctor_checks():
 def test_the_rights_of_a_feature_suffice(masters, feature):
     (server,) = masters(1)
     rights = f"{RIGHTS[BASIC]} {RIGHTS[feature]}".split()
+    optional = {"info", "evalsha", "delifeq"}
+    if USES[feature] is queue:
+        optional |= {"client", "client|tracking"}
+    if USES[feature] is notifications:
+        rights += RIGHTS["the wait queue"].split()
     with Redlock([user(server, rights)]) as dlm:
         USES[feature](dlm, server)
-    optional = {"info", "evalsha", "delifeq"}
     assert {entry["object"] for entry in server.admin.acl_log()} <= optional
 
 

@@ -1,14 +1,19 @@
 //! The clients that wait: what they can rely on, and what they must not do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use redlock::engine::request::Retry;
+use redlock::timing::{MAX_POLL_DELAY, TICKET_REFRESH_INTERVAL};
 
 use super::oracle::{Op, Rule};
 use super::plan::LATEST_PUSH;
+use super::queue_script::Call;
 use super::time::{MS, Nanos, SECOND, as_nanos};
 use super::world::{Event, World};
+
+/// When each ticket was first refreshed, and how often since.
+pub type Refreshes = BTreeMap<Vec<u8>, (Nanos, u64)>;
 
 impl World {
     /// The holder of a lock did something that may wake the clients that wait for it.
@@ -112,7 +117,7 @@ impl World {
         }
         // Each set of names has a queue of its own, which is named after the least of them.
         let queues = [resources.iter().min().unwrap(), &b"::"[..]].concat();
-        let places: usize = self.nodes.iter().map(|node| node.master.listed(&queues)).sum();
+        let places: usize = self.nodes.iter().map(|node| node.master.queued(&queues)).sum();
         if places > 0 {
             self.violation(Rule::StillQueued, &format!("op {op}: {places} stand in the queue for it"));
         }
@@ -125,17 +130,22 @@ impl World {
         op.keys.len() as u64 > 8 * (op.changes + 1) + pauses
     }
 
-    /// A client refreshes its ticket, or the queue. It does so every second. If a
-    /// connection is closed, it sends the command again.
-    pub fn check_refresh(&mut self, name: &[u8]) {
-        if name.ends_with(b"::rlqueue") {
+    /// A client runs the queue script. While no waiter leaves, the delay between a ticket's refreshes must grow until
+    /// it reaches the refresh interval or, for a waiter that cannot be woken, the longest poll delay.
+    pub fn check_refresh(&mut self, call: &Call<'_>) {
+        if matches!(call.action, b"leave" | b"claim") {
+            self.oracle.refreshed.remove(call.queue);
             return;
         }
-        let now = self.now();
-        let (since, count) = self.oracle.refreshed.entry(name.to_vec()).or_insert((now, 0));
+        // Between two regular refreshes, there may be one more for the expiry of the head's ticket.
+        let (backoff_steps, interval) =
+            if call.can_be_woken() { (8, TICKET_REFRESH_INTERVAL / 2) } else { (24, MAX_POLL_DELAY) };
+        let (now, interval) = (self.now(), as_nanos(interval) * 4 / 5);
+        let tickets = self.oracle.refreshed.entry(call.queue.to_vec()).or_default();
+        let (since, count) = tickets.entry(call.ticket.to_vec()).or_insert((now, 0));
         *count += 1;
-        if *count > 5 + (now - *since) / SECOND {
-            let what = format!("{count} refreshes of {} in {} ms", name.escape_ascii(), (now - *since) / MS);
+        if *count > backoff_steps + (now - *since) / interval {
+            let what = format!("{count} refreshes of {} in {} ms", call.ticket.escape_ascii(), (now - *since) / MS);
             self.violation(Rule::Restless, &what);
         }
     }

@@ -60,8 +60,6 @@ impl Master {
                 (b"+OK\r\n".to_vec(), Did::Other)
             }
             b"open" => (integer((is_own_gate && self.delete_key(gate)).into()), Did::Other),
-            b"poll" if writer.is_some() => (self.pttl(call.lock), Did::Other),
-            b"poll" => (if is_gated { self.pttl(gate) } else { integer(-2) }, Did::Other),
             b"read" => (text, Did::Got { resource, value: found }),
             b"join" if writer.is_some() || is_gated && !is_reader => {
                 (protocol.nil(), Did::Set { resource, key, granted: false, ttl_ms })

@@ -71,11 +71,6 @@ pub fn integer(number: i64) -> Vec<u8> {
     format!(":{number}\r\n").into_bytes()
 }
 
-pub fn array(items: &[Vec<u8>]) -> Vec<u8> {
-    let head = format!("*{}\r\n", items.len()).into_bytes();
-    items.iter().fold(head, |reply, item| [reply, bulk(item)].concat())
-}
-
 impl Protocol {
     pub fn nil(self) -> Vec<u8> {
         match self {

@@ -12,7 +12,7 @@ impl World {
     /// A tracked connection has read a key, so it will be told of the next change.
     pub fn arm_watch(&mut self, conn: usize, request: &Request) {
         let names = match request[0].as_slice() {
-            b"GET" | b"PTTL" | b"LRANGE" => &request[1..2],
+            b"GET" | b"PTTL" => &request[1..2],
             b"MGET" => &request[1..],
             _ => &[],
         };

@@ -98,6 +98,11 @@ def wait_until(condition: Callable[[], object], timeout: float = 10.0, what: str
         time.sleep(0.005)
 
 
+def queue_key(name: str = "r") -> str:
+    """Return the key of the wait queue of the lock ``name``, which must not contain braces."""
+    return f"{name}::rlqueue{{{name}}}"
+
+
 class Server:
     """A separate server process with a free port and a temporary directory. By default it has no persistence.
 
@@ -271,6 +276,12 @@ class Server:
     def keys(self) -> set[bytes]:
         """Return all keys of db 0."""
         return {key for key in self.admin.scan_iter() if isinstance(key, bytes)}
+
+    def waiters(self, name: str = "r") -> int:
+        """Return the number of tickets in the wait queue of the lock ``name``."""
+        count = self.admin.zcount(queue_key(name), "-inf", "(0")
+        assert isinstance(count, int)
+        return count
 
     def info(self, field: str) -> Any:
         """Return one field of INFO."""

@@ -2,50 +2,104 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import LockContended
-from support.locks import occupy, take
+from redlock import LockContended, Redlock
+from support.locks import PROMPT, nothing_left, occupy, take
+from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = [pytest.mark.once, pytest.mark.timing]
+
+# Each manager has its own connections, so it waits like a separate process.
+WAITERS = """
+url, count = sys.argv[1], int(sys.argv[2])
+
+def wait(number):
+    with Redlock([f"{url}&client_name={number}"]).mutex("r"):
+        say("holds")
+
+threads = [threading.Thread(target=wait, args=[number]) for number in range(count)]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
+"""
 
 
-def leave_tickets(server, count):
-    """Leave what killed waiters leave, but for longer, so that only passing them can get the lock."""
-    for number in range(count):
-        server.admin.pipeline().rpush("r::rlqueue", number).set(f"r::rlqueue:{number}", "", ex=60).execute()
-    for name in ("r", "r::rlpermit:2"):
-        occupy([server], name)
+def waiters_ahead(server, count, protocol=3):
+    """Start a process with ``count`` tickets, and return it once they are all in the queue."""
+    occupy([server])
+    process = Program(WAITERS, f"{server.url}?protocol={protocol}", str(count))
+    wait_until(lambda: server.waiters() == count)
+    return process
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("dead, lock", [(2, "mutex"), (100, "mutex"), (8, "permit"), (8, "write")])
-def test_dead_waiters_do_not_add_up(interface, masters, dead, lock):
+def delay_behind(process, how, server, lock):
+    """Queue for ``lock``, send ``how`` to the process ahead, free the lock, and return the seconds until we have it."""
+    ahead = server.waiters()
+    with ThreadPoolExecutor() as threads:
+        waiter = threads.submit(lock.acquire, timeout=PROMPT)
+        wait_until(lambda: server.waiters() > ahead)
+        os.kill(process.pid, how)
+        start = time.monotonic()
+        server.admin.delete("r")
+        assert waiter.result()
+        delay = time.monotonic() - start
+    (lock if waiter.result() is True else waiter.result()).release()
+    return delay
+
+
+@pytest.mark.parametrize(
+    "dead, lock, protocol", [(2, "mutex", 3), (100, "mutex", 3), (8, "mutex", 2), (8, "permit", 3), (8, "write", 3)]
+)
+def test_dead_waiters_do_not_add_up(interface, masters, dead, lock, protocol):
+    (server,) = masters(1)
+    dlm = interface.redlock([f"{server.url}?protocol={protocol}"])
+    locks = {"mutex": dlm.mutex("r"), "permit": dlm.semaphore("r", 2), "write": dlm.rwlock("r").write}
+    occupy([server], "r::rlpermit:2")
+    with waiters_ahead(server, dead, protocol) as process:
+        assert delay_behind(process, signal.SIGKILL, server, locks[lock]) < 1.5  # 1 s, and room for a busy machine
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_one_dead_waiter_is_skipped_within_100_ms(interface, masters, how):
+    (server,) = masters(1)
+    with waiters_ahead(server, 1) as process:
+        assert delay_behind(process, how, server, interface.redlock([server.url]).mutex("r")) < 0.1
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_frozen_waiters_carry_on_when_they_resume(masters, protocol):
+    (server,) = masters(1)
+    with waiters_ahead(server, 3, protocol) as process:
+        assert delay_behind(process, signal.SIGSTOP, server, Redlock([server.url]).mutex("r")) < 1.5
+        os.kill(process.pid, signal.SIGCONT)
+        assert process.finish() == (0, "holds\n" * 3, "")
+    nothing_left([server])
+
+
+def test_a_call_that_gives_up_behind_dead_waiters_does_not_say_that_the_lock_is_held(interface, masters):
     (server,) = masters(1)
     dlm = interface.redlock([server.url])
-    locks = {"mutex": dlm.mutex("r"), "permit": dlm.semaphore("r", 2), "write": dlm.rwlock("r").write}
-    leave_tickets(server, dead)
-    with ThreadPoolExecutor() as threads:
-        waiter = threads.submit(locks[lock].acquire, timeout=5)
-        wait_until(lambda: server.admin.llen("r::rlqueue") > dead)
-        server.admin.delete("r")
-        start = time.monotonic()
-        assert waiter.result()
-        assert time.monotonic() - start < 1.5  # 0.65 s, and room for a busy machine
-    (waiter.result() if lock == "permit" else locks[lock]).release()
-
-
-@pytest.mark.timing
-def test_a_call_that_gives_up_behind_them_does_not_say_that_the_lock_is_held(interface, masters):
-    (server,) = masters(1)
-    leave_tickets(server, 2)
-    with ThreadPoolExecutor() as threads:
-        waiter = threads.submit(take, interface.redlock([server.url]), timeout=0.45)
-        wait_until(lambda: server.admin.llen("r::rlqueue") > 2)
+    take(dlm).release()
+    with waiters_ahead(server, 2) as process, ThreadPoolExecutor() as threads:
+        waiter = threads.submit(take, dlm, timeout=0.45)
+        wait_until(lambda: server.waiters() > 2)
+        os.kill(process.pid, signal.SIGKILL)
         server.admin.delete("r")
         with pytest.raises(LockContended, match="were ahead in the queue"):
             waiter.result()
+
+
+@pytest.mark.slow
+def test_killed_waiters_leave_no_keys_or_tracking_entries(spawn):
+    server = spawn()
+    with waiters_ahead(server, 5):
+        wait_until(lambda: server.info("tracking_total_keys") == 6)
+    server.admin.delete("r")
+    wait_until(lambda: server.info("tracking_total_keys") == 0)
+    nothing_left([server])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -188,9 +189,9 @@ def test_a_process_with_many_callers_lets_another_one_in_after_eight_grants(mast
 
     with ThreadPoolExecutor(21) as pool, manager([server]).mutex("r"):
         pool.map(work, [crowd] * 20)
-        wait_until(lambda: crowd.stats().waiting == 20 and server.admin.llen("r::rlqueue") == 1)
+        wait_until(lambda: crowd.stats().waiting == 20 and server.waiters() == 1)
         pool.submit(work, other)
-        wait_until(lambda: server.admin.llen("r::rlqueue") == 2)
+        wait_until(lambda: server.waiters() == 2)
     assert order.index(other) <= 8
 
 
@@ -261,24 +262,34 @@ def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
 
 @pytest.mark.timing
 @pytest.mark.slow
-@pytest.mark.parametrize("permits", [1, 50])
-@pytest.mark.parametrize("denied", ["-client", "-rpush", "-client -mget"])
-def test_a_waiter_that_polls_sends_fewer_commands_than_redis_pys_lock(masters, permits, denied):
+@pytest.mark.parametrize("permits, ahead", [(1, 0), (1, 1), (50, 0)])
+@pytest.mark.parametrize("denied", ["", "-client", "-zadd", "-client -mget"])
+def test_a_long_waiting_call_sends_few_requests(masters, through, permits, ahead, denied):
+    """redis-py's `Lock` sends ten per second."""
     (server,) = masters(1)
     server.admin.acl_setuser("waiter", enabled=True, nopass=True, keys=["*"], commands=["+@all", *denied.split()])
-    names = ["r", *(f"r::rlpermit:{number}" for number in range(2, permits + 1))]
+    names, proxy = ["r", *(f"r::rlpermit:{number}" for number in range(2, permits + 1))], through(server)
     for name in names:
         occupy([server], name, ttl=600_000)
-    semaphore = Redlock([server.url.replace("//", "//waiter:any@")]).semaphore("r", permits)
-    with ThreadPoolExecutor(1) as pool:
-        waiter = pool.submit(semaphore.acquire, timeout=60)
-        time.sleep(1)
-        begin, before = time.monotonic(), commands(server)
-        time.sleep(2)
-        rate = (commands(server) - before - 1) / (time.monotonic() - begin)
+    dlm = Redlock([proxy.url.replace("//", "//waiter:any@")])
+    lock = dlm.mutex("r") if permits == 1 else dlm.semaphore("r", permits)
+
+    def requests():
+        return sum(len(re.findall(rb"\*\d+\r\n\$\d+\r\n[A-Z]+\r\n", link.sent)) for link in proxy.links)
+
+    with ThreadPoolExecutor() as pool:
+        if ahead:
+            pool.submit(lambda: take(manager([server]), timeout=60).release())
+            wait_until(server.waiters)
+        waiter = pool.submit(lock.acquire, timeout=60)
+        time.sleep(1.5)
+        begin, before = time.monotonic(), requests()
+        time.sleep(5)
+        rate = (requests() - before) / (time.monotonic() - begin)
         server.admin.delete(*names)
-        waiter.result().release()
-    assert rate <= 10
+        lease = waiter.result()
+        (lock if permits == 1 else lease).release()
+    assert 1 < rate <= (6 if permits == 1 else 10)
 
 
 @pytest.mark.timing

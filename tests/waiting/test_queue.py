@@ -14,21 +14,20 @@ from types import SimpleNamespace
 import pytest
 
 from redlock import AsyncRedlock, LockContended, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, nothing_left, take, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, nothing_left, occupy, take, warm
 from support.programs import Program, run
-from support.scripted import NIL, OK, Act
-from support.servers import wait_until
+from support.scripted import NIL, Act
+from support.servers import queue_key, wait_until
 
 pytestmark = pytest.mark.once
 
-QUEUE = "r::rlqueue"
 QUEUE_MASTER = 2  # the index of the master that keeps this queue, if there are three
-TICKET = 3.0  # seconds: how long a dead waiter keeps its place
+TICKET = 1.0  # seconds: how long a dead waiter keeps its position
 
 
 def waiting(servers):
     """The number of waiters in the queues of all servers."""
-    return sum(server.admin.llen(QUEUE) for server in servers)
+    return sum(server.waiters() for server in servers)
 
 
 def apart(places, name, kind=Redlock):
@@ -110,13 +109,13 @@ def test_a_loop_that_never_had_to_wait_lets_a_distant_waiter_in(masters, through
 
 
 def test_no_call_waits_to_learn_whether_there_is_a_queue(scripted, interface):
-    master = scripted(lambda command: Act.SILENCE if command.name == "PEXPIRE" else None)
+    master = scripted(lambda command: Act.SILENCE if command.name == "PTTL" else None)
     dlm = interface.manager([SimpleNamespace(url=f"{master.url}?socket_timeout=600")])
     dlm.unlock(dlm.lock("r", TTL))
     time.sleep(0.15)
-    assert not master.named("PEXPIRE")
+    assert not master.named("PTTL")
     assert dlm.lock("r", TTL)
-    wait_until(lambda: master.named("PEXPIRE"))
+    wait_until(lambda: master.named("PTTL"))
 
 
 @pytest.mark.every_kind
@@ -134,7 +133,7 @@ def test_hand_overs_leave_no_tracked_keys_on_the_server(spawn, interface):
             turns = threads.map(take_turns, range(4))
             wait_until(lambda: waiting([server]) == 4)
         list(turns)
-    wait_until(lambda: server.info("tracking_total_keys") <= 2)  # the lock and its queue
+    wait_until(lambda: server.info("tracking_total_keys") <= 1)  # the lock, until its next write
 
 
 def test_threads_tasks_and_processes_share_one_queue(servers):
@@ -200,7 +199,7 @@ def test_a_killed_waiter_delays_the_others_only_briefly(servers):
         manager(servers).unlock(lock)
         last.join(TICKET + PROMPT)
     assert order == ["last"]
-    nothing_left(servers, timeout=10)  # the places of killed waiters expire after six seconds
+    nothing_left(servers, timeout=10)  # the wake-up keys of killed waiters expire after five seconds
 
 
 FOUR_WAIT = """
@@ -220,7 +219,7 @@ say("waits")
 
 
 def test_a_stopped_process_at_the_head_of_the_queue_is_overtaken(servers):
-    """This happens without any action of that process, and long before its ticket expires. It has several waiters."""
+    """The process has several waiters, which carry on when it resumes."""
     lock, order = manager(servers).lock("r", TTL), []
     with Program(FOUR_WAIT, *(server.url for server in servers)) as head:
         assert head.hear() == "waits"
@@ -230,7 +229,7 @@ def test_a_stopped_process_at_the_head_of_the_queue_is_overtaken(servers):
         wait_until(lambda: waiting(servers) == before + 5)
         os.kill(head.pid, signal.SIGSTOP)
         manager(servers).unlock(lock)
-        wait_until(lambda: len(order) == 5, TICKET / 2)
+        wait_until(lambda: len(order) == 5, 1.5)
         os.kill(head.pid, signal.SIGCONT)
         assert [head.hear() for _ in range(4)] == ["holds"] * 4
         assert head.finish()[0] == 0
@@ -331,9 +330,9 @@ def test_a_holder_that_locks_again_goes_to_the_end_of_the_queue(servers):
 
 
 def joins(servers):
-    """How often a client has joined a queue."""
+    """A number that grows whenever a client joins a queue."""
     stats = [server.admin.info("commandstats") for server in servers]
-    return sum(calls["cmdstat_rpush"]["calls"] for calls in stats if "cmdstat_rpush" in calls)
+    return sum(calls["cmdstat_zadd"]["calls"] for calls in stats if "cmdstat_zadd" in calls)
 
 
 def test_a_call_asks_at_once_when_no_other_client_waits_any_more(servers):
@@ -364,69 +363,108 @@ def test_callers_that_want_several_names_do_not_block_a_free_one(servers):
 
 @pytest.mark.slow
 def test_a_waiter_joins_the_queue_later_if_its_master_is_busy(scripted):
-    """The lock is free only after the waiter has tried to join the queue in more than one of its waits."""
+    """The lock is free only after the waiter has tried to join the queue several times."""
+
+    def joins():
+        return [command for command in server.commands if b"refresh" in command.words]
 
     def script(command):
-        if command.name in {"PSETEX", "RPUSH", "PEXPIRE", "LRANGE"}:
+        if b"refresh" in command.words:
             return b"-BUSY Redis is busy running a script.\r\n"
-        return NIL if command.name == "SET" and len(server.named("RPUSH")) <= 3 else None
+        return NIL if command.name == "SET" and len(joins()) <= 3 else None
 
     server = scripted(script)
     with manager([server]).mutex("r", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
         pass
 
 
-# What a scripted server answers about a queue, except for its tickets.
-IN_QUEUE = {
-    "PSETEX": OK,
-    "RPUSH": b":2\r\n",
-    "PEXPIRE": b":1\r\n",
-    "LREM": b":1\r\n",
-    "PTTL": b":-2\r\n",
-}
-
-
-def tickets(*names):
-    """The reply with these tickets."""
-    return b"*%d\r\n" % len(names) + b"".join(b"$%d\r\n%s\r\n" % (len(name), name) for name in names)
-
-
-def test_the_first_waiter_does_not_wait_for_the_master_of_its_queue(masters, scripted):
-    """This master may be far away. Here it does not confirm that the waiter is the first now."""
+@pytest.mark.parametrize("position", [0, 5])
+def test_a_waiter_does_not_wait_for_a_hung_master_that_keeps_its_queue(masters, scripted, position):
+    def refreshes():
+        return [command for command in queue_master.commands if b"refresh" in command.words]
 
     def script(command):
-        own = [push.words[2] for push in queue_master.named("RPUSH")]
-        if command.name == "LRANGE":
-            return tickets(b"gone", *own) if command.words[2] == b"-3" else tickets(*own)
-        if command.name == "PEXPIRE" and command.words[1] != QUEUE.encode():
-            return Act.SILENCE
-        if command.name == "PTTL" and command.words[1] == b"r":
-            return b":%d\r\n" % TTL  # otherwise the waiter would ask before the other two masters have released it
-        return NIL if command.name == "SET" else IN_QUEUE.get(command.name)
+        if b"refresh" in command.words:
+            return b"*3\r\n:%d\r\n:1000000\r\n:0\r\n" % position if len(refreshes()) == 1 else Act.SILENCE
+        if command.name == "PTTL":
+            return b":%d\r\n" % (TTL if command.words[1] == b"r" else -2)
+        return NIL if command.name == "SET" else None
 
     servers, queue_master = masters(2), scripted(script)
     lock, order = manager(servers).lock("r", TTL), []
     urls = [server.url for server in servers]
     urls.insert(QUEUE_MASTER, f"{queue_master.url}?socket_timeout=60")
     waiter = Waiter([], "waiter", order, Redlock(urls))
-    wait_until(lambda: len(queue_master.named("PEXPIRE")) > 1)
+    wait_until(lambda: len(refreshes()) > 1)
     manager(servers).unlock(lock)
     waiter.join(PROMPT)
     assert order == ["waiter"]
 
 
-def test_waiting_works_without_a_queue_and_this_is_logged_once(servers, caplog):
+def test_a_stale_key_on_the_master_of_the_queue_does_not_starve_the_waiters(servers):
+    lock, order = manager(servers).lock("r", TTL), []
+    servers[QUEUE_MASTER].admin.set("r", "stale")
+    waiters = [Waiter(servers, name, order) for name in range(3)]
+    wait_until(lambda: waiting(servers) == 3)
+    manager(servers).unlock(lock)
+    [waiter.join(PROMPT) for waiter in waiters]
+    assert sorted(order) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_a_head_that_cannot_use_a_free_permit_does_not_block_the_second_waiter(masters, protocol):
+    """The two disagree on the number of permits, as during a rolling deploy."""
+    (server,) = masters(1)
+    old, new = (Redlock([f"{server.url}?protocol={protocol}&client_name={name}"]) for name in ("old", "new"))
+    names = ["r", "r::rlpermit:2", "r::rlpermit:3"]
+    for name in names:
+        occupy([server], name)
+    with ThreadPoolExecutor() as threads:
+        head = threads.submit(old.semaphore("r", 2).acquire, timeout=2 * PROMPT)
+        wait_until(lambda: server.waiters() == 1)
+        second = threads.submit(new.semaphore("r", 3).acquire, timeout=PROMPT)
+        wait_until(lambda: server.waiters() == 2)
+        server.admin.delete(names[2])
+        second.result().release()
+        server.admin.delete(*names)
+        head.result().release()
+
+
+@pytest.mark.timing
+def test_waiters_return_to_their_positions_if_the_queue_is_deleted(masters, caplog):
     caplog.set_level("INFO", "redlock")
-    for server in servers:
-        server.admin.acl_setuser("waiter", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-rpush"])
-    urls = [server.url.replace("//", "//waiter:any@") for server in servers]
+    servers, order, waiters = masters(1), [], []
     lock = manager(servers).lock("r", TTL)
-    timer = threading.Timer(0.3, manager(servers).unlock, [lock])
-    timer.start()
-    with Redlock(urls).mutex("r", ttl=TTL_SECONDS, timeout=PROMPT, renew=False):
-        pass
-    assert caplog.text.count("keeps no queue") == 1
+    for name in range(4):
+        waiters.append(Waiter(servers, name, order))
+        wait_until(lambda count=name + 1: waiting(servers) == count)
+        time.sleep(0.1)
+    servers[0].admin.delete(queue_key())
+    wait_until(lambda: waiting(servers) == 4)
+    time.sleep(TICKET)  # until those that returned first have learned that others are ahead again
+    manager(servers).unlock(lock)
+    [waiter.join(PROMPT) for waiter in waiters]
+    assert order == [0, 1, 2, 3]
+    assert caplog.text == ""
     nothing_left(servers)
+
+
+@pytest.mark.every_kind
+@pytest.mark.parametrize("cause", ["~r", "~* -zadd", "~* -zrank", "~* -pexpire", "wrong type"])
+def test_waiters_poll_without_a_queue_and_this_is_logged_once(masters, caplog, cause):
+    caplog.set_level("INFO", "redlock")
+    (server,) = masters(1)
+    server.admin.execute_command("ACL SETUSER waiter on nopass +@all", *cause.replace("wrong type", "~*").split())
+    if cause == "wrong type":
+        server.admin.rpush(queue_key(), "data")
+    dlm = Redlock([server.url.replace("//", "//waiter:any@")])
+    for _ in range(2):
+        occupy([server], ttl=400)
+        take(dlm, timeout=PROMPT).release()
+    assert caplog.text.count("the wait queue is unavailable") == 1
+    if cause == "wrong type":
+        assert (server.admin.lpop(queue_key()), server.keys()) == (b"data", set())
+    nothing_left([server])
 
 
 CROWD = """

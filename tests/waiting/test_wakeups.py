@@ -12,7 +12,7 @@ import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
 from redlock._redlock import now
-from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, warm
+from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, take, warm
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -187,7 +187,7 @@ def test_a_waiter_polls_and_logs_it_if_the_servers_cannot_notify_it(servers, cap
         wait_until(lambda: min(calls(servers, "pttl")) > 1)
         manager(servers).unlock(lock)
         assert waiter.result()
-    assert caplog.text.count("keeps no queue for locks, so waiters poll") == 1
+    assert caplog.text.count("client tracking is unavailable") == 1
 
 
 @pytest.mark.timing
@@ -212,7 +212,7 @@ def test_a_waiter_polls_although_an_earlier_one_has_left_before_the_refusal_came
     with caplog.at_level(logging.INFO, "redlock"):
         asyncio.run(main())
     assert "NOPERM" in caplog.text
-    assert "cmdstat_rpush" not in server.admin.info("commandstats")
+    assert "cmdstat_psetex" not in server.admin.info("commandstats"), "a ticket has asked for wake-ups"
 
 
 @pytest.mark.timing
@@ -222,13 +222,14 @@ def test_a_waiter_asks_again_for_notifications_if_the_server_was_busy(spawn, thr
     proxy = through(server)
     lock = hold([server])
     proxy.delay_requests = 0.3
-    waiter = Waiter([proxy], "?socket_timeout=5")
-    wait_until(lambda: any(b"TRACKING" in link.sent for link in proxy.links))
-    server.admin.eval("local start = redis.call('time')[1] repeat until redis.call('time')[1] - start > 1", 0)
-    proxy.delay_requests = 0
-    wait_until(lambda: server.admin.llen("r::rlqueue"))
-    manager([server]).unlock(lock)
-    assert waiter.took_it()
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(take, Redlock([f"{proxy.url}?socket_timeout=5"]), timeout=15)
+        wait_until(lambda: any(b"TRACKING" in link.sent for link in proxy.links))
+        server.admin.eval("local start = redis.call('time')[1] repeat until redis.call('time')[1] - start > 1", 0)
+        proxy.delay_requests = 0
+        wait_until(lambda: server.waiters() and server.info("tracking_total_keys") == 2)  # the lock and the wake-up key
+        manager([server]).unlock(lock)
+        waiter.result().release()
 
 
 def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):

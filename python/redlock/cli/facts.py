@@ -37,13 +37,14 @@ RIGHTS = {
     BASIC: "+set +get +del +eval",
     "sending scripts by their hashes": "+evalsha",
     "renewal and `min_hold`": "+pttl +pexpire",
-    "the queue": "+client|tracking +client|caching +pttl +psetex +rpush +lrange +lrem +pexpire",
+    "the wait queue": "+pttl +pexpire +zadd +zrem +zrank +zscore +zrangebyscore",
+    "notifications for queued waiters": "+client|tracking +client|caching +pttl +psetex",
     "semaphores": "+mget +pttl",
     "read-write locks": "+pttl +pexpire +zadd +zrem +zscore +zrange +zremrangebyscore",
     "fencing tokens": "+pttl +pexpire +time",
-    "`status`, `locked`": "+getrange +pttl +llen +mget +type +zrange +zscore",
-    "`force_release`": "+getrange +pttl +llen +mget +type +zrange +zscore +zrem +zremrangebyscore +pexpire",
-    "`locks`": "+getrange +pttl +llen +mget +type +zrange +zscore +scan",
+    "`status`, `locked`": "+getrange +pttl +zcount +mget +type +zrange +zscore",
+    "`force_release`": "+getrange +pttl +zcount +mget +type +zrange +zscore +zrem +zremrangebyscore +pexpire",
+    "`locks`": "+getrange +pttl +zcount +mget +type +zrange +zscore +scan",
 }
 # SET comes first and DEL last, so that the other commands find a string that expires, and create no key.
 _COMMANDS = ["set", *sorted({word[1:] for each in RIGHTS.values() for word in each.split()} - {"set", "del"}), "del"]
@@ -56,8 +57,8 @@ _ARGUMENTS = {
     "scan": "0",
     "time": "",
     **dict.fromkeys(("eval", "evalsha"), "return 1 KEY"),
-    **dict.fromkeys(("pexpire", "rpush", "zrem", "zscore"), "KEY 60000"),
-    **dict.fromkeys(("getrange", "lrange", "lrem", "zadd", "zrange", "zremrangebyscore"), "KEY 0 0"),
+    **dict.fromkeys(("pexpire", "zrank", "zrem", "zscore"), "KEY 60000"),
+    **dict.fromkeys(("getrange", "zadd", "zcount", "zrange", "zrangebyscore", "zremrangebyscore"), "KEY 0 0"),
 }
 
 
@@ -201,7 +202,7 @@ def _denied(client: Any, name: str, *, read_only: bool) -> set[str] | None:
         return None
     denied, done = set(), set()
     for command in _COMMANDS:
-        if command in ("rpush", "zadd") and not is_dry and "set" not in done:
+        if command == "zadd" and not is_dry and "set" not in done:
             continue  # it would create a key that never expires
         words = command.split("|") + [name if w == "KEY" else w for w in _ARGUMENTS.get(command, "KEY").split()]
         try:

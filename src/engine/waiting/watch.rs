@@ -1,278 +1,310 @@
-//! Watches a lock, or the permits of a semaphore, on all masters, so that a waiter asks only when it can succeed.
+//! Watches a lock, or the permits of a semaphore, so that a waiter at the front only starts a round that can succeed.
 //!
-//! Each master notifies of a change, and the keys that have changed are read again. A master that cannot notify is
-//! polled, with one command after each pause.
+//! A held key is tracked where the master supports that, and every other key is polled. A server tracks a key until
+//! the key is written, so of several names only the held ones are tracked. Every master is watched, because a holder
+//! may have a majority without the master that keeps the queue.
 
+use std::collections::VecDeque;
 use std::iter;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::Context;
 use std::time::Duration;
 
 use futures_util::future::{Either, join, join_all, select};
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use crate::backoff::jittered;
 use crate::clock::Instant;
 use crate::engine::Masters;
+use crate::engine::exchange::for_all_resources;
 use crate::engine::read::{self, KeyStatus, Tracking};
-use crate::engine::request::{Role, Target};
-use crate::engine::waiting::monitor::{Monitor, Shared};
+use crate::engine::request::Target;
 use crate::error::Error;
-use crate::timing::{GATE_PRECISION, NOTIFICATION_TIMEOUT};
-use crate::wire::shared::gate_of;
-
-/// What is known about one name at one master. The state of several names is the least of their states.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum KeyState {
-    Held,
-    /// The master has not answered, or it gives no votes at present.
-    Unknown,
-    Free,
-}
+use crate::runtime::lock;
+use crate::timing::{MAX_POLL_DELAY, MIN_POLL_DELAY, NOTIFICATION_TIMEOUT, TICKET_REFRESH_INTERVAL};
 
 /// Whether a round could succeed now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Availability {
     Held,
-    /// Masters that have said nothing would decide.
+    /// Masters that have not replied would decide.
     Unknown,
-    /// These permits are free at a quorum. A lock has the one permit 0.
+    /// These permits are free on a quorum. A lock has the single permit 0.
     Free(Vec<usize>),
 }
 
-/// What is known about a target at all masters.
-#[derive(Debug)]
-pub(super) struct View {
-    target: Arc<Target>,
-    /// By master and name.
-    states: Vec<Vec<KeyState>>,
-    /// When a name last became free or was asked for, or when the watch began.
-    pub(super) changed_at: Instant,
-    pub(super) tracking: Tracking,
-}
-
-impl View {
-    pub(super) fn availability(&self, quorum: usize) -> Availability {
-        let state = |states: &[KeyState], permit: usize| match *self.target {
-            Target::All(_) | Target::Side(..) => states.iter().min().copied().unwrap_or(KeyState::Free),
-            Target::Any(_) => states[permit],
-        };
-        let has_quorum = |permit, least| self.states.iter().filter(|at| state(at, permit) >= least).count() >= quorum;
-        let mut permits = 0..self.target.capacity();
-        let free: Vec<_> = permits.clone().filter(|&permit| has_quorum(permit, KeyState::Free)).collect();
-        if !free.is_empty() {
-            Availability::Free(free)
-        } else if permits.any(|permit| has_quorum(permit, KeyState::Unknown)) {
-            Availability::Unknown
-        } else {
-            Availability::Held
-        }
-    }
-
-    /// Records that a caller asks for this permit, so that the next caller chooses another.
-    pub(super) fn reserve(&mut self, permit: usize, now: Instant) {
-        self.changed_at = now;
-        self.states.iter_mut().for_each(|states| states[permit] = KeyState::Held);
+impl Availability {
+    /// Whether a permit would be left after taking one.
+    pub(super) fn has_spare(&self) -> bool {
+        matches!(self, Self::Free(permits) if permits.len() > 1)
     }
 }
 
-/// Begins to watch `target` for callers that wait `since` then. `released` says that this process has just sent the
-/// release of the lock. `pause` is the longest time between two reads of a master that is polled.
-pub(super) fn start(
-    masters: Arc<Masters>,
-    target: &Arc<Target>,
-    since: Instant,
-    released: Arc<Notify>,
-    tracking: Tracking,
-    pause: Duration,
-) -> Monitor<View> {
-    let handle = masters.handle().clone();
-    let states = vec![vec![KeyState::Unknown; target.names().len()]; masters.len()];
-    let view = View { target: Arc::clone(target), states, changed_at: handle.now(), tracking };
-    let target = Arc::clone(target);
-    let released = released.notified_owned();
-    Monitor::spawn(&handle, view, |view| async move {
-        let watch = Watch { masters, target, since, view, tracking, pause };
-        // The next `SET` can follow the release at once. The notification would come a round trip later.
-        let hand_over = released.map(|()| {
-            if let Target::All(_) | Target::Side(..) = *watch.target {
-                (0..watch.masters.len()).for_each(|index| watch.publish_all(index, KeyState::Free));
-            }
-        });
-        join(hand_over, join_all((0..watch.masters.len()).map(|index| watch.run(index)))).await;
-    })
+/// The state of one name on one master. The state of a lock on several names is the least of their states.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum KeyState {
+    Held,
+    /// The master has not replied, or cannot vote at the moment.
+    Unknown,
+    Free,
 }
 
-/// The background task of a watch.
-struct Watch {
+/// How closely to watch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// For the front of the queue: track the keys, or poll them quickly after each change.
+    Prompt,
+    /// For a second waiter that already polls its ticket: poll rarely, only to notice a head that is stuck.
+    Standby,
+    /// Outside the queue: poll at random intervals up to this one. A notification would make all waiters start a round
+    /// at the same moment.
+    Random(Duration),
+}
+
+/// Reads the target on all masters until it is dropped.
+///
+/// The reads run in a task of their own. If the waiter polled them, they would stall during its round, and could hold up
+/// that round, for example in the middle of a query to a sentinel.
+pub(super) struct Watch {
+    reader: Arc<Reader>,
+    _stop: oneshot::Sender<()>,
+}
+
+struct Reader {
     masters: Arc<Masters>,
     target: Arc<Target>,
-    since: Instant,
-    view: Arc<Shared<View>>,
-    tracking: Tracking,
-    pause: Duration,
-}
-
-/// A server tracks a key until it is written. A waiter takes a single name that is free, but nobody may ever take the
-/// other permits of a semaphore, or the free names of a list. A reader's last reads may find the gate gone, or
-/// arrive after its own release.
-impl Drop for Watch {
-    fn drop(&mut self) {
-        let keys: Arc<[_]> = match &*self.target {
-            Target::Side(name, Role::Reader) => [name.clone(), gate_of(name)].into(),
-            target if target.names().len() > 1 => target.names().into(),
-            _ => return,
-        };
-        if self.tracking == Tracking::On {
-            for master in self.masters.iter().filter(|master| master.is_healthy() && master.can_queue()) {
-                let master = Arc::clone(master);
-                let keys = Arc::clone(&keys);
-                self.masters.handle().spawn(async move { read::untrack(&master, &keys).await });
-            }
-        }
-    }
+    mode: Mode,
+    /// Whether a lock that readers hold counts as free.
+    is_shared: bool,
+    /// Indexed by master, then by name.
+    states: Mutex<Vec<Vec<KeyState>>>,
+    /// Woken whenever `states` may have changed.
+    waiter: AtomicWaker,
+    /// Notified by [`Watch::reserve`].
+    reserved: Notify,
 }
 
 impl Watch {
-    /// Watches the master with this index for ever.
+    /// Starts to watch `target`. `released` is notified when this process sends the lock's release.
+    pub(super) fn new(
+        masters: Arc<Masters>,
+        target: Arc<Target>,
+        (mode, is_shared): (Mode, bool),
+        released: Arc<Notify>,
+    ) -> Self {
+        let states = Mutex::new(vec![vec![KeyState::Unknown; target.names().len()]; masters.len()]);
+        let (waiter, reserved) = Default::default();
+        let reader = Arc::new(Reader { masters, target, mode, is_shared, states, waiter, reserved });
+        let (this, released, (stop, stopped)) = (Arc::clone(&reader), released.notified_owned(), oneshot::channel());
+        reader.masters.handle().spawn(async move {
+            // The next `SET` can follow a local release immediately. The notification would come a round trip later.
+            let hand_off = released.map(|()| {
+                if this.target.capacity() == 1 {
+                    this.update(|all| all.iter_mut().for_each(|states| states.fill(KeyState::Free)));
+                }
+            });
+            let reads = join_all((0..this.masters.len()).map(|master| this.run(master)));
+            select(stopped, pin!(join(reads, hand_off))).await;
+        });
+        Self { reader, _stop: stop }
+    }
+
+    /// Returns the mode, and whether a lock that readers hold counts as free.
+    pub(super) fn settings(&self) -> (Mode, bool) {
+        (self.reader.mode, self.reader.is_shared)
+    }
+
+    /// Returns what is known now. The task is woken when that may have changed.
+    pub(super) fn poll(&self, cx: &Context<'_>, quorum: usize) -> Availability {
+        self.reader.waiter.register(cx.waker());
+        availability(&self.reader.target, &lock(&self.reader.states), quorum)
+    }
+
+    /// Treats `permit` as held until it is read again, and resets the backoff of the polls.
+    pub(super) fn reserve(&self, permit: usize) {
+        lock(&self.reader.states).iter_mut().for_each(|states| states[permit] = KeyState::Held);
+        self.reader.reserved.notify_waiters();
+    }
+}
+
+fn availability(target: &Target, states: &[Vec<KeyState>], quorum: usize) -> Availability {
+    let state = |states: &[KeyState], permit: usize| match target {
+        Target::All(_) | Target::Side(..) => states.iter().min().copied().unwrap_or(KeyState::Free),
+        Target::Any(_) => states[permit],
+    };
+    let has_quorum = |permit, least| states.iter().filter(|at| state(at, permit) >= least).count() >= quorum;
+    let free: Vec<_> = (0..target.capacity()).filter(|&permit| has_quorum(permit, KeyState::Free)).collect();
+    if !free.is_empty() {
+        Availability::Free(free)
+    } else if (0..target.capacity()).any(|permit| has_quorum(permit, KeyState::Unknown)) {
+        Availability::Unknown
+    } else {
+        Availability::Held
+    }
+}
+
+impl Reader {
+    fn update(&self, change: impl FnOnce(&mut [Vec<KeyState>])) {
+        change(&mut lock(&self.states));
+        self.waiter.wake();
+    }
+
+    /// Watches the master with this index forever.
     async fn run(&self, index: usize) {
         let master = &self.masters[index];
         loop {
-            // A key that is free at a master that gives no vote is no reason to ask.
-            let may_vote = master.failure().is_none() && master.quarantine().is_none();
-            if !may_vote || self.follow(index).await.is_err() {
-                self.publish_all(index, KeyState::Unknown);
-                self.masters.handle().sleep(self.pause.min(NOTIFICATION_TIMEOUT)).await;
+            // A key that is free on a master that cannot vote is no reason to start a round.
+            let can_vote = master.failure().is_none() && master.quarantine().is_none();
+            if !can_vote || self.follow(index).await.is_err() {
+                self.update(|states| states[index].fill(KeyState::Unknown));
+                self.masters.handle().sleep(self.poll_delay(Duration::MAX).min(NOTIFICATION_TIMEOUT)).await;
             }
         }
     }
 
-    /// Reads all names, and then each one that changes, until it is time to read all of them again.
+    /// Reads all names, and then those that changed or are due to be polled. Returns when all must be read again.
     async fn follow(&self, index: usize) -> Result<(), Error> {
-        let handle = self.masters.handle();
-        let mut timeout = handle.sleep(NOTIFICATION_TIMEOUT);
-        let mut changes = FuturesUnordered::new();
-        let mut stale = self.all_names();
+        let (handle, names) = (self.masters.handle(), self.target.names());
+        let can_track = self.mode == Mode::Prompt && read::track(&self.masters[index], &names[0]).await.is_ok();
+        let (mut statuses, can_batch) = self.read(index, (0..names.len()).collect(), can_track).await?;
+        // A lock on several names cannot be acquired before any one of them is free, so one is enough to watch.
+        let is_list = names.len() > self.target.capacity();
+        if is_list {
+            statuses = vec![statuses.swap_remove(statuses.iter().position(|(_, status)| status.exists).unwrap_or(0))];
+        }
+
+        let (mut tracked, mut polled) = (FuturesUnordered::new(), VecDeque::new());
+        let (mut existed, mut active_at) = (vec![None; names.len()], handle.now());
+        let recheck_at = handle.now().after(NOTIFICATION_TIMEOUT); // a notification can be lost
         loop {
-            let reading = self.read(index, &stale).await?;
-            if !reading.statuses.iter().all(KeyStatus::is_tracked) {
-                return self.poll(index, reading).await;
-            }
-            changes.extend(
-                iter::zip(stale, reading.statuses).map(|(name, mut status)| async move {
-                    status.changed(handle).await.map(|()| (name, status.exists))
-                }),
-            );
-            let Either::Right((first, _)) = select(&mut timeout, changes.next()).await else { return Ok(()) };
-            stale = Vec::new();
-            for change in first.into_iter().chain(iter::from_fn(|| changes.next().now_or_never().flatten())) {
-                let (name, existed) = change?;
-                // A change of a held lock is a release or a renewal. To ask at once saves a round trip after a release.
-                // The permits of a semaphore are renewed too often for that, and too many readers would ask in vain.
-                let is_released = existed && self.target.is_exclusive();
-                if !self.target.is_shared() {
-                    self.publish(index, name, if is_released { KeyState::Free } else { KeyState::Held });
+            let mut poll_at = Instant::NEVER;
+            for (name, mut status) in statuses {
+                if existed[name].replace(status.exists) == Some(!status.exists) {
+                    if is_list {
+                        return Ok(());
+                    }
+                    active_at = handle.now();
                 }
-                stale.push(name);
+                if status.is_tracked() {
+                    tracked.push(async move { status.changed(handle).await.map(|()| (name, status.exists)) });
+                } else {
+                    poll_at = poll_at.min(status.expires_at.unwrap_or(Instant::NEVER));
+                    polled.push_back(name);
+                }
             }
+            if !polled.is_empty() {
+                poll_at = poll_at.min(handle.now().after(self.poll_delay(handle.now().since(active_at))));
+            }
+            let recheck_at = if tracked.is_empty() { Instant::NEVER } else { recheck_at };
+            let mut changes = tracked.by_ref().chain(stream::pending());
+            let mut stale = Vec::new();
+            let (timer, reserved) = (handle.sleep_until(poll_at.min(recheck_at)), pin!(self.reserved.notified()));
+            match select(select(timer, reserved), changes.next()).await {
+                Either::Left((Either::Right(_), _)) => {
+                    (statuses, active_at) = (Vec::new(), handle.now());
+                    continue;
+                }
+                Either::Left(_) if recheck_at <= poll_at => return Ok(()),
+                Either::Left(_) => {}
+                Either::Right((first, _)) => {
+                    for change in first.into_iter().chain(iter::from_fn(|| changes.next().now_or_never().flatten())) {
+                        let (name, existed) = change?;
+                        self.assume_change(index, name, existed);
+                        stale.push(name);
+                    }
+                }
+            }
+            // Without `MGET`, the polled names take turns, so that a large semaphore costs no more than a mutex.
+            stale.extend(polled.drain(..if can_batch { polled.len() } else { polled.len().min(1) }));
+            // If only one permit has changed, it was renewed or the head is about to take it, so it is safe to track.
+            (statuses, _) = if can_track && !is_list && stale.len() == 1 && !existed.contains(&Some(false)) {
+                self.read_once(index, stale, Tracking::On).await?
+            } else {
+                self.read(index, stale, can_track).await?
+            };
         }
     }
 
-    /// Sends one command after each pause, or when a key expires. If that cannot read all names, they take turns.
-    async fn poll(&self, index: usize, mut reading: Reading) -> Result<(), Error> {
-        let handle = self.masters.handle();
-        let count = self.target.names().len();
-        let mut last = 0;
-        loop {
-            let end = handle.now().after(handle.with_random(|random| jittered(self.pause, random)));
-            let expiries = reading.statuses.iter().filter_map(|status| status.expires_at);
-            handle.sleep_until(expiries.fold(end, Instant::min)).await;
-            let is_held = |&name: &usize| self.view.with(|view| view.states[index][name] != KeyState::Free);
-            last = (1..=count).map(|step| (last + step) % count).find(is_held).unwrap_or(last);
-            let names = if reading.is_batch { self.all_names() } else { vec![last] };
-            reading = self.read(index, &names).await?;
-            // The names of one lock are usually released together.
-            if matches!(*self.target, Target::All(_)) && count > 1 && !is_held(&last) {
-                reading = self.read(index, &self.all_names()).await?;
-            }
+    /// Guesses the state of a key that has just changed, until it is read again. A held lock was released or renewed,
+    /// and assuming a release saves a round trip. Permits are renewed too often for that, and readers are too many.
+    fn assume_change(&self, index: usize, name: usize, existed: bool) {
+        let is_released = existed && self.target.is_exclusive();
+        self.update(|states| states[index][name] = if is_released { KeyState::Free } else { KeyState::Held });
+    }
+
+    /// How long to sleep before the next poll, if no key has changed for `idle`.
+    fn poll_delay(&self, idle: Duration) -> Duration {
+        match self.mode {
+            Mode::Prompt => (idle / 3).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY),
+            Mode::Standby => TICKET_REFRESH_INTERVAL,
+            Mode::Random(longest) => self.masters.handle().with_random(|random| jittered(longest, random)),
         }
     }
 
-    /// Reads some names, and publishes their states.
-    async fn read(&self, index: usize, names: &[usize]) -> Result<Reading, Error> {
-        let master = &self.masters[index];
-        let handle = self.masters.handle();
+    /// Reads some names, and tracks those that are worth waiting for. Also returns whether one command read them all.
+    async fn read(&self, index: usize, names: Vec<usize>, can_track: bool) -> Result<(Statuses, bool), Error> {
+        if self.target.names().len() == 1 {
+            return self.read_once(index, names, if can_track { Tracking::On } else { Tracking::Off }).await;
+        }
+        let (mut statuses, is_batch) = self.read_once(index, names, Tracking::Off).await?;
+        // While a permit is free, the wait is nearly over, and a held one could be released before it is tracked.
+        if can_track && (self.target.is_exclusive() || statuses.iter().all(|(_, status)| status.exists)) {
+            let held = statuses.extract_if(.., |(_, status)| status.exists).take(self.target.capacity());
+            let held: Vec<_> = held.map(|(name, _)| name).collect();
+            statuses.splice(..0, self.read_once(index, held, Tracking::On).await?.0);
+        }
+        Ok((statuses, is_batch))
+    }
+
+    async fn read_once(&self, index: usize, names: Vec<usize>, tracking: Tracking) -> Result<(Statuses, bool), Error> {
+        let (master, handle) = (&self.masters[index], self.masters.handle());
         let keys: Vec<&[u8]> = names.iter().map(|&name| &self.target.names()[name][..]).collect();
-        // To `MGET`, a key of another type looks free. A lock with such a name would be asked for without a pause.
-        let batch = match *self.target {
-            Target::All(_) | Target::Side(..) => None,
-            Target::Any(_) => read::together(master, &keys, self.tracking).await?,
-        };
+        // To `MGET`, a key of another type looks free. A lock with such a name would start rounds without a delay.
+        let batch = if self.target.capacity() > 1 { read::together(master, &keys, tracking).await? } else { None };
         let is_batch = batch.is_some();
-        let waited = || self.target.meets_gate().then(|| handle.now().since(self.since).saturating_sub(GATE_PRECISION));
-        let statuses = match (batch, self.target.role()) {
-            (Some(statuses), _) => statuses,
-            (None, None | Some(Role::Writer)) => read::each(master, &keys, self.tracking, handle).await?,
-            (None, Some(_)) => vec![read::for_reader(master, keys[0], waited, self.tracking, handle).await?],
+        let statuses = match batch {
+            Some(statuses) => statuses,
+            None if self.is_shared => vec![read::for_reader(master, keys[0], tracking, handle).await?],
+            None => for_all_resources(&keys, |key| read::one(master, key, tracking, handle)).await?,
         };
-        for (&name, status) in names.iter().zip(&statuses) {
-            self.publish(index, name, if status.exists { KeyState::Held } else { KeyState::Free });
-        }
-        Ok(Reading { statuses, is_batch })
-    }
-
-    fn all_names(&self) -> Vec<usize> {
-        (0..self.target.names().len()).collect()
-    }
-
-    fn publish_all(&self, index: usize, state: KeyState) {
-        (0..self.target.names().len()).for_each(|name| self.publish(index, name, state));
-    }
-
-    fn publish(&self, index: usize, name: usize, state: KeyState) {
-        if self.view.with(|view| view.states[index][name] != state) {
-            self.view.publish(|view| {
-                view.states[index][name] = state;
-                if state == KeyState::Free {
-                    view.changed_at = self.masters.handle().now();
-                }
-            });
-        }
+        self.update(|states| {
+            for (&name, status) in names.iter().zip(&statuses) {
+                states[index][name] = if status.exists { KeyState::Held } else { KeyState::Free };
+            }
+        });
+        Ok((names.into_iter().zip(statuses).collect(), is_batch))
     }
 }
 
-/// What a master has said about some names.
-struct Reading {
-    statuses: Vec<KeyStatus>,
-    /// Whether one command has read them all.
-    is_batch: bool,
-}
+/// What a master reported about some names, by their index.
+type Statuses = Vec<(usize, KeyStatus)>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use KeyState::{Free, Held, Unknown};
 
-    fn availability(target: fn(Vec<Vec<u8>>) -> Target, states: [[KeyState; 2]; 3]) -> Availability {
-        let target = Arc::new(target(vec![b"a".to_vec(), b"b".to_vec()]));
-        let states = states.map(Vec::from).into();
-        View { target, states, changed_at: Instant::default(), tracking: Tracking::On }.availability(2)
+    fn of(target: fn(Vec<Vec<u8>>) -> Target, states: [[KeyState; 2]; 3]) -> Availability {
+        availability(&target(vec![b"a".to_vec(), b"b".to_vec()]), &states.map(Vec::from), 2)
     }
 
     #[test]
     fn a_lock_needs_all_names_at_the_same_masters_and_a_semaphore_any_name() {
         let scattered = [[Free, Held], [Free, Free], [Held, Free]];
-        assert_eq!(availability(Target::All, scattered), Availability::Held);
-        assert_eq!(availability(Target::Any, scattered), Availability::Free(vec![0, 1]));
-        assert_eq!(availability(Target::All, [[Free; 2], [Held; 2], [Free; 2]]), Availability::Free(vec![0]));
+        assert_eq!(of(Target::All, scattered), Availability::Held);
+        assert_eq!(of(Target::Any, scattered), Availability::Free(vec![0, 1]));
+        assert_eq!(of(Target::All, [[Free; 2], [Held; 2], [Free; 2]]), Availability::Free(vec![0]));
     }
 
     #[test]
     fn a_silent_master_matters_only_if_it_would_decide() {
         for target in [Target::All, Target::Any] {
-            assert_eq!(availability(target, [[Unknown; 2], [Free; 2], [Held; 2]]), Availability::Unknown);
-            assert_eq!(availability(target, [[Unknown; 2], [Held; 2], [Held; 2]]), Availability::Held);
+            assert_eq!(of(target, [[Unknown; 2], [Free; 2], [Held; 2]]), Availability::Unknown);
+            assert_eq!(of(target, [[Unknown; 2], [Held; 2], [Held; 2]]), Availability::Held);
         }
     }
 }

@@ -1,0 +1,124 @@
+//! The commands and replies of a lock's wait queue. `queue.lua` describes the data structure and each action.
+
+use std::time::Duration;
+
+use redis::{Cmd, Value, cmd};
+
+use crate::error::Error;
+use crate::wire::script::unexpected;
+use crate::wire::shared::name_beside;
+
+/// The script that changes a queue.
+pub const SCRIPT: &str = include_str!("queue.lua");
+
+/// What the script does with a ticket.
+#[derive(Debug, Clone, Copy)]
+pub enum Action<'a> {
+    /// Adds the ticket, which has waited this long, or keeps it alive. [`standing`] reads the reply.
+    Refresh(Duration),
+    /// Removes the ticket.
+    Leave,
+    /// Removes the ticket if a lock has a certain value.
+    Claim {
+        /// The name of the lock, which must be in the queue's cluster slot.
+        lock: &'a [u8],
+        /// The value that the caller has just tried to set.
+        value: &'a [u8],
+    },
+}
+
+impl Action<'_> {
+    /// Builds the command that runs this action for `ticket` in the `queue` with this key.
+    #[must_use]
+    pub fn command(self, queue: &[u8], ticket: &[u8]) -> Cmd {
+        let mut command = cmd("EVAL");
+        command.arg(SCRIPT);
+        match self {
+            Self::Refresh(waited) => command.arg(1).arg(queue).arg("refresh").arg(ticket).arg(waited.as_micros()),
+            Self::Leave => command.arg(1).arg(queue).arg("leave").arg(ticket),
+            Self::Claim { lock, value } => command.arg(2).arg(queue).arg(lock).arg("claim").arg(ticket).arg(value),
+        };
+        command
+    }
+}
+
+/// Where a ticket stands after a refresh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Standing {
+    /// How many waiters must be served first. 0 is the head.
+    pub position: u64,
+    /// When the head's ticket expires, unless its owner refreshes it.
+    pub head_ttl: Duration,
+    /// How quickly the head reacts to a notification, or zero if it polls.
+    pub head_response_time: Duration,
+}
+
+/// Returns the key of the queue for `name`.
+#[must_use]
+pub fn key_of(name: &[u8]) -> Vec<u8> {
+    name_beside(name, b"::rlqueue")
+}
+
+/// Builds a ticket. `response_time` is how quickly its owner reacts to a wake-up, or zero if the owner polls.
+#[must_use]
+pub fn ticket(is_reader: bool, response_time: Duration, id: &[u8]) -> Vec<u8> {
+    let role = if is_reader { 'r' } else { 'w' };
+    [format!("{role}:{}:", response_time.as_micros()).as_bytes(), id].concat()
+}
+
+/// Returns the key that the script deletes to wake the owner of `ticket`.
+#[must_use]
+pub fn wake_key(queue: &[u8], ticket: &[u8]) -> Vec<u8> {
+    [queue, b":", ticket].concat()
+}
+
+/// Builds the command that counts the tickets in `queue`.
+#[must_use]
+pub fn length(queue: &[u8]) -> Cmd {
+    cmd("ZCOUNT").arg(queue).arg("-inf").arg("(0").take()
+}
+
+/// Reads the reply to [`Action::Refresh`].
+pub fn standing(reply: &Value) -> Result<Standing, Error> {
+    let Some(&[Value::Int(position @ 0..), Value::Int(ttl @ 0..), Value::Int(response_time @ 0..)]) =
+        reply.as_sequence()
+    else {
+        return Err(unexpected("the queue script", reply));
+    };
+    let [head_ttl, head_response_time] =
+        [ttl, response_time].map(|micros| Duration::from_micros(micros.unsigned_abs()));
+    Ok(Standing { position: position.unsigned_abs(), head_ttl, head_response_time })
+}
+
+#[cfg(test)]
+mod tests {
+    use redis::cluster_routing::Slot;
+
+    use super::*;
+    use crate::timing::TICKET_REFRESH_INTERVAL;
+
+    #[test]
+    fn the_queue_and_its_wake_up_keys_have_the_prefix_and_the_slot_of_the_lock() {
+        for name in [&b"app:invoices"[..], b"app:{tenant}:invoices"] {
+            for key in [key_of(name), wake_key(&key_of(name), &ticket(false, Duration::ZERO, b"id"))] {
+                assert!(key.starts_with(name));
+                assert_eq!(Slot::for_key(key), Slot::for_key(name));
+            }
+        }
+    }
+
+    #[test]
+    fn a_ticket_outlives_the_refresh_interval() {
+        assert!(SCRIPT.contains("local TTL_MS = 1000\n") && TICKET_REFRESH_INTERVAL < Duration::from_secs(1));
+    }
+
+    #[test]
+    fn a_malformed_reply_is_an_error() {
+        let reply = |numbers: &[i64]| Value::Array(numbers.iter().copied().map(Value::Int).collect());
+        let [head_ttl, head_response_time] = [5, 7].map(Duration::from_micros);
+        assert_eq!(standing(&reply(&[2, 5, 7])), Ok(Standing { position: 2, head_ttl, head_response_time }));
+        for reply in [reply(&[-1, 0, 0]), reply(&[0, -1, 0]), reply(&[0, 0]), Value::Int(1), Value::Nil] {
+            assert!(standing(&reply).is_err());
+        }
+    }
+}
