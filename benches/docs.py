@@ -6,34 +6,39 @@ import io
 import json
 import re
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from .results import OURS, RESULTS, Cell, Row
 
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 ROOT = Path(__file__).parents[1]
-README_LIBRARIES = [OURS, "redlock-py", "redis-py", "python-redis-lock", "PostgreSQL"]
-README_ROWS = [
-    "`lock` and `unlock`, a local server",
-    "`lock` and `unlock`, three servers",
-    "An empty `with` block, a local server",
-    "A refusal, one server",
-    "The end of a block, if one of three servers hangs",
-    "The end of a block, if the only server hangs",
-    "Grants a second to 4 processes of 5 callers",
-    "Grants a second to 12 processes of 1 caller",
-]
 COLORS = "#D55E00", "#E69F00", "#0072B2", "#009E73", "#CC79A7"  # Wong's palette, which suits color-blind readers
 # Lines and text suit light and dark pages.
 INK = ":root{color:#2b2b2b}text{fill:currentColor}@media(prefers-color-scheme:dark){:root{color:#e4e4e4}}"
 
 
-def table(rows: list[Row], libraries: list[str]) -> str:
+def table(rows: list[Row], libraries: list[str], heading: str = "") -> str:
     """Return a Markdown table with a column for each of these libraries."""
-    lines = [["", *libraries], ["---", *["--:"] * len(libraries)]]
+    lines = [[heading, *libraries], ["---", *["--:"] * len(libraries)]]
     lines += [[title, *(cells[name].text if name in cells else "" for name in libraries)] for title, cells, _ in rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def summary(rows: list[Row], heading: str, best: Callable[..., str]) -> str:
+    """Return a table for the README: this library, redlock-py, and every other library that wins a row."""
+    winners = {best(row.cells, key=lambda name, row=row: row.cells[name].value) for row in rows}
+    shown = (winners | {OURS, "redlock-py"}) - {f"{OURS} asyncio"}
+    return table(rows, [name for name in libraries_of(rows) if name in shown], heading)
+
+
+def libraries_of(rows: list[Row]) -> list[str]:
+    """Return the libraries that were measured in any of these rows."""
+    return list(dict.fromkeys(name for row in rows for name in row.cells))
 
 
 def plot(rows: list[Row]) -> str:
@@ -42,7 +47,7 @@ def plot(rows: list[Row]) -> str:
     axis, loads = figure.subplots(), [row.load for row in rows]
     for name, color in zip(rows[0].cells, COLORS, strict=True):
         axis.plot(loads, [row.cells[name].value for row in rows], "o-", color=color, label=name)
-    axis.set(xlabel="requests a second", ylabel="grants a second (more is better)", xticks=loads, ylim=(0, None))
+    axis.set(xlabel="requests/s", ylabel="acquisitions/s (higher is better)", xticks=loads, ylim=(0, None))
     axis.spines[["top", "right"]].set_visible(False)
     axis.grid(alpha=0.3)
     figure.legend(frameon=False, loc="outside lower center", ncols=2)
@@ -70,10 +75,14 @@ def main() -> None:
     }
     (ROOT / "docs/img/load.svg").write_text(plot(tables.pop("load")))
     for scenario, rows in tables.items():
-        insert("docs/performance.md", scenario, table(rows, list({name: 0 for row in rows for name in row.cells})))
+        insert("docs/performance.md", scenario, table(rows, libraries_of(rows)))
     insert("docs/performance.md", "run", f"All figures are from one run of {results['run']}.")
-    by_title = {row.title: row for rows in tables.values() for row in rows}
-    insert("README.md", "summary", table([by_title[title] for title in README_ROWS], README_LIBRARIES))
+    # The README shows every scenario in which redlock-py was measured, for each API, and contention on one server.
+    latencies = tables["free"] + tables["outage"]
+    insert("README.md", "lock", summary([row for row in latencies if "redlock-py" in row.cells], "Latency", min))
+    insert("README.md", "with", summary([row for row in latencies if "pottery" in row.cells], "Latency", min))
+    contention = [row for row in tables["contention"] if "redis-py" in row.cells]
+    insert("README.md", "contention", summary(contention, "Acquisitions (longest wait)", max))
 
 
 if __name__ == "__main__":
