@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::{join, pending, select};
 
 use crate::clock::Instant;
-use crate::engine::exchange::{ask, tolerate_error};
+use crate::engine::exchange::{MAX_AT_ONCE, ask, for_each_index, tolerate_error};
 use crate::error::Error;
 use crate::master::connection::Connection;
 use crate::master::invalidations::KeyInvalidated;
@@ -54,6 +54,15 @@ impl KeyStatus {
 pub(super) async fn track(master: &Master, key: &[u8]) -> Result<(), Error> {
     let exchange = |connection: Connection| async move { Ok(Ok(connection.track().await)) };
     master.call(Purpose::Ask, key, exchange, || true).await?.reply?
+}
+
+/// Makes a master stop tracking those of `keys` that do not exist. Errors are ignored, because nothing depends on it.
+pub(super) async fn untrack(master: &Master, keys: &[Vec<u8>]) {
+    let batches: Vec<_> = keys.chunks(if master.is_cluster() { 1 } else { keys.len() }).collect();
+    let untrack = async |keys: &[Vec<u8>]| {
+        _ = ask(master, &keys[0], redis::cmd("EVAL").arg(script::UNTRACK).arg(keys.len()).arg(keys)).await;
+    };
+    for_each_index(batches.len(), MAX_AT_ONCE, |index| untrack(batches[index])).await;
 }
 
 /// Like [`one`], but a lock that readers hold does not count as existing.

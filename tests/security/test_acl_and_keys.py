@@ -440,7 +440,7 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
             other.result().release()
 
     names += [command.split()[0] for command in spoken(server, talk_more)]
-    assert {"PTTL", "CLIENT", "ZCOUNT"} <= set(names)
+    assert {"PTTL", "ZCOUNT"} <= set(names)
     assert [name for name in names if f"`{name}" not in DOCUMENT] == []
 
 

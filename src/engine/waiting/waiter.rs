@@ -244,7 +244,7 @@ impl Waiter {
         match (turn.kind, turn.permit) {
             (TurnKind::Exclusive { is_speculative: true, .. }, _) | (_, None) => {}
             // Reading again from scratch also discards the notifications that undoing a split round has caused.
-            _ if turn.position != Position::Unqueued && self.target.capacity() == 1 => self.watch = None,
+            _ if turn.position != Position::Unqueued => self.watch = None,
             (_, Some(permit)) => watch.reserve(permit),
         }
     }

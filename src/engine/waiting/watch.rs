@@ -1,12 +1,12 @@
 //! Watches a lock, or the permits of a semaphore, so that a waiter at the front only starts a round that can succeed.
 //!
-//! A held key is tracked where the master supports that, and every other key is polled. A server tracks a key until
-//! the key is written, so of several names only the held ones are tracked. Every master is watched, because a holder
-//! may have a majority without the master that keeps the queue.
+//! Keys are tracked where the master supports that, and polled elsewhere. Every master is watched, because a holder may
+//! have a majority without the master that keeps the queue.
 
 use std::collections::VecDeque;
 use std::iter;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Context;
 use std::time::Duration;
@@ -84,8 +84,8 @@ struct Reader {
     states: Mutex<Vec<Vec<KeyState>>>,
     /// Woken whenever `states` may have changed.
     waiter: AtomicWaker,
-    /// Notified by [`Watch::reserve`].
-    reserved: Notify,
+    /// Set before the first tracked read.
+    has_tracked: AtomicBool,
 }
 
 impl Watch {
@@ -97,8 +97,8 @@ impl Watch {
         released: Arc<Notify>,
     ) -> Self {
         let states = Mutex::new(vec![vec![KeyState::Unknown; target.names().len()]; masters.len()]);
-        let (waiter, reserved) = Default::default();
-        let reader = Arc::new(Reader { masters, target, mode, is_shared, states, waiter, reserved });
+        let (waiter, has_tracked) = Default::default();
+        let reader = Arc::new(Reader { masters, target, mode, is_shared, states, waiter, has_tracked });
         let (this, released, (stop, stopped)) = (Arc::clone(&reader), released.notified_owned(), oneshot::channel());
         reader.masters.handle().spawn(async move {
             // The next `SET` can follow a local release immediately. The notification would come a round trip later.
@@ -109,6 +109,7 @@ impl Watch {
             });
             let reads = join_all((0..this.masters.len()).map(|master| this.run(master)));
             select(stopped, pin!(join(reads, hand_off))).await;
+            this.untrack().await;
         });
         Self { reader, _stop: stop }
     }
@@ -124,10 +125,9 @@ impl Watch {
         availability(&self.reader.target, &lock(&self.reader.states), quorum)
     }
 
-    /// Treats `permit` as held until it is read again, and resets the backoff of the polls.
+    /// Treats `permit` as held until it is read again.
     pub(super) fn reserve(&self, permit: usize) {
         lock(&self.reader.states).iter_mut().for_each(|states| states[permit] = KeyState::Held);
-        self.reader.reserved.notify_waiters();
     }
 }
 
@@ -153,6 +153,16 @@ impl Reader {
         self.waiter.wake();
     }
 
+    /// A server tracks a key until the key is written. A waiter acquires a single free name, but nobody may ever write
+    /// the other permits or names, or a name that a reader last read after its own release.
+    async fn untrack(&self) {
+        let names = self.target.names();
+        if self.has_tracked.load(Ordering::Relaxed) && (names.len() > 1 || self.target.is_shared()) {
+            let masters = self.masters.iter().filter(|master| master.is_healthy());
+            join_all(masters.map(|master| read::untrack(master, names))).await;
+        }
+    }
+
     /// Watches the master with this index forever.
     async fn run(&self, index: usize) {
         let master = &self.masters[index];
@@ -170,7 +180,9 @@ impl Reader {
     async fn follow(&self, index: usize) -> Result<(), Error> {
         let (handle, names) = (self.masters.handle(), self.target.names());
         let can_track = self.mode == Mode::Prompt && read::track(&self.masters[index], &names[0]).await.is_ok();
-        let (mut statuses, can_batch) = self.read(index, (0..names.len()).collect(), can_track).await?;
+        self.has_tracked.fetch_or(can_track, Ordering::Relaxed);
+        let tracking = if can_track { Tracking::On } else { Tracking::Off };
+        let (mut statuses, can_batch) = self.read(index, (0..names.len()).collect(), tracking).await?;
         // A lock on several names cannot be acquired before any one of them is free, so one is enough to watch.
         let is_list = names.len() > self.target.capacity();
         if is_list {
@@ -202,12 +214,7 @@ impl Reader {
             let recheck_at = if tracked.is_empty() { Instant::NEVER } else { recheck_at };
             let mut changes = tracked.by_ref().chain(stream::pending());
             let mut stale = Vec::new();
-            let (timer, reserved) = (handle.sleep_until(poll_at.min(recheck_at)), pin!(self.reserved.notified()));
-            match select(select(timer, reserved), changes.next()).await {
-                Either::Left((Either::Right(_), _)) => {
-                    (statuses, active_at) = (Vec::new(), handle.now());
-                    continue;
-                }
+            match select(handle.sleep_until(poll_at.min(recheck_at)), changes.next()).await {
                 Either::Left(_) if recheck_at <= poll_at => return Ok(()),
                 Either::Left(_) => {}
                 Either::Right((first, _)) => {
@@ -220,12 +227,7 @@ impl Reader {
             }
             // Without `MGET`, the polled names take turns, so that a large semaphore costs no more than a mutex.
             stale.extend(polled.drain(..if can_batch { polled.len() } else { polled.len().min(1) }));
-            // If only one permit has changed, it was renewed or the head is about to take it, so it is safe to track.
-            (statuses, _) = if can_track && !is_list && stale.len() == 1 && !existed.contains(&Some(false)) {
-                self.read_once(index, stale, Tracking::On).await?
-            } else {
-                self.read(index, stale, can_track).await?
-            };
+            (statuses, _) = self.read(index, stale, tracking).await?;
         }
     }
 
@@ -245,22 +247,8 @@ impl Reader {
         }
     }
 
-    /// Reads some names, and tracks those that are worth waiting for. Also returns whether one command read them all.
-    async fn read(&self, index: usize, names: Vec<usize>, can_track: bool) -> Result<(Statuses, bool), Error> {
-        if self.target.names().len() == 1 {
-            return self.read_once(index, names, if can_track { Tracking::On } else { Tracking::Off }).await;
-        }
-        let (mut statuses, is_batch) = self.read_once(index, names, Tracking::Off).await?;
-        // While a permit is free, the wait is nearly over, and a held one could be released before it is tracked.
-        if can_track && (self.target.is_exclusive() || statuses.iter().all(|(_, status)| status.exists)) {
-            let held = statuses.extract_if(.., |(_, status)| status.exists).take(self.target.capacity());
-            let held: Vec<_> = held.map(|(name, _)| name).collect();
-            statuses.splice(..0, self.read_once(index, held, Tracking::On).await?.0);
-        }
-        Ok((statuses, is_batch))
-    }
-
-    async fn read_once(&self, index: usize, names: Vec<usize>, tracking: Tracking) -> Result<(Statuses, bool), Error> {
+    /// Reads some names and updates their states. Also returns whether one command read them all.
+    async fn read(&self, index: usize, names: Vec<usize>, tracking: Tracking) -> Result<(Statuses, bool), Error> {
         let (master, handle) = (&self.masters[index], self.masters.handle());
         let keys: Vec<&[u8]> = names.iter().map(|&name| &self.target.names()[name][..]).collect();
         // To `MGET`, a key of another type looks free. A lock with such a name would start rounds without a delay.
