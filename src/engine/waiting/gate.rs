@@ -16,14 +16,17 @@ use crate::timing::{GATE_REFRESH_INTERVAL, GATE_TTL_MS};
 use crate::wire::shared::Action;
 
 /// The gate of one lock on all masters. It opens on drop.
-pub(super) struct Gate(watch::Sender<()>);
+///
+/// Each master's task has its own channel, because a shared one would wake them in an order that a simulation cannot replay.
+pub(super) struct Gate(Vec<watch::Sender<()>>);
 
 impl Gate {
     /// Stops the readers of `name` that began to wait after `since`.
     pub(super) fn close(masters: &Masters, name: &[u8], since: Instant) -> Self {
-        let (key, gate) = (masters.fresh_key(), watch::Sender::new(()));
+        let (key, mut senders) = (masters.fresh_key(), Vec::new());
         for master in masters.iter().map(Arc::clone) {
-            let (handle, name, mut refreshes) = (masters.handle().clone(), name.to_vec(), gate.subscribe());
+            let (handle, name, (sender, mut refreshes)) = (masters.handle().clone(), name.to_vec(), watch::channel(()));
+            senders.push(sender);
             // One command at a time, so that the removal is the last one that the master executes.
             masters.handle().spawn(async move {
                 let command =
@@ -39,11 +42,13 @@ impl Gate {
                 _ = ask(&master, &name, &command(Action::Open)).await;
             });
         }
-        Self(gate)
+        Self(senders)
     }
 
     /// Closes the gate again immediately, because the writer that had closed it has left the queue.
     pub(super) fn refresh(&self) {
-        self.0.send_replace(());
+        for sender in &self.0 {
+            sender.send_replace(());
+        }
     }
 }
