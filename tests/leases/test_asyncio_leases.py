@@ -533,14 +533,18 @@ def test_task_cancelled_at_any_suspension_point_leaves_no_lock(masters, loop, sc
             await asyncio.sleep(0.005)
         raise AssertionError
 
+    async def reaches(turns, turn):
+        adlm = amanager(servers)
+        if scene == "connected":
+            await awarm(adlm, servers)
+        reached = await turns.cancel_at(turn, hold(adlm), after=after)
+        await free(servers)
+        return reached
+
     async def main(turns):
         for turn in itertools.count(1):
-            adlm = amanager(servers)
-            if scene == "connected":
-                await awarm(adlm, servers)
-            reached = await turns.cancel_at(turn, hold(adlm), after=after)
-            await free(servers)
-            if not reached:
+            # A reply may be read in the turn that sent its command, so one short run proves nothing.
+            if not any([await reaches(turns, turn) for _ in range(4)]):
                 return turn - 1
         return None
 
