@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections import Counter
+from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -121,14 +122,19 @@ def test_waiters_that_arrive_250_ms_apart_are_served_in_order(request, urls):
             with LOCKS[name](Redlock(separate(urls, number))):
                 use()
 
-    dlm, waiters = Redlock(urls), []
-    with LOCKS["semaphore"](dlm), ThreadPoolExecutor(4 * len(served)) as threads, contextlib.ExitStack() as held:
-        for lock in [*(create(dlm) for create in LOCKS.values()), dlm.mutex("plain")]:
-            held.enter_context(lock)
+    dlm, waiters = Redlock(urls), {name: [] for name in served}
+    holds = {name: contextlib.ExitStack() for name in served}
+    with LOCKS["semaphore"](dlm), ThreadPoolExecutor(4 * len(served)) as threads:
+        for name, hold in holds.items():
+            hold.enter_context(dlm.mutex("plain") if name == "lock()" else LOCKS[name](dlm))
         for number in range(4):
-            waiters += [threads.submit(wait, name, number) for name in served]
+            for name in served:
+                waiters[name].append(threads.submit(wait, name, number))
             time.sleep(0.25)
-    [waiter.result() for waiter in waiters]
+        for name, hold in holds.items():  # one lock at a time, because all waiters share the GIL
+            hold.close()
+            futures.wait(waiters[name])
+    [waiter.result() for each in waiters.values() for waiter in each]
     assert served == {name: [0, 1, 2, 3] for name in served}
 
 
