@@ -79,10 +79,13 @@ def main() -> None:
     insert("docs/performance.md", "run", f"All figures are from one run of {results['run']}.")
     # The README shows every scenario in which redlock-py was measured, for each API, and contention on one server.
     latencies = tables["free"] + tables["outage"]
-    insert("README.md", "lock", summary([row for row in latencies if "redlock-py" in row.cells], "Latency", min))
-    insert("README.md", "with", summary([row for row in latencies if "pottery" in row.cells], "Latency", min))
     contention = [row for row in tables["contention"] if "redis-py" in row.cells]
-    insert("README.md", "contention", summary(contention, "Acquisitions (longest wait)", max))
+    summaries = [
+        summary([row for row in latencies if "redlock-py" in row.cells], "Latency", min),
+        summary([row for row in latencies if "pottery" in row.cells], "Latency", min),
+        summary(contention, "Acquisitions (longest wait)", max),
+    ]
+    insert("README.md", "summary", "\n\n".join(summaries))
 
 
 if __name__ == "__main__":
