@@ -457,8 +457,13 @@ def _has_chosen_protocol(server: Any, connection: Connection) -> bool:
     """
     settings, library = connection_settings(server)[1], sys.modules[type(connection).__module__.partition(".")[0]]
     # `Redis()` copies all of its defaults into the settings. A pool or a URL only has what the caller wrote.
-    default = parameters_of(library.Redis.__init__)["protocol"].default if "encoding_errors" in settings else None
+    default = _default_protocol(library.Redis) if "encoding_errors" in settings else None
     return bool(settings.get("protocol", default) != default)
+
+
+@functools.cache
+def _default_protocol(client_class: Any) -> object:
+    return parameters_of(client_class.__init__)["protocol"].default
 
 
 def _max_connections(server: Any) -> int | None:
