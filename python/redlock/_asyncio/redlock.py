@@ -14,7 +14,7 @@ from redlock._asyncio.rwlock import AsyncRWLock
 from redlock._asyncio.semaphore import AsyncSemaphore
 from redlock._clients.servers import Servers, redis_py
 from redlock._core import queries
-from redlock._core.checks import NO_TTL, check_on_lost, refuse_lock_arguments, with_public_signature
+from redlock._core.checks import NO_TTL, checked_options, refuse_lock_arguments, with_public_signature
 from redlock._core.redlock import BaseRedlock, lock_of
 from redlock._core.status import LockStatus
 from redlock._core.types import (
@@ -29,7 +29,7 @@ from redlock._core.types import (
     SupportsUnlock,
     Unpack,
 )
-from redlock._redlock import Operation, Options, is_unchanged
+from redlock._redlock import Operation, is_unchanged
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -195,8 +195,4 @@ class AsyncRedlock(BaseRedlock):
         return AsyncRoute(self, servers, {})
 
 
-def _options(options: Any) -> Options:
-    made = Options(**options)
-    if made.on_lost is not None:
-        check_on_lost(made.on_lost, allows_async=True)
-    return made
+_options = functools.partial(checked_options, allows_async=True)

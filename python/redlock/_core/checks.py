@@ -8,7 +8,7 @@ from datetime import timedelta
 from types import CoroutineType
 from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
 
-from redlock._redlock import seconds
+from redlock._redlock import Options, seconds
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -65,7 +65,15 @@ def suspending_kind(function: Any) -> Literal["async", "a generator"] | None:
     return None
 
 
-def check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> None:
+def checked_options(options: Any, *, allows_async: bool) -> Options:
+    """Validate the options of a lock. ``allows_async`` permits a coroutine function as ``on_lost``."""
+    checked = Options(**options)
+    if checked.on_lost is not None:
+        _check_on_lost(checked.on_lost, allows_async=allows_async)
+    return checked
+
+
+def _check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> None:
     """Reject an ``on_lost`` callback that would otherwise fail only when the lock is lost, with a ``TypeError``."""
     kind = suspending_kind(callback)
     if kind and not (allows_async and kind == "async"):
