@@ -308,7 +308,7 @@ fn is_behind(masters: &Masters, request: &Request, asking: usize) -> bool {
 /// Whether a failed round ends the call, because another one would fail in the same way. After a denial, `lock()` still
 /// keeps redlock-py's timing, since programs call it in loops without a pause.
 fn is_final(votes: &[Vote], request: &Request) -> bool {
-    let is_hopeless = is_denied(votes, request.quorum) && !matches!(request.retry, Retry::Count(_));
+    let is_hopeless = is_denied(votes, request.quorum) && !request.retry.is_counted();
     let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
     is_hopeless || needs_delegate || lacks_fencing_quorum(votes, request.quorum)
 }

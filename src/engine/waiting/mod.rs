@@ -211,7 +211,7 @@ impl<'a> Waiting<'a> {
                 return Some(turn);
             }
             // Like redlock-py, `lock()` tries after each retry delay, unless it knows that this would be in vain.
-            if matches!(request.retry, Retry::Count(_))
+            if request.retry.is_counted()
                 && !cancel.is_terminated()
                 && let Poll::Ready(turn) = poll_fn(|cx| Poll::Ready(poll_turn(waiter, cx, Duration::ZERO))).await
             {
@@ -304,7 +304,7 @@ impl Schedule<'_> {
 
     /// Waits for `event`. Returns `None` on cancellation, at the timeout, or when a retry delay of `lock()` ends.
     async fn until_next_deadline<T>(&self, event: impl Future<Output = T>, cancel: &mut Cancel) -> Option<T> {
-        let end = if let Retry::Count(_) = self.request.retry { self.pause_ends_at } else { self.timeout_at };
+        let end = if self.request.retry.is_counted() { self.pause_ends_at } else { self.timeout_at };
         match select(select(self.masters.handle().sleep_until(end), cancel), pin!(event)).await {
             Either::Left(_) => None,
             Either::Right((value, _)) => Some(value),
@@ -314,7 +314,7 @@ impl Schedule<'_> {
     /// Waits until the end of the pause.
     async fn pause(&mut self, cancel: &mut Cancel) {
         let end = self.pause_ends_at.min(self.timeout_at);
-        let latest = if let Retry::Count(_) = self.request.retry { end } else { self.timeout_at };
+        let latest = if self.request.retry.is_counted() { end } else { self.timeout_at };
         let skipped = self.masters.pause(end, latest, cancel).await;
         self.pause_ends_at = self.pause_ends_at.before(skipped);
         self.timeout_at = self.timeout_at.before(skipped);

@@ -20,7 +20,7 @@ use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::exchange::ask;
 use crate::engine::read::{self, KeyStatus, Tracking};
-use crate::engine::request::{Request, Retry, Role};
+use crate::engine::request::{Request, Role};
 use crate::error::Error;
 use crate::key::Key;
 use crate::master::Master;
@@ -325,7 +325,7 @@ pub(super) fn keeper<'a>(masters: &'a Masters, request: &Request) -> Option<&'a 
 
 /// Whether the call only queues if it can be woken. Otherwise `lock()` would send many more commands than redlock-py's.
 const fn needs_tracking(request: &Request) -> bool {
-    matches!(request.retry, Retry::Count(_))
+    request.retry.is_counted()
 }
 
 /// How long a waiter may take to react to a wake-up before the next one bypasses it.

@@ -19,7 +19,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::contention::WaiterGuard;
-use crate::engine::request::{Request, Retry, Role, Target, is_contended};
+use crate::engine::request::{Request, Role, Target, is_contended};
 use crate::engine::waiting::gate::Gate;
 use crate::engine::waiting::ticket::{Position, Ticket};
 use crate::engine::waiting::watch::{Availability, Mode, Watch};
@@ -43,8 +43,7 @@ impl Waiters {
         if all.len() == all.capacity() {
             all.retain(|_, waiter| waiter.strong_count() > 0);
         }
-        let is_counted = matches!(request.retry, Retry::Count(_));
-        let id = (target.queue_name().into_owned(), target.permits().len(), target.role(), is_counted);
+        let id = (target.queue_name().into_owned(), target.permits().len(), target.role(), request.retry.is_counted());
         let known = all.entry(id).or_default();
         let waiter = known.upgrade().unwrap_or_else(|| Arc::new(AsyncMutex::new(Waiter::new(target))));
         *known = Arc::downgrade(&waiter);
@@ -154,7 +153,7 @@ impl Waiter {
         let retry_delay = request.retry_delay.max(MIN_RETRY_DELAY);
         let mode = match position {
             // `lock()` polls as often as redlock-py retries. Other calls stay under 6 requests/s by default.
-            Position::Unqueued if matches!(request.retry, Retry::Count(_)) => Mode::Random(retry_delay),
+            Position::Unqueued if request.retry.is_counted() => Mode::Random(retry_delay),
             Position::Unqueued => Mode::Random(retry_delay.saturating_add(retry_delay / 4)),
             Position::Queued(1) if !ticket.can_be_woken() => Mode::Standby,
             Position::Joining | Position::Queued(_) => Mode::Prompt,
