@@ -101,10 +101,10 @@ pub const MIN_POLL_DELAY: Duration = Duration::from_millis(1);
 /// then sends fewer than 6 requests/s. It is independent of `retry_delay`, because a slow head would delay all others.
 pub const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
 
-/// The least time that the head has to take a free lock. With less, a busy machine gets it bypassed.
+/// The minimum time that the head has to acquire a free lock. A shorter time would reorder waiters on a busy machine.
 pub const MIN_RESPONSE_TIME: Duration = Duration::from_millis(50);
 
-/// The most time that the head has to react to a notification, however high its latency.
+/// The maximum time that the head has to react to a notification, regardless of latency.
 pub const MAX_RESPONSE_TIME: Duration = Duration::from_millis(500);
 
 /// Below this round-trip time, even an empty `with` block outlasts the delay of a speculative round.

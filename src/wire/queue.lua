@@ -42,7 +42,7 @@ local function front(count)
     return redis.call('zrangebyscore', queue, '-inf', '(0', 'limit', 0, count)
 end
 
--- A server tracks a key until the key changes. The TTL ensures that it does, even if the waiter is killed.
+-- A server tracks a key until the key changes, so the TTL clears the tracking entry of a killed waiter.
 local function create_wake_key()
     local key = queue .. ':' .. ticket
     if response_time(ticket) > 0 and redis.pcall('pttl', key) == -2 then

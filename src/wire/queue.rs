@@ -42,7 +42,7 @@ impl Action<'_> {
     }
 }
 
-/// Where a ticket stands after a refresh.
+/// The reply to a refresh: the ticket's position, and the state of the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
     /// How many waiters must be served first. 0 is the head.

@@ -17,7 +17,8 @@ use crate::wire::shared::Action;
 
 /// The gate of one lock on all masters. It opens on drop.
 ///
-/// Each master's task has its own channel, because a shared one would wake them in an order that a simulation cannot replay.
+/// Each master's task has its own channel. A shared channel would wake the tasks in a random order, and a simulation
+/// run could not be replayed.
 pub(super) struct Gate(Vec<watch::Sender<()>>);
 
 impl Gate {

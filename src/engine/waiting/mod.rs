@@ -210,7 +210,7 @@ impl<'a> Waiting<'a> {
             if let Some(turn) = self.schedule.until_next_deadline(turn, cancel).await {
                 return Some(turn);
             }
-            // Like redlock-py, `lock()` tries after each retry delay, unless it knows that this would be in vain.
+            // Like redlock-py, `lock()` makes an attempt after each retry delay, unless the lock is known to be held.
             if request.retry.is_counted()
                 && !cancel.is_terminated()
                 && let Poll::Ready(turn) = poll_fn(|cx| Poll::Ready(poll_turn(waiter, cx, Duration::ZERO))).await

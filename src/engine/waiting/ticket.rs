@@ -1,9 +1,9 @@
 //! One session's ticket in the wait queue of a lock. `src/wire/queue.lua` decides the order.
 //!
-//! A ticket is one loop: run the script to learn the position, then sleep. The delay is half the expected wait, so it
-//! grows exponentially while the queue stands still. With client tracking, the script also ends the sleep early by
-//! deleting the ticket's wake-up key, as in an MCS lock. A ticket that is not refreshed expires, so dead waiters need no
-//! detection.
+//! A ticket is one loop: run the script to learn the position, then sleep. The delay is proportional to the expected
+//! wait, and grows exponentially while the queue does not advance. With client tracking, the script also interrupts the
+//! sleep by deleting the ticket's wake-up key, as in an MCS lock. A ticket that is not refreshed expires, so dead
+//! waiters do not have to be detected.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -32,7 +32,7 @@ use crate::timing::{
 };
 use crate::wire::queue::{self, Action, Standing};
 
-/// Where a waiter stands.
+/// A waiter's position in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
     /// The script has not replied yet.
@@ -235,7 +235,7 @@ impl Ticket {
             _ if self.wake_up.is_some() => expected_wait.saturating_mul(2).max(MIN_RESPONSE_TIME),
             _ => (expected_wait / 2).saturating_sub(now.since(sent_at)).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY),
         };
-        // Someone has to run the script when the head expires. Only the second waiter must be punctual.
+        // Only a refresh removes an expired head, so one is due at the head's expiry. Waiters further back may be late.
         let head_expiry = (head_ttl + MIN_POLL_DELAY).max(if position > 1 { POLL_INTERVAL } else { Duration::ZERO });
         now.after(delay).min(sent_at.after(head_expiry.min(TICKET_REFRESH_INTERVAL)))
     }

@@ -84,14 +84,14 @@ pub(super) struct Caller<'a> {
     pub(super) gate: Option<&'a Gate>,
     /// How many more calls are queued for the waiter.
     pub(super) others: usize,
-    /// How long to wait for masters that do not say whether the lock is free, or where the ticket stands.
+    /// How long to wait for the ticket's position or the lock's state before starting a round anyway.
     pub(super) patience: Duration,
 }
 
 /// Permission to start a round.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Turn {
-    /// The permit that seems to be free, which is 0 for a lock. `None` if the masters have not said.
+    /// The permit that seems to be free, which is 0 for a lock. `None` if the masters have not replied.
     pub(super) permit: Option<usize>,
     pub(super) position: Position,
     pub(super) kind: TurnKind,
@@ -134,7 +134,7 @@ impl Waiter {
             (_, availability) if availability.has_spare() => Some(since),
             (Position::Queued(0), _) if self.speculate_at.is_some() => self.speculate_at,
             (Position::Queued(0) | Position::Unqueued, Availability::Free(_)) => Some(since),
-            // A head that leaves the lock free is dead or frozen, or cannot reach the masters on which it is free.
+            // A head that leaves the lock free is dead, frozen, or unable to acquire the lock that this waiter sees.
             (Position::Queued(1), Availability::Free(_)) => Some(since.after(self.ticket.as_ref()?.head_start())),
             (_, Availability::Held) | (Position::Queued(1..), _) => None,
             // Masters that are known to fail will not reply. Only a round tells the call why.

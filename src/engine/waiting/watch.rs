@@ -153,8 +153,8 @@ impl Reader {
         self.waiter.wake();
     }
 
-    /// A server tracks a key until the key is written. A waiter acquires a single free name, but nobody may ever write
-    /// the other permits or names, or a name that a reader last read after its own release.
+    /// Makes the masters stop tracking names that might never be written again: unused permits, the free names of a
+    /// list, and a read lock that was read after its release. A server tracks a key until the next write.
     async fn untrack(&self) {
         let names = self.target.names();
         if self.has_tracked.load(Ordering::Relaxed) && (names.len() > 1 || self.target.is_shared()) {
@@ -183,7 +183,7 @@ impl Reader {
         self.has_tracked.fetch_or(can_track, Ordering::Relaxed);
         let tracking = if can_track { Tracking::On } else { Tracking::Off };
         let (mut statuses, can_batch) = self.read(index, (0..names.len()).collect(), tracking).await?;
-        // A lock on several names cannot be acquired before any one of them is free, so one is enough to watch.
+        // A lock on several names is unavailable while any name is held, so following one held name is enough.
         let is_list = names.len() > self.target.capacity();
         if is_list {
             statuses = vec![statuses.swap_remove(statuses.iter().position(|(_, status)| status.exists).unwrap_or(0))];
