@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from support.locks import TTL, nothing_left, occupy
@@ -45,3 +47,16 @@ def test_no_call_leaves_keys_tracking_entries_or_connections(interface, spawn):
     nothing_left([server])
     wait_until(lambda: server.info("tracking_total_keys") == 0, timeout=3)
     assert server.info("connected_clients") <= 3  # those of the caller, of the driver and of this test
+
+
+def test_a_release_that_overtakes_the_last_read_of_the_wait_leaves_no_tracking_entry(interface, spawn, through):
+    server = spawn()
+    slow = through(server)
+    slow.delay_requests = 0.1
+    waiter = interface.redlock([slow.url], retry_count=20, retry_delay=1)
+    direct = interface.redlock([server.url])
+    occupy([server], ttl=1500)
+    direct.unlock(waiter.lock("r", TTL))
+    time.sleep(3 * slow.delay_requests)  # until the waiter's last commands have arrived
+    nothing_left([server])
+    wait_until(lambda: server.info("tracking_total_keys") == 0, timeout=3)

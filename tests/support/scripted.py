@@ -199,6 +199,8 @@ class _Store:
         _script, count, *arguments = words
         if count == b"0":
             return b":1\r\n"
+        if len(arguments) == int(count):  # only the script that stops tracking has keys but no arguments
+            return NIL
         key, value, *_ = arguments
         return self._del((key,)) if self.live().get(key) == value else b":0\r\n"
 

@@ -153,13 +153,12 @@ impl Reader {
         self.waiter.wake();
     }
 
-    /// Makes the masters stop tracking names that might never be written again: unused permits, the free names of a
-    /// list, and a read lock that was read after its release. A server tracks a key until the next write.
+    /// Makes the masters stop tracking the names that do not exist. A server tracks a key until the next write, which may
+    /// never come. Even the lock just acquired may be gone: a release on another connection can overtake the last read.
     async fn untrack(&self) {
-        let names = self.target.names();
-        if self.has_tracked.load(Ordering::Relaxed) && (names.len() > 1 || self.target.is_shared()) {
+        if self.has_tracked.load(Ordering::Relaxed) {
             let masters = self.masters.iter().filter(|master| master.is_healthy());
-            join_all(masters.map(|master| read::untrack(master, names))).await;
+            join_all(masters.map(|master| read::untrack(master, self.target.names()))).await;
         }
     }
 
