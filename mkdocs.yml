@@ -1,7 +1,7 @@
 # `make docs` builds the site into target/site. Nothing is loaded from another host, neither when it is built nor when
 # it is read: no web fonts, no external scripts, no analytics.
 site_name: redlock-rs
-site_description: A distributed lock for Python on Redis or Valkey, which renews itself and tells you if it is lost
+site_description: Distributed locks for Python on Redis or Valkey. A drop-in replacement for redlock-py, written in Rust.
 site_dir: target/site
 docs_dir: docs
 exclude_docs: |
@@ -47,63 +47,61 @@ extra_css: [site.css]
 hooks: [docs/scripts/hooks.py]
 
 nav:
-  - Start:
-      - Overview and installation: index.md
-      - Your first lock: tutorial.md
-  - How-to guides:
-      - Choose a kind of lock: primitives.md
-      - Handle timeouts and lost locks: leases.md
-      - Use asyncio: asyncio.md
-      - Refuse late writes: fencing.md
-      - Migrate from redis-py's Lock: from-redis-py.md
-      - Migrate from redlock-py: migrating.md
-      - Recipes:
-          - A Celery task, once for each order: celery.md
-          - A FastAPI endpoint: fastapi.md
-          - A scheduled job on three hosts: scheduling.md
-          - Leader election: leader.md
-          - Unit tests without Redis: testing.md
-      - Operations:
-          - Run in production: operating.md
-          - Survive a failover: failover.md
-          - Monitor your locks: monitoring.md
-          - A lock is stuck: stuck.md
-          - Solve common problems: faq.md
+  - Getting started:
+      - Installation: index.md
+      - Tutorial: tutorial.md
+      - Migrating from redlock-py: migrating.md
+      - Migrating from redis-py's Lock: from-redis-py.md
+  - Guides:
+      - Mutexes, semaphores and read-write locks: primitives.md
+      - Timeouts and lost locks: timeouts.md
+      - asyncio: asyncio.md
+      - Fencing tokens: fencing.md
+  - Recipes:
+      - Deduplicating Celery tasks: celery.md
+      - Locking in FastAPI: fastapi.md
+      - Running a cron job on one host: scheduling.md
+      - Leader election: leader.md
+      - Testing without Redis: testing.md
+  - Operations:
+      - Production checklist: production.md
+      - Failover and restarts: failover.md
+      - Logging, metrics and tracing: monitoring.md
+      - Debugging a stuck lock: stuck.md
+      - Troubleshooting: troubleshooting.md
   - Reference:
-      - Python:
-          - Managers: reference/manager.md
-          - Options of a lock: reference/options.md
-          - Mutexes: reference/mutex.md
-          - Semaphores: reference/semaphore.md
-          - Read-write locks: reference/rwlock.md
-          - Leases: reference/lease.md
+      - API:
+          - Redlock and AsyncRedlock: reference/manager.md
+          - Lock options: reference/options.md
+          - Mutex: reference/mutex.md
+          - Semaphore: reference/semaphore.md
+          - RWLock: reference/rwlock.md
+          - Lease: reference/lease.md
           - Exceptions: reference/errors.md
-          - Status of a lock: reference/status.md
-          - Statistics and hooks: reference/monitoring.md
-          - Servers in memory: reference/testing.md
-          - redlock-py's calls: reference/redlock-py.md
-          - Types: reference/types.md
-      - The command: cli.md
-      - Server addresses: reach.md
-      - Rights and secrets: security.md
-      - Platforms: platforms.md
-      - Changelog: changes.md
-  - Explanation:
-      - How it works: how.md
-      - What is promised: safety.md
-      - When to use something else: choosing.md
-      - Performance: performance.md
+          - Lock status: reference/status.md
+          - Stats and hooks: reference/monitoring.md
+          - In-memory servers: reference/testing.md
+          - redlock-py API: reference/redlock-py.md
+          - Type aliases: reference/types.md
+      - CLI: cli.md
+      - "Connecting: URLs, TLS, Sentinel and Cluster": connecting.md
+      - Security and ACL permissions: security.md
+      - Supported platforms: platforms.md
+      - Changelog: changelog.md
+  - Concepts:
+      - How it works: how-it-works.md
+      - Guarantees and fault model: guarantees.md
+      - Alternatives: alternatives.md
+      - Benchmarks: performance.md
   - Internals:
-      - The code:
-          - Design: design.md
-          - Timeouts, connections and threads: internals/runtime.md
-          - Commands that are sent: internals/commands.md
-          - The protocol of fencing tokens: internals/fencing-protocol.md
-      - The evidence:
-          - Simulation: internals/simulation.md
-          - Failovers in detail: internals/failover-details.md
-          - The debate about Redlock: internals/kleppmann.md
-          - Beside other stores: internals/stores.md
+      - Architecture: design.md
+      - Timeouts, connections and threads: internals/runtime.md
+      - Redis commands used: internals/commands.md
+      - Fencing protocol: internals/fencing-protocol.md
+      - Deterministic simulation testing: internals/simulation.md
+      - Failover tests: internals/failover-details.md
+      - Is Redlock safe?: internals/kleppmann.md
+      - Comparison with etcd, ZooKeeper and PostgreSQL: internals/stores.md
 
 markdown_extensions:
   - admonition

@@ -220,7 +220,7 @@ def test_forked_workers_take_turns_around_a_django_transaction(server, tmp_path)
     settings = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}}"
     settings += "\nDATABASES['default']['ATOMIC_REQUESTS'] = True"
     module(tmp_path / "settings.py", settings, "ALLOWED_HOSTS, ROOT_URLCONF = ['*'], 'shop'")
-    module(tmp_path / "shop.py", SHOP.format(example("leases.md", "transaction.atomic")))
+    module(tmp_path / "shop.py", SHOP.format(example("timeouts.md", "transaction.atomic")))
     words = ("gunicorn", "--workers=2", "--preload", "--no-control-socket", "--bind=fd://{}", "shop:application")
     with ThreadPoolExecutor() as threads, serving(tmp_path, *words) as browser:
         answers = [threads.submit(browser.get, "/ship")]
