@@ -14,7 +14,7 @@ use crate::clock::Instant;
 use crate::engine::attempt::RoundPlan;
 use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
-use crate::engine::waiting::{self, Try, Waiting};
+use crate::engine::waiting::{self, AttemptPlan, Waiting};
 use crate::engine::{Masters, SessionContext, inspect, permits};
 use crate::error::Error;
 use crate::master::Master;
@@ -132,7 +132,7 @@ impl Call {
         cancel: &mut Cancel,
     ) -> Result<Held, Vec<Vote>> {
         let mut waiting = Waiting::new(context, &context.waiters, request, self.start);
-        while let Some(next) = waiting.next_try(self.votes.as_deref(), cancel).await {
+        while let Some(next) = waiting.next_attempt(self.votes.as_deref(), cancel).await {
             if let Some(result) = self.ask(context, request, next, 0, cancel).await {
                 if result.is_ok() {
                     waiting.record_grant();
@@ -195,8 +195,8 @@ impl Call {
         // A single try waits out a stall that has just begun. If each did so during an outage, they would pile up.
         let fails_fast = request.retry == Retry::Never && masters.needs_silent(request.quorum);
         let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
-        let unhurried = Try::unhurried(masters.handle().now(), timeout_at);
-        self.ask(masters, request, Try { first_master, ..unhurried }, repeats, cancel).await
+        let unhurried = AttemptPlan::unhurried(masters.handle().now(), timeout_at);
+        self.ask(masters, request, AttemptPlan { first_master, ..unhurried }, repeats, cancel).await
     }
 
     /// Makes one try, and up to `repeats` more rounds after collisions. Returns `None` if another try may follow.
@@ -204,7 +204,7 @@ impl Call {
         &mut self,
         masters: &Masters,
         request: &Request,
-        mut next: Try,
+        mut next: AttemptPlan,
         repeats: usize,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
@@ -250,7 +250,7 @@ impl Call {
         masters: &Masters,
         request: &Request,
         resources: &[Vec<u8>],
-        Try { first_master, waiting_since, limit, .. }: Try,
+        AttemptPlan { first_master, waiting_since, limit, .. }: AttemptPlan,
         cancel: &mut Cancel,
     ) -> Option<Result<Held, Vec<Vote>>> {
         let key = match &masters.delegate {

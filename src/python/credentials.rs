@@ -31,14 +31,14 @@ pub(super) struct CredentialProvider {
 }
 
 /// A provider that is to be asked, and the place for its answer.
-struct Question {
+struct CredentialRequest {
     ask: Arc<Py<PyAny>>,
     answer: LoginSlot,
     done: Arc<SocketWaker>,
 }
 
 /// The questions for the next thread that can run greenlets.
-static QUESTIONS: PerProcess<Mutex<Vec<Question>>> = PerProcess::new();
+static REQUESTS: PerProcess<Mutex<Vec<CredentialRequest>>> = PerProcess::new();
 
 impl Credentials for CredentialProvider {
     fn id(&self) -> usize {
@@ -48,11 +48,12 @@ impl Credentials for CredentialProvider {
     fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
         let answer = Arc::new(Mutex::new(unanswered()));
         let begun = socket_waker(handle).and_then(|(done, receiver)| {
-            let question = Question { ask: Arc::clone(&self.ask), answer: Arc::clone(&answer), done: Arc::new(done) };
+            let request =
+                CredentialRequest { ask: Arc::clone(&self.ask), answer: Arc::clone(&answer), done: Arc::new(done) };
             if greenlets::are_threads_patched() {
-                lock(QUESTIONS.current()).push(question);
+                lock(REQUESTS.current()).push(request);
             } else {
-                thread::Builder::new().name("redlock-login".into()).spawn(|| question.put())?;
+                thread::Builder::new().name("redlock-login".into()).spawn(|| request.put())?;
             }
             Ok(receiver)
         });
@@ -73,12 +74,12 @@ impl CredentialProvider {
 /// Asks the providers, in greenlets of this thread.
 pub(super) fn start_greenlets() {
     if greenlets::are_threads_patched() {
-        let questions = mem::take(&mut *lock(QUESTIONS.current()));
-        questions.into_iter().for_each(Question::put);
+        let requests = mem::take(&mut *lock(REQUESTS.current()));
+        requests.into_iter().for_each(CredentialRequest::put);
     }
 }
 
-impl Question {
+impl CredentialRequest {
     fn put(self) {
         // When the interpreter ends, no thread can attach to it.
         let why = match Python::try_attach(|py| self.start_thread(py)) {

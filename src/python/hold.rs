@@ -223,7 +223,7 @@ impl Slot {
     }
 
     /// Ends the hold of the last call of `acquire`. Returns its lease, and the result of [`Hold::end`].
-    fn let_go(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
+    fn prepare_release(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
         let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
         let occupant = self.own_or_newest(py)?.ok_or_else(|| refusal("it is not held"))?;
         let occupant = occupant.get();

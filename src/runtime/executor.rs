@@ -50,13 +50,13 @@ struct Shared {
     deferrals: Deferrals,
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
     sources: Mutex<Vec<Arc<Source>>>,
-    attention: Mutex<Attention>,
+    parked_time: Mutex<ParkedTime>,
     woken: Arc<Woken>,
 }
 
 /// How long the executor was not driven.
 #[derive(Default)]
-struct Attention {
+struct ParkedTime {
     parked_at: Option<Instant>,
     unattended: Duration,
 }
@@ -131,7 +131,7 @@ impl Handle {
     /// server.
     #[must_use]
     pub fn unattended(&self) -> Duration {
-        lock(&self.0.attention).unattended
+        lock(&self.0.parked_time).unattended
     }
 
     /// From now on, when another thread wakes a task, that also ends the wait of the host. This uses `host_waker`, or
@@ -288,7 +288,7 @@ impl Executor {
             deferrals: Deferrals::default(),
             spawned: Mutex::default(),
             sources: Mutex::default(),
-            attention: Mutex::default(),
+            parked_time: Mutex::default(),
             woken: Arc::new(Woken {
                 any: AtomicBool::new(true),
                 is_host_waiting: AtomicBool::new(false),
@@ -319,26 +319,26 @@ impl Executor {
 
     /// Records that the executor is driven again.
     pub fn unpark(&self) {
-        let mut attention = lock(&self.handle.0.attention);
-        if let Some(parked_at) = attention.parked_at.take() {
-            attention.unattended += self.handle.now().since(parked_at);
+        let mut parked_time = lock(&self.handle.0.parked_time);
+        if let Some(parked_at) = parked_time.parked_at.take() {
+            parked_time.unattended += self.handle.now().since(parked_at);
         }
     }
 
     /// Records that the executor is not driven until [`Executor::unpark`].
     pub fn park(&self) {
-        lock(&self.handle.0.attention).parked_at = Some(self.handle.now());
+        lock(&self.handle.0.parked_time).parked_at = Some(self.handle.now());
     }
 
     /// When [`Executor::park`] was called, if it is not driven since.
     #[must_use]
     pub fn parked_at(&self) -> Option<Instant> {
-        lock(&self.handle.0.attention).parked_at
+        lock(&self.handle.0.parked_time).parked_at
     }
 
     /// Records that the executor was not driven for `absent`, although [`Executor::park`] was not called.
     pub fn record_stall(&self, absent: Duration) {
-        lock(&self.handle.0.attention).unattended += absent;
+        lock(&self.handle.0.parked_time).unattended += absent;
     }
 
     /// What the tasks wait for. The host calls this just before it waits. If another thread has woken a task meanwhile,

@@ -110,7 +110,7 @@ class AsyncLease(BaseLease):
         Returns:
             An awaitable that waits for the servers, and raises :class:`LockLost` if the lock was not held until now.
         """
-        return self._finish_release(self._state.let_go())
+        return self._finish_release(self._state.prepare_release())
 
     def _finish_release(self, release: Operation | None, *, reports_loss: bool = False) -> Awaitable[None]:
         """Start the release of a lease that was let go, and return what waits for it."""

@@ -39,7 +39,7 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
         Raises:
             RuntimeError: there is no hold that :meth:`acquire` has made.
         """
-        lease, release = self._slot.let_go()
+        lease, release = self._slot.prepare_release()
         result: Awaitable[None] = lease._finish_release(release, reports_loss=True)
         self._release_task = lease._release_task if release else None
         return result

@@ -48,7 +48,7 @@ class Mutex(BaseMutex[Lease], Primitive):
             RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
             LockLost: the lease has run out, or the servers no longer have it. The hold has ended all the same.
         """
-        lease, release = self._slot.let_go()
+        lease, release = self._slot.prepare_release()
         lease._finish_release(release, reports_loss=True)
 
     def locked(self) -> bool:

@@ -46,7 +46,7 @@ const READ_ROUND_TRIPS: u32 = 3;
 
 /// How to make one try.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Try {
+pub(super) struct AttemptPlan {
     /// The permit to ask for, if a free one is known.
     pub(super) permit: Option<usize>,
     /// The master to ask before the others. If all contenders ask the same one first, they cannot split the votes.
@@ -57,7 +57,7 @@ pub(super) struct Try {
     pub(super) limit: Instant,
 }
 
-impl Try {
+impl AttemptPlan {
     /// A try that begins `now` and gets the time for its answers, even if the call's timeout is nearly over. Under
     /// overload, each call gets its turn just before its timeout. If those tries were cut short, none would succeed.
     pub(super) fn unhurried(now: Instant, timeout_at: Instant) -> Self {
@@ -125,7 +125,7 @@ impl<'a> Waiting<'a> {
 
     /// Waits until it is time for the next try. `votes` are the answers to the one before, if there was one. Returns
     /// `None` if the call has used up its time or its tries, or is cancelled.
-    pub(super) async fn next_try(&mut self, votes: Option<&[Vote]>, cancel: &mut Cancel) -> Option<Try> {
+    pub(super) async fn next_attempt(&mut self, votes: Option<&[Vote]>, cancel: &mut Cancel) -> Option<AttemptPlan> {
         let Schedule { masters, request, .. } = self.schedule;
         let is_refused = votes.is_none_or(|votes| is_contended(votes, request.quorum));
         let waiter = self.record_failure(votes, is_refused);
@@ -149,8 +149,8 @@ impl<'a> Waiting<'a> {
         let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
         self.first_master = first_master.filter(|_| may_split);
         let waiting_since = (!matches!(turn.position, Position::Queued(_))).then_some(self.start);
-        let unhurried = Try::unhurried(now, self.schedule.timeout_at);
-        Some(Try { permit: turn.permit, first_master: self.first_master, waiting_since, ..unhurried })
+        let unhurried = AttemptPlan::unhurried(now, self.schedule.timeout_at);
+        Some(AttemptPlan { permit: turn.permit, first_master: self.first_master, waiting_since, ..unhurried })
     }
 
     /// Records that the last round acquired the lock. If the call met no other client, the next one skips the queue.
@@ -226,7 +226,7 @@ impl<'a> Waiting<'a> {
     }
 
     /// Waits for the end of the retry delay, without a position in the queue.
-    async fn pause_outside_queue(&mut self, is_refused: bool, cancel: &mut Cancel) -> Option<Try> {
+    async fn pause_outside_queue(&mut self, is_refused: bool, cancel: &mut Cancel) -> Option<AttemptPlan> {
         if is_refused {
             self.close_gate();
         } else {
@@ -236,7 +236,7 @@ impl<'a> Waiting<'a> {
         self.schedule.pause(cancel).await;
         let limit = self.schedule.timeout_at;
         let is_in_time = !cancel.is_terminated() && self.schedule.masters.handle().now() < limit;
-        is_in_time.then_some(Try { permit: None, first_master: None, waiting_since: Some(self.start), limit })
+        is_in_time.then_some(AttemptPlan { permit: None, first_master: None, waiting_since: Some(self.start), limit })
     }
 
     /// Stops new readers, if this call is a writer.

@@ -120,12 +120,12 @@ fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
 /// What was last read from the system's store, and the state of its files then. To read it takes milliseconds.
 struct Cached {
     store: SystemStore,
-    looks: Vec<Looks>,
+    stamps: Vec<FileStamp>,
     trusted: Arc<[Trusted]>,
 }
 
 /// Inode, size and time of the last change. If one of them differs, the file or directory has changed.
-type Looks = Option<(u64, u64, SystemTime)>;
+type FileStamp = Option<(u64, u64, SystemTime)>;
 
 static CACHED: Mutex<Option<Cached>> = Mutex::new(None);
 
@@ -141,13 +141,13 @@ impl SystemStore {
     /// They are kept until a file or directory has changed. The mutex is never waited for: in a forked child, the
     /// thread that held it may be missing. Such a child reads the store each time.
     pub(super) fn trusted(&self) -> Arc<[Trusted]> {
-        let looks: Vec<Looks> = self.file.iter().chain(&self.directories).map(|path| looks(path)).collect();
+        let stamps: Vec<FileStamp> = self.file.iter().chain(&self.directories).map(|path| file_stamp(path)).collect();
         let Ok(mut cached) = CACHED.try_lock() else { return self.load() };
-        if let Some(cached) = cached.as_ref().filter(|cached| cached.store == *self && cached.looks == looks) {
+        if let Some(cached) = cached.as_ref().filter(|cached| cached.store == *self && cached.stamps == stamps) {
             return Arc::clone(&cached.trusted);
         }
         let trusted = self.load();
-        *cached = Some(Cached { store: self.clone(), looks, trusted: Arc::clone(&trusted) });
+        *cached = Some(Cached { store: self.clone(), stamps, trusted: Arc::clone(&trusted) });
         trusted
     }
 
@@ -166,7 +166,7 @@ impl SystemStore {
     }
 }
 
-fn looks(path: &Path) -> Looks {
+fn file_stamp(path: &Path) -> FileStamp {
     let metadata = fs::metadata(path).ok()?;
     Some((os::inode(&metadata), metadata.len(), metadata.modified().ok()?))
 }
