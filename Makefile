@@ -50,9 +50,9 @@ demo-picture: release # docs/img/demo.svg, from a real run
 test: $(TESTABLE) ## the Rust tests, a short simulation, and the Python tests on real servers
 	@.ci/total test-python test-rust
 
-check: dev $(WHEEL) ## slow tests, lints, types, documentation, recipes, planted bugs, other interpreters, dependents
+check: dev $(WHEEL) ## slow tests, lints, types, documentation, recipes, mutants, other interpreters, dependents
 	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py' \
-		'test-dependents lint check-groups test-schedules test-planted'
+		'test-dependents lint check-groups test-schedules test-mutants'
 
 dev: $(TESTABLE) .venv/.check # .venv with the engine and all tools; Python changes need no rebuild
 
@@ -132,16 +132,16 @@ lint-words: .venv/.check # spelling
 	$(BIN)/codespell --ignore-words-list=asend,optin,wronly --skip='*.so,__pycache__,tests/fuzz_corpus,tests/vendor' \
 		*.md *.toml .ci .github benches docs examples python src tests
 
-# These run in a copy of the package with mistakes that the simulation must find: tests/simulation/planted.diff.
-RUST_TESTS := cargo test --locked --quiet --features planted-bugs --manifest-path target/planted/Cargo.toml --target-dir target
+# These run in a copy of the package with mistakes that the simulation must find: tests/simulation/mutants.diff.
+RUST_TESTS := cargo test --locked --quiet --features mutants --manifest-path target/mutants/Cargo.toml --target-dir target
 
 # Short tests take longer to optimize than to run. They share the compiled dependencies of the engine in .venv.
 SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
 
-planted: | .venv/bin/python
-	$(BIN)/python tests/simulation/plant.py
+mutants: | .venv/bin/python
+	$(BIN)/python tests/simulation/mutate.py
 
-test-rust: .venv/.test # `test-planted` runs the skipped tests, with optimization
+test-rust: .venv/.test # `test-mutants` runs the skipped tests, with optimization
 	SEEDS=20 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
 		--skip broken_assumptions --skip replays --skip no_bytes_make
 	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SHORT_TESTS) --test simulation -- --ignored real_script
@@ -149,7 +149,7 @@ test-rust: .venv/.test # `test-planted` runs the skipped tests, with optimizatio
 test-schedules: # runs threads in many orders
 	$(SHORT_TESTS) --lib --features schedules schedules
 
-test-planted: planted # the long simulation and the models; neither depends on real time
+test-mutants: mutants # the long simulation and the models; neither depends on real time
 	nice -n 19 $(RUST_TESTS) --test '*'
 
 check-groups: | $(UV) # what `demo` and `test` install has wheels for each interpreter and platform
@@ -191,18 +191,18 @@ SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
-sim: planted # thousands of simulated worlds; SEED=n replays one (BUG=NoDrift, BROKEN=Forgets)
+sim: mutants # thousands of simulated worlds; SEED=n replays one (BUG=NoDrift, BROKEN=Forgets)
 	$(SIM) $(if $(SEED),no_world_breaks_a_rule) -- --nocapture
 
-soak: planted ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; FIRST_SEED=n repeats a run
+soak: mutants ## simulate new worlds for SECONDS=n (600 otherwise) or SEEDS=n; FIRST_SEED=n repeats a run
 	env FIRST_SEED=$(or $(FIRST_SEED),$$(date +%s%N)) $(if $(SEEDS),SEEDS=$(SEEDS),SECONDS=$(or $(SECONDS),600)) \
 		$(SOAK) --test simulation no_world_breaks_a_rule -- --nocapture
 
-model: planted # check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
+model: mutants # check all states of the fencing protocol within large bounds: takes minutes, and 8 GiB at most
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
 
-sim-docs: planted # the tables of docs/internals/simulation.md
-	WRITE_DOCS=1 PLANTED_SEEDS=5000 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
+sim-docs: mutants # the tables of docs/internals/simulation.md
+	WRITE_DOCS=1 MUTANT_SEEDS=5000 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
 
 chaos: $(TESTABLE) # real servers: random faults for SECONDS=120 (SEED=n), FAILOVERS=50, and a cluster (needs redis-cli)
 	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))

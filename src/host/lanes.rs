@@ -179,7 +179,7 @@ mod tests {
     fn the_driver_goes_on_with_a_call_after_a_panic() {
         let begun = Arc::new(AtomicUsize::new(0));
         let operation = move |_: SessionContext, _: Cancel| async move {
-            assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "as planted");
+            assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "deliberate panic");
         };
         let wait = |sources: &[Arc<Source>], timeout| blocking::poll(sources, timeout).map(drop);
         let ended = Pool::default().current().run_on_driver(&Arc::default(), blocking::host_waker, operation, wait);

@@ -11,7 +11,7 @@ pub const EPOCH: Nanos = 1_700_000_000 * SECOND;
 
 const MINUTE_US: u64 = 60_000_000;
 
-/// A fencing script as it was sent. It is the engine's own, or has the planted mistake in it.
+/// A fencing script as it was sent. It is the engine's own, or has the mutant in it.
 #[derive(Debug, Clone, Copy)]
 pub struct Script {
     acquires: bool,

@@ -162,7 +162,7 @@ impl Plan {
         if self.mixes_ttls > 0.0 { 4 * self.ttl_ms } else { self.ttl_ms }
     }
 
-    /// Draws the plan of `seed`. It does not depend on the planted bug.
+    /// Draws the plan of `seed`. It does not depend on the mutant.
     pub fn new(seed: u64, broken: Option<Broken>) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let masters: Vec<_> = (0..random.random_range(1..=7)).map(|_| (kind(&mut random), ppm(&mut random))).collect();

@@ -10,7 +10,7 @@ use super::resp::{Protocol, Request, bulk, integer};
 use super::time::MS;
 use super::world::World;
 
-/// The changes of the script for planted bugs: a part of its text, and what takes its place.
+/// The changes of the script for mutants: a part of its text, and what takes its place.
 const OWN_DEADLINE: (&str, &str) = ("math.max(last, deadline)", "deadline");
 const ANY_READER_FREES: (&str, &str) = ("if last > now then", "if not is_leaving then");
 

@@ -37,7 +37,7 @@ fn broken_from_environment() -> Option<Broken> {
     BROKEN.iter().find_map(|(broken, _)| broken.filter(|broken| format!("{broken:?}") == name))
 }
 
-#[cfg(not(feature = "planted-bugs"))]
+#[cfg(not(feature = "mutants"))]
 const fn bug_from_environment() -> Option<Bug> {
     None
 }
@@ -58,8 +58,8 @@ pub fn broken_table(rows: &[(Option<Broken>, Run)]) -> String {
     table
 }
 
-#[cfg(feature = "planted-bugs")]
-mod planted_bugs {
+#[cfg(feature = "mutants")]
+mod mutants {
     use super::{Bug, Rule, Run, Seeds, Write, into_docs, runner};
 
     pub fn bug_from_environment() -> Option<Bug> {
@@ -72,7 +72,7 @@ mod planted_bugs {
         )
     }
 
-    /// The results of the seeds with a planted bug.
+    /// The results of the seeds with a mutant.
     pub struct Row {
         pub bug: Bug,
         pub with: Run,
@@ -85,23 +85,23 @@ mod planted_bugs {
     }
 
     /// Runs the same seeds with every bug.
-    pub fn planted(seeds: Seeds) -> Vec<Row> {
-        let planted = |&bug: &Bug| {
+    pub fn mutants(seeds: Seeds) -> Vec<Row> {
+        let run_mutant = |&bug: &Bug| {
             let with = runner::run(seeds, Some(bug), None);
             println!("{bug:?}: {with}, first SEED={:?}", with.failures.keys().next());
             Row { bug, with }
         };
         let only = bug_from_environment();
-        Bug::ALL.iter().filter(|bug| only.is_none_or(|only| only == **bug)).map(planted).collect()
+        Bug::ALL.iter().filter(|bug| only.is_none_or(|only| only == **bug)).map(run_mutant).collect()
     }
 
-    pub fn planted_table(rows: &[Row]) -> String {
-        let mut table = "| planted | seeds | found in | two holders | found by |\n|---|---|---|---|---|\n".to_owned();
+    pub fn mutant_table(rows: &[Row]) -> String {
+        let mut table = "| mutant | seeds | found in | two holders | found by |\n|---|---|---|---|---|\n".to_owned();
         for row in rows {
             let (seeds, two) = (row.with.seeds, row.with.two_holders());
             writeln!(table, "| {:?} | {seeds} | {} | {two} | {} |", row.bug, row.found(), rules(&row.with)).unwrap();
         }
-        into_docs("planted", &table);
+        into_docs("mutants", &table);
         table
     }
 
@@ -111,8 +111,8 @@ mod planted_bugs {
     }
 }
 
-#[cfg(feature = "planted-bugs")]
-pub use planted_bugs::{bug_from_environment, planted, planted_table};
+#[cfg(feature = "mutants")]
+pub use mutants::{bug_from_environment, mutant_table, mutants};
 
 /// Writes `table` into the documentation, between its markers, if `WRITE_DOCS` is set.
 fn into_docs(name: &str, table: &str) {

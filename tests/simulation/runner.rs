@@ -32,7 +32,7 @@ impl Seeds {
     }
 
     /// The same seeds, but only until `enough` have failed.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "mutants")]
     pub const fn until(self, enough: usize) -> Self {
         Self { enough, ..self }
     }
@@ -162,12 +162,12 @@ impl fmt::Display for Run {
 
 /// Runs one seed.
 pub fn one(seed: u64, bug: Option<Bug>, broken: Option<Broken>, traced: bool) -> Outcome {
-    #[cfg(feature = "planted-bugs")]
-    redlock::planted::plant(bug);
+    #[cfg(feature = "mutants")]
+    redlock::mutants::activate(bug);
     let world = || World::new(Plan::new(seed, broken), bug, traced).run();
     let outcome = catch_unwind(AssertUnwindSafe(world));
-    #[cfg(feature = "planted-bugs")]
-    redlock::planted::plant(None);
+    #[cfg(feature = "mutants")]
+    redlock::mutants::activate(None);
     outcome.unwrap_or_else(|panic| {
         println!("SEED={seed} panicked");
         std::panic::resume_unwind(panic)

@@ -50,7 +50,7 @@ pub enum Event {
     Break { client: usize, master: usize },
     /// A paused client continues.
     Resume { client: usize },
-    /// The protocol library with the planted bug stops waiting for the reply to a command.
+    /// The protocol library with the mutant stops waiting for the reply to a command.
     Forget { conn: usize, command: u64 },
     /// By now, an operation that has ended must have left nothing on masters that can be reached.
     LookForKey { key: Vec<u8> },

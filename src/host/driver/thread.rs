@@ -483,7 +483,7 @@ mod tests {
         let driver = Arc::default();
         let (other, other_heard) = lease(60_000, || ());
         renew(&driver, &other);
-        let (broken, _heard) = due_lease(|| panic!("as planted"));
+        let (broken, _heard) = due_lease(|| panic!("deliberate panic"));
         renew(&driver, &broken);
         assert_eq!(other_heard.recv_timeout(LONG), Ok("lost"));
         let (next, next_heard) = due_lease(|| ());
@@ -496,7 +496,7 @@ mod tests {
         let driver = Arc::default();
         let (open, gate) = channel();
         call(&driver, move || gate.recv().unwrap()); // the thread takes up the next two together
-        call(&driver, || panic!("as planted"));
+        call(&driver, || panic!("deliberate panic"));
         let (lease, woken) = due_lease(|| ());
         renew(&driver, &lease);
         open.send(()).unwrap();

@@ -1,4 +1,4 @@
-"""Copy the package into `target/planted`, with the mistakes of `planted.diff` in it.
+"""Copy the package into `target/mutants`, with the mistakes of `mutants.diff` in it.
 
 The copy makes none of them until a test switches one on. The engine itself contains no test code.
 """
@@ -10,12 +10,12 @@ from collections import defaultdict
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-COPY = ROOT / "target" / "planted"
+COPY = ROOT / "target" / "mutants"
 
 # The code that replaces an expression of the engine, and the module that the simulation uses.
-CHOICE = "if crate::planted::is(crate::planted::Bug::{bug}) {{ {code} }} else "
+CHOICE = "if crate::mutants::is(crate::mutants::Bug::{bug}) {{ {code} }} else "
 SWITCH = """\
-//! The mistakes of `tests/simulation/planted.diff`, and the switch for them.
+//! The mistakes of `tests/simulation/mutants.diff`, and the switch for them.
 
 use std::cell::Cell;
 
@@ -30,17 +30,17 @@ impl Bug {{
 }}
 
 thread_local! {{
-    static PLANTED: Cell<Option<Bug>> = const {{ Cell::new(None) }};
+    static ACTIVE: Cell<Option<Bug>> = const {{ Cell::new(None) }};
 }}
 
 /// Makes this mistake, and no other, in this thread from now on.
-pub fn plant(bug: Option<Bug>) {{
-    PLANTED.set(bug);
+pub fn activate(bug: Option<Bug>) {{
+    ACTIVE.set(bug);
 }}
 
 /// Whether to make this mistake.
 pub(crate) fn is(bug: Bug) -> bool {{
-    PLANTED.get() == Some(bug)
+    ACTIVE.get() == Some(bug)
 }}
 """
 
@@ -54,13 +54,13 @@ def find(source: str, function: str, code: str) -> tuple[int, int]:
     pattern = re.compile(r"\s*".join(re.escape(word) for word in re.findall(r"\w+|\W", code) if not word.isspace()))
     found = [match.span() for match in pattern.finditer(source, start, end)]
     if len(found) != 1:
-        raise SystemExit(f"planted.diff: stands {len(found)} times in {function or 'the file'}, not once: {code}")
+        raise SystemExit(f"mutants.diff: stands {len(found)} times in {function or 'the file'}, not once: {code}")
     return found[0]
 
 
-def planted() -> dict[str, str]:
+def mutants() -> dict[str, str]:
     """Return the files of the copy that differ from the package."""
-    notes = re.sub(r"^#.*\n", "", Path(__file__).with_name("planted.diff").read_text(), flags=re.MULTILINE)
+    notes = re.sub(r"^#.*\n", "", Path(__file__).with_name("mutants.diff").read_text(), flags=re.MULTILINE)
     bugs: dict[str, str] = {}
     changes: dict[str, dict[tuple[int, int], str]] = defaultdict(lambda: defaultdict(str))
     for note in notes.strip().split("\n\n"):
@@ -78,8 +78,8 @@ def planted() -> dict[str, str]:
             source = f"{source[:start]}({choice}{{ {source[start:end]} }}){source[end:]}"
         files[file] = source
     variants = "".join(f"    /// {what}\n    {bug},\n" for bug, what in bugs.items())
-    files["src/planted.rs"] = SWITCH.format(variants=variants, all=", ".join(f"Self::{bug}" for bug in bugs))
-    files["src/lib.rs"] = f"#![allow(unused)]{(ROOT / 'src/lib.rs').read_text()}pub mod planted;\n"
+    files["src/mutants.rs"] = SWITCH.format(variants=variants, all=", ".join(f"Self::{bug}" for bug in bugs))
+    files["src/lib.rs"] = f"#![allow(unused)]{(ROOT / 'src/lib.rs').read_text()}pub mod mutants;\n"
     return files
 
 
@@ -105,4 +105,4 @@ def write_copy(copy: Path, changed: dict[str, str]) -> None:
 
 
 if __name__ == "__main__":
-    write_copy(COPY, planted())
+    write_copy(COPY, mutants())
