@@ -5,8 +5,9 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import AsyncContextDecorator, ContextDecorator
 from datetime import timedelta
+from enum import Enum, auto
 from types import CoroutineType
-from typing import Any, Literal, NoReturn, TypeAlias, TypeVar
+from typing import Any, NoReturn, TypeAlias, TypeVar
 
 from redlock._redlock import Options, seconds
 
@@ -25,6 +26,13 @@ longest of this program), or ``None``."""
 
 NO_TTL: Any = ...
 NO_GUARDS: Guards = (None, 0)
+
+
+class SuspendingKind(Enum):
+    """A kind of function whose body does not run when the function is called."""
+
+    COROUTINE = auto()
+    GENERATOR = auto()  # synchronous or asynchronous
 
 
 def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
@@ -53,15 +61,15 @@ def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Param
     return signature_of(function).parameters
 
 
-def suspending_kind(function: Any) -> Literal["async", "a generator"] | None:
+def suspending_kind(function: Any) -> SuspendingKind | None:
     """Return the kind of a function whose call does not run it. Decorators may hide that."""
     for called in (function, type(function).__call__):
         if not isinstance(getattr(getattr(called, "__code__", None), "co_flags", 0), int):
             continue  # the mock of a function, whose flags would seem to be of every kind
         if inspect.iscoroutinefunction(called):
-            return "async"
+            return SuspendingKind.COROUTINE
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
-            return "a generator"
+            return SuspendingKind.GENERATOR
     return None
 
 
@@ -76,8 +84,9 @@ def checked_options(options: Any, *, allows_async: bool) -> Options:
 def _check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> None:
     """Reject an ``on_lost`` callback that would otherwise fail only when the lock is lost, with a ``TypeError``."""
     kind = suspending_kind(callback)
-    if kind and not (allows_async and kind == "async"):
-        raise TypeError(f"on_lost: {callback!r:.80} is {kind}, so a call would not run it")
+    if kind and not (allows_async and kind is SuspendingKind.COROUTINE):
+        what = "async" if kind is SuspendingKind.COROUTINE else "a generator"
+        raise TypeError(f"on_lost: {callback!r:.80} is {what}, so a call would not run it")
     try:
         signature = signature_of(callback, follow_wrapped=False)  # a decorator may supply arguments of its own
     except (TypeError, ValueError):  # some built-in functions and mocks have no signature
@@ -94,7 +103,7 @@ def check_plain_function(function: Callable[..., Any]) -> None:
     """Refuse a function that a lock of :class:`redlock.Redlock` cannot decorate, with a ``TypeError``."""
     if not callable(function):
         raise TypeError(f"a lock decorates a function, not {function!r:.80}")
-    if (kind := suspending_kind(function)) == "async":
+    if (kind := suspending_kind(function)) is SuspendingKind.COROUTINE:
         raise TypeError(f"{function!r} is async: use a lock of AsyncRedlock, since Redlock would block the event loop")
     if kind:
         is_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
@@ -106,7 +115,7 @@ def check_async_function(function: Callable[..., Any]) -> None:
     """Refuse a function that a lock of :class:`redlock.AsyncRedlock` cannot decorate, with a ``TypeError``."""
     # A decorator may hide that the function is async, or may have made a plain function async.
     kind = suspending_kind(inspect.unwrap(function, stop=lambda each: suspending_kind(each) is not None))
-    if kind == "a generator":
+    if kind is SuspendingKind.GENERATOR:
         raise TypeError(f"{function!r} is a generator: it would run after the release; take the lock in its body")
     if not kind:
         raise TypeError(f"{function!r} is no async function: use a lock of Redlock for a synchronous one")

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from redlock._core.status import describe_holders
+from redlock._core.status import describe_holders, majority_holders
 from redlock._core.types import Encodable, NotObtained, Reason, as_text
 from redlock._redlock import Outcome
 
@@ -146,16 +146,9 @@ def refusal_reason(outcome: Outcome) -> NotObtained:
 
 
 def refusal(
-    name: Any,
-    outcome: Outcome,
-    prefix: Encodable = "",
-    message: str | None = None,
-    obstacles: Iterable[tuple[str, str]] = (),
+    name: Any, outcome: Outcome, prefix: Encodable = "", message: str | None = None, *, is_reader: bool = False
 ) -> CannotObtainLock:
-    """Return the exception for a call that has failed.
-
-    ``obstacles`` pairs a description of holders with what to say instead, if a caller that waits may be the cause.
-    """
+    """Return the exception for a failed call. ``message``, if given, replaces the default message."""
     failed = failures(outcome)
     votes = list(zip(outcome.names, outcome.votes, strict=False))
     causes = describe_failures(outcome) or "the grants came after the ttl was over"
@@ -163,16 +156,24 @@ def refusal(
     if outcome.reason == "unfenced":
         kind, what = FencingUnavailable, f"no fencing token for lock {shown(name, prefix)}: {causes}"
     elif outcome.reason == "contended":
-        holders = describe_holders(outcome)
-        state = dict(obstacles).get(holders, f"is held by {holders}")
-        if outcome.is_timeout and holders == "others":  # it may be free by now
-            state = "was not granted in time: others held it, or were ahead in the queue"
-        kind, what = LockContended, f"lock {shown(name, prefix)} {state}"
+        kind, what = LockContended, f"lock {shown(name, prefix)} {_describe_contention(outcome, is_reader=is_reader)}"
         what += f"; {causes}" if failed else ""
     else:
         servers = "a majority of the Redis servers" if len(outcome.names) > 1 else "Redis"
         kind, what = QuorumUnavailable, f"cannot use {servers} for lock {shown(name, prefix)}: {causes}"
     return kind(message or what, name=name, reason=refusal_reason(outcome), servers=votes, failed=failed)
+
+
+def _describe_contention(outcome: Outcome, *, is_reader: bool) -> str:
+    """Return the part of a :class:`LockContended` message that follows the lock name."""
+    holders = majority_holders(outcome)
+    if not holders:
+        if outcome.is_timeout:  # the lock may be free by now
+            return "was not granted in time: others held it, or were ahead in the queue"
+        return "has a writer that holds it or waits" if is_reader else "is held by others"
+    if is_reader and holders[0].state == "shared":  # readers do not block each other
+        return "has a writer that waits"
+    return f"is held by {describe_holders(holders)}"
 
 
 def check_available(name: object, *outcomes: Outcome) -> None:

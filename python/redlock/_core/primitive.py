@@ -38,7 +38,6 @@ class BasePrimitive(Unpicklable, Generic[L]):
 
     _blocks: bool  # whether a wait blocks the thread
     _role: Literal["reader", "writer"] | None = None
-    _obstacles: Sequence[tuple[str, str]] = ()  # for `refusal`
     _lease_class: type[L]
     _permits: Sequence[Encodable] = ()
 
@@ -125,7 +124,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
     def _refusal(self, route: BaseRoute, operation: Operation, outcome: Outcome) -> CannotObtainLock:
         cause = outcome.reason == "contended" and self._self_deadlock(route, operation)
         message = f"cannot take lock {self.name!r:.80}: {cause}" if cause else None
-        return refusal(self.name, outcome, self._manager.prefix, message, self._obstacles)
+        return refusal(self.name, outcome, self._manager.prefix, message, is_reader=self._role == "reader")
 
     def _lease_of(self, route: BaseRoute, operation: Operation, outcome: Outcome, hold: Hold) -> L:
         """Make the lease of a grant.

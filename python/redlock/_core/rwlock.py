@@ -16,7 +16,6 @@ class BaseReader(BasePrimitive[L]):
     """The readers' side. Each read has a lease of its own, also a nested one."""
 
     _role = "reader"
-    _obstacles = (("readers", "has a writer that waits"), ("others", "has a writer that holds it or waits"))
 
     def __repr__(self) -> str:
         return f"<redlock read lock {self.name!r:.80}>"

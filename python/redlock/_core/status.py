@@ -167,14 +167,17 @@ def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
     return holder._replace(state="shared" if key == SHARED_MARKER else "unverified", digest=digest(key))
 
 
-def describe_holders(outcome: Outcome) -> str:
-    """Return who held a lock on a majority when a call gave up waiting for it, and for how long."""
+def majority_holders(outcome: Outcome) -> list[Holder]:
+    """Return the holders found on a majority of servers when an acquisition gave up, oldest first."""
     quorum = majority(len(outcome.names))
     # The engine has read no TTLs, so each key that has the form of a lock counts as one.
     found = holders_by_name(((name, key, kind, 0) for name, key, kind, _ in outcome.entries), quorum)
-    if not (holders := [holder for holder in found.values() if holder.servers >= quorum]):
-        return "others"
-    oldest = min(holders, key=oldest_first)
+    return sorted((holder for holder in found.values() if holder.servers >= quorum), key=oldest_first)
+
+
+def describe_holders(holders: Sequence[Holder]) -> str:
+    """Describe a non-empty result of :func:`majority_holders`: the oldest holder, and its age if known."""
+    oldest = holders[0]
     if oldest.age is None:
         return str(oldest)
     who = f"the min_hold of {oldest}" if oldest.state == "min_hold" else oldest

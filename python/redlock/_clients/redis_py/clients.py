@@ -25,7 +25,7 @@ import redis.connection
 import redis.sentinel
 
 from redlock._clients.redis_py.logins import SharedProvider
-from redlock._core.checks import is_pipeline, parameters_of, suspending_kind
+from redlock._core.checks import SuspendingKind, is_pipeline, parameters_of, suspending_kind
 from redlock._core.types import InMemory, Item, SupportsSetEval, UrlWithOptions
 from redlock._redlock import Endpoint
 
@@ -286,7 +286,7 @@ def _has_async_client(item: Item) -> bool:
 def _is_async(item: object) -> bool:
     bases = item.__class__.__mro__  # for a mock with a spec, this differs from `type`
     return any(base.__module__.startswith(("redis.asyncio", "valkey.asyncio")) for base in bases) or all(
-        suspending_kind(getattr(item, name, None)) == "async" for name in ("set", "eval")
+        suspending_kind(getattr(item, name, None)) is SuspendingKind.COROUTINE for name in ("set", "eval")
     )
 
 
