@@ -84,6 +84,10 @@ pub enum Error {
     /// The master answered with this error.
     #[error("{0}")]
     Reply(Arc<str>),
+    /// The master replied, but the reply has the wrong type or does not confirm replication. The message is written by
+    /// this library, so unlike that of [`Error::Reply`], it is never matched against keywords.
+    #[error("{0}")]
+    UnusableReply(Arc<str>),
 }
 
 /// Why the vote of a master does not count for now.
@@ -111,6 +115,12 @@ impl Error {
     #[must_use]
     pub const fn is_failure(&self) -> bool {
         !matches!(self, Self::NotSent | Self::NotAwaited)
+    }
+
+    /// Returns whether the master did reply, either with an error or with an unusable reply.
+    #[must_use]
+    pub const fn is_reply(&self) -> bool {
+        matches!(self, Self::Reply(_) | Self::UnusableReply(_))
     }
 
     /// Whether the master answered with an error that will pass by itself.
@@ -177,6 +187,12 @@ impl Error {
     #[must_use]
     pub fn reply(error: &dyn std::fmt::Display) -> Self {
         Self::Reply(one_line(&error.to_string()).into())
+    }
+
+    /// Creates an [`Error::UnusableReply`] with `message`, shortened to one log line.
+    #[must_use]
+    pub fn unusable_reply(message: &dyn std::fmt::Display) -> Self {
+        Self::UnusableReply(one_line(&message.to_string()).into())
     }
 }
 
@@ -273,6 +289,15 @@ mod tests {
         ] {
             let error = Error::reply(&text);
             assert_eq!((error.is_transient(), error.may_be_executed()), (is_transient, may_be_executed), "{text}");
+        }
+    }
+
+    #[test]
+    fn our_own_messages_are_not_classified_by_their_words() {
+        for word in ["timeout", "unavailable", "refused", "WRONGTYPE"] {
+            let error = crate::wire::script::unexpected(word, &redis::Value::Nil);
+            assert!(error.is_reply() && error.may_be_executed(), "{error}");
+            assert!(!error.is_transient() && !error.is_wrong_type(), "{error}");
         }
     }
 

@@ -95,5 +95,5 @@ async fn batch(
 }
 
 fn parse_batch(reply: Value) -> Result<(u64, Vec<Vec<u8>>), Error> {
-    redis::from_redis_value(reply).map_err(|_| Error::reply(&"unexpected reply to SCAN"))
+    redis::from_redis_value(reply).map_err(|_| Error::unusable_reply(&"unexpected reply to SCAN"))
 }

@@ -322,7 +322,7 @@ impl Health {
         let mut record = lock(&self.record);
         record.failures = 0;
         record.is_overdue = false;
-        if record.reported.take_if(|reported| !matches!(reported, Error::Reply(_))).is_some() {
+        if record.reported.take_if(|reported| !reported.is_reply()).is_some() {
             self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
         }
     }
@@ -361,7 +361,9 @@ impl Health {
     }
 
     fn report(&self, record: &mut Record, error: &Error) {
-        let same = |reported: &Error| std::mem::discriminant(reported) == std::mem::discriminant(error);
+        let same = |reported: &Error| {
+            std::mem::discriminant(reported) == std::mem::discriminant(error) || reported.is_reply() && error.is_reply()
+        };
         if !record.reported.as_ref().is_some_and(same) {
             let level = if matches!(error, Error::Setup(_) | Error::Denied(_)) { Level::Error } else { Level::Warning };
             self.event_log.push(level, format!("{}; it grants no locks until it works", self.describe(error)));

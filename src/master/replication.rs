@@ -56,10 +56,12 @@ impl<'a> Replication<'a> {
         let required = self.health.guards().min_replicas;
         let error = match wait.await.unwrap_or(Err(Error::Closed))? {
             Value::Int(count) if count >= required.into() => return Ok(()),
-            Value::Int(count) => {
-                Error::reply(&format_args!("too few replicas: {count} confirmed the lock, min_replicas is {required}"))
+            Value::Int(count) => Error::unusable_reply(&format_args!(
+                "too few replicas: {count} confirmed the lock, min_replicas is {required}"
+            )),
+            Value::ServerError(error) => {
+                Error::unusable_reply(&format_args!("min_replicas needs WAIT: {}", Error::from(error)))
             }
-            Value::ServerError(error) => Error::reply(&format_args!("min_replicas needs WAIT: {}", Error::from(error))),
             other => unexpected("WAIT", &other),
         };
         self.health.answered_with(&error);

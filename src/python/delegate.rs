@@ -230,7 +230,8 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
             _ => error,
         })
     } else {
-        reply.extract().map(Value::Int).map_err(|_| Error::reply(&format_args!("unexpected reply: a {}", kind())))
+        let unexpected = |_| Error::unusable_reply(&format_args!("unexpected reply: a {}", kind()));
+        reply.extract().map(Value::Int).map_err(unexpected)
     }
 }
 

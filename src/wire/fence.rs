@@ -97,7 +97,7 @@ pub fn reply(reply: Value) -> Result<Reply, Error> {
         Value::Array(items) => parse(&items),
         _ => None,
     }
-    .ok_or_else(|| Error::reply(&"unexpected reply to a fencing script"))
+    .ok_or_else(|| Error::unusable_reply(&"unexpected reply to a fencing script"))
 }
 
 /// Why a master has not answered one of the scripts.
@@ -215,10 +215,10 @@ mod tests {
             b"*3\r\n:1\r\n:1\r\n:7\r\n",
             b"*3\r\n:1\r\n:1\r\n$2\r\n-7\r\n",
             b"*3\r\n:1\r\n:1\r\n$20\r\n99999999999999999999\r\n",
-            b"-OOM command not allowed\r\n",
         ] {
-            assert!(matches!(answer(line), Err(Error::Reply(_))), "{}", line.escape_ascii());
+            assert!(matches!(answer(line), Err(Error::UnusableReply(_))), "{}", line.escape_ascii());
         }
+        assert!(matches!(answer(b"-OOM command not allowed\r\n"), Err(Error::Reply(_))));
     }
 
     #[test]
