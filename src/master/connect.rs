@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 
 use futures_util::future::{join, join4};
@@ -17,7 +18,7 @@ use crate::master::health::Health;
 use crate::master::identity::{ask_topology, identify};
 use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
-use crate::net::tls;
+use crate::net::tls::{self, HandshakeError};
 use crate::runtime::{Handle, Stream, on_heap};
 use crate::wire::script::{CompareAndDelete, refuses, unexpected};
 
@@ -124,27 +125,29 @@ async fn connect_over(
 
 /// Opens a byte stream to the address of the endpoint, with TLS if that is set.
 async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
-    match open_once(endpoint, handle).await {
+    let opened = match open_once(endpoint, handle).await? {
         // A server sends this alert if it shares no algorithm with rustls, but also during a passing fault.
-        Err(Error::UnsupportedTls(why)) if why.contains("HandshakeFailure") => open_once(endpoint, handle).await,
+        Err(error) if matches!(HandshakeError::of(&error), Some(HandshakeError::Alert(_))) => {
+            open_once(endpoint, handle).await?
+        }
         first => first,
-    }
+    };
+    opened.map_err(|error| {
+        let message = one_line(&error.to_string()).into();
+        match (error.kind(), HandshakeError::of(&error)) {
+            (io::ErrorKind::Unsupported, _) => Error::UnsupportedTls(message),
+            (io::ErrorKind::InvalidInput, _) | (_, Some(HandshakeError::Rejected(_))) => Error::Denied(message),
+            _ => setup_error(&error.into()),
+        }
+    })
 }
 
-async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
+/// Makes one attempt for [`open`]. The outer error comes from connecting, and the inner one from the TLS handshake.
+async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<io::Result<Stream>, Error> {
     let stream = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
     let stream = stream.map_err(|error| setup_error(&error.into()))?;
-    let (Some(tls), Address::Tcp { host, .. }) = (&endpoint.tls, &endpoint.address) else { return Ok(stream) };
-    match tls::connect(tls, host, stream).await {
-        Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
-            Err(Error::UnsupportedTls(one_line(&error.to_string()).into()))
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
-            Err(Error::Denied(one_line(&error.to_string()).into()))
-        }
-        Err(error) => Err(setup_error(&error.into())),
-    }
+    let (Some(tls), Address::Tcp { host, .. }) = (&endpoint.tls, &endpoint.address) else { return Ok(Ok(stream)) };
+    Ok(tls::connect(tls, host, stream).await.map(|stream| Box::new(stream) as Stream))
 }
 
 /// Logs in to a server of any kind, in RESP3 if it speaks that. Returns the connection and its protocol.

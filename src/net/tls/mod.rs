@@ -67,23 +67,44 @@ impl ByteStream for TlsStream<Stream> {
     }
 }
 
+/// The cause inside an error from [`connect`], for the handshake failures that callers handle specially.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    /// The verifier rejected the server's certificate, or the server requires a client certificate.
+    #[error("{0}")]
+    Rejected(String),
+    /// The server sent a `handshake_failure` alert. The error's kind is `Unsupported`, but the cause may be transient.
+    #[error("{0}")]
+    Alert(String),
+}
+
+impl HandshakeError {
+    /// Returns the cause inside `error`, or `None` if `error` is any other failure.
+    pub(crate) fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
 /// Gives the verifier's own reasons their text, and tells what rustls does not support from what it refuses.
 fn explained(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
+    let rejected = |why| io::Error::new(error.kind(), HandshakeError::Rejected(why));
+    let unsupported = || format!("rustls does not support the form or an algorithm of its certificate ({error})");
     match error.get_ref()?.downcast_ref::<Error>()? {
         // TLS 1.2 has no alert of its own for this.
         Error::AlertReceived(AlertDescription::HandshakeFailure) if lacks_certificate => {
-            Some(io::Error::new(error.kind(), "the server demands a client certificate: set ssl_certfile"))
+            Some(rejected("the server demands a client certificate: set ssl_certfile".into()))
         }
-        Error::Other(refusal) => Some(io::Error::new(error.kind(), format!("invalid peer certificate: {refusal}"))),
+        Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            Some(io::Error::new(io::ErrorKind::Unsupported, HandshakeError::Alert(unsupported())))
+        }
+        Error::Other(refusal) => Some(rejected(format!("invalid peer certificate: {refusal}"))),
         Error::InvalidCertificate(
             CertificateError::BadEncoding
             | CertificateError::Other(_)
             | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
         )
-        | Error::PeerMisbehaved(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)
-        | Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            let why = format!("rustls does not support the form or an algorithm of its certificate ({error})");
-            Some(io::Error::new(io::ErrorKind::Unsupported, why))
+        | Error::PeerMisbehaved(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme) => {
+            Some(io::Error::new(io::ErrorKind::Unsupported, unsupported()))
         }
         _ => None,
     }
