@@ -63,13 +63,13 @@ def test_doctor_can_ask_the_nodes_of_a_cluster(doctor):
     finally:
         cluster.stop()
     others = [each for each in found if each[:2] != ("latency", "warning")]  # this machine may be busy
-    assert others == [("same-server", "wrong", None)]
+    assert others == [("same-server", "error", None)]
 
 
 def test_doctor_with_read_only_writes_nothing(masters, doctor):
     servers = masters(3)
     before = [server.info("rdb_changes_since_last_save") for server in servers]
-    assert doctor(*places(servers), "--read-only", ignore=(*QUIET, "rights")) == (0, [])
+    assert doctor(*places(servers), "--read-only", ignore=(*QUIET, "acl")) == (0, [])
     assert before == [server.info("rdb_changes_since_last_save") for server in servers]
     doctor(*places(servers))
     assert before != [server.info("rdb_changes_since_last_save") for server in servers]
@@ -83,14 +83,14 @@ def test_doctor_warns_of_an_even_number_of_servers(masters, doctor, count):
 def test_doctor_treats_one_server_as_the_ordinary_case(masters, run):
     code, out, _ = run("doctor", masters(1)[0].url, "--ignore=persistence", "--ignore=latency")
     assert code == 0
-    assert "ok reach: the server answers" in out
+    assert "ok connectivity: the server answers" in out
     assert [word for word in ("servers", " each ", "machines", "twice") if word in out] == []
 
 
 def test_doctor_finds_one_server_under_two_names(masters, doctor):
     first, second = masters(2)
     code, found = doctor(first.url, f"{first.url}/1", second.url)
-    assert (code, found) == (2, [("same-server", "wrong", None)])
+    assert (code, found) == (2, [("same-server", "error", None)])
 
 
 def test_doctor_warns_of_servers_on_one_machine(masters, doctor):
@@ -101,35 +101,35 @@ def test_doctor_warns_of_servers_on_one_machine(masters, doctor):
 def test_doctor_finds_a_server_that_is_down(masters, doctor):
     servers = masters(3)
     servers[1].kill()
-    assert doctor(*places(servers)) == (2, [("reach", "wrong", name(servers[1]))])
+    assert doctor(*places(servers)) == (2, [("connectivity", "error", name(servers[1]))])
 
 
 def test_doctor_finds_that_the_only_server_is_down(masters, doctor):
     (server,) = masters(1)
     server.kill()
-    assert doctor(server.url, ignore=()) == (2, [("reach", "wrong", name(server))])
+    assert doctor(server.url, ignore=()) == (2, [("connectivity", "error", name(server))])
 
 
 @pytest.mark.slow
 def test_doctor_finds_a_server_that_hangs(masters, doctor):
     servers = masters(3)
     servers[1].freeze()
-    assert doctor(*places(servers)) == (2, [("reach", "wrong", name(servers[1]))])
+    assert doctor(*places(servers)) == (2, [("connectivity", "error", name(servers[1]))])
 
 
 def test_doctor_finds_a_wrong_password(spawn, doctor):
     server = spawn(password="right")
     code, found = doctor(f"redis://:wrong@127.0.0.1:{server.port}", ignore=())
-    assert (code, found) == (2, [("reach", "wrong", name(server))])
+    assert (code, found) == (2, [("connectivity", "error", name(server))])
 
 
 def test_doctor_finds_a_server_that_is_a_replica(masters, doctor):
     servers = masters(3)
     servers[2].admin.replicaof(servers[1].host, str(servers[1].port))
-    code, found = doctor(*places(servers), ignore=(*QUIET, "failover", "reach"))
+    code, found = doctor(*places(servers), ignore=(*QUIET, "failover", "connectivity"))
     assert code == 2
-    assert ("role", "wrong", name(servers[2])) in found
-    assert ("trial", "wrong", name(servers[2])) in found  # read-only
+    assert ("role", "error", name(servers[2])) in found
+    assert ("test-lock", "error", name(servers[2])) in found  # read-only
 
 
 @pytest.mark.slow
@@ -163,13 +163,13 @@ def test_doctor_finds_an_eviction_policy_if_memory_is_limited(masters, doctor):
     servers[0].admin.config_set("maxmemory-policy", "allkeys-lru")
     assert doctor(*places(servers)) == (0, [])  # without a memory limit, nothing is evicted
     servers[0].admin.config_set("maxmemory", "1gb")
-    assert doctor(*places(servers)) == (2, [("eviction", "wrong", name(servers[0]))])
+    assert doctor(*places(servers)) == (2, [("eviction", "error", name(servers[0]))])
 
 
 def test_doctor_warns_of_memory_that_is_nearly_full(masters, doctor):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory", str(int(servers[0].info("used_memory") * 1.05)))
-    code, found = doctor(*places(servers), "--read-only", ignore=(*QUIET, "rights"))
+    code, found = doctor(*places(servers), "--read-only", ignore=(*QUIET, "acl"))
     assert (code, found) == (1, [("eviction", "warning", name(servers[0]))])
 
 
@@ -186,9 +186,9 @@ def test_doctor_finds_a_slow_server(masters, doctor, through):
     proxy = through(servers[2])
     proxy.delay = 0.15
     words = ["--samples=3", "--ttl=200ms", "--read-only", *places([*servers[:2], proxy])]
-    code, found = doctor(*words, ignore=("same-machine", "persistence", "same-server", "clock", "rights"))
+    code, found = doctor(*words, ignore=("same-machine", "persistence", "same-server", "clock", "acl"))
     assert code == 2
-    assert ("latency", "wrong", name(proxy)) in found
+    assert ("latency", "error", name(proxy)) in found
 
 
 def test_doctor_finds_a_user_without_rights(spawn, doctor):
@@ -196,7 +196,7 @@ def test_doctor_finds_a_user_without_rights(spawn, doctor):
     server.admin.acl_setuser("few", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=["+set", "+get"])
     code, found = doctor(f"redis://few:pw@127.0.0.1:{server.port}", "--name=lock:doctor", ignore=())
     assert code == 2
-    assert ("trial", "wrong", name(server)) in found  # the lock could never be released
+    assert ("test-lock", "error", name(server)) in found  # the lock could never be released
     unknown = {check for check, level, _ in found if level == "unknown"}
     assert unknown == {
         "role",
@@ -215,15 +215,15 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
     assert doctor(url, "--name=lock:doctor") == (0, [])
     code, found = doctor(url)
     assert code == 2
-    assert ("trial", "wrong", name(server)) in found
+    assert ("test-lock", "error", name(server)) in found
 
 
 @pytest.mark.parametrize(
     "missing, level",
     [
-        ("set", "wrong"),
-        ("eval", "wrong"),
-        ("get", "wrong"),
+        ("set", "error"),
+        ("eval", "error"),
+        ("get", "error"),
         ("pexpire", "warning"),
         ("pttl", "warning"),
         ("zadd -zrank", "warning"),
@@ -240,14 +240,14 @@ def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, leve
         code, found = doctor(url, "--read-only")
     finally:
         server.stop()
-    assert (code, found) == (2 if level == "wrong" else 1, [("rights", level, name(server))])
+    assert (code, found) == (2 if level == "error" else 1, [("acl", level, name(server))])
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
 def test_doctor_finds_commands_that_the_provider_disabled(spawn, doctor):
     server = spawn("--rename-command", "EVAL", "")
-    code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "rights"))
-    assert (code, found) == (2, [("commands", "wrong", name(server))])
+    code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "acl"))
+    assert (code, found) == (2, [("commands", "error", name(server))])
 
 
 def test_doctor_reports_unknown_persistence_if_config_is_denied(spawn, doctor):
@@ -260,7 +260,7 @@ def test_doctor_finds_a_certificate_that_is_not_verified(masters, fronts, author
     front = fronts(masters(1)[0], authority.server)
     assert doctor(f"{front.url}?ssl_ca_certs={authority.ca}") == (0, [])
     code, found = doctor(f"{front.url}?ssl_cert_reqs=none")
-    assert (code, found) == (2, [("tls", "wrong", name(front))])
+    assert (code, found) == (2, [("tls", "error", name(front))])
 
 
 # -- problems that no server on this machine has: the checks get invented facts ----------------------------------------
@@ -277,24 +277,24 @@ def test_doctor_reports_what_info_does_not_contain_as_unknown(check):
     assert judged(check, Facts("a", info={"redis_version": "99.0.0"}), Facts("b", error="down")) == [("unknown", "a")]
 
 
-@pytest.mark.parametrize("offset, level", [(500, None), (-5_000, "warning"), (3_600_000, "wrong")])
+@pytest.mark.parametrize("offset, level", [(500, None), (-5_000, "warning"), (3_600_000, "error")])
 def test_clock_check_reports_a_server_with_a_wrong_clock(offset, level):
     good = [Facts("a", offset_ms=1.0), Facts("b", offset_ms=-3.0)]
     bad = Facts("c", offset_ms=float(offset))
     assert judged("clock", *good, bad) == ([(level, "c")] if level else [])
 
 
-@pytest.mark.parametrize("slowest, found", [(90, []), (110, [("warning", "a")]), (510, [("wrong", "a")])])
+@pytest.mark.parametrize("slowest, found", [(90, []), (110, [("warning", "a")]), (510, [("error", "a")])])
 def test_latency_check_compares_with_the_time_of_a_round(slowest, found):
     assert judged("latency", Facts("a", round_trips_ms=[1, 1, slowest])) == found
 
 
 def test_clock_check_blames_this_machine_if_the_servers_agree():
-    assert judged("clock", *(Facts(name, offset_ms=7_200_000.0) for name in "abc")) == [("wrong", "this machine")]
+    assert judged("clock", *(Facts(name, offset_ms=7_200_000.0) for name in "abc")) == [("error", "this machine")]
 
 
 def test_clock_check_compares_a_single_server_with_this_machine():
-    assert judged("clock", Facts("a", offset_ms=90_000.0)) == [("wrong", "a")]
+    assert judged("clock", Facts("a", offset_ms=90_000.0)) == [("error", "a")]
 
 
 def test_clock_check_does_not_mistake_a_slow_network_for_a_wrong_clock():
@@ -322,7 +322,7 @@ def test_doctor_finds_redlock_py_installed_beside_this_library(tmp_path, monkeyp
     (other / "METADATA").write_text("Metadata-Version: 2.1\nName: redlock-py\nVersion: 1.0.8\n")
     assert judged("installed") == []
     monkeypatch.syspath_prepend(tmp_path)
-    assert judged("installed") == [("wrong", None)]
+    assert judged("installed") == [("error", None)]
 
 
 # -- output ------------------------------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ def test_doctor_prints_a_readable_report(masters, capsys, monkeypatch):
     lines = out.splitlines()
     assert lines[0].split() == ["SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY", "FULL", "CLOCK", "P50", "P99"]
     first = lines.index("")
-    assert lines[first + 1].startswith(f"wrong reach: {name(servers[2])} does not answer: ")
+    assert lines[first + 1].startswith(f"error connectivity: {name(servers[2])} does not answer: ")
     assert lines[first + 2].startswith("    why: ")
     assert lines[first + 3].startswith("    do:  ")
     # A finding that several servers share is printed once.
@@ -350,4 +350,4 @@ def test_ignoring_an_unknown_check_is_a_usage_error(capsys):
     with pytest.raises(SystemExit) as caught:
         main(["doctor", "redis://localhost:1", "--ignore", "everything"])
     assert caught.value.code == 2
-    assert "no check 'everything'; there are reach, count" in capsys.readouterr().err
+    assert "no check 'everything'; there are connectivity, count" in capsys.readouterr().err

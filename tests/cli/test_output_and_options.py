@@ -397,7 +397,7 @@ def test_doctor_puts_its_test_keys_under_the_prefix(spawn, decoded):
 
     def failed_checks(*words):
         findings = decoded("doctor", "--samples=1", *words, url)[1]["findings"]
-        return {each["check"] for each in findings if each["level"] != "ok"} & {"trial", "rights"}
+        return {each["check"] for each in findings if each["level"] != "ok"} & {"test-lock", "acl"}
 
     assert failed_checks()
     assert not failed_checks("--prefix=app:")

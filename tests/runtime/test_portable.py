@@ -186,7 +186,7 @@ def test_command_locks_and_unlocks(urls):
     [
         ("status seen-ł", "seen-"),
         ("list seen*", "seen-"),
-        ("doctor", "ok trial"),
+        ("doctor", "ok test-lock"),
     ],
 )
 def test_commands_that_report(urls, words, shown):

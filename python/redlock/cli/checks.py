@@ -8,7 +8,7 @@ from importlib import metadata
 from typing import TYPE_CHECKING, NamedTuple
 
 from redlock.cli.durations import format_duration, percentile
-from redlock.cli.facts import BASIC, RIGHTS
+from redlock.cli.facts import ACL_PERMISSIONS, BASIC
 from redlock.cli.reinstall import REINSTALL
 
 if TYPE_CHECKING:
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
     from redlock.cli.facts import Facts
 
-    Level = Literal["ok", "unknown", "warning", "wrong"]
+    Level = Literal["ok", "unknown", "warning", "error"]
 
 # How long a round waits for a server that does not answer; see src/engine/round.rs.
 ROUND_TIMEOUT_MS = 500
-CLOCK_WARNING_MS, CLOCK_WRONG_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
+CLOCK_WARNING_MS, CLOCK_ERROR_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
 
 
 class Finding(NamedTuple):
@@ -81,7 +81,7 @@ def judge(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding
     for name, check in CHECKS.items():
         if name not in left_out and (case.asked or check.needs == "url"):
             findings += _findings(name, check, case)
-    order: list[Level] = ["wrong", "warning", "unknown", "ok"]
+    order: list[Level] = ["error", "warning", "unknown", "ok"]
     return sorted(findings, key=lambda finding: order.index(finding.level))
 
 
@@ -103,8 +103,8 @@ def _reachable(case: Case) -> Iterator[Finding]:
     for each in case.servers:
         if each.error is not None:
             yield Finding(
-                "reach",
-                "wrong",
+                "connectivity",
+                "error",
                 each.name,
                 f"does not answer: {each.error}",
                 "it grants no locks" + (", so fewer of the other servers may fail" if case.servers[1:] else ""),
@@ -132,7 +132,7 @@ def _distinct(case: Case) -> Iterator[Finding]:
         if len(names) > 1:
             yield Finding(
                 "same-server",
-                "wrong",
+                "error",
                 None,
                 f"one server under {len(names)} names: {', '.join(names)}",
                 "it has several votes: less than a majority of servers can grant a lock",
@@ -142,7 +142,7 @@ def _distinct(case: Case) -> Iterator[Finding]:
         if len(names := [each.name for each in case.asked if each.cluster == cluster]) > 1:
             yield Finding(
                 "same-server",
-                "wrong",
+                "error",
                 None,
                 f"{len(names)} nodes of one cluster: {', '.join(names)}",
                 "each key is on one node, so only one of them can grant a lock",
@@ -171,7 +171,7 @@ def _role(case: Case) -> Iterator[Finding]:
         if each.info["role"] == "slave":
             yield Finding(
                 "role",
-                "wrong",
+                "error",
                 each.name,
                 "is a replica",
                 "it grants no locks while it is read-only; if it is writable, a resynchronization deletes locks",
@@ -209,7 +209,7 @@ def _eviction(case: Case) -> Iterator[Finding]:
         if limit and policy != "noeviction":
             yield Finding(
                 "eviction",
-                "wrong",
+                "error",
                 each.name,
                 f"evicts keys when its memory is full: {policy}",
                 "a lock is a key with a TTL, so it can be evicted, and another client can take it",
@@ -261,7 +261,7 @@ def _clocks(case: Case) -> Iterator[Finding]:
         if off > CLOCK_WARNING_MS:
             yield Finding(
                 "clock",
-                "wrong" if off > CLOCK_WRONG_MS else "warning",
+                "error" if off > CLOCK_ERROR_MS else "warning",
                 name,
                 f"its clock is {format_duration(abs(offset - middle))} {'ahead' if offset > middle else 'behind'}",
                 "each server ends locks by its own clock: if that clock jumps, they end too early or too late",
@@ -281,7 +281,7 @@ def _latency(case: Case) -> Iterator[Finding]:
         elif p99 > timeout / 5:
             yield Finding(
                 "latency",
-                "wrong" if p99 > timeout else "warning",
+                "error" if p99 > timeout else "warning",
                 each.name,
                 f"is slow: p50 {format_duration(percentile(each.round_trips_ms, 50))}, p99 {format_duration(p99)}",
                 f"with a TTL of {format_duration(case.ttl_ms)}, a call waits up to {format_duration(timeout)} for a "
@@ -293,12 +293,12 @@ def _latency(case: Case) -> Iterator[Finding]:
 def _rights(case: Case) -> Iterator[Finding]:
     for each in case.asked:
         if each.denied is None:
-            yield _unknown("rights", each, "ACL DRYRUN is not allowed, or does not exist (before Redis 7)")
+            yield _unknown("acl", each, "ACL DRYRUN is not allowed, or does not exist (before Redis 7)")
         elif missing := sorted(f"+{command}" for command in each.denied):
-            features = [name for name, rights in RIGHTS.items() if set(rights.split()).intersection(missing)]
+            features = [name for name, rights in ACL_PERMISSIONS.items() if set(rights.split()).intersection(missing)]
             yield Finding(
-                "rights",
-                "wrong" if BASIC in features else "warning",
+                "acl",
+                "error" if BASIC in features else "warning",
                 each.name,
                 f"does not give the user {' '.join(missing)}",
                 f"that affects {'; '.join(features)}",
@@ -314,7 +314,7 @@ def _commands(case: Case) -> Iterator[Finding]:
         elif not each.has_eval:
             yield Finding(
                 "commands",
-                "wrong",
+                "error",
                 each.name,
                 "does not have the command EVAL",
                 "locks need scripts, so it is not asked for locks",
@@ -334,8 +334,8 @@ def _trial(case: Case) -> Iterator[Finding]:
     for each in case.asked:
         for step, reply in (each.trial or {}).items():
             yield Finding(
-                "trial",
-                "wrong" if step in ("lock", "release") else "warning",
+                "test-lock",
+                "error" if step in ("lock", "release") else "warning",
                 each.name,
                 f"{step} failed: {reply}",
                 _WHY_TRIED[step],
@@ -353,7 +353,7 @@ def _encryption(case: Case) -> Iterator[Finding]:
         if each.tls is False:
             yield Finding(
                 "tls",
-                "wrong",
+                "error",
                 each.name,
                 "its certificate is not verified",
                 "another machine on the network can pretend to be this server, and gets the password",
@@ -379,7 +379,7 @@ def _installed(_case: Case) -> Iterator[Finding]:
             continue  # a placeholder, as in docs/migrating.md
         yield Finding(
             "installed",
-            "wrong",
+            "error",
             None,
             f"{other} {version} is installed, too",
             "both install a package `redlock` and overwrite each other's files",
@@ -399,7 +399,7 @@ def _unknown(check: str, each: Facts, what: str) -> Finding:
 
 
 CHECKS = {
-    "reach": Check("{each} answers", _reachable, "url"),
+    "connectivity": Check("{each} answers", _reachable, "url"),
     "count": Check("the number of servers is odd", _count, "url"),
     "same-server": Check("no server is listed twice", _distinct, fields=("run_id",)),
     "same-machine": Check("the servers are on different machines", _machines, "url"),
@@ -409,9 +409,9 @@ CHECKS = {
     "persistence": Check("no restart forgets a lock", _persistence, fields=("aof_enabled",)),
     "clock": Check("the clock of {each} agrees with that of this machine", _clocks),
     "latency": Check("{each} is fast enough", _latency),
-    "rights": Check("the user has the rights for every feature", _rights),
+    "acl": Check("the user has the rights for every feature", _rights),
     "commands": Check("{each} runs scripts", _commands),
-    "trial": Check("a test lock was taken, extended and released on {each}", _trial),
+    "test-lock": Check("a test lock was taken, extended and released on {each}", _trial),
     "tls": Check("no password is sent to another machine without encryption", _encryption, "url"),
     "installed": Check("no other package `redlock` is installed", _installed, "url"),
 }

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from redlock.cli.checks import Finding
     from redlock.cli.facts import Facts
 
-WARNED, WRONG = 1, 2
-_COLORS = {"wrong": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"}
+WARNED, ERROR = 1, 2
+_COLORS = {"error": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"}
 
 
 def doctor(options: argparse.Namespace) -> int:
@@ -28,13 +28,13 @@ def doctor(options: argparse.Namespace) -> int:
     if unknown:
         raise ValueError(f"--ignore: no check {min(unknown)!r}; there are {', '.join(CHECKS)}")
     if options.read_only:
-        options.ignore.append("trial")
+        options.ignore.append("test-lock")
     servers = gather(options)
     findings = judge(servers, options)
     level = findings[0].level if findings else "ok"
     facts = {"servers": [_facts(each) for each in servers], "findings": [each._asdict() for each in findings]}
     Output(options).result({"level": level, **facts}, _format(servers, findings))
-    return {"wrong": WRONG, "ok": DONE}.get(level, WARNED)
+    return {"error": ERROR, "ok": DONE}.get(level, WARNED)
 
 
 def _facts(each: Facts) -> dict[str, Any]:

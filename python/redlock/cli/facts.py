@@ -33,7 +33,7 @@ CLOCK_SAMPLES = 5
 
 # The rights of each feature, as docs/security.md shows them. Every feature also needs those of BASIC.
 BASIC = "every lock"
-RIGHTS = {
+ACL_PERMISSIONS = {
     BASIC: "+set +get +del +eval",
     "sending scripts by their hashes": "+evalsha",
     "renewal and `min_hold`": "+pttl +pexpire",
@@ -47,7 +47,11 @@ RIGHTS = {
     "`locks`": "+getrange +pttl +zcount +mget +type +zrange +zscore +scan",
 }
 # SET comes first and DEL last, so that the other commands find a string that expires, and create no key.
-_COMMANDS = ["set", *sorted({word[1:] for each in RIGHTS.values() for word in each.split()} - {"set", "del"}), "del"]
+_COMMANDS = [
+    "set",
+    *sorted({word[1:] for each in ACL_PERMISSIONS.values() for word in each.split()} - {"set", "del"}),
+    "del",
+]
 # Harmless arguments, for the commands that do not just take a key.
 _ARGUMENTS = {
     "set": "KEY 1 NX PX 60000",
@@ -77,7 +81,7 @@ class Facts:
         offset_ms: how far its clock is ahead of ours, with an error of up to ``offset_error_ms``.
         round_trips_ms: how long some round trips took.
         has_eval: whether it has the command EVAL.
-        denied: the commands of :data:`RIGHTS` that the user may not call.
+        denied: the commands of :data:`ACL_PERMISSIONS` that the user may not call.
         sentinels: how many sentinels watch it.
         cluster: the least ID of a node with slots, if it is in a cluster.
         is_delegated: whether redis-py's client has to be used for its TLS.
@@ -154,7 +158,7 @@ def _ask(client: Any, name: str, *, read_only: bool) -> Facts:
     facts.info = _allowed(client.info) or {}
     facts.config = _allowed(lambda: {_text(name): _text(value) for name, value in client.config_get("*").items()})
     facts.has_eval = _allowed(lambda: bool(client.execute_command("COMMAND INFO", "eval")[0]))
-    facts.denied = _allowed(lambda: _denied(client, f"{name}-rights", read_only=read_only))
+    facts.denied = _allowed(lambda: _denied(client, f"{name}-acl", read_only=read_only))
     if facts.info.get("cluster_enabled"):
         facts.cluster = _allowed(lambda: min(_text(each[2][2]) for each in client.execute_command("CLUSTER SLOTS")))
     # Sentinels talk to each other through the masters that they watch.

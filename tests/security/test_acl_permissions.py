@@ -11,11 +11,11 @@ import pytest
 
 from redlock import Redlock
 from redlock.cli import main
-from redlock.cli.facts import BASIC, RIGHTS
+from redlock.cli.facts import ACL_PERMISSIONS, BASIC
 from support.locks import PROMPT, TTL_SECONDS, manager, take
 from support.servers import wait_until
 
-ALL = {right for rights in RIGHTS.values() for right in rights.split()}
+ALL = {right for rights in ACL_PERMISSIONS.values() for right in rights.split()}
 
 
 def user(server, rights):
@@ -93,7 +93,7 @@ def listing(dlm, server):
 
 USES = dict(
     zip(
-        RIGHTS,
+        ACL_PERMISSIONS,
         (mutex, mutex, renewal, queue, notifications, semaphore, read_and_write, fencing, status, forcing, listing),
         strict=True,
     )
@@ -103,21 +103,21 @@ USES = dict(
 def test_the_page_shows_the_rights_that_the_doctor_checks():
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     (table,) = re.findall(r"^\| Feature .*?\n\n", page, re.MULTILINE | re.DOTALL)
-    assert dict(re.findall(r"^\| (.*) \| `(.*)` \|$", table, re.MULTILINE)) == RIGHTS
+    assert dict(re.findall(r"^\| (.*) \| `(.*)` \|$", table, re.MULTILINE)) == ACL_PERMISSIONS
     (rule,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", page)
     assert set(rule.split()) == ALL | {"+info", "+config|get"}
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("feature", RIGHTS)
+@pytest.mark.parametrize("feature", ACL_PERMISSIONS)
 def test_the_rights_of_a_feature_suffice(masters, feature):
     (server,) = masters(1)
-    rights = f"{RIGHTS[BASIC]} {RIGHTS[feature]}".split()
+    rights = f"{ACL_PERMISSIONS[BASIC]} {ACL_PERMISSIONS[feature]}".split()
     optional = {"info", "evalsha", "delifeq"}
     if USES[feature] is queue:
         optional |= {"client", "client|tracking"}
     if USES[feature] is notifications:
-        rights += RIGHTS["the wait queue"].split()
+        rights += ACL_PERMISSIONS["the wait queue"].split()
     with Redlock([user(server, rights)]) as dlm:
         USES[feature](dlm, server)
     assert {entry["object"] for entry in server.admin.acl_log()} <= optional
@@ -130,12 +130,12 @@ def test_the_doctor_names_each_missing_right_and_the_features_that_need_it(maste
     for missing in (None, *sorted(ALL)):
         with pytest.raises(SystemExit):
             main(["--json", "doctor", user(server, ALL - {missing}), "--name=lock:doctor", "--samples=1"])
-        (found,) = [each for each in json.loads(capsys.readouterr().out)["findings"] if each["check"] == "rights"]
+        (found,) = [each for each in json.loads(capsys.readouterr().out)["findings"] if each["check"] == "acl"]
         if missing is None:
             assert found["level"] == "ok"
             assert server.keys() == set()
             continue
         assert found["what"] == f"does not give the user {missing}"
-        assert found["level"] == ("wrong" if missing in RIGHTS[BASIC].split() else "warning")
-        assert all(feature in found["why"] for feature, rights in RIGHTS.items() if missing in rights.split())
+        assert found["level"] == ("error" if missing in ACL_PERMISSIONS[BASIC].split() else "warning")
+        assert all(feature in found["why"] for feature, rights in ACL_PERMISSIONS.items() if missing in rights.split())
         assert all(server.admin.pttl(key) != -1 for key in server.keys())  # noqa: SIM118 - no dictionary
