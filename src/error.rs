@@ -43,7 +43,7 @@ pub enum Error {
     Timeout,
     /// The connection was idle and gave no answer, but a new one could be made at once: a NAT on the way had forgotten
     /// it. Or the sentinels no longer name its server.
-    #[error("the connection was forgotten")]
+    #[error("stale connection")]
     StaleConnection,
     /// The round was decided before there was a connection to the master.
     #[error("not asked")]
@@ -52,7 +52,7 @@ pub enum Error {
     #[error("not awaited")]
     NotAwaited,
     /// The master has the lock, but a release of it is still on its way there.
-    #[error("a release is on its way")]
+    #[error("a release is in flight")]
     Withdrawn,
     /// The connection ended before the answer came.
     #[error("connection closed")]
@@ -72,11 +72,11 @@ pub enum Error {
     #[error("{0}")]
     UnsupportedTls(Arc<str>),
     /// The vote of the master does not count for now.
-    #[error("not relied on: {0}")]
+    #[error("quarantined by restart_guard: {0}")]
     Quarantined(QuarantineReason),
     /// The master runs no fencing scripts: it does not support scripts, or the user has no right to them. Another try
     /// does not help.
-    #[error("no fencing: {0}")]
+    #[error("fencing unavailable: {0}")]
     Unfenced(Arc<str>),
     /// The master was sent the hash of a script, and needs its text. The exchange is repeated, so no caller sees this.
     #[error("the script is not cached")]
@@ -94,13 +94,13 @@ pub enum Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum QuarantineReason {
     /// The server restarted, and does not write everything to disk.
-    #[error("it restarted, and may have forgotten locks")]
+    #[error("the server restarted and may have lost locks")]
     Restarted,
     /// There was a failover. What was not replicated is lost.
-    #[error("another server has taken its place, and may not know of all locks")]
+    #[error("the server was replaced by one that may be missing locks")]
     Replaced,
     /// The server was a replica for a while, and has the data of its master since.
-    #[error("it was a replica in between, and may have forgotten locks")]
+    #[error("the server was demoted to a replica and may have lost locks")]
     Demoted,
 }
 

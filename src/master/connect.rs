@@ -56,7 +56,7 @@ enum LoginError {
 impl From<Error> for LoginError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Closed => Self::HungUp(Error::connect(&"the server closed the connection during the login")),
+            Error::Closed => Self::HungUp(Error::connect(&"the server closed the connection during the handshake")),
             other => Self::Final(other),
         }
     }
@@ -86,7 +86,7 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
                 let is_again = hung_up.is_some();
                 let first = hung_up.get_or_insert(error);
                 if is_again && health.guards().are_on() {
-                    let hint = "a proxy may lack what restart_guard and min_replicas need: INFO, WAIT";
+                    let hint = "restart_guard needs INFO and min_replicas needs WAIT, which a proxy may not support";
                     return Err(match first {
                         Error::Connect(reason) => Error::connect(&format_args!("{reason} ({hint})")),
                         other => other.clone(),
@@ -340,10 +340,10 @@ pub(super) async fn is_replica(connection: &Connection) -> Result<bool, Error> {
 fn check_role(hello: &Hello) -> Result<(), Error> {
     match (hello.text("role"), hello.text("mode")) {
         (_, "sentinel") => {
-            Err(Error::Denied("it is a sentinel, not a Redis server: use a redis+sentinel:// URL".into()))
+            Err(Error::Denied("this address is a sentinel, not a Redis server; use a redis+sentinel:// URL".into()))
         }
         ("replica" | "slave", mode) if mode != "cluster" => {
-            Err(Error::Setup("it is a replica, not a master: list its master".into()))
+            Err(Error::Setup("the server is a replica, not a master; connect to its master instead".into()))
         }
         _ => Ok(()),
     }
@@ -361,9 +361,7 @@ async fn ask_eval(connection: &Connection) -> Result<(), Error> {
     match in_full? {
         Value::ServerError(error) if refuses(&error) => {
             let why = Error::from(error);
-            Err(Error::Denied(
-                format!("locks need scripts, but the user may not run EVAL, so allow +eval: {why}").into(),
-            ))
+            Err(Error::Denied(format!("locks require EVAL; allow +eval in the user's ACL: {why}").into()))
         }
         Value::ServerError(_) | Value::Int(1) => Ok(()),
         other => Err(unexpected("EVAL", &other)),
@@ -394,7 +392,7 @@ fn refused(error: &RedisError) -> Error {
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
         (Some(code), _) if DENIALS.contains(&code) => Error::Denied(login_refusal(error)),
-        (None, ErrorKind::Parse) => Error::connect(&"not a Redis server: its answer is not RESP"),
+        (None, ErrorKind::Parse) => Error::connect(&"not a Redis server: the reply is not valid RESP"),
         _ => Error::Setup(login_refusal(error)),
     }
 }

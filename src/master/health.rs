@@ -81,7 +81,7 @@ impl EventLog {
         names.push(name.to_owned());
         if let [first, _, ..] = names.as_slice() {
             let message =
-                format!("{first} and {name} are one server: list it once, since its failure would cost two votes");
+                format!("{first} and {name} are the same server; list only one, or a single failure costs two votes");
             self.push_about("duplicate_server", Level::Warning, message);
         }
     }
@@ -205,7 +205,7 @@ impl Health {
     pub(super) fn claim_nodes<'a>(&self, ids: impl Iterator<Item = &'a str> + Clone) -> Result<(), Error> {
         let mut nodes = lock(&self.event_log.nodes);
         if let Some(other) = ids.clone().find_map(|id| nodes.get(id).filter(|&other| *other != self.name)) {
-            let why = format!("it is in the same cluster as {other}: a cluster is one server, so list one node only");
+            let why = format!("in the same cluster as {other}; a cluster counts as one server, so list only one node");
             return Err(Error::Denied(why.into()));
         }
         nodes.retain(|_, master| *master != self.name);
@@ -237,25 +237,25 @@ impl Health {
             return error;
         }
         if let Some(obstacle) = self.obstacle_to_fallback(endpoint) {
-            let why = format!("{error}; redis-py's client may connect, but {obstacle}").into();
+            let why = format!("{error}; cannot fall back to redis-py: {obstacle}").into();
             // A handshake that has worked before will probably work again, so callers go on waiting.
             return if self.is_identified() { Error::Setup(why) } else { Error::Denied(why) };
         }
         if !self.needs_delegate.swap(true, Ordering::Relaxed) {
-            let cost = "calls are slower, waiters poll, and renewals need the interpreter or the event loop";
-            self.event_log
-                .push(Level::Warning, format!("redis-py's client is used for {}, so {cost}: {error}", self.name));
+            let cost = "calls are slower, waiters poll, and renewals need the GIL or the event loop";
+            let message = format!("falling back to redis-py for {}, so {cost}: {error}", self.name);
+            self.event_log.push(Level::Warning, message);
         }
         error
     }
 
     fn obstacle_to_fallback(&self, endpoint: &Endpoint) -> Option<&'static str> {
         if self.guards.are_on() {
-            Some("cannot be guarded")
+            Some("restart_guard and min_replicas require native connections")
         } else if endpoint.seeds.is_empty() && self.topology().may_redirect() {
-            Some("a cluster needs a RedisCluster")
+            Some("a cluster requires a RedisCluster client")
         } else if endpoint.tls.as_ref().is_some_and(|tls| !tls.has_fallback) {
-            Some("AsyncRedlock needs an asyncio client")
+            Some("AsyncRedlock requires an asyncio client")
         } else {
             None
         }
@@ -264,7 +264,7 @@ impl Health {
     /// Takes it back from the delegate.
     pub(super) fn end_fallback(&self) {
         if self.needs_delegate.swap(false, Ordering::Relaxed) {
-            self.event_log.push(Level::Info, format!("the library's own connections are used for {} again", self.name));
+            self.event_log.push(Level::Info, format!("switched back to native connections for {}", self.name));
         }
     }
 
@@ -323,7 +323,7 @@ impl Health {
         record.failures = 0;
         record.is_overdue = false;
         if record.reported.take_if(|reported| !reported.is_reply()).is_some() {
-            self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
+            self.event_log.push(Level::Info, format!("Redis at {} recovered", self.name));
         }
     }
 
@@ -331,7 +331,7 @@ impl Health {
     pub fn record_vote(&self) {
         let mut record = lock(&self.record);
         if record.reported.take().is_some() {
-            self.event_log.push(Level::Info, format!("Redis at {} answers again", self.name));
+            self.event_log.push(Level::Info, format!("Redis at {} recovered", self.name));
         }
     }
 
@@ -366,7 +366,7 @@ impl Health {
         };
         if !record.reported.as_ref().is_some_and(same) {
             let level = if matches!(error, Error::Setup(_) | Error::Denied(_)) { Level::Error } else { Level::Warning };
-            self.event_log.push(level, format!("{}; it grants no locks until it works", self.describe(error)));
+            self.event_log.push(level, format!("{}; it cannot grant locks until it recovers", self.describe(error)));
             record.reported = Some(error.clone());
         }
     }
@@ -376,7 +376,7 @@ impl Health {
     pub fn describe(&self, error: &Error) -> String {
         match error {
             Error::Connect(why) => format!("cannot connect to Redis at {}: {why}", self.name),
-            Error::Timeout => format!("no answer from Redis at {}", self.name),
+            Error::Timeout => format!("Redis at {} timed out", self.name),
             _ => format!("cannot use Redis at {}: {}", self.name, error.to_string().trim_end_matches('.')),
         }
     }
@@ -455,7 +455,7 @@ impl Health {
 
     fn publish(&self, quarantine: Option<Quarantine>, now: Instant) {
         if let Some(Quarantine { reason, .. }) = quarantine.filter(|found| found.is_active(&self.guards, now)) {
-            let message = format!("Redis at {} is not used until its old locks have expired: {reason}", self.name);
+            let message = format!("Redis at {} is quarantined until its old locks expire: {reason}", self.name);
             self.event_log.push(Level::Warning, message);
         }
     }
@@ -488,12 +488,12 @@ mod tests {
         for _ in 0..3 {
             health.failed(&Error::Timeout, at(0), at(0), &mut random);
         }
-        let warning = "no answer from Redis at a:1/0; it grants no locks until it works";
+        let warning = "Redis at a:1/0 timed out; it cannot grant locks until it recovers";
         assert_eq!(event_log.take(), [(Level::Warning, "server", warning.to_owned())]);
         assert_eq!(event_log.take(), []);
         health.answered();
         health.answered();
-        assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 answers again".to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 recovered".to_owned())]);
     }
 
     #[test]
@@ -524,7 +524,7 @@ mod tests {
         health.answered_with(&Error::Reply("OOM".into()));
         assert_eq!(event_log.take().len(), 1);
         health.record_vote();
-        assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 answers again".to_owned())]);
+        assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 recovered".to_owned())]);
     }
 
     #[test]

@@ -30,8 +30,8 @@ const MARKER: &str = "redlock::failover";
 const MARKER_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// Why the restart guard refuses a cluster.
-const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node can lose its locks and then give their \
-    slot to a node that has not restarted; use min_replicas and fencing tokens instead";
+const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node can lose its locks and then hand their \
+    slot to a node that did not restart; use min_replicas and fencing tokens instead";
 
 /// The room for a reply to `CLUSTER SLOTS`, in kibibytes. That is enough even if no two slots form a range.
 const SLOT_MAP_KIB: usize = 8192;
@@ -191,7 +191,7 @@ async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error>
     let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
         Err(error) if error.is_transient() => return Err(error),
-        Err(_) => return Err(Error::Denied("restart_guard needs the right to INFO: allow +info".into())),
+        Err(_) => return Err(Error::Denied("restart_guard requires INFO; allow +info in the user's ACL".into())),
     };
     let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
     Ok(text.lines().filter_map(field).collect())

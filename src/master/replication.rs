@@ -57,10 +57,10 @@ impl<'a> Replication<'a> {
         let error = match wait.await.unwrap_or(Err(Error::Closed))? {
             Value::Int(count) if count >= required.into() => return Ok(()),
             Value::Int(count) => Error::unusable_reply(&format_args!(
-                "too few replicas: {count} confirmed the lock, min_replicas is {required}"
+                "too few replicas: {count} acknowledged the lock, but min_replicas is {required}"
             )),
             Value::ServerError(error) => {
-                Error::unusable_reply(&format_args!("min_replicas needs WAIT: {}", Error::from(error)))
+                Error::unusable_reply(&format_args!("min_replicas requires WAIT: {}", Error::from(error)))
             }
             other => unexpected("WAIT", &other),
         };

@@ -126,9 +126,9 @@ impl Sentinels {
         let messages = sentinel.messages();
         let (host, port) =
             match sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
-                Value::ServerError(error) => Err(Error::Setup(format!("it does not name a master: {error}").into())),
-                Value::Nil => Err(Error::Setup(format!("it knows no master called {service:?}").into())),
-                address => redis::from_redis_value(address).map_err(|_| Error::Setup("it names no address".into())),
+                Value::ServerError(error) => Err(Error::Setup(format!("master lookup failed: {error}").into())),
+                Value::Nil => Err(Error::Setup(format!("unknown master name {service:?}").into())),
+                address => redis::from_redis_value(address).map_err(|_| Error::Setup("invalid master address".into())),
             }?;
         Ok(Answer { master: Address::Tcp { host, port }, sentinel, asked_at, messages, is_subscribed })
     }

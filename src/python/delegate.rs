@@ -230,7 +230,7 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
             _ => error,
         })
     } else {
-        let unexpected = |_| Error::unusable_reply(&format_args!("unexpected reply: a {}", kind()));
+        let unexpected = |_| Error::unusable_reply(&format_args!("unexpected reply of type {}", kind()));
         reply.extract().map(Value::Int).map_err(unexpected)
     }
 }

@@ -231,7 +231,7 @@ mod tests {
         ] {
             let error = answer(line.as_bytes()).unwrap_err();
             assert!(matches!(error, Error::Unfenced(_)), "{line}");
-            assert!(error.to_string().starts_with("no fencing: "), "{error}");
+            assert!(error.to_string().starts_with("fencing unavailable: "), "{error}");
         }
     }
 

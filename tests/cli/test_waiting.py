@@ -13,7 +13,7 @@ from support.locks import occupy
 from support.servers import wait_until
 
 WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "--wait=forever", "--", "true"]}
-CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "no answer from Redis at 127.0.0.1:{}/0"}
+CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "Redis at 127.0.0.1:{}/0 timed out"}
 LIMIT = 1.5  # the second that is promised, and some time for a busy machine
 
 pytestmark = [pytest.mark.once, pytest.mark.timing, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
@@ -52,7 +52,7 @@ def test_an_outage_that_begins_during_a_wait_is_reported(masters, words, fault):
     servers = masters(3)
     occupy(servers, ttl=60_000)
     with command(*urls(servers), *words) as waiting:
-        assert next_line(waiting, 60) == "r: others hold it; waiting\n"
+        assert next_line(waiting, 60) == "r: the lock is already held; waiting\n"
         time.sleep(1)
         for server in servers[:2]:
             getattr(server, fault)()

@@ -399,7 +399,7 @@ def test_one_server_under_two_names_is_logged_once(masters, caplog):
     dlm = Redlock([f"redis://127.0.0.1:{server.port}", f"unix://{server.socket_path}"])
     for _ in range(3):
         dlm.lock("r", 100)
-    assert len([record for record in caplog.records if "are one server" in record.getMessage()]) == 1
+    assert len([record for record in caplog.records if "are the same server" in record.getMessage()]) == 1
 
 
 # -- servers -----------------------------------------------------------------------------------------------------------

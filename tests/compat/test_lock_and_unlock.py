@@ -74,7 +74,7 @@ def test_lock_returns_false_and_logs_a_warning_during_an_outage(masters, manage,
         assert dlm.lock("r", TTL) is False
     said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     for server in servers[:2]:
-        assert any(str(server.port) in text and "it grants no locks" in text for text in said)
+        assert any(str(server.port) in text and "it cannot grant locks" in text for text in said)
     assert held(servers[2:]) == [None]
 
 
@@ -89,8 +89,8 @@ def test_start_and_end_of_an_outage_are_logged_once(masters, manage, caplog):
         wait_until(lambda: dlm.lock("r", TTL))
         dlm.lock("r", TTL)
     said = [record.getMessage() for record in caplog.records]
-    assert len([text for text in said if "it grants no locks" in text]) == 1
-    assert len([text for text in said if "answers again" in text]) == 1
+    assert len([text for text in said if "it cannot grant locks" in text]) == 1
+    assert len([text for text in said if "recovered" in text]) == 1
 
 
 def test_redis_key_is_the_resource_and_its_value_is_the_lock_key(masters, manage):

@@ -482,7 +482,7 @@ DOWN = redis.ConnectionError("refused")
 
 
 def no_vote(server, why):
-    return f"cannot use Redis at {server}: {why}; it grants no locks until it works"
+    return f"cannot use Redis at {server}: {why}; it cannot grant locks until it recovers"
 
 
 @pytest.mark.parametrize(

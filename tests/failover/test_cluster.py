@@ -95,7 +95,7 @@ def test_a_manager_has_one_connection_to_each_cluster_node(cluster):
 def test_nodes_of_one_cluster_that_are_listed_as_servers_are_a_mistake_with_a_name(interface, cluster, caplog):
     """They have only one vote together, and would never reach a majority."""
     dlm = interface.redlock([node.url for node in cluster.nodes])
-    with pytest.raises(QuorumUnavailable, match="a cluster is one server, so list one node only"):
+    with pytest.raises(QuorumUnavailable, match="a cluster counts as one server, so list only one node"):
         dlm.mutex("r").acquire()
     assert dlm.lock("r", TTL) is False
     assert "in the same cluster as" in caplog.text
@@ -418,7 +418,7 @@ def test_a_cluster_url_is_not_left_to_redis_py(interface, scripted, encrypted, t
         node.reset()
     seed.alerts, node.alerts = 2, 2 * is_known
     assert dlm.lock("r", TTL).key == target.keys[b"r"]
-    assert not (is_known and "redis-py's client is used" in caplog.text)
+    assert not (is_known and "falling back to redis-py" in caplog.text)
 
 
 def test_a_loop_of_redirections_ends_after_five_requests(scripted, caplog):

@@ -64,9 +64,9 @@ def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(sp
     for _ in range(20):
         dlm.quorum = 3
         said += [vote for _, vote in refusal(dlm, "b", ttl=0.5, timeout=0, renew=False).servers]
-    assert "not relied on: it restarted, and may have forgotten locks" in map(str, said)
+    assert "quarantined by restart_guard: the server restarted and may have lost locks" in map(str, said)
     assert guarded(servers, 1).lock("c", 500)
-    records = [record for record in caplog.records if "it restarted" in record.getMessage()]
+    records = [record for record in caplog.records if "the server restarted" in record.getMessage()]
     assert 1 <= len(records) <= 2  # one for each manager that noticed it
     assert f":{servers[0].port}/" in records[0].getMessage()
 
@@ -173,7 +173,7 @@ def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn,
         server = other
     if fault == "no INFO":
         proxy.script = lambda command: b"-ERR no\r\n" if command.name == "INFO" else forward(server, command)
-    with pytest.raises(QuorumUnavailable, match="INFO" if fault == "no INFO" else "not relied on"):
+    with pytest.raises(QuorumUnavailable, match="INFO" if fault == "no INFO" else "quarantined by restart_guard"):
         take(dlm, "r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False)
     assert held([server]) == [None]
 
@@ -203,7 +203,7 @@ def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):
     server.admin.acl_setuser("app", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-info"])
     url = server.url.replace("//", "//app:any@")
     dlm = Redlock([url], 1, restart_guard=True)
-    with pytest.raises(Exception, match="restart_guard needs the right to INFO"):
+    with pytest.raises(Exception, match="restart_guard requires INFO"):
         take(dlm, "r", ttl=TTL_SECONDS, timeout=0, renew=False)
 
 

@@ -17,7 +17,7 @@ from support.topology import replicate
 
 pytestmark = pytest.mark.once
 
-TOO_FEW = "too few replicas: 0 confirmed the lock, min_replicas is 1"
+TOO_FEW = "too few replicas: 0 acknowledged the lock, but min_replicas is 1"
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_a_refusal_needs_no_replica(spawn):
 )
 def test_a_server_without_wait_gives_no_vote(spawn, options):
     master = spawn(*options)
-    with pytest.raises(QuorumUnavailable, match="min_replicas needs WAIT"):
+    with pytest.raises(QuorumUnavailable, match="min_replicas requires WAIT"):
         take(manager(master), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
     assert not master.keys()
     assert Redlock([master.url]).lock("r", TTL)

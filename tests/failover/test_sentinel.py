@@ -141,12 +141,12 @@ def test_hung_sentinels_delay_a_lock_only_briefly(masters, kind):
 
 @pytest.mark.parametrize(
     "answer, text",
-    [(NIL, f'knows no master called "{SERVICE}"'), (None, "does not name a master"), (OK, "names no address")],
+    [(NIL, f'unknown master name "{SERVICE}"'), (None, "master lookup failed"), (OK, "invalid master address")],
 )
 def test_an_unusable_answer_of_a_sentinel_is_logged_with_its_address(scripted, caplog, answer, text):
     sentinel = scripted(lambda command: answer if command.name == "SENTINEL" else None)
     assert Redlock([sentinel_url(sentinel)], 1).lock("r", TTL) is False
-    assert f"sentinel {sentinel.host}:{sentinel.port}: it {text}" in caplog.text
+    assert f"sentinel {sentinel.host}:{sentinel.port}: {text}" in caplog.text
 
 
 def test_a_sentinel_behind_a_plain_url_is_not_accepted_as_a_master(watched, caplog):

@@ -155,7 +155,7 @@ def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, den
     with pytest.raises(redlock.FencingUnavailable) as caught:
         acquire(dlm, timeout=2 * PROMPT)
     votes = [vote for _, vote in caught.value.servers]
-    assert sum(vote.startswith("no fencing") for vote in votes) >= 2
+    assert sum(vote.startswith("fencing unavailable") for vote in votes) >= 2
     assert time.monotonic() - start < PROMPT
     assert not any(server.get("r") for server in servers)
 
@@ -275,7 +275,7 @@ def test_a_fenced_lease_without_the_rights_raises_fencing_unavailable(servers):
         take(dlm, "r", ttl=TTL_SECONDS, renew=False, fencing=True)
     error = pickle.loads(pickle.dumps(caught.value))
     assert (error.name, error.reason) == ("r", "unavailable")
-    assert sum(vote.startswith("no fencing: ") for _, vote in error.servers) >= 2
+    assert sum(vote.startswith("fencing unavailable: ") for _, vote in error.servers) >= 2
     assert dlm.stats().unavailable == 1
     take(dlm, "r", ttl=TTL_SECONDS, renew=False).release()
 

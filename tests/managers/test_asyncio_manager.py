@@ -163,7 +163,7 @@ def test_minority_of_dead_or_hung_masters_only_causes_log_warnings(masters, loop
             await adlm.unlock(lock)
 
     def complaints():
-        return [record.message for record in caplog.records if "grants no locks" in record.message]
+        return [record.message for record in caplog.records if "cannot grant locks" in record.message]
 
     with caplog.at_level(logging.WARNING, "redlock"):
         run(main(), loop)

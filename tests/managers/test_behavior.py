@@ -90,7 +90,7 @@ def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
     kill(0)
     for _ in range(3):
         dlm.unlock(dlm.extend(dlm.lock("r", TTL), TTL))
-    assert caplog.text.count("it grants no locks") == 1
+    assert caplog.text.count("it cannot grant locks") == 1
     kill(2)
     assert refusal(dlm, timeout=0).reason == "unavailable"
     with pytest.raises(QuorumUnavailable):

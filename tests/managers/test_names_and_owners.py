@@ -218,7 +218,7 @@ def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(
     keys = held(servers)
     assert keys[:2] == [None] * 2
     # A pause of the machine can make the slow server miss its timeout. Then the call rightly goes on without it.
-    assert keys[2] is None or "no answer from Redis" in caplog.text
+    assert keys[2] is None or " timed out; it cannot grant locks" in caplog.text
 
 
 def test_a_forced_release_spares_a_successor_with_the_same_key(masters):

@@ -67,7 +67,7 @@ def test_an_outage_is_logged_once_for_all_managers(masters, caplog):
     servers = masters(1)
     servers[0].kill()
     assert [manager(servers, 1).lock("r", TTL) for _ in range(3)] == [False] * 3
-    assert caplog.text.count("it grants no locks") == 1
+    assert caplog.text.count("it cannot grant locks") == 1
 
 
 @pytest.mark.parametrize("options", ["client_name=other", "socket_timeout=3", "db=1", "protocol=2"])
@@ -311,7 +311,7 @@ def test_outage_logged_by_a_manager_with_client_objects_is_logged_again(masters,
     mixed.lock("r", TTL)
     caplog.clear()
     assert alone.lock("r", TTL) is False
-    assert "it grants no locks" in caplog.text
+    assert "it cannot grant locks" in caplog.text
 
 
 def test_event_loop_keeps_few_unused_connections(masters):

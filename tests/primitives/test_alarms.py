@@ -32,14 +32,14 @@ def outage(request, masters):
     if request.param == "refused":
         yield f"redis://127.0.0.1:{(port := free_port())}", f"cannot connect to Redis at 127.0.0.1:{port}/0: "
     elif request.param == "unknown host":
-        yield "redis://nowhere.invalid", " Redis at nowhere.invalid:6379/0"
+        yield "redis://nowhere.invalid", "Redis at nowhere.invalid:6379/0"
     elif request.param == "black hole":
         with syn_black_hole() as port:
-            yield f"redis://127.0.0.1:{port}", f"no answer from Redis at 127.0.0.1:{port}/0"
+            yield f"redis://127.0.0.1:{port}", f"Redis at 127.0.0.1:{port}/0 timed out"
     else:
         (server,) = masters(1)
         server.freeze()
-        yield server.url, f"no answer from Redis at 127.0.0.1:{server.port}/0"
+        yield server.url, f"Redis at 127.0.0.1:{server.port}/0 timed out"
 
 
 CALLS = {
@@ -88,7 +88,8 @@ def test_a_holder_warns_while_it_waits_for_its_server(interface, masters, caplog
     lease = take(interface.manager([server]))
     server.freeze()
     (caller := threading.Thread(target=getattr(lease, call))).start()
-    wait_until(lambda: f"Redis at 127.0.0.1:{server.port}/0; still waiting to {call} lock" in caplog.text, timeout=4)
+    warning = f"Redis at 127.0.0.1:{server.port}/0 timed out; still waiting to {call} lock"
+    wait_until(lambda: warning in caplog.text, timeout=4)
     server.thaw()
     caller.join()
     lease.release()

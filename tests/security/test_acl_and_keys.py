@@ -294,7 +294,7 @@ def test_the_documented_rights_suffice(masters, kind, said, rights):
         assert lock
         dlm.unlock(lock)
         assert server.keys() == set()
-    assert "grants no locks" not in said()
+    assert "cannot grant locks" not in said()
     log = denied(server)
     assert set(log) == expected_denials(kind, rights)
     assert set(log.values()) == {1}

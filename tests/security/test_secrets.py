@@ -68,7 +68,7 @@ def test_lock_and_unlock_reveal_no_password(spawn, said, capsys, form, state):
     lock = dlm.lock("r", TTL)
     dlm.unlock(lock or Lock(0, "r", b"key"))
     assert bool(lock) is (state == "right")
-    assert ("grants no locks" in said()) is (state != "right")
+    assert ("cannot grant locks" in said()) is (state != "right")
     everything = said() + shown(dlm) + repr(pickle.dumps(lock)) + "".join(capsys.readouterr())
     assert CANARY not in everything
     for client in dlm.servers:

@@ -182,7 +182,7 @@ def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, 
     assert engine_accepts(place) == redis_py_accepts(place)
 
 
-FALLBACK = "redis-py's client is used"
+FALLBACK = "falling back to redis-py"
 
 
 @pytest.fixture
@@ -269,7 +269,7 @@ def test_the_fallback_ends_when_the_engines_handshake_works_again(interface, fau
         assert FALLBACK in logged()
         wait_until(lambda: not dlm._servers.engine.has_delegates)
     take(dlm).release()
-    assert "own connections are used" in logged()
+    assert "switched back to native connections" in logged()
 
 
 @pytest.mark.slow
@@ -330,7 +330,7 @@ def test_a_release_reaches_a_server_that_has_got_such_a_certificate_meanwhile(ma
 
 
 def test_a_guarded_server_is_not_left_to_redis_py(trusting):
-    with pytest.raises(QuorumUnavailable, match="cannot be guarded"):
+    with pytest.raises(QuorumUnavailable, match="require native connections"):
         take(Redlock([trusting("version 1")], min_replicas=1))
 
 

@@ -236,7 +236,7 @@ def test_a_waiter_without_the_right_to_pttl_still_gets_votes(servers, caplog):
     lock = hold(servers)
     dlm = Redlock(as_user(servers, "-pttl"), 3, 0.01)
     assert dlm.lock("r", TTL) is False
-    assert "grants no locks" not in caplog.text
+    assert "cannot grant locks" not in caplog.text
     dlm.unlock(lock)
     assert dlm.lock("r", TTL)
 
