@@ -137,7 +137,7 @@ def test_a_long_ttl_that_is_meant_is_accepted(options):
 def test_a_lock_object_is_neither_true_nor_false(make):
     dlm = make(MemoryServers())
     for lock in (dlm.mutex("r"), dlm.semaphore("r", 2)):
-        with pytest.raises(TypeError, match="use with, or call acquire"):
+        with pytest.raises(TypeError, match=r"use a with statement or call acquire\(\).* use `is not None`"):
             bool(lock)
     with pytest.raises(TypeError):
         dlm.mutex("r", 30)

@@ -759,6 +759,6 @@ def test_other_mistakes_are_refused(client):
         client().rwlock(["a", "b"])
     with pytest.raises(TypeError, match="tuple"):
         client().rwlock(("user", 7))
-    with pytest.raises(TypeError, match="use its read or write"):
+    with pytest.raises(TypeError, match=r"use \.read or \.write.* use `is not None`"):
         bool(client().rwlock("r"))
     assert not hasattr(client().rwlock("r").read, "release")

@@ -48,7 +48,10 @@ class BasePrimitive(Unpicklable, Generic[L]):
             self._check_supports(route)
 
     def __bool__(self) -> NoReturn:
-        raise TypeError(f"{self!r} is a lock object, and not the result of taking it: use with, or call acquire")
+        raise TypeError(
+            f"{self!r} has no truth value: to acquire the lock, use a with statement or call acquire(); "
+            "to check that a variable is set, use `is not None`"
+        )
 
     def _timeout(self, blocking: object, timeout: Seconds | None) -> float:
         """Convert the arguments of ``threading.Lock.acquire`` to the seconds that a call may wait."""

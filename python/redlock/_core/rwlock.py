@@ -50,7 +50,10 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
         return f"<redlock.{type(self).__name__} object {self.name!r:.80}>"
 
     def __bool__(self) -> NoReturn:
-        raise TypeError(f"{self!r} is a lock object, and not the result of taking it: use its read or write")
+        raise TypeError(
+            f"{self!r} has no truth value: to acquire the lock, use .read or .write; "
+            "to check that a variable is set, use `is not None`"
+        )
 
     @property
     def read(self) -> R:
