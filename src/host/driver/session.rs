@@ -130,8 +130,11 @@ impl DriverSession {
     pub(super) fn turn(&mut self) {
         self.session.turn();
         let has_events = self.pool.event_log().has_events();
-        if has_events && !self.has_notified {
-            self.leases.iter().find_map(Weak::upgrade).inspect(|lease| lease.notify_of_log());
+        if has_events
+            && !self.has_notified
+            && let Some(lease) = self.leases.iter().find_map(Weak::upgrade)
+        {
+            lease.notify_of_log();
         }
         self.has_notified = has_events;
     }

@@ -78,7 +78,9 @@ struct Mailbox {
 
 impl Mailbox {
     fn wake(&self) {
-        self.host_waker.as_ref().inspect(|host_waker| host_waker());
+        if let Some(host_waker) = &self.host_waker {
+            host_waker();
+        }
     }
 
     /// Whether the thread has ended, or has another number of tasks left than `before`.
