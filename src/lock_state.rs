@@ -619,7 +619,9 @@ mod tests {
             lock_state.begin_delete(0, resource);
             lock_state.begin_delete(0, 0);
             lock_state.end_delete(0, 0, first);
-            second.inspect(|&result| lock_state.end_delete(0, resource, result));
+            if let Some(result) = second {
+                lock_state.end_delete(0, resource, result);
+            }
             assert_eq!(lock_state.ownership(1, 1), expected, "{first:?} {resource} {second:?}");
         }
     }
@@ -634,9 +636,13 @@ mod tests {
             (false, true, true, Ownership::Unknown),
         ] {
             let lock_state = LockState::of_key(vec![b"a".to_vec()], Vec::new(), Arc::default());
-            is_deleting.then(|| lock_state.begin_delete(0, 0));
+            if is_deleting {
+                lock_state.begin_delete(0, 0);
+            }
             lock_state.record_read(0, has_it);
-            is_demoted.then(|| lock_state.apply_at(0, Demoted));
+            if is_demoted {
+                lock_state.apply_at(0, Demoted);
+            }
             assert_eq!(lock_state.ownership(1, 1), expected, "{is_deleting} {has_it} {is_demoted}");
         }
     }
