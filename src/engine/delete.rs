@@ -37,9 +37,11 @@ pub(super) async fn delete(
         let exchange = |connection: Connection| {
             connection.record_release(lock_state);
             lock_state.begin_delete(index, number);
-            send(connection, lock_state, resource, master.now())
-                .map(|reply| Ok(reply?.and_then(|value| script::read(value, script::release))))
-                .inspect(move |reply| lock_state.end_delete(index, number, result_of(reply)))
+            send(connection, lock_state, resource, master.now()).map(move |sent| {
+                let reply = sent.map(|reply| reply.and_then(|value| script::read(value, script::release)));
+                lock_state.end_delete(index, number, result_of(&reply));
+                reply
+            })
         };
         Ok(master.call(purpose, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
     };
@@ -51,7 +53,10 @@ pub(super) async fn delete(
         lock_state.record_read(index, true);
     }
     master.log_answer("release", lock_state, answer.as_ref());
-    answer.inspect(|_| _ = lock_state.apply_at(index, MasterEvent::Released))
+    if answer.is_ok() {
+        lock_state.apply_at(index, MasterEvent::Released);
+    }
+    answer
 }
 
 /// Does [`delete`] for a caller that waits.
