@@ -1,8 +1,8 @@
-//! The blocking host. It runs an operation from beginning to end in the calling thread.
+//! The blocking host, which runs an operation to completion on the calling thread.
 //!
-//! It waits with `poll(2)`, without the GIL. A signal ends the wait, and Python runs its signal handlers, so Ctrl-C
-//! works at once. No wait is longer than 250 ms, because `poll` does not notice that the machine was suspended, or
-//! that another thread has set an exception for this one.
+//! The host waits in `poll(2)` without holding the GIL. A signal interrupts the wait and Python runs the signal
+//! handlers, so Ctrl-C takes effect immediately. A single wait lasts at most 250 ms, because `poll` does not notice
+//! that the machine was suspended, or that another thread set an exception for this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,27 +20,28 @@ use crate::os::{self, Pid, getpid};
 use crate::runtime::{HostWaker, Source};
 use crate::sync::{self, thread};
 
-/// The longest single wait. While the machine is suspended, the wait stands still, but the clock of the deadlines goes
-/// on. So the clock is read at least this often. This is also how often the waiting thread looks for
-/// exceptions, and for warnings to log.
+/// The maximum duration of one wait.
+///
+/// While the machine is suspended, the `poll` timeout stops but the deadline clock keeps running, so the clock must be
+/// read at least this often. The waiting thread checks for exceptions and for warnings to log at the same interval.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 
-/// Most answers take less time than this. During a longer wait, it is worth checking for signals.
+/// Most replies arrive within this time. Checking for signals is only worth the cost during a longer wait.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
-/// How often [`drain`] polls at most: a read returns either the bytes of a connection or its end, and not both.
+/// The maximum number of polls in [`drain`]. Two are needed because a read returns either data or EOF, never both.
 const DRAIN_POLLS: usize = 2;
 
-/// How an operation ended.
+/// The outcome of a blocking operation.
 #[derive(Debug)]
 pub enum Completion<T, E> {
-    /// It ended with its result.
+    /// The operation completed without interruption.
     Finished(T),
-    /// It ended with its result after the wait was interrupted, perhaps several times. This has the last error. What
-    /// the operation took must be released.
+    /// The operation completed after the wait was interrupted one or more times. Holds the result and the last error.
+    /// Anything that the operation acquired must be released.
     Interrupted(T, E),
-    /// It has no result. This is a child that was forked during the wait, so the operation goes on only in the parent. Or
-    /// the wait was interrupted, and the driver that ran the operation has panicked.
+    /// The operation has no result. Either the process forked during the wait and this is the child, so the operation
+    /// continues only in the parent, or the wait was interrupted and the driver running the operation panicked.
     Abandoned(E),
 }
 
@@ -55,11 +56,11 @@ impl<T, E> Completion<T, E> {
     }
 }
 
-/// Runs `operation` to its end, in a session that has caught up. `pid` is the process that calls.
+/// Runs `operation` to completion. `session` must already be drained, and `pid` is the ID of the calling process.
 ///
-/// `wait` waits until one of the sources is ready, and notifies that source, or until the time is over. It may return
-/// early. It must fail in a forked child. If it fails, the operation is cancelled, and ends as soon as it has cleaned
-/// up.
+/// `wait` blocks until a source is ready, which it must mark as such, or until the timeout elapses. `wait` may return
+/// early, and must fail in a forked child. When `wait` fails, the operation is canceled and returns as soon as its
+/// cleanup is done.
 pub fn run<T, E, F>(
     session: &mut Session,
     pid: Pid,
@@ -93,11 +94,11 @@ where
     }
 }
 
-/// Reads what has arrived since the last operation: answers to old commands, and the end of connections that servers
-/// have closed. A release over such a connection would get no answer, and then it could not show a loss.
+/// Reads whatever arrived since the last operation: replies to earlier commands, and EOF on connections that the server
+/// closed. A release sent over a closed connection would get no reply, and so could not detect a lost lock.
 pub fn drain(session: &mut Session) {
     for _ in 0..DRAIN_POLLS {
-        // If this fails, the first wait reports the error.
+        // If polling fails, the first real wait reports the error.
         let is_ready = poll(&session.wait().sources, Duration::ZERO).unwrap_or_default();
         session.turn();
         if !is_ready {
@@ -106,7 +107,7 @@ pub fn drain(session: &mut Session) {
     }
 }
 
-/// Waits once for what the session's tasks wait for.
+/// Calls `wait` once with the session's sources and the time until its next deadline, capped at 250 ms.
 pub fn wait_once<E>(
     session: &Session,
     wait: &mut impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
@@ -117,11 +118,11 @@ pub fn wait_once<E>(
     wait(&all.sources, timeout)
 }
 
-/// Returns a function that waits for [`run`], and that also checks for signals.
+/// Wraps `wait` in a wait function for [`run`] that also checks for signals.
 ///
-/// `wait` returns whether a source became ready. A signal that arrives just before a wait does not interrupt it. So
-/// `look` checks for signals when a wait turns out to be long, and now and then between short waits. No wait is longer
-/// than `longest`.
+/// `wait` returns whether a source became ready. A signal that arrives just before a wait does not interrupt that wait,
+/// so `look` is called to check for signals whenever a wait turns out to be long, and periodically between short waits.
+/// `longest` caps the duration of a long wait.
 pub fn attentive<E>(
     longest: Duration,
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<bool, E>,
@@ -131,8 +132,8 @@ pub fn attentive<E>(
     let mut is_long = false;
     move |sources, timeout| {
         let ready = wait(sources, timeout.min(if is_long { longest } else { SHORT_WAIT }))?;
-        // Return before the long wait, so that the caller looks for its result. A parked thread that is woken just at
-        // the end of a short wait cannot tell that from the end.
+        // Return before the long wait, so that the caller checks for a result. A parked thread that is woken just as a
+        // short wait times out cannot distinguish the wake-up from the timeout.
         is_long = !ready;
         let now = BootClock.now();
         if ready && now.since(looked) < SHORT_WAIT {
@@ -143,9 +144,9 @@ pub fn attentive<E>(
     }
 }
 
-/// Waits with `poll(2)`. Returns whether a source became ready. A signal ends the wait with [`Errno::INTR`].
+/// Waits in `poll(2)` and returns whether a source became ready. A signal interrupts the wait with [`Errno::INTR`].
 ///
-/// If there is no source, a thread that gets no signals is parked. Its [`host_waker`] wakes it.
+/// With no sources, a thread that does not receive signals is parked instead, and woken by its [`host_waker`].
 pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
     if !sources.is_empty() || os::is_signalled() {
         return poll_then(sources, timeout, || ());
@@ -157,16 +158,17 @@ pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
     Ok(BootClock.now() < end)
 }
 
-/// Returns a function that ends the wait of this thread in [`poll`]. Any other thread may call it. Returns `None` for
-/// a thread that gets signals: they must end its wait as well, so it needs a descriptor.
+/// Returns a function that any other thread can call to wake the current thread from [`poll`].
+///
+/// Returns `None` on a thread that receives signals. Signals must interrupt that thread's wait too, which requires
+/// waiting on a descriptor.
 #[must_use]
 pub fn host_waker() -> Option<HostWaker> {
     let thread = thread::current();
     (!os::is_signalled()).then(|| Arc::new(move || thread.unpark()) as HostWaker)
 }
 
-/// Does the same as [`poll`], but never parks the thread. Calls `woke` when the wait is over, before it notifies the
-/// sources.
+/// Waits like [`poll`], but never parks the thread. Calls `woke` after the wait, before marking the sources as ready.
 pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, woke: impl FnOnce()) -> Result<bool, Errno> {
     let mut fds: Vec<PollFd<'_>> =
         sources.iter().map(|source| PollFd::new(source.socket(), interest(source))).collect();
@@ -183,7 +185,7 @@ pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, woke: impl F
     Ok(ready)
 }
 
-/// What the tasks wait for.
+/// Returns the `poll` events that tasks are waiting for on `source`.
 pub(super) fn interest(source: &Source) -> PollFlags {
     let mut flags = PollFlags::empty();
     flags.set(PollFlags::IN, source.wants_read());
@@ -202,7 +204,7 @@ mod tests {
         let (send, receiver) = oneshot::channel();
         let mut send = Some(send);
         let wait = |_: &[Arc<Source>], _| {
-            send.take().expect("there is a result now").send(()).unwrap();
+            send.take().expect("should not wait again once there is a result").send(()).unwrap();
             Ok::<_, ()>(false)
         };
         let ended = run(&mut session, getpid(), |_, _| receiver, attentive(Duration::MAX, wait, || Ok(())));
@@ -225,8 +227,7 @@ mod tests {
         assert!(matches!(ended, Completion::Interrupted(Ok(()), "last")));
     }
 
-    /// Each wait is limited, however far away the next deadline is, since the clock may jump while nothing else
-    /// happens.
+    /// Every wait is capped regardless of the next deadline, because the clock may jump while nothing else happens.
     #[test]
     fn no_wait_is_longer_than_the_longest() {
         for rest in [Some(Duration::from_secs(3600)), None] {

@@ -1,9 +1,10 @@
-//! The two lanes of blocking callers. A caller does in its own thread what takes only a round trip. While it waits for
-//! a lock, the thread of the driver works for it. There all waiting callers share one session, so that a waiting thread
-//! costs no connection.
+//! The two lanes in which a blocking call can run.
 //!
-//! Only the main thread and greenlets wait for a descriptor of their own. Signals must be able to interrupt the main
-//! thread, and gevent and eventlet switch greenlets in their `select` modules.
+//! Work that takes a single round trip runs on the calling thread. Waiting for a lock runs on the driver thread, where
+//! all waiting callers share one session, so a waiting thread does not need a connection.
+//!
+//! Only the main thread and greenlets wait on a dedicated descriptor. Signals must be able to interrupt the main
+//! thread, and gevent and eventlet switch greenlets inside their `select` modules.
 
 use std::iter;
 use std::sync::Arc;
@@ -21,15 +22,16 @@ use crate::host::pool::ProcessPool;
 use crate::lock_state::LockState;
 use crate::runtime::{HostWaker, Source};
 
-/// How often the driver is asked to run an operation. If it panics, all its operations end, also those that have
-/// nothing to do with the panic. In threads of their own, hundreds of them could need more descriptors than there are.
+/// How many times an operation is submitted to the driver. A panic in the driver aborts all of its operations,
+/// including unrelated ones. If hundreds of them fell back to their own threads, the process could run out of
+/// descriptors.
 const TRIES: usize = 2;
 
 impl ProcessPool {
-    /// Has the driver run an `operation` that waits for a lock, or runs it in this thread if the driver cannot.
+    /// Runs a lock-waiting `operation` on the driver thread, or on the calling thread if the driver is unavailable.
     ///
-    /// Another thread ends the `wait` of this one by what `host_waker` returns. If that is `None`, a descriptor ends
-    /// the wait.
+    /// `host_waker` returns the function that another thread calls to interrupt `wait`. If `host_waker` returns `None`,
+    /// a descriptor is used instead.
     pub fn wait_for_lock<T, E, F>(
         self: &Arc<Self>,
         host_waker: fn() -> Option<HostWaker>,
@@ -44,8 +46,10 @@ impl ProcessPool {
             .unwrap_or_else(|| self.run(None, Duration::ZERO, operation, wait))
     }
 
-    /// Runs an `operation` that releases a lock. If threads wait for that lock, the driver runs it. The next `SET` then
-    /// follows on the same connection. Over another one it would often arrive first, and be refused.
+    /// Runs an `operation` that releases a lock.
+    ///
+    /// If other threads are waiting for the lock, the release runs on the driver so that the next `SET` follows on the
+    /// same connection. On a different connection, that `SET` would often arrive first and fail.
     pub fn release<T, E, F>(
         self: &Arc<Self>,
         lock_state: &LockState,
@@ -66,8 +70,8 @@ impl ProcessPool {
         self.perform(Some(&lock_state.key), answer_timeout, host_waker, operation, wait)
     }
 
-    /// Runs an operation in this thread, as `ProcessPool::try_run` does. If the threads at work already use too
-    /// many descriptors or connections, the driver runs the operation instead.
+    /// Runs an operation on the calling thread, like `ProcessPool::try_run`. Falls back to the driver if active threads
+    /// already use too many descriptors or connections.
     pub fn perform<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
@@ -85,8 +89,10 @@ impl ProcessPool {
             .unwrap_or_else(|| self.run(key, answer_timeout, operation, wait))
     }
 
-    /// Has the driver run an operation over its connections, for a session that has none. That session must be woken
-    /// by other threads. Returns `None` if the driver cannot be started, or has panicked.
+    /// Runs an operation over the driver's connections, on behalf of a session that has none.
+    ///
+    /// That session must have remote wake-ups enabled. The future resolves to `None` if the driver cannot be started or
+    /// panicked.
     pub fn share<T, F, O>(self: &Arc<Self>, operation: O, cancel: Cancel) -> BoxFuture<'static, Option<T>>
     where
         T: Send + 'static,
@@ -112,7 +118,7 @@ impl ProcessPool {
         Some(Posted { result, cancel })
     }
 
-    /// Has the driver run an operation, and waits for the result. Returns `None` if the driver cannot do so.
+    /// Runs an operation on the driver thread and waits for the result. Returns `None` if the driver is unavailable.
     pub(super) fn run_on_driver<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
@@ -150,14 +156,14 @@ impl ProcessPool {
     }
 }
 
-/// An operation that the driver runs. It is cancelled if this is dropped.
+/// A handle to an operation running on the driver. Dropping the handle cancels the operation.
 struct Posted<T> {
     result: oneshot::Receiver<T>,
     cancel: oneshot::Sender<()>,
 }
 
 impl<T> Posted<T> {
-    /// Waits for the result, and passes a cancellation on. Returns `None` if the driver has panicked.
+    /// Waits for the result, forwarding any cancellation to the driver. Returns `None` if the driver panicked.
     async fn result(self, cancel: Cancel) -> Option<T> {
         match select(self.result, cancel).await {
             Either::Left((result, _)) => result.ok(),

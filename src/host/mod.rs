@@ -1,4 +1,5 @@
-//! The hosts, which wait for the engine. All that blocks, sleeps or starts a thread is in this module.
+//! The hosts, which do the waiting for the engine. All code that blocks, sleeps or starts a thread lives in this
+//! module.
 
 pub mod blocking;
 pub mod driver;
@@ -31,8 +32,8 @@ use crate::clock::{self, BootClock, Clock, Instant};
 use crate::net::socket::{self, Unreached};
 use crate::runtime::{self, Effects, Handle, HostWaker, Stream};
 
-/// The real world: the machine's clock, its random numbers and its sockets. Clones share what they know about
-/// addresses.
+/// The production implementation of [`Effects`]: the operating system's clock, random numbers and sockets. Clones share
+/// the set of unreachable addresses.
 #[derive(Debug, Clone, Default)]
 pub struct System {
     unreached: Arc<Unreached>,
@@ -47,7 +48,7 @@ impl Clock for System {
 impl Effects for System {
     /// # Panics
     ///
-    /// If the operating system has no random numbers. No key would be safe.
+    /// Panics if the operating system cannot provide random bytes, because no lock value would be safe without them.
     fn fill_random(&self, bytes: &mut [u8]) {
         if let Err(error) = SysRng.try_fill_bytes(bytes) {
             panic!("the operating system gives no random numbers: {error}");
@@ -81,7 +82,7 @@ impl Effects for System {
                     socket::connect_any(&addresses, &unreached, &keepalive, &handle).await?
                 }
                 Address::Unix(path) => socket::connect_unix(&path, &handle).await?,
-                // The caller has asked the sentinels before, and connects to the address that they have named.
+                // Callers resolve a Sentinel address first and pass the master's address instead.
                 Address::Sentinel { .. } | Address::Client(_) => return Err(io::ErrorKind::Unsupported.into()),
             };
             Ok(Box::new(socket) as Stream)

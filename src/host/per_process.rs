@@ -1,11 +1,13 @@
-//! Values that each process has for itself.
+//! Per-process values that are not inherited across a fork.
 
 use std::sync::OnceLock;
 
 use crate::os::{Pid, getpid};
 
-/// One value for each process. A forked child gets a new one and never touches that of its parent: another thread may
-/// have held a mutex in it at the fork.
+/// A lazily initialized value, one per process.
+///
+/// A forked child gets a new value instead of its parent's, which may contain a mutex that another thread held at the
+/// time of the fork.
 #[derive(Debug)]
 pub(crate) struct PerProcess<T> {
     first: OnceLock<Box<Link<T>>>,
@@ -19,20 +21,20 @@ struct Link<T> {
 }
 
 impl<T> PerProcess<T> {
-    /// No process has a value yet.
+    /// Creates an uninitialized cell.
     #[must_use]
     pub(crate) const fn new() -> Self {
         Self { first: OnceLock::new() }
     }
 
-    /// The values of the processes that this one was forked from.
+    /// Returns the values of the processes that this one was forked from, oldest first.
     pub(crate) fn before(&self) -> impl Iterator<Item = &T> {
         let pid = getpid();
         let links = std::iter::successors(self.first.get(), |link| link.child.first.get());
         links.take_while(move |link| link.pid != pid).map(|link| &link.value)
     }
 
-    /// The value of this process. The first call makes it.
+    /// Returns the current process's value, initializing it on the first call.
     pub(crate) fn current(&self) -> &T
     where
         T: Default,

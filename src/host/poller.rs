@@ -1,5 +1,5 @@
-//! The event queue of a session in an event loop: one descriptor that is readable when any source of the session is
-//! ready.
+//! The poller for a session that runs in an event loop: a single descriptor that becomes readable when any of the
+//! session's sources is ready.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
@@ -12,12 +12,13 @@ use mio::{Events, Interest, Poll, Registry, Token};
 
 use crate::runtime::{Descriptor, Source};
 
-/// How many events are read at once.
+/// The maximum number of events read per system call.
 const AT_ONCE: usize = 64;
 
-/// The system's event queue for the sources of one session: epoll or kqueue. It reports each change once.
+/// An edge-triggered epoll or kqueue instance that watches one session's sources.
 ///
-/// It belongs to the process that made it. A forked child must not even remove a source from it.
+/// A poller belongs to the process that created it. A forked child must not use the poller, not even to deregister a
+/// source.
 #[derive(Debug)]
 pub struct Poller {
     poll: Descriptor<Own>,
@@ -35,8 +36,8 @@ impl AsFd for Own {
     }
 }
 
-/// A source that the system watches. It stays open until the system watches it no longer: a forked child may have a
-/// copy of it, for which the system would go on to report events.
+/// A registered source. Keeps the socket open until deregistration, because the kernel would otherwise continue to
+/// report events for a copy held by a forked child.
 #[derive(Debug)]
 struct Watched {
     source: Arc<Source>,
@@ -45,32 +46,31 @@ struct Watched {
 }
 
 impl Poller {
-    /// A queue without sources.
+    /// Creates a poller with no sources.
     ///
     /// # Errors
     ///
-    /// There are no descriptors left.
+    /// Returns an error if the process is out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let poll = Descriptor::new(Own(Poll::new()?));
         Ok(Self { poll, events: Events::with_capacity(AT_ONCE), watched: Vec::new(), last_token: 0 })
     }
 
-    /// The event loop watches this descriptor for reading.
+    /// Returns the descriptor that the event loop should watch for readability.
     #[must_use]
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.poll.as_fd()
     }
 
-    /// Reads all events, without waiting for more, and notes them in the sources. Returns whether there were any.
+    /// Reads all pending events without blocking, and marks their sources as ready. Returns whether there were any.
     pub fn read_events(&mut self) -> bool {
         let mut anything = false;
-        // If it fails, the next turn reads the events.
+        // If polling fails, the next turn reads the events.
         while let Some(Own(poll)) = self.poll.get_mut()
             && poll.poll(&mut self.events, Some(Duration::ZERO)).is_ok()
         {
             for event in &self.events {
-                // The token identifies the source. The number of its descriptor may have belonged to another one
-                // before.
+                // Identify the source by token, because descriptor numbers are reused.
                 if let Some(watched) = self.watched.iter().find(|watched| watched.token == event.token()) {
                     watched.notify(event);
                     anything = true;
@@ -83,7 +83,7 @@ impl Poller {
         anything
     }
 
-    /// Watches these sources from now on, and no others. If one cannot be watched, the next call tries again.
+    /// Replaces the set of watched sources. A source that cannot be registered is retried on the next call.
     pub fn watch(&mut self, sources: &[Arc<Source>]) {
         let Some(Own(poll)) = self.poll.get_mut() else { return };
         let registry = poll.registry();
@@ -118,8 +118,8 @@ impl Watched {
         self.source.socket().as_raw_fd()
     }
 
-    /// Watches it for writing only while a task waits to write. For a Unix socket, there is an event for each message
-    /// that the other side reads.
+    /// Updates the registration to include writability only while a task is waiting to write. Otherwise a Unix socket
+    /// would report an event for every message that the peer reads.
     fn follow(&mut self, registry: &Registry) {
         let to_write = self.source.wants_write();
         if to_write != self.to_write
@@ -138,7 +138,8 @@ impl Watched {
     }
 }
 
-/// It is always watched for reading: a change is reported once, whether a task waits for it or not.
+/// Returns the events to register for. Readability is always included, because an edge is reported only once, whether
+/// or not a task is waiting.
 fn interest(to_write: bool) -> Interest {
     if to_write { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE }
 }

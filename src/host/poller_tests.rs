@@ -1,4 +1,4 @@
-//! What both kinds of queues must do.
+//! Tests shared by both poller implementations.
 
 use super::*;
 use crate::host::System;
@@ -10,10 +10,10 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// More sources than one call of the system reports.
+/// More sources than a single system call reports.
 const MANY: usize = 200;
 
-/// A session without an event loop. The test takes its turns.
+/// A stand-in for an event loop. The test runs each turn explicitly.
 struct Loop {
     executor: Executor,
     poller: Poller,
@@ -37,7 +37,7 @@ impl Loop {
         anything
     }
 
-    /// Makes a connection, and returns its other side. A task reads what comes in, until the end.
+    /// Opens a connection and returns the peer's end. A task reads from the local end until EOF.
     fn connect(&self) -> TcpStream {
         let (mut near, far) = self.pair();
         let read = Arc::clone(&self.read);
@@ -60,12 +60,12 @@ impl Loop {
         (Socket::new(Source::new(near), self.handle()), far)
     }
 
-    /// What was read since the last call.
+    /// Returns the data read since the last call.
     fn read(&self) -> Vec<Vec<u8>> {
         std::mem::take(&mut *self.read.lock().unwrap())
     }
 
-    /// Whether the event loop would see an event within this time.
+    /// Returns whether an event loop would see an event within `seconds`.
     fn is_readable_in(&self, seconds: i64) -> bool {
         let mut fds = [PollFd::from_borrowed_fd(self.poller.descriptor(), PollFlags::IN)];
         poll(&mut fds, Some(&Timespec { tv_sec: seconds, tv_nsec: 0 })).unwrap() > 0
@@ -82,7 +82,7 @@ fn one_descriptor_reports_each_change_once() {
             peer.write_all(&[round]).unwrap();
         }
         assert!(one.is_readable_in(60));
-        // All are read in one turn, so that no deadline comes before an answer that is there.
+        // One turn reads every source, so that no deadline fires ahead of a reply that has already arrived.
         assert!(one.turn() && !one.is_readable_in(0));
         assert_eq!(one.read(), vec![vec![round]; MANY]);
     }

@@ -1,5 +1,5 @@
-//! The event queue of a session in an event loop, for systems without epoll and kqueue: a thread waits for the sources
-//! of the session, and makes a socket readable when any of them is ready.
+//! The event loop poller for systems without epoll or kqueue. A helper thread polls the session's sources, and makes
+//! one socket readable when any of them is ready.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -14,20 +14,20 @@ use crate::host::blocking::{interest, poll_then};
 use crate::os;
 use crate::runtime::{Source, lock};
 
-/// The sources of one session, and the thread that waits for them.
+/// One session's sources, and the helper thread that polls them.
 ///
-/// The thread and the event loop have the two ends of a pair of sockets. The thread writes to its end when a source is
-/// ready, and then waits until the loop has written to the other end.
+/// The thread and the event loop each hold one end of a socket pair. When a source is ready, the thread writes a byte
+/// and waits for the loop to write one back.
 #[derive(Debug)]
 pub struct Poller {
     end: TcpStream,
     sources: Vec<Arc<Source>>,
     watched: Arc<Mutex<Vec<Watched>>>,
-    /// Whether the thread waits for the loop.
+    /// Set when the loop reads the thread's notification, and cleared when [`Poller::watch`] acknowledges it.
     is_notified: bool,
 }
 
-/// A source, and what its tasks wait for.
+/// A source, and the events that its tasks are waiting for.
 #[derive(Debug, Clone)]
 struct Watched {
     source: Arc<Source>,
@@ -41,11 +41,11 @@ impl PartialEq for Watched {
 }
 
 impl Poller {
-    /// A queue without sources.
+    /// Creates a poller with no sources, and starts the helper thread.
     ///
     /// # Errors
     ///
-    /// There are no descriptors left, or no thread can be started.
+    /// Returns an error if the process is out of file descriptors or the thread cannot be started.
     pub fn new() -> io::Result<Self> {
         let (end, other) = os::socket_pair()?;
         let watched = Arc::default();
@@ -56,22 +56,22 @@ impl Poller {
         Ok(Self { end: end.into(), sources: Vec::new(), watched, is_notified: false })
     }
 
-    /// The event loop watches this descriptor for reading.
+    /// Returns the descriptor that the event loop should watch for readability.
     #[must_use]
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.end.as_fd()
     }
 
-    /// Records in the sources what they are ready for, without waiting for more. Returns whether any is.
+    /// Updates the readiness of each source without blocking. Returns whether any source is ready.
     pub fn read_events(&mut self) -> bool {
         while (&self.end).read(&mut [0; 64]).is_ok_and(|count| count > 0) {
             self.is_notified = true;
         }
-        // If this fails, the next turn looks again.
+        // If polling fails, the next turn polls again.
         !self.sources.is_empty() && poll_then(&self.sources, Duration::ZERO, || ()).unwrap_or(false)
     }
 
-    /// Watches these sources from now on, and no others.
+    /// Replaces the set of watched sources.
     pub fn watch(&mut self, sources: &[Arc<Source>]) {
         self.sources = sources.to_vec();
         let watched = |source: &Arc<Source>| Watched { source: Arc::clone(source), interest: interest(source) };
@@ -80,15 +80,15 @@ impl Poller {
         if self.is_notified || *before != now {
             *before = now;
             self.is_notified = false;
-            // Still with the lock: a thread that knows the new list would take this byte for the answer to its next
-            // one.
+            // Write while holding the mutex. If the thread saw the new list first, it would mistake this byte for the
+            // acknowledgment of its next notification.
             _ = (&self.end).write(&[1]);
         }
     }
 }
 
-/// Waits until a source is ready, and until the loop has handled that; or until the loop has changed the list. Returns
-/// `false` if the queue is gone.
+/// Waits until a source is ready and the loop has acknowledged the notification, or until the loop changes the list of
+/// sources. Returns `false` once the [`Poller`] has been dropped.
 fn wait(watched: &Mutex<Vec<Watched>>, mut end: &TcpStream) -> bool {
     let watched = lock(watched).clone();
     let sources = watched.iter().map(|watched| PollFd::new(watched.source.socket(), watched.interest));
@@ -105,6 +105,6 @@ fn wait(watched: &Mutex<Vec<Watched>>, mut end: &TcpStream) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::duplicate_mod, reason = "both kinds of queues must do the same")]
+#[allow(clippy::duplicate_mod, reason = "both pollers must pass the same tests")]
 #[path = "poller_tests.rs"]
 mod tests;

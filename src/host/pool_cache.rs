@@ -1,7 +1,7 @@
-//! The cache of pools. Managers of the same masters with the same settings share one.
+//! The pool cache. Managers with the same masters and settings share a pool.
 //!
-//! One rule decides about idle connections, for threads, the driver and event loops alike: they are kept only while
-//! their pool is open. A pool is open while a manager or this cache has it.
+//! Threads, the driver and event loops all follow the same rule: idle connections are kept only while their pool is
+//! open. A pool stays open as long as a manager or this cache references it.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
@@ -12,12 +12,13 @@ use crate::master::endpoint::Endpoint;
 use crate::master::quarantine::Guards;
 use crate::runtime::lock;
 
-/// How many pools are kept that no manager uses. Some programs make a manager for each request or task, and drop it.
+/// The maximum number of cached pools that no manager uses. Some programs create and drop a manager for every request
+/// or task.
 const MAX_UNUSED: usize = 8;
 
 static CACHE: PerProcess<Cache> = PerProcess::new();
 
-/// Closes a pool when it is dropped.
+/// A guard that closes the pool when dropped.
 #[derive(Debug)]
 struct OpenPool(Arc<Pool>);
 
@@ -27,7 +28,7 @@ impl Drop for OpenPool {
     }
 }
 
-/// The open pools, the most recently requested first.
+/// The open pools, most recently requested first.
 #[derive(Debug, Default)]
 struct Cache(Mutex<Vec<Arc<OpenPool>>>);
 
@@ -40,21 +41,22 @@ impl Cache {
         open
     }
 
-    /// Closes the pools that no manager uses and that `is_evicted` selects.
+    /// Closes the unused pools for which `is_evicted` returns `true`.
     fn evict(&self, mut is_evicted: impl FnMut(&Arc<Pool>) -> bool) {
         let evicted: Vec<_> =
             lock(&self.0).extract_if(.., |open| Arc::strong_count(open) == 1 && is_evicted(&open.0)).collect();
-        drop(evicted); // without the mutex: this closes connections, and may call Python
+        drop(evicted); // outside the mutex, because this closes connections and may call into Python
     }
 
-    /// Closes the pools that no manager uses, except for the `most` recent ones.
+    /// Closes unused pools, keeping at most `most` of the most recently requested ones.
     fn trim(&self, most: usize) {
         let mut kept = 0..most;
         self.evict(|_| kept.next().is_none());
     }
 }
 
-/// The pool of a manager. If this is dropped without [`SharedPool::close`], the pool stays in the cache.
+/// A manager's handle to a pool. If the handle is dropped without [`SharedPool::close`], the pool stays in the cache,
+/// unless the pool uses a credential provider.
 #[derive(Debug)]
 pub struct SharedPool {
     pool: Arc<Pool>,
@@ -62,13 +64,13 @@ pub struct SharedPool {
 }
 
 impl SharedPool {
-    /// Returns the pool of these masters. It is made if this process has none.
+    /// Returns the cached pool for these masters, creating one if this process has none.
     #[must_use]
     pub fn of(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
         Self::new(CACHE.current().get(endpoints, guards))
     }
 
-    /// Makes a pool that no other manager uses.
+    /// Creates a private pool that bypasses the cache.
     #[must_use]
     pub fn alone(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
         Self::new(Arc::new(OpenPool(Arc::new(Pool::new(endpoints, guards)))))
@@ -78,14 +80,14 @@ impl SharedPool {
         Self { pool: Arc::clone(&open.0), open: Mutex::new(Some(open)) }
     }
 
-    /// Closes the pool, unless another manager uses it. A closed pool still works, but keeps no idle connection.
+    /// Closes the pool, unless another manager uses it. A closed pool still works, but does not keep idle connections.
     pub fn close(&self) {
         self.leave();
         CACHE.current().evict(|pool| Arc::ptr_eq(pool, &self.pool));
     }
 
     fn leave(&self) {
-        // If the mutex is held, another thread does the same, or did so at a fork.
+        // If the mutex is locked, another thread is already leaving, or was doing so when the process forked.
         drop(self.open.try_lock().map(|mut open| open.take()));
     }
 }
@@ -101,27 +103,28 @@ impl Deref for SharedPool {
 impl Drop for SharedPool {
     fn drop(&mut self) {
         self.leave();
-        // The cache must not keep the caller's provider of credentials alive.
+        // The cache must not keep the caller's credential provider alive.
         CACHE.current().evict(|pool| pool.has_credentials());
         CACHE.current().trim(MAX_UNUSED);
     }
 }
 
-/// Closes all pools that no manager uses. Otherwise a forked child would keep their connections open.
+/// Closes all pools that no manager uses, so that a forked child does not keep their connections open.
 pub fn close_all_unused() {
     CACHE.current().trim(0);
 }
 
-/// Drops the pools of the parent process, in a child that was just forked. Its managers keep the pools that they use.
+/// Clears the cache inherited from the parent. Call this in the child, right after a fork. Inherited managers keep
+/// their pools.
 pub fn forget_parents() {
-    // Another thread may have held the mutex at the fork. Then it can never be locked in this process.
+    // A mutex that another thread held at the time of the fork can never be locked in this process.
     CACHE.before().filter_map(|cache| cache.0.try_lock().ok()).for_each(|mut list| list.clear());
 }
 
-/// Has managers that are made from now on share nothing with the present ones.
+/// Empties the cache, so that new managers do not share pools with existing ones.
 pub fn forget_all() {
     let all = std::mem::take(&mut *lock(&CACHE.current().0));
-    drop(all); // this closes connections, and may call Python
+    drop(all); // outside the mutex, because this closes connections and may call into Python
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Resolving names without blocking the engine.
+//! DNS resolution that does not block the engine.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use crate::runtime::{Handle, lock, socket_waker};
 
-/// Returns the addresses of `host`. `getaddrinfo` has no deadline and no descriptor to wait for, so it runs in a thread
-/// of its own. The caller waits for a socket pair, as for any other descriptor, and may stop waiting. No thread is
-/// started for an IP address.
+/// Resolves `host` to socket addresses. An IP address is returned directly, without starting a thread.
+///
+/// `getaddrinfo` has no timeout and no descriptor to poll, so the lookup runs on a separate thread. That thread signals
+/// completion through a socket pair, which the host polls like any other descriptor. The caller may stop waiting at any
+/// time.
 pub(super) async fn resolve(host: String, port: u16, handle: &Handle) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);

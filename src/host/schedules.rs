@@ -1,5 +1,8 @@
-//! Runs the driver, the pool, parked threads and shared connections in thousands of schedules. No wait has a time limit here. So after a
-//! lost wake-up there is a deadlock, or a thread checks its descriptors without end. shuttle reports both.
+//! Concurrency tests that run the driver, the pool, parked threads and shared connections under thousands of thread
+//! schedules.
+//!
+//! Waits have no timeout here, so a lost wake-up causes either a deadlock or a thread that polls forever. shuttle
+//! reports both.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -32,16 +35,16 @@ use crate::sync::{self, thread};
 const SCHEDULES: usize = 3000;
 const LONG: Duration = Duration::from_secs(3600);
 
-/// Runs `work` in many schedules. It fails if a thread panics, or if some threads wait and no other can wake them.
+/// Runs `work` under many schedules. Fails if a thread panics or the threads deadlock.
 fn explore(work: impl Fn() + Send + Sync + 'static) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
     config.max_steps = MaxSteps::FailAfter(100_000);
-    // This must not run in the main thread, which is never parked.
+    // Run on a separate thread, because the main thread is never parked.
     let all = std::thread::spawn(move || {
         let work = Arc::new(work);
         let (ranked, random) = (Arc::clone(&work), work);
-        // Schedules with priorities delay one thread for long. Random schedules rarely do that.
+        // Priority-based schedules can delay one thread for a long time, which random schedules rarely do.
         Runner::new(PctScheduler::new(3, SCHEDULES), config.clone()).run(move || ranked());
         Runner::new(RandomScheduler::new(SCHEDULES), config).run(move || random());
     });
@@ -58,14 +61,14 @@ fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Er
     poll(sources, timeout).map(drop)
 }
 
-/// Has the driver run an operation, and parks this thread meanwhile.
+/// Runs an operation on the driver while the calling thread is parked.
 fn call(driver: &Arc<Driver>, pool: &Arc<ProcessPool>, number: u32) {
     let operation = move |_: SessionContext, _: Cancel| async move { number };
     let ended = pool.run_on_driver(driver, host_waker, operation, wait);
     assert!(matches!(ended, Some(Completion::Finished(result)) if result == number));
 }
 
-/// Waits in this thread until another thread has sent a value. That thread calls `host_waker`.
+/// Blocks until another thread sends a value, which calls `host_waker`.
 fn receive(host_waker: Option<HostWaker>, wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), rustix::io::Errno>) {
     let (send, receiver) = oneshot::channel();
     let mut session = pool().wake_session();
@@ -81,7 +84,8 @@ fn a_parked_thread_is_woken() {
     explore(|| receive(host_waker(), wait));
 }
 
-/// The thread notes that it waits only when it is about to do so. A wake-up that comes before that is lost.
+/// Checks that shuttle detects a lost wake-up. The thread sets its flag only just before waiting, so an earlier wake-up
+/// is lost.
 #[test]
 #[should_panic(expected = "deadlock")]
 fn a_lost_wake_up_is_found() {
@@ -168,7 +172,7 @@ fn serve(mut socket: TcpStream) {
     }
 }
 
-/// Opens a connection in the session of `handle`, and starts a server thread for it.
+/// Opens a connection in the session of `handle`, and starts a server thread for the other end.
 fn connect(handle: &Handle) -> Connection {
     let (near, far) = socket_pair().unwrap();
     thread::spawn(|| serve(far.into()));
@@ -186,8 +190,8 @@ fn connect(handle: &Handle) -> Connection {
     connection
 }
 
-/// A thread sends a command and a `WAIT`, and stops running its session after the first reply. An event loop, which
-/// is notified of readiness only once, shares the connection and needs its own replies.
+/// A thread sends a command and a `WAIT`, and stops running its session after the first reply. An edge-triggered event
+/// loop shares the connection and must still receive its own replies.
 #[test]
 fn a_shared_connection_does_not_depend_on_the_session_that_opened_it() {
     explore(|| {

@@ -1,4 +1,4 @@
-//! A stream that fails if the server sends more than it was asked for.
+//! A stream that fails if the server sends more data than the pending requests can account for.
 
 use std::io;
 use std::pin::Pin;
@@ -8,42 +8,43 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How many bytes a server may send in any case. The longest reply that we ask for is that to `INFO server`.
+/// The number of bytes that a server may always send. The longest expected reply is the one to `INFO server`.
 const BASE_BYTES: u64 = 64 * 1024;
 
-/// How many more bytes it may send for each command without an answer, and for each key that it watches.
+/// The additional bytes allowed for each outstanding command and each watched key.
 const BYTES_PER_COMMAND: u64 = 1024;
 
-/// Compares what is read with what was asked for, so that no reply can fill the memory. The replies to our commands are
-/// short.
+/// A stream wrapper that limits incoming data based on the outstanding requests, so that no reply can exhaust memory.
+/// Legitimate replies to the engine's commands are short.
 ///
-/// Nothing is read before the first write. A full server sends its error unprompted, and redis-rs would discard that
-/// error if no command were pending.
+/// Nothing is read before the first write. A server at its client limit sends an error unprompted, and redis-rs would
+/// discard that error if no command were pending.
 #[derive(Debug)]
 pub(crate) struct Bounded<S> {
     inner: S,
+    /// The number of bytes that may still be read. Reduced by each read, and reset by each write.
     allowance: u64,
     outstanding: Outstanding,
-    /// Wakes the reader at the first write, which clears this field.
+    /// The reader's waker. The first write wakes the reader and clears this field.
     before_first_write: Option<Waker>,
 }
 
-/// How many replies are expected on one connection: to commands, and for changes of keys.
+/// A shared count of the messages expected on one connection: command replies and key invalidations.
 #[derive(Debug, Clone, Default)]
 pub struct Outstanding(Arc<AtomicU64>);
 
-/// One expected reply. It counts until it is dropped.
+/// A guard that counts one expected message until dropped.
 #[derive(Debug)]
 pub(crate) struct Expected(Outstanding);
 
 impl Outstanding {
-    /// Counts one more, until the result is dropped.
+    /// Increments the count until the returned guard is dropped.
     pub(crate) fn expect(&self) -> Expected {
         self.0.fetch_add(1, Ordering::Relaxed);
         Expected(self.clone())
     }
 
-    /// Whether no reply is expected.
+    /// Returns whether no messages are expected.
     pub(crate) fn is_none(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
@@ -60,7 +61,7 @@ impl Drop for Expected {
 }
 
 impl<S> Bounded<S> {
-    /// Reads and writes `inner`, with a bound for what is read that follows `outstanding`.
+    /// Wraps `inner` with a read limit that scales with `outstanding`.
     pub(crate) fn new(inner: S, outstanding: Outstanding) -> Self {
         Self { inner, allowance: BASE_BYTES, outstanding, before_first_write: Some(Waker::noop().clone()) }
     }
@@ -111,7 +112,7 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// How many bytes a stream accepts from an endless flood, with this number of commands outstanding.
+    /// Returns how many bytes a stream accepts from a flooding server while `commands` commands are outstanding.
     fn taken(commands: usize) -> usize {
         let (near, mut far) = tokio::io::duplex(1 << 22);
         far.write_all(&vec![b'x'; 1 << 22]).now_or_never().unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! Byte streams to a server: sockets, TLS, and a limit for what the server may send. Nothing here knows about locks.
+//! Byte streams to a server: sockets, TLS, and a limit on how much the server may send. This layer is unaware of locks.
 
 pub mod bounded;
 pub mod socket;

@@ -1,4 +1,4 @@
-//! Non-blocking sockets. Connecting does not block: the host waits for it.
+//! Non-blocking connection setup for TCP and Unix domain sockets. The host waits for each connection to complete.
 
 use std::collections::HashSet;
 use std::io;
@@ -15,19 +15,20 @@ use crate::address::Keepalive;
 use crate::os;
 use crate::runtime::{Handle, Socket, Source, lock, race};
 
-/// How long one address is tried alone before the next is tried as well ("Happy Eyeballs", RFC 8305).
+/// How long to try one address before also trying the next ("Happy Eyeballs", RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How many addresses are remembered. Names whose addresses change all the time must not fill the memory.
+/// The maximum number of unreachable addresses to remember. Bounds memory use for hostnames whose addresses keep
+/// changing.
 const MAX_REMEMBERED: usize = 1000;
 
-/// The addresses to which the last attempt to connect failed, for all names.
+/// The addresses whose most recent connection attempt failed, across all hostnames.
 #[derive(Debug, Default)]
 pub struct Unreached(Mutex<HashSet<SocketAddr>>);
 
 impl Unreached {
-    /// The order in which `addresses` are tried: IPv6 and IPv4 in turn (RFC 8305, section 4), and at the end those to
-    /// which the last attempt failed.
+    /// Returns `addresses` in the order to try them: alternating between IPv6 and IPv4 (RFC 8305, section 4), with
+    /// previously unreachable addresses last.
     fn sorted(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let is_first =
             |address: &&SocketAddr| addresses.first().is_some_and(|first| first.is_ipv6() == address.is_ipv6());
@@ -41,8 +42,10 @@ impl Unreached {
         sorted.into_iter().map(|(_, _, address)| address).collect()
     }
 
-    /// Records whether an attempt succeeded. The mutex is never waited for: a forked child drops the attempts of its
-    /// parent, and the thread that held the mutex may be missing there.
+    /// Records whether a connection attempt succeeded, unless the mutex is locked.
+    ///
+    /// Never blocks, because a forked child drops its parent's attempts, and the thread holding the mutex may not exist
+    /// in the child.
     fn record(&self, address: SocketAddr, is_reached: bool) {
         let Ok(mut unreached) = self.0.try_lock() else { return };
         if is_reached {
@@ -53,7 +56,7 @@ impl Unreached {
     }
 }
 
-/// An attempt to connect to one address. Its result is noted when it is dropped, even if it was stopped.
+/// A connection attempt to one address. The result is recorded on drop, so a canceled attempt counts as a failure.
 struct ConnectAttempt<'a> {
     address: SocketAddr,
     unreached: &'a Unreached,
@@ -66,8 +69,10 @@ impl Drop for ConnectAttempt<'_> {
     }
 }
 
-/// Connects to the first of `addresses` that accepts. They are tried side by side: one that does not answer delays the
-/// next by `HEAD_START` at most, and is tried last the next time.
+/// Connects to the first of `addresses` that accepts the connection.
+///
+/// Attempts run concurrently. An unresponsive address delays the next by at most `HEAD_START`, and is tried last the
+/// next time.
 pub async fn connect_any(
     addresses: &[SocketAddr],
     unreached: &Unreached,
@@ -93,17 +98,17 @@ pub async fn connect_unix(path: &Path, handle: &Handle) -> io::Result<Socket> {
 
 async fn connect_tcp(address: SocketAddr, keepalive: &Keepalive, handle: &Handle) -> io::Result<Socket> {
     let socket = connected(TcpStream::connect(address)?.into(), handle).await?;
-    // A command is one small packet. It must not wait for the acknowledgement of the one before.
+    // Disable Nagle's algorithm: a command is one small packet, and must not wait for the previous one's ACK.
     socket.source().socket().set_nodelay(true)?;
     match set_keepalive(&socket, keepalive) {
-        // redis-py tunes keep-alive by default, and no lock depends on it. A system without these options keeps its
-        // own.
+        // redis-py sets keepalive options by default, and no lock depends on them. On a system that lacks these
+        // options, keep the system defaults.
         Ok(()) | Err(rustix::io::Errno::NOPROTOOPT) => Ok(socket),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Waits until a socket that connects has done so.
+/// Waits for a non-blocking `connect` to complete.
 async fn connected(socket: OwnedFd, handle: &Handle) -> io::Result<Socket> {
     let socket = Socket::new(Source::new(socket), handle);
     std::future::poll_fn(|cx| socket.source().poll_writable(cx)).await;

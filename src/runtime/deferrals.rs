@@ -1,15 +1,17 @@
-//! Lets an operation that cannot do without an answer put off the default timeouts of its session.
+//! Deferrals let an operation that needs a reply postpone its session's default timeouts.
 //!
-//! A timeout waits only for the operations that were undecided when it became due, or a busy session would never
-//! replace a dead connection. One that began later can lose a try by this.
+//! A timeout waits only for the operations that were undecided when it became due. Otherwise a busy session would never
+//! replace a dead connection. As a result, an operation that started later can lose an attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-/// The deferrals of one session. All its operations share the connections, and the timeout of any command closes one.
-/// So a deferral applies to the commands of other operations, too.
+/// One session's deferrals.
+///
+/// A deferral also applies to other operations' commands, because all operations in a session share connections, and a
+/// timeout on any command closes the connection.
 #[derive(Debug, Default)]
 pub struct Deferrals(Mutex<State>);
 
@@ -17,17 +19,17 @@ pub struct Deferrals(Mutex<State>);
 struct State {
     last_id: u64,
     active: BTreeSet<u64>,
-    /// The timeouts that are put off, by the last deferral that they wait for. In a burst there are thousands of both,
-    /// so the end of one deferral must not wake all of them.
+    /// The postponed timeouts, keyed by the ID of the last deferral that each waits for. A burst can create thousands
+    /// of both, so ending one deferral must not wake every timeout.
     waiting: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// Puts off timeouts until it is dropped.
+/// A guard that postpones timeouts until dropped.
 #[derive(Debug)]
 pub struct Deferral<'a>(&'a Deferrals, u64);
 
 impl Deferrals {
-    /// Begins a deferral. The caller must have a deadline of its own.
+    /// Starts a deferral. The caller must enforce its own deadline.
     pub fn begin(&self) -> Deferral<'_> {
         self.with(|state| {
             state.last_id += 1;
@@ -36,12 +38,13 @@ impl Deferrals {
         })
     }
 
-    /// Ends all deferrals.
+    /// Ends all active deferrals, so that postponed timeouts fire.
     pub fn clear(&self) {
         self.end(BTreeSet::clear);
     }
 
-    /// Waits until the present deferrals have ended. Later ones do not count: a busy session always has some.
+    /// Waits until all currently active deferrals have ended. Later ones are ignored, because a busy session always has
+    /// some.
     pub async fn ended(&self) {
         let ended = self.with(|state| {
             state.active.first()?;
@@ -52,7 +55,7 @@ impl Deferrals {
         }
     }
 
-    /// Has `remove` end some deferrals, and wakes the timeouts that no other one puts off.
+    /// Calls `remove` on the set of active deferrals, then wakes the timeouts that are no longer postponed.
     fn end(&self, remove: impl FnOnce(&mut BTreeSet<u64>)) {
         let due = self.with(|state| {
             remove(&mut state.active);

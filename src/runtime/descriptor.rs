@@ -1,4 +1,4 @@
-//! Descriptors that are closed only if their numbers still belong to them.
+//! File descriptors that are closed only if their number has not been reused.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use rustix::fd::AsFd;
 
 use crate::os::{self, Identity};
 
-/// An open descriptor that is closed when it is dropped, unless its number belongs to another file by then.
+/// An open file descriptor that is closed on drop, unless the number refers to a different file by then.
 ///
-/// A daemon forks, and closes all descriptors that it does not know. Their numbers go to its log files. The objects
-/// that it has inherited still have these numbers. When they are dropped, they must not close the log files.
+/// A daemon typically forks and closes all unknown descriptors, and their numbers are then reused, for example for log
+/// files. Inherited objects still hold the old numbers, and dropping those objects must not close the log files.
 #[derive(Debug)]
 pub struct Descriptor<T: AsFd> {
     fd: Arc<T>,
@@ -18,27 +18,29 @@ pub struct Descriptor<T: AsFd> {
 }
 
 impl<T: AsFd> Descriptor<T> {
-    /// Takes a descriptor that was just opened, or an object that has one.
+    /// Wraps a newly opened descriptor, or an object that owns one.
     #[must_use]
     pub fn new(fd: T) -> Self {
         let identity = Identity::of(&fd);
         Self { fd: Arc::new(fd), identity }
     }
 
-    /// Closes the copy of a forked child, which will never use or drop any of the objects that refer to it. Their
-    /// parent may have locked a mutex that it would need to drop them.
+    /// Closes a forked child's copy of the descriptor.
+    ///
+    /// The child must never use or drop the objects that refer to this descriptor. Dropping them could require a mutex
+    /// that was locked in the parent.
     pub fn close_inherited(&self) {
         if self.is_open() {
             os::close_inherited(&*self.fd);
         }
     }
 
-    /// Whether its number still belongs to it.
+    /// Returns whether the descriptor number still refers to the original file.
     fn is_open(&self) -> bool {
         self.identity.is_some() && Identity::of(&*self.fd) == self.identity
     }
 
-    /// The object that has the descriptor. It is always there.
+    /// Returns the wrapped object mutably. Always returns `Some`, because the `Arc` is only cloned on drop.
     pub fn get_mut(&mut self) -> Option<&mut T> {
         Arc::get_mut(&mut self.fd)
     }
@@ -85,7 +87,7 @@ mod tests {
     fn a_number_that_belongs_to_another_file_stays_open() {
         let (mut descriptor, _peer) = pair();
         let (other, mut others_peer) = UnixStream::pair().unwrap();
-        // This happens when all descriptors are closed, and other files are opened.
+        // Simulate a process that closes all descriptors and then opens other files.
         dup2(&other, descriptor.get_mut().unwrap()).unwrap();
         drop((descriptor, other));
         others_peer.set_nonblocking(true).unwrap();

@@ -1,4 +1,4 @@
-//! What the engine needs from the outside world. A simulation can take its place.
+//! The engine's interface to the operating system, which the simulation replaces.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -14,9 +14,9 @@ use crate::runtime::{Handle, Socket, Source};
 /// A byte stream to a master.
 pub type Stream = Box<dyn ByteStream>;
 
-/// What redis-rs needs of a [`Stream`], and its socket.
+/// The I/O traits that redis-rs requires of a [`Stream`], plus access to the underlying socket.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {
-    /// The socket for which a host waits. A simulated stream has none, so no other session can share it.
+    /// Returns the socket that a host polls. A simulated stream has none, and so cannot be shared between sessions.
     fn source(&self) -> Weak<Source> {
         Weak::new()
     }
@@ -28,25 +28,26 @@ impl ByteStream for Socket {
     }
 }
 
-/// A function that ends the wait of a host.
+/// A callback that wakes a host from its wait.
 pub type HostWaker = Arc<dyn Fn() + Send + Sync>;
 
-/// Time, randomness and connections.
+/// The engine's source of time, randomness and connections.
 pub trait Effects: Clock + Send + Sync {
-    /// Fills `bytes` with random ones from the operating system.
+    /// Fills `bytes` with random data from the operating system.
     fn fill_random(&self, bytes: &mut [u8]);
 
-    /// The wall clock: the time since 1970. It may be wrong, and it may go back, so that no lock may depend on it.
+    /// Returns the wall-clock time since the Unix epoch. This clock may be wrong or go backward, so no lock may depend
+    /// on it.
     fn since_epoch(&self) -> Duration;
 
-    /// Returns a function that ends the wait of the host that drives the executor of `handle`. Any thread may call it.
+    /// Returns a callback that any thread can use to wake the host driving the executor of `handle`.
     ///
     /// # Errors
     ///
-    /// There is no such function. Then the host notices only when its wait is over.
+    /// Returns an error if no waker can be created. The host then only notices a wake-up once its current wait returns.
     fn host_waker(&self, handle: &Handle) -> io::Result<HostWaker>;
 
-    /// Opens a byte stream to `address`, without TLS, handshake or deadline.
+    /// Opens a raw byte stream to `address`. Does not set up TLS, perform a handshake or apply a timeout.
     fn connect(
         &self,
         address: &Address,

@@ -1,4 +1,4 @@
-//! A small executor. It polls all tasks until they stall, and says which descriptors and which deadline they wait for.
+//! A small executor that polls tasks until they stall, then reports the descriptors and deadline they are waiting for.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -18,28 +18,31 @@ use crate::runtime::source::Source;
 use crate::runtime::{Effects, HostWaker};
 use crate::sync::atomic::{AtomicBool, Ordering};
 
-/// Does the same as [`crate::sync::lock`], for the engine's mutexes: these are always those of the standard library.
+/// Locks a mutex, ignoring poisoning. The equivalent of [`crate::sync::lock`] for the engine's mutexes, which always
+/// come from the standard library.
 pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Makes a future on the heap. With `Box::pin`, the caller's stack frame would have room for the whole future during each
-/// poll. Threads may have only 64 KiB of stack.
+/// Constructs a future on the heap.
+///
+/// With a plain `Box::pin`, the caller's stack frame would reserve space for the whole future during every poll.
+/// Threads may have as little as 64 KiB of stack.
 #[inline(never)]
 pub(crate) fn on_heap<'a, F: Future + Send + 'a>(make: impl FnOnce() -> F) -> BoxFuture<'a, F::Output> {
     Box::pin(make())
 }
 
-/// What a session waits for: descriptors, and the next deadline.
+/// The descriptors and the next deadline that a session is waiting for.
 #[derive(Debug, Default)]
 pub struct Wait {
-    /// The sources. Each says whether a task waits to read or to write.
+    /// The sources to poll. Each source records whether a task is waiting to read or write.
     pub sources: Vec<Arc<Source>>,
-    /// When to go on even if no source is ready.
+    /// When to run the executor again even if no source is ready. `None` means that there is no deadline.
     pub deadline: Option<Instant>,
 }
 
-/// What the tasks of one session share: timers, new tasks, sources and the outside world.
+/// A handle to the state shared by one session's tasks: timers, spawned tasks, sources and [`Effects`].
 #[derive(Clone)]
 pub struct Handle(Arc<Shared>);
 
@@ -54,10 +57,12 @@ struct Shared {
     woken: Arc<Woken>,
 }
 
-/// How long the executor was not driven.
+/// Tracks the time during which no host was driving the executor.
 #[derive(Default)]
 struct ParkedTime {
+    /// Set by [`Executor::park`], and cleared by [`Executor::unpark`].
     parked_at: Option<Instant>,
+    /// The total duration of all completed parks and recorded stalls.
     unattended: Duration,
 }
 
@@ -68,48 +73,48 @@ struct Timers {
 }
 
 impl Handle {
-    /// The outside world: time, random numbers and connections.
+    /// Returns the source of time, randomness and connections.
     #[must_use]
     pub fn effects(&self) -> &dyn Effects {
         &*self.0.effects
     }
 
-    /// Lends the session's random generator, which is for pauses and never for keys.
+    /// Calls `use_it` with the session's random number generator. Use this for retry delays, never for lock values.
     pub fn with_random<T>(&self, use_it: impl FnOnce(&mut StdRng) -> T) -> T {
         use_it(&mut lock(&self.0.random))
     }
 
-    /// What puts off the default timeouts of this session.
+    /// Returns the deferrals that postpone this session's default timeouts.
     #[must_use]
     pub fn deferrals(&self) -> &Deferrals {
         &self.0.deferrals
     }
 
-    /// The time now.
+    /// Returns the current time on the session's clock.
     #[must_use]
     pub fn now(&self) -> Instant {
         self.0.effects.now()
     }
 
-    /// Starts `task`. It runs to its end, whether its result is waited for or not.
+    /// Spawns `task`, which runs to completion whether or not anything waits for the result.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         lock(&self.0.spawned).push(Box::pin(task));
     }
 
-    /// Waits until `at`.
+    /// Returns a future that completes at `at`.
     #[must_use]
     pub fn sleep_until(&self, at: Instant) -> Sleep {
         Sleep { handle: self.clone(), at, id: None }
     }
 
-    /// Waits for `duration`.
+    /// Returns a future that completes after `duration`.
     #[must_use]
     pub fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(self.now().after(duration))
     }
 
-    /// Returns the result of `work`, or `None` if it takes longer than `allowed`. The time in which the executor was
-    /// not driven does not count, since a handshake cannot go on then.
+    /// Returns the result of `work`, or `None` if `work` takes longer than `allowed`. Time during which the executor
+    /// was not driven is excluded, because a handshake cannot make progress then.
     pub async fn within<T>(&self, allowed: Duration, work: impl Future<Output = T> + Unpin) -> Option<T> {
         let start = self.now();
         let absent = self.unattended();
@@ -125,17 +130,18 @@ impl Handle {
         }
     }
 
-    /// How long the executor was not driven, in all, until it was last resumed.
+    /// Returns the total time during which the executor was not driven, up to when it was last resumed.
     ///
-    /// A handshake takes several exchanges and cannot go on in that time, so the time must not count against the
-    /// server.
+    /// A handshake takes several round trips and cannot make progress during that time, so the time must not count
+    /// against the server.
     #[must_use]
     pub fn unattended(&self) -> Duration {
         lock(&self.0.parked_time).unattended
     }
 
-    /// From now on, when another thread wakes a task, that also ends the wait of the host. This uses `host_waker`, or
-    /// the waker of the outside world if that is `None`.
+    /// Enables remote wake-ups: from now on, waking a task from another thread also wakes the host.
+    ///
+    /// Uses `host_waker`, or [`Effects::host_waker`] if that is `None`. Has no effect if a waker is already set.
     pub fn enable_remote_wake(&self, host_waker: Option<HostWaker>) {
         let woken = &self.0.woken;
         if woken.host_waker.get().is_none()
@@ -145,7 +151,8 @@ impl Handle {
         }
     }
 
-    /// Does the same only while `work` runs, so that a caller's session keeps no descriptors for it.
+    /// Runs `work` with remote wake-ups enabled only for that future, so that a caller's session does not keep the
+    /// waker's descriptors open afterward.
     pub async fn with_remote_wake<F: Future>(&self, work: F) -> F::Output {
         let host_waker =
             self.0.woken.host_waker.get().is_none().then(|| self.effects().host_waker(self).ok()).flatten();
@@ -157,17 +164,17 @@ impl Handle {
         .await
     }
 
-    /// Records that the host has stopped waiting, so that the tasks that it wakes itself do not call its waker.
+    /// Records that the host is no longer waiting, so that tasks woken by the host itself do not call the host waker.
     pub fn end_wait(&self) {
         self.0.woken.is_host_waiting.store(false, Ordering::SeqCst);
     }
 
-    /// Has the host watch `source`, until [`Handle::unwatch`].
+    /// Adds `source` to the sources that the host polls, until [`Handle::unwatch`] is called.
     pub fn watch(&self, source: Arc<Source>) {
         lock(&self.0.sources).push(source);
     }
 
-    /// Has the host watch `source` no longer.
+    /// Removes `source` from the sources that the host polls.
     pub fn unwatch(&self, source: &Arc<Source>) {
         lock(&self.0.sources).retain(|watched| !Arc::ptr_eq(watched, source));
     }
@@ -179,9 +186,10 @@ impl std::fmt::Debug for Handle {
     }
 }
 
-/// A wait for an instant. It is ready when the executor has fired its timer. Before that, the executor reads what has
-/// arrived on the sockets. So a reply that is there always comes before its deadline, even if the process was stopped
-/// for long.
+/// A future that completes when the executor fires its timer.
+///
+/// The executor reads the sockets before firing timers. A reply that has already arrived therefore always wins over its
+/// deadline, even if the process was suspended for a long time.
 #[derive(Debug)]
 pub struct Sleep {
     handle: Handle,
@@ -217,7 +225,7 @@ impl Drop for Sleep {
     }
 }
 
-/// The tasks of one session, and the loop that polls them when they are woken.
+/// One session's tasks, and the loop that polls them when they are woken.
 pub struct Executor {
     handle: Handle,
     tasks: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -229,7 +237,7 @@ impl std::fmt::Debug for Executor {
     }
 }
 
-/// Whether a task was woken, and the function that ends the wait of the host then.
+/// The executor's waker. Records that a task was woken, and wakes the host if the host is waiting.
 struct Woken {
     any: AtomicBool,
     is_host_waiting: AtomicBool,
@@ -241,7 +249,7 @@ impl Wake for Woken {
         self.wake_by_ref();
     }
 
-    /// Any thread may call this. Either the host sees `any` before it waits, or this sees that the host waits.
+    /// Can be called from any thread. Either the host sees `any` before waiting, or this call sees `is_host_waiting`.
     fn wake_by_ref(self: &Arc<Self>) {
         self.any.store(true, Ordering::SeqCst);
         if self.is_host_waiting.load(Ordering::SeqCst)
@@ -252,7 +260,7 @@ impl Wake for Woken {
     }
 }
 
-/// Wakes a task, and ends the wait of its host.
+/// A waker that wakes both a task and the task's host.
 struct TaskAndHost(Waker, Option<HostWaker>);
 
 impl Wake for TaskAndHost {
@@ -264,8 +272,8 @@ impl Wake for TaskAndHost {
     }
 }
 
-/// At its end, a task may start another one. That would keep the sockets open: it refers to the handle, and the handle
-/// to it.
+/// Dropping a task may spawn another one. The new task and the handle would reference each other and keep the sockets
+/// open, so newly spawned tasks are dropped too.
 impl Drop for Executor {
     fn drop(&mut self) {
         self.tasks.clear();
@@ -275,7 +283,7 @@ impl Drop for Executor {
 }
 
 impl Executor {
-    /// An executor without tasks. `effects` is the outside world.
+    /// Creates an executor with no tasks.
     #[must_use]
     pub fn new(effects: Arc<dyn Effects>) -> Self {
         let mut seed = [0; 32];
@@ -298,18 +306,17 @@ impl Executor {
         Self { handle: Handle(Arc::new(shared)), tasks: FuturesUnordered::new() }
     }
 
-    /// What the tasks need of this executor.
+    /// Returns the handle through which tasks use this executor.
     #[must_use]
     pub const fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Polls all tasks that were woken, until all stall: first those that the sockets have woken, and then those whose
-    /// timers are due.
+    /// Polls woken tasks until all of them stall: first the tasks woken by sockets, then those whose timers are due.
     pub fn run_until_stalled(&mut self) {
         self.handle.end_wait();
-        // Timers that become due meanwhile have to wait until the sockets were read again: an answer that is there
-        // comes before its deadline, even if the process was stopped.
+        // Read the clock only once. Timers that become due later must wait until the sockets have been read again, so
+        // that a reply that has arrived wins over its deadline, even if the process was suspended.
         let now = self.handle.now();
         self.poll_woken();
         while self.fire_timers(now) {
@@ -317,7 +324,7 @@ impl Executor {
         }
     }
 
-    /// Records that the executor is driven again.
+    /// Records that a host is driving the executor again.
     pub fn unpark(&self) {
         let mut parked_time = lock(&self.handle.0.parked_time);
         if let Some(parked_at) = parked_time.parked_at.take() {
@@ -325,24 +332,24 @@ impl Executor {
         }
     }
 
-    /// Records that the executor is not driven until [`Executor::unpark`].
+    /// Records that no host will drive the executor until [`Executor::unpark`] is called.
     pub fn park(&self) {
         lock(&self.handle.0.parked_time).parked_at = Some(self.handle.now());
     }
 
-    /// When [`Executor::park`] was called, if it is not driven since.
+    /// Returns when the executor was parked, or `None` if it is not parked.
     #[must_use]
     pub fn parked_at(&self) -> Option<Instant> {
         lock(&self.handle.0.parked_time).parked_at
     }
 
-    /// Records that the executor was not driven for `absent`, although [`Executor::park`] was not called.
+    /// Records that the executor was not driven for `absent`, even though it was not parked.
     pub fn record_stall(&self, absent: Duration) {
         lock(&self.handle.0.parked_time).unattended += absent;
     }
 
-    /// What the tasks wait for. The host calls this just before it waits. If another thread has woken a task meanwhile,
-    /// the deadline is in the past.
+    /// Returns what the tasks are waiting for. The host calls this immediately before waiting. If another thread has
+    /// woken a task since the last run, the returned deadline is in the past.
     #[must_use]
     pub fn wait(&self) -> Wait {
         let woken = &self.handle.0.woken;
@@ -394,7 +401,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Starts a task when it is dropped, as a place in the queue does.
+    /// Spawns a task when dropped, like a position in the wait queue.
     struct StartsAnother(Handle);
 
     impl Drop for StartsAnother {

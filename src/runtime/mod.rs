@@ -1,7 +1,7 @@
-//! What the engine runs on instead of an async runtime: tasks, timers, and descriptors that a host waits for.
+//! The engine's minimal substitute for an async runtime: tasks, timers, and descriptors for a host to poll.
 //!
-//! Nothing here blocks. A host runs the [`Executor`] until it stalls, asks it what to [`Wait`] for, waits, notes in
-//! each [`Source`] what it is ready for, and runs the executor again.
+//! Nothing in this module blocks. A host runs the [`Executor`] until all tasks stall, gets a [`Wait`] that describes
+//! what to wait for, waits, marks each ready [`Source`], and runs the executor again.
 
 mod deferrals;
 mod descriptor;

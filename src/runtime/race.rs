@@ -1,4 +1,4 @@
-//! Several attempts side by side, one of which has to succeed.
+//! Staggered concurrent attempts, of which the first success wins.
 
 use std::time::Duration;
 
@@ -8,8 +8,10 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::runtime::Handle;
 
-/// Returns the first success among `attempts`, or the last failure; `None` if there are no attempts. Each attempt
-/// begins when the one before it has failed or has taken `head_start`, and goes on beside the next ones.
+/// Returns the first success among `attempts`, the last failure if all of them fail, or `None` if there are none.
+///
+/// The next attempt starts when a running one fails or `head_start` elapses. Earlier attempts keep running
+/// concurrently.
 pub(crate) async fn race<T, E, F>(
     attempts: impl IntoIterator<Item = F>,
     head_start: Duration,
@@ -50,7 +52,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::mpsc;
 
-    /// The result of a race between attempts that end like this. `None` never ends.
+    /// Races attempts with the given results. An attempt of `None` never completes.
     fn raced(attempts: Vec<Option<Result<u8, u8>>>) -> Option<Result<u8, u8>> {
         let mut executor = Executor::new(Arc::new(System::default()));
         let (handle, (done, result)) = (executor.handle().clone(), mpsc::channel());

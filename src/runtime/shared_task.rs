@@ -7,10 +7,10 @@ use futures_util::future::BoxFuture;
 
 use crate::sync::{Mutex, lock};
 
-/// A task that makes progress as long as any one of the executors that poll it is running.
+/// A task that makes progress as long as at least one of the executors polling it is running.
 ///
-/// Unlike with `futures_util`'s `Shared`, a second executor waits for a poll in progress. Otherwise its host could wait
-/// for a socket before the task has registered what to wait for.
+/// Unlike `futures_util`'s `Shared`, this makes a second executor wait for a poll in progress. Otherwise the second
+/// executor's host could start waiting on a socket before the task has registered its interest.
 pub(crate) struct SharedTask {
     /// `None` once the task has finished.
     task: Mutex<Option<BoxFuture<'static, ()>>>,
@@ -33,7 +33,7 @@ impl SharedTask {
         Arc::new(Self { task: Mutex::new(Some(Box::pin(task))), wakers: Arc::default() })
     }
 
-    /// Polls the task. When the task is woken or finishes, every executor that has polled it is woken.
+    /// Polls the task. When the task is woken or finishes, every executor that polled the task is woken.
     pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
         let mut slot = lock(&self.task);
         let Some(task) = &mut *slot else { return Poll::Ready(()) };

@@ -1,4 +1,4 @@
-//! How another thread wakes a task of an executor.
+//! A socket pair through which another thread can wake one of an executor's tasks.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
@@ -8,38 +8,38 @@ use tokio::io::AsyncReadExt;
 use crate::os;
 use crate::runtime::{Descriptor, Handle, Socket, Source};
 
-/// The end for the other thread, which wakes the task or drops this when its work is done.
+/// The sending end, held by the other thread. Calling [`SocketWaker::wake`] or dropping this end wakes the task.
 #[derive(Debug)]
 pub struct SocketWaker(Descriptor<TcpStream>);
 
-/// The end for the task that waits.
+/// The receiving end, held by the waiting task.
 #[derive(Debug)]
 pub struct WakeReceiver(Socket);
 
-/// Makes a waker. The executor of `handle` watches for it.
+/// Creates a waker and its receiver, and registers the receiver with the executor of `handle`.
 ///
 /// # Errors
 ///
-/// There are no descriptors left.
+/// Returns an error if the process is out of file descriptors.
 pub fn socket_waker(handle: &Handle) -> io::Result<(SocketWaker, WakeReceiver)> {
     let (near, far) = os::socket_pair()?;
     Ok((SocketWaker(Descriptor::new(far.into())), WakeReceiver(Socket::new(Source::new(near), handle))))
 }
 
 impl SocketWaker {
-    /// Wakes the task. The task may have stopped waiting for it.
+    /// Wakes the task. Has no effect if the task is no longer waiting.
     pub fn wake(&self) {
         _ = (&*self.0).write(&[1]);
     }
 }
 
 impl WakeReceiver {
-    /// Waits until the waker was used or dropped.
+    /// Waits until the waker is used or dropped.
     pub async fn woken(mut self) {
         _ = self.0.read_u8().await;
     }
 
-    /// Reads each wake-up, until the waker is dropped.
+    /// Consumes wake-ups until the waker is dropped.
     pub async fn listen(mut self) {
         let mut bytes = [0; 64];
         while self.0.read(&mut bytes).await.is_ok_and(|count| count > 0) {}

@@ -1,4 +1,4 @@
-//! Non-blocking sockets, for the tasks that use them and for the host that waits for them.
+//! Non-blocking sockets, shared between the tasks that use them and the host that polls them.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
@@ -12,13 +12,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::runtime::{Descriptor, Handle};
 use crate::sync::{Mutex, lock};
 
-/// Our replies are not longer than this. A longer one is read in pieces.
+/// The maximum number of bytes per read. Replies to lock commands fit in one read, and longer replies take several.
 const READ_SIZE: usize = 1024;
 
-/// A socket that the host waits for, and the tasks to wake when it is ready.
+/// A socket that the host polls, and the tasks to wake when the socket is ready.
 ///
-/// Readiness is cleared *before* each system call, never after it. On a shared connection, another host may report new
-/// readiness during the call, and an edge-triggered host reports it only once.
+/// Readiness is cleared *before* each system call, never after. On a shared connection, another host may report new
+/// readiness during the call, and an edge-triggered host reports each change only once.
 #[derive(Debug)]
 pub struct Source {
     socket: Descriptor<TcpStream>,
@@ -35,37 +35,40 @@ struct State {
 }
 
 impl Source {
-    /// Takes a stream socket of any kind, in non-blocking mode. It is not ready for anything until the host says so.
+    /// Wraps a non-blocking stream socket of any address family. The source is not ready until the host calls
+    /// [`Source::ready`].
     #[must_use]
     pub fn new(socket: OwnedFd) -> Self {
         let state = State { readable: false, writable: false, ended: false, reader: None, writer: None };
         Self { socket: Descriptor::new(socket.into()), state: Mutex::new(state) }
     }
 
-    /// The socket. It may also be a Unix domain socket: the standard library reads and writes both in the same way.
+    /// Returns the socket. Despite the type, this may be a Unix domain socket: the standard library reads and writes
+    /// both kinds in the same way.
     #[must_use]
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
 
-    /// See [`Descriptor::close_inherited`].
+    /// Closes a forked child's copy of the socket. See [`Descriptor::close_inherited`].
     pub fn close_inherited(&self) {
         self.socket.close_inherited();
     }
 
-    /// Whether a task waits to read.
+    /// Returns whether a task is waiting to read.
     #[must_use]
     pub fn wants_read(&self) -> bool {
         lock(&self.state).reader.is_some()
     }
 
-    /// Whether a task waits to write.
+    /// Returns whether a task is waiting to write.
     #[must_use]
     pub fn wants_write(&self) -> bool {
         lock(&self.state).writer.is_some()
     }
 
-    /// The host calls this to say what the socket is ready for. After an error or a hang-up it is ready for both.
+    /// Marks the socket as readable, writable or both, and wakes the waiting tasks. After an error or a hang-up, the
+    /// host must report both.
     pub fn ready(&self, readable: bool, writable: bool) {
         let mut state = lock(&self.state);
         state.readable |= readable;
@@ -76,14 +79,15 @@ impl Source {
         reader.into_iter().chain(writer).for_each(Waker::wake);
     }
 
-    /// The host calls this when the other side has closed the connection: there may be bytes left to read, and then the
-    /// end. It is needed where the system reports each change only once, since it may report both together.
+    /// Records that the peer closed the connection. Unread data may still precede the EOF.
+    ///
+    /// An edge-triggered host must call this, because a single event may cover both the data and the EOF.
     pub fn ended(&self) {
         lock(&self.state).ended = true;
         self.ready(true, false);
     }
 
-    /// Waits until the host says that the socket is ready to write.
+    /// Polls for write readiness, as reported by the host, without clearing it.
     pub fn poll_writable(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.writable {
@@ -93,14 +97,14 @@ impl Source {
         Poll::Pending
     }
 
-    /// Waits until the socket is ready to write, and clears that readiness.
+    /// Polls for write readiness and clears it.
     fn take_writable(&self, cx: &Context<'_>) -> Poll<()> {
         std::task::ready!(self.poll_writable(cx));
         lock(&self.state).writable = false;
         Poll::Ready(())
     }
 
-    /// Waits until the socket is ready to read, and clears that readiness. Returns whether the peer has closed it.
+    /// Polls for read readiness and clears it. Returns whether the peer has closed the connection.
     fn take_readable(&self, cx: &Context<'_>) -> Poll<bool> {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.readable) {
@@ -111,7 +115,7 @@ impl Source {
     }
 }
 
-/// A connected socket as a byte stream. When it is dropped, only the kernel sends something.
+/// A connected socket as an async byte stream. Dropping the stream closes the socket without writing any data.
 #[derive(Debug)]
 pub struct Socket {
     source: Arc<Source>,
@@ -119,7 +123,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// A stream over `source`. The host watches it until the stream is dropped.
+    /// Creates a stream over `source`, which the host polls until the stream is dropped.
     #[must_use]
     pub fn new(source: impl Into<Arc<Source>>, handle: &Handle) -> Self {
         let source = source.into();
@@ -127,7 +131,7 @@ impl Socket {
         Self { source, handle: handle.clone() }
     }
 
-    /// The socket, as the host sees it.
+    /// Returns the underlying source that the host polls.
     #[must_use]
     pub const fn source(&self) -> &Arc<Source> {
         &self.source
@@ -147,7 +151,7 @@ impl AsyncRead for Socket {
             let has_ended = std::task::ready!(self.source.take_readable(cx));
             let result = self.source.socket().read(buf.initialize_unfilled_to(room));
             let is_drained = match &result {
-                // After a short read, the next call would only return `EAGAIN`, unless the end of the stream is left.
+                // After a short read, another read would only return `EAGAIN`, unless an EOF is pending.
                 Ok(count) => (1..room).contains(count) && !has_ended,
                 Err(error) => error.kind() == ErrorKind::WouldBlock,
             };
@@ -165,7 +169,7 @@ impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             std::task::ready!(self.source.take_writable(cx));
-            // Unlike write(2), this raises no SIGPIPE if the other side has closed the connection.
+            // Unlike write(2), this does not raise SIGPIPE if the peer has closed the connection.
             let result = self.source.socket().write(buf);
             if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
                 self.source.ready(false, true);
@@ -176,14 +180,16 @@ impl AsyncWrite for Socket {
         }
     }
 
-    /// Sends the slices together. rustls passes each record of a handshake as one slice. A server that refuses the
-    /// first record closes the connection, and a separate write of the second would fail before its alert is read.
+    /// Sends all slices in one write.
+    ///
+    /// rustls passes each handshake record as a separate slice. A server that rejects the first record closes the
+    /// connection, so a separate write of the second would fail before the server's alert is read.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // The slices are copied, since writev(2) could raise SIGPIPE.
+        // Copy the slices, because writev(2) could raise SIGPIPE.
         self.poll_write(cx, &slices.iter().map(|slice| &**slice).collect::<Vec<_>>().concat())
     }
 
@@ -200,7 +206,7 @@ fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
-// On Windows, a pair of sockets uses TCP, so that bytes may arrive a moment after they were written.
+// On Windows, socket pairs use TCP, so data may arrive slightly after the write returns.
 #[cfg(unix)]
 #[cfg(test)]
 mod tests {
@@ -211,7 +217,7 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// A socket, its other end, and the executor that watches it.
+    /// Returns a socket, the peer's end, and the executor that watches the socket.
     fn connected() -> (Socket, TcpStream, Executor) {
         let ((near, far), (executor, _)) = (os::socket_pair().unwrap(), executor());
         let socket = Socket::new(Source::new(near), executor.handle());
@@ -219,7 +225,7 @@ mod tests {
         (socket, far.into(), executor)
     }
 
-    /// How many bytes one read returns. `None` if it has to wait.
+    /// Returns the number of bytes from one read, or `None` if the read would block.
     fn read(socket: &mut Socket) -> Option<usize> {
         socket.read(&mut [0; 2 * READ_SIZE]).now_or_never().map(Result::unwrap)
     }

@@ -1,4 +1,4 @@
-//! An outside world for unit tests. Time passes only when a test says so, and no connection is ever ready.
+//! Fake effects for unit tests. Time advances only when a test advances it, and connection attempts never complete.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -46,13 +46,13 @@ impl Effects for VirtualTime {
     }
 }
 
-/// An executor, and its clock.
+/// Creates an executor and its virtual clock.
 pub(crate) fn executor() -> (Executor, Arc<VirtualTime>) {
     let time = Arc::<VirtualTime>::default();
     (Executor::new(Arc::<VirtualTime>::clone(&time)), time)
 }
 
-/// Runs `task` until it waits, and returns a channel for its result.
+/// Runs `task` until it stalls, and returns a receiver for the result.
 pub(crate) fn start<T: Send + 'static>(
     executor: &mut Executor,
     task: impl Future<Output = T> + Send + 'static,

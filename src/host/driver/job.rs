@@ -1,4 +1,4 @@
-//! The work that other threads give to the driver.
+//! Jobs that other threads submit to the driver.
 
 use std::sync::Arc;
 
@@ -12,55 +12,58 @@ use crate::engine::{Session, SessionContext};
 use crate::lease::Reason;
 use crate::master::health::EventLog;
 
-/// Where the driver gets its sessions to the masters of one manager.
+/// Supplies the driver with sessions to one manager's masters.
 pub trait SessionSource: Send + Sync {
-    /// Makes a session for one caller, which may keep it for as long as it likes.
+    /// Creates a session that the caller may keep indefinitely.
     fn new_session(&self) -> Session;
 
-    /// Lends the session that still waits for an answer about `key`, if there is one and no caller works on it. A
-    /// release in another session could overtake the `SET` that it undoes.
+    /// Lends the idle session that is still waiting for a reply about the lock value `key`, if there is one. A release
+    /// sent through another session could overtake the `SET` that acquires the lock.
     fn lend_awaiting(&self, key: &[u8]) -> Option<Session>;
 
-    /// Takes back a session that is not used for now.
+    /// Returns an idle session to the pool.
     fn take_back(self: Arc<Self>, session: Session);
 
-    /// Whether sessions that have nothing to do must be closed.
+    /// Returns whether the pool is closed, in which case idle sessions must be closed too.
     fn is_closed(&self) -> bool;
 
-    /// The events that are to be logged.
+    /// Returns the queue of events waiting to be logged.
     fn event_log(&self) -> &EventLog;
 }
 
-/// What to do, and the pool on whose masters it runs.
+/// A unit of work for the driver, and the pool whose masters the work runs against.
 pub(super) struct Job {
     pub(super) pool: Arc<dyn SessionSource>,
     pub(super) kind: JobKind,
 }
 
-/// An operation for which a caller waits in its own thread.
+/// An operation that the driver runs while the caller waits on another thread.
 pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
 
 pub(super) enum JobKind {
-    /// Runs an operation until it ends, or until the receiver cancels it.
+    /// Runs an operation to completion. The receiver delivers a cancellation request.
     Run(Operation, oneshot::Receiver<()>),
-    /// Renews a lease until it ends.
+    /// Renews a lease until the lease is released or lost.
     Renew(Renewal),
-    /// Releases a lease, since the process ends.
+    /// Releases a lease at process exit.
     Release(Arc<SharedLease>),
-    /// Releases a lease whose holder has not done so by this instant.
+    /// Releases a lease unless the holder has done so by the given instant.
     EnsureRelease(Arc<SharedLease>, Instant),
-    /// Calls a function at this instant, unless the flag is set before.
+    /// Calls a function at the given instant, unless the flag is set first.
     Later(Instant, Arc<SetOnce<()>>, Box<dyn FnOnce() + Send>),
     /// Runs the queued repairs.
     Repair,
-    /// Reads the last answers of a session whose pool is closed.
+    /// Reads the outstanding replies of a session whose pool is closed.
     Flush(Option<Session>),
 }
 
-/// A lease that is to be renewed. If this is dropped while it is renewed, the lease is lost: the thread has panicked,
-/// or cannot be started again after a fork.
+/// A guard for a lease under renewal.
+///
+/// Dropping the guard while `is_renewed` is set marks the lease as lost. That happens when the driver thread panics or
+/// cannot be restarted after a fork.
 pub(super) struct Renewal {
     pub(super) lease: Arc<SharedLease>,
+    /// Set when the driver starts renewing the lease, and cleared when the renewal task finishes.
     pub(super) is_renewed: bool,
 }
 

@@ -1,21 +1,22 @@
-//! The driver: one thread per process. It renews the leases of all managers without the interpreter.
+//! The driver: one background thread per process that renews the leases of all managers without the GIL.
 //!
-//! The thread exists only while there is a lease to renew or to release, a repair to run, or a caller that waits for a
-//! lock. It has sessions of its own. It drives the same engine as the callers' threads, and never waits for one of
-//! them.
+//! The thread is started on demand to renew or release a lease, run a repair, or wait for a lock on a caller's behalf,
+//! and exits when idle. The driver runs the same engine as the calling threads, but with separate sessions, and never
+//! waits for a calling thread.
 //!
-//! - It never attaches to the interpreter. If it waited for the GIL, it could lose the leases that it must extend. So
-//!   it puts events into a list, and a Python thread handles them (`python/redlock/_core/registry.py`): it reports
-//!   losses, writes the log, and calls the methods of clients that the engine cannot replace.
-//! - It blocks all signals. A signal that it received would not interrupt the thread that waits for it.
-//! - It stops for `os.fork` only if the process has no other threads, since Python would warn of it. Any other fork
-//!   may happen while the driver holds a mutex. So a child never uses the driver of its parent, but makes its own
-//!   (`src/host/per_process.rs`). It closes its copies of the parent's connections without sending anything, and the
-//!   parent's leases are `"forked"` there.
-//! - If it panics, or if the system cannot start its thread again after a fork, all holders are told that their
-//!   leases are lost. The next lease starts it again.
-//! - At the end of the process, the driver cancels all waits first. It then releases the leases, and the grants whose
-//!   callers will never run again.
+//! - **GIL.** The driver never attaches to the interpreter, because leases could expire while it waited for the GIL.
+//!   Events are queued for a Python thread instead (`python/redlock/_core/registry.py`), which reports lost leases,
+//!   writes log messages and calls delegates.
+//! - **Signals.** The thread blocks all signals. A signal delivered to the driver would not interrupt the thread that
+//!   is waiting for that signal.
+//! - **Forks.** The thread stops for `os.fork` only if the process has no other threads, to avoid Python's warning
+//!   about forking a multithreaded process. Any other fork may happen while the driver holds a mutex, so a child never
+//!   uses its parent's driver and creates a new one (`src/host/per_process.rs`). The child closes the inherited
+//!   connections without sending anything, and sees the parent's leases as `"forked"`.
+//! - **Failures.** If the thread panics, or cannot be restarted after a fork, all holders are notified that their
+//!   leases are lost. The next lease starts the driver again.
+//! - **Exit.** At process exit, the driver first cancels all waits, then releases all leases and any acquired locks
+//!   whose callers will never resume.
 
 mod job;
 mod session;
@@ -40,14 +41,14 @@ use crate::host::per_process::PerProcess;
 use crate::lease::Step;
 use crate::lock_state::LockState;
 
-/// How long a holder has for its own release, before the driver sends it as well.
+/// How long a holder has to send a release before the driver sends one too.
 const RELEASE_GRACE: Duration = Duration::from_millis(200);
 
-/// Renews a lease from now on, until it ends.
+/// Starts renewing `lease` in the background, until the lease is released or lost.
 ///
 /// # Errors
 ///
-/// The thread cannot be started.
+/// Returns an error if the driver thread cannot be started.
 pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
     let due = match lease.with(|state| state.next(now)) {
@@ -58,28 +59,31 @@ pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
     current().post(Job { pool, kind: JobKind::Renew(Renewal::new(lease)) }, due)
 }
 
-/// Runs the repairs that calls in this process have queued.
+/// Schedules the repairs that calls in this process have queued for `pool`.
 ///
 /// # Errors
 ///
-/// The thread cannot be started.
+/// Returns an error if the driver thread cannot be started.
 pub(super) fn run_repairs(pool: Arc<dyn SessionSource>) -> io::Result<()> {
     current().post(Job { pool, kind: JobKind::Repair }, Instant::default())
 }
 
-/// Closes a session of a closed pool when its masters have answered, or at once if the thread cannot be started.
+/// Closes a session of a closed pool once the outstanding replies have arrived, or immediately if the driver thread
+/// cannot be started.
 pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
     _ = current().post(Job { pool, kind: JobKind::Flush(Some(session)) }, Instant::default());
 }
 
-/// Releases a lease that its holder has let go, unless the holder has sent the release within `RELEASE_GRACE`. A signal
-/// may interrupt the holder, or its event loop may stop. If the thread cannot be started, the holder is on its own.
+/// Releases a lease that the holder has given up, unless the holder sends the release within `RELEASE_GRACE`.
+///
+/// This covers a holder that is interrupted by a signal, or whose event loop stops. Does nothing if the driver thread
+/// cannot be started.
 pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     let due = BootClock.now().after(RELEASE_GRACE);
     _ = current().post(Job { pool, kind: JobKind::EnsureRelease(lease, due) }, due);
 }
 
-/// Calls `work` at the instant `due`, unless `cancelled` is set or the process ends before.
+/// Calls `work` on the driver thread at `due`, unless `cancelled` is set or the process exits first.
 pub(super) fn run_later(
     pool: Arc<dyn SessionSource>,
     due: Instant,
@@ -89,42 +93,48 @@ pub(super) fn run_later(
     _ = current().post(Job { pool, kind: JobKind::Later(due, cancelled, Box::new(work)) }, due);
 }
 
-/// Releases a grant that its caller will never get. If the thread cannot be started, the lock expires.
+/// Releases an acquired lock that will never be returned to the caller. If the driver thread cannot be started, the
+/// lock is left to expire.
 pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
     let operation =
         |context: SessionContext| async move { drop(release(&context, &lock_state, Subject::Lock).await) }.boxed();
     _ = current().run(pool, Box::new(|context, _| operation(context)), oneshot::channel().1);
 }
 
-/// Ends all waits for locks, releases the leases that are renewed or let go, and sends pending locks and releases, since
-/// the process is about to end. This waits for each next answer for `answer_timeout` at most, and for five times that in all.
+/// Shuts the driver down at process exit.
+///
+/// Cancels all waits for locks, releases the leases that are being renewed or were given up, and sends pending
+/// backfills and releases. Blocks for at most `answer_timeout` per reply, and at most five times that in total.
 pub fn finish(answer_timeout: Duration) {
     current().finish(answer_timeout);
 }
 
-/// Ends the thread, since the process is about to fork. Then the child finds no mutex locked, and the interpreter has
-/// no other thread to warn of. The work of the thread is kept until [`resume`].
+/// Stops the driver thread before a fork. Unfinished work is kept until [`resume`].
+///
+/// With the thread stopped, the child inherits no locked mutex, and Python does not warn about forking a multithreaded
+/// process.
 pub fn pause() {
     current().pause();
 }
 
-/// Starts the thread again after the process has forked.
+/// Restarts the driver thread after a fork, if [`pause`] left unfinished work.
 ///
 /// # Errors
 ///
-/// The thread cannot be started. All its leases are lost, and the callers that wait go on in their own threads.
+/// Returns an error if the thread cannot be started. All of the driver's leases are then lost, and waiting callers
+/// continue on their own threads.
 pub fn resume() -> io::Result<()> {
     current().resume()
 }
 
-/// Closes the connections that the driver of the parent process has left, in a child that was just forked.
+/// Closes the connections inherited from the parent's driver. Call this in the child, right after a fork.
 pub fn forget_parents() {
     DRIVERS.before().for_each(|driver| driver.close_inherited());
 }
 
 static DRIVERS: PerProcess<Arc<Driver>> = PerProcess::new();
 
-/// The driver of this process.
+/// Returns the current process's driver.
 pub(super) fn current() -> &'static Arc<Driver> {
     DRIVERS.current()
 }

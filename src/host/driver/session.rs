@@ -1,4 +1,4 @@
-//! One session of the driver: it turns jobs into tasks, and knows when it is no longer needed.
+//! A session run by the driver. Turns jobs into tasks and tracks when the session can be closed.
 
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -19,32 +19,36 @@ use crate::quorum::Ownership;
 use crate::runtime::HostWaker;
 use crate::sync::TaskCounter;
 
-/// How long the thread stays for an open pool with nothing to do, so that the next lease need not start another.
+/// How long the driver keeps an idle session of an open pool, so that the next lease need not start a new thread.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One session, and the leases that are renewed or released in it.
+/// A session, and the leases that the driver renews or releases through that session.
 pub(super) struct DriverSession {
     pub(super) pool: Arc<dyn SessionSource>,
     pub(super) session: Session,
     leases: Vec<Weak<SharedLease>>,
-    /// The tasks that have to end before the process does.
+    /// Counts the tasks that must finish before the process exits.
     foreground: TaskCounter,
-    /// All other tasks.
+    /// Counts the tasks that do not delay process exit.
     background: TaskCounter,
-    /// Cancels the operations for which callers wait.
+    /// Notified at process exit to cancel the operations that callers are waiting for.
     cancel_all: Arc<Notify>,
-    /// Whether the session belongs to the manager's pool, and must go back there.
+    /// Whether the session was borrowed from the manager's pool and must be returned.
     pub(super) is_lent: bool,
-    /// How long the session is kept when it has nothing to do. After a lease, another one often follows. After a repair
-    /// the thread does not stay, since a process that forks would be warned of it.
+    /// How long to keep the session once idle. Starts at zero, and becomes [`IDLE_TIMEOUT`] with the first lease or
+    /// operation, because another often follows. Repairs leave the timeout unchanged: a lingering thread would make
+    /// Python warn when the process forks.
     idle_timeout: Duration,
+    /// Set when the session runs out of work, and cleared when there is work again.
     pub(super) idle_since: Option<Instant>,
+    /// Set while the event log is not empty, so that each batch of events causes at most one notification.
     has_notified: bool,
 }
 
 impl DriverSession {
     pub(super) fn new(pool: Arc<dyn SessionSource>, session: Session, is_lent: bool, host_waker: &HostWaker) -> Self {
-        // A session keeps its waker. If it is lent, other threads drive it later, so it gets one of its own.
+        // A session's waker cannot be replaced. Other threads will drive a borrowed session later, so that session gets
+        // a separate waker instead of the driver's.
         session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
         let (leases, foreground, background, cancel_all) = Default::default();
         let idle_timeout = Duration::ZERO;
@@ -63,12 +67,12 @@ impl DriverSession {
         }
     }
 
-    /// Whether further jobs of this pool run here. A session that is lent serves only one job.
+    /// Returns whether new jobs for `pool` run in this session. A borrowed session serves only one job.
     pub(super) fn serves(&self, pool: &Arc<dyn SessionSource>) -> bool {
         !self.is_lent && Arc::ptr_eq(&self.pool, pool)
     }
 
-    /// Spawns a task. It counts as foreground or as background until it drops that guard.
+    /// Spawns the task for a job. The task counts as foreground or background work until the matching guard is dropped.
     pub(super) fn begin(&mut self, kind: JobKind) {
         let foreground = self.foreground.enter();
         let background = self.background.enter();
@@ -119,7 +123,7 @@ impl DriverSession {
         }
     }
 
-    /// Cancels all waits, and returns the jobs that release all leases.
+    /// Cancels all waits, and returns a release job for each lease whose release has not finished.
     pub(super) fn finish(&mut self) -> Vec<Job> {
         self.cancel_all.notify_waiters();
         let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
@@ -139,13 +143,13 @@ impl DriverSession {
         self.has_notified = has_events;
     }
 
-    /// How many tasks have to end before the process does.
+    /// Returns the number of tasks that must finish before the process exits.
     pub(super) fn foreground(&self) -> usize {
         let is_flushing = self.pool.is_closed() && self.session.awaits(None);
         self.foreground.count() + usize::from(is_flushing)
     }
 
-    /// Whether there is something to do in this session, or may be soon.
+    /// Returns whether to keep this session, because there is work now or may be soon. Updates `idle_since`.
     pub(super) fn try_continue(&mut self, now: Instant, is_finishing: bool) -> bool {
         let foreground = self.foreground();
         if self.leases.len() > 2 * foreground {
@@ -161,14 +165,14 @@ impl DriverSession {
         !self.is_lent && !is_finishing && now < self.closes_at()
     }
 
-    /// When to look at the session again if nothing happens.
+    /// Returns when the idle timeout elapses, or [`Instant::NEVER`] if the session is busy.
     pub(super) fn closes_at(&self) -> Instant {
         let idle_timeout = if self.pool.is_closed() { Duration::ZERO } else { self.idle_timeout };
         self.idle_since.map_or(Instant::NEVER, |since| since.after(idle_timeout))
     }
 }
 
-/// Releases a lease at the end of the process, when no holder is left to be told of a loss.
+/// Releases a lease at process exit. The result is ignored, because no holder is left to notify of a loss.
 async fn release_at_exit(masters: &Masters, lease: &SharedLease) {
     lease.begin_release(masters.handle().now());
     release(masters, lease.lock_state(), Subject::Lock).await;

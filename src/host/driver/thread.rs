@@ -1,4 +1,4 @@
-//! The thread of the driver, and the mailbox through which other threads start it, give it jobs and end it.
+//! The driver thread, and the mailbox that other threads use to start the thread, submit jobs and shut down.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,38 +20,43 @@ use crate::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Condvar, Mutex, lock};
 
-/// The longest wait. The clock may jump during a wait, and new leases that are due later are picked up at its end. In
-/// tests it is much longer, to show that everything else ends the wait itself.
+/// The maximum duration of one wait. The clock may jump during a wait, and new leases that are due later are only
+/// picked up when the wait returns. Tests use a much longer value, to prove that every other event wakes the thread.
 const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
 
-/// How soon the thread looks for jobs again after it has found some. So a busy caller need not wake it for each job.
+/// How soon the thread checks the mailbox again after finding jobs. This saves a busy caller from waking the thread for
+/// every job.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
 
-/// At the end of a process, the release of all leases may take this many times the timeout of one answer. Leases that
-/// are not released by then are left behind.
+/// The time allowed for releasing all leases at process exit, as a multiple of the timeout for one reply. Leases that
+/// are not released by then are left to expire.
 const EXIT_TIMEOUT_FACTOR: u32 = 5;
 
-/// If a wait ends this much too late, that is not the masters' fault: the process was stopped, or had no processor.
+/// A wait that overruns by more than this means that the process was suspended or starved of CPU time. The delay is not
+/// counted against the masters.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// How long the system may still list a thread that has ended, at most. It does not list the threads of shuttle.
+/// The maximum time to wait for an exited thread to disappear from `/proc`. Zero under shuttle, whose threads are never
+/// listed there.
 const THREAD_EXIT_TIMEOUT: Duration =
     if cfg!(all(test, feature = "schedules")) { Duration::ZERO } else { Duration::from_millis(10) };
 
-/// The data of the engine is on the heap. Most of the stack is for redis-rs, which parses a reply recursively, down to
-/// 100 levels. Without optimization, 512 KiB are too little for that.
+/// The driver's stack size. The engine keeps its data on the heap, so most of the stack is for redis-rs, which parses
+/// replies recursively, up to 100 levels deep. In an unoptimized build, 512 KiB is not enough for that.
 const STACK_SIZE: usize = 2 * 1024 * 1024;
 
-/// What the driver of one process shares with those who give it work.
+/// The state shared between a process's driver thread and the threads that submit jobs.
 #[derive(Default)]
 pub(in crate::host) struct Driver {
     mailbox: Mutex<Mailbox>,
-    /// Signals that the thread has ended, or that the number of its tasks has changed.
+    /// Notified when the thread exits and, during process exit, whenever the number of remaining tasks may have
+    /// changed.
     progress: Condvar,
+    /// Set just before the thread waits, and cleared by the first wake-up or when the wait returns.
     is_asleep: AtomicBool,
-    /// The id of the thread in the system.
+    /// The kernel's ID for the most recent driver thread. Only set on Linux.
     thread_id: AtomicI32,
-    /// Whether the system refuses to start the thread.
+    /// Set by tests to simulate a failure to start the thread.
     #[cfg(test)]
     is_refused: AtomicBool,
 }
@@ -59,20 +64,20 @@ pub(in crate::host) struct Driver {
 #[derive(Default)]
 struct Mailbox {
     jobs: VecDeque<Job>,
-    /// Wakes the thread if it waits. `None` if there is no thread.
+    /// Wakes the thread from a wait. Set when the thread starts, and cleared when the thread exits.
     host_waker: Option<HostWaker>,
-    /// The last thread, which may have ended by itself.
+    /// The most recently started thread, which may already have exited. Taken by [`Driver::pause`].
     thread: Option<JoinHandle<()>>,
-    /// Whether the thread must end and leave its work behind.
+    /// Set before a fork to make the thread exit and save unfinished work in `left`. Cleared when the thread exits.
     pauses: bool,
-    /// This work. The next thread goes on with it.
+    /// The unfinished work of a paused thread. Taken over by the next thread to start.
     left: Option<DriverThread>,
-    /// The descriptors that the thread waits for. A forked child closes its copies.
+    /// The descriptors that the thread polls, updated before each wait so that a forked child can close its copies.
     sources: Vec<Weak<Source>>,
-    /// When the thread looks for jobs again.
+    /// When the thread will next check for jobs.
     wakes_at: Instant,
     finish: Finish,
-    /// How many tasks are left, while the process is about to end.
+    /// The number of unfinished tasks and pending repairs. Only updated during process exit.
     foreground: usize,
 }
 
@@ -83,35 +88,36 @@ impl Mailbox {
         }
     }
 
-    /// Whether the thread has ended, or has another number of tasks left than `before`.
+    /// Returns whether the thread has exited, or the number of remaining tasks differs from `before`.
     fn has_progressed(&self, before: usize) -> bool {
         !self.is_in_use() || self.foreground != before
     }
 
-    /// Whether there is a thread, or work for the next one.
+    /// Returns whether a thread is running, or a paused thread has left unfinished work.
     fn is_in_use(&self) -> bool {
         self.host_waker.is_some() || self.left.is_some()
     }
 }
 
-/// Whether the process is about to end.
+/// The progress of the shutdown at process exit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Finish {
     #[default]
     No,
-    /// All leases must be released.
+    /// Shutdown was requested, but the thread has not started releasing leases yet.
     Asked,
-    /// They are being released.
+    /// The thread is releasing all leases.
     Begun,
 }
 
 impl Driver {
-    /// Runs `operation` in the session that all waiting callers of this process share. It is cancelled when the sender
-    /// of `cancelled` is used or dropped, and when the process ends.
+    /// Runs `operation` in the driver's session for `pool`, which all waiting callers in this process share.
+    ///
+    /// The operation is canceled when the sender of `cancelled` is used or dropped, or when the process exits.
     ///
     /// # Errors
     ///
-    /// The thread cannot be started.
+    /// Returns an error if the driver thread cannot be started.
     pub(in crate::host) fn run(
         self: &Arc<Self>,
         pool: Arc<dyn SessionSource>,
@@ -121,12 +127,13 @@ impl Driver {
         self.post(Job { pool, kind: JobKind::Run(operation, cancelled) }, Instant::default())
     }
 
-    /// Has the thread look at its sessions now, if there is a thread.
+    /// Wakes the driver thread, if one is running, to check its sessions.
     pub(in crate::host) fn wake(&self) {
         lock(&self.mailbox).wake();
     }
 
-    /// Gives the thread a job that is due at `due`. This does not wake the thread if it will look for jobs in time.
+    /// Queues a job, starting the thread if necessary. A running thread is only woken if it would otherwise sleep past
+    /// `due`.
     pub(super) fn post(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
         if mailbox.host_waker.is_none() {
@@ -140,10 +147,10 @@ impl Driver {
         Ok(())
     }
 
-    /// Starts the thread. It goes on with what the last one has left behind. If this fails, that work is dropped, and
-    /// everyone who waits for it is told.
+    /// Starts the thread, which takes over any work left by the previous one. On failure, that work is dropped, which
+    /// notifies every caller waiting for a result.
     ///
-    /// The thread blocks all signals, since they are for the interpreter's threads, which wait for them.
+    /// The thread blocks all signals, so that they are delivered to the Python threads waiting for them.
     fn start(self: &Arc<Self>, mailbox: &mut Mailbox) -> io::Result<()> {
         let thread = match mailbox.left.take() {
             Some(thread) => thread,
@@ -166,9 +173,9 @@ impl Driver {
         mailbox.pauses = mailbox.host_waker.is_some();
         mailbox.wake();
         drop(mailbox);
-        // Also join a thread that is about to end by itself.
+        // Join even if the thread was about to exit anyway.
         _ = thread.join();
-        // Linux lists a thread for a moment longer, and the interpreter counts the threads in that list.
+        // Linux keeps listing a thread briefly after the join, and Python counts threads using that list.
         let listed = format!("/proc/self/task/{}", self.thread_id.load(Ordering::Relaxed));
         let end = BootClock.now().after(THREAD_EXIT_TIMEOUT);
         while Path::new(&listed).exists() && BootClock.now() < end {
@@ -178,7 +185,7 @@ impl Driver {
 
     pub(in crate::host) fn resume(self: &Arc<Self>) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
-        // If a job has arrived meanwhile, it has started a thread, which has taken over the remaining work.
+        // A job that arrived during the pause has already started a thread, which took over the remaining work.
         if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
@@ -202,7 +209,7 @@ impl Driver {
         mailbox.finish = Finish::No;
     }
 
-    /// Closes a forked child's copies of the connections, unless the parent held the mailbox during the fork.
+    /// Closes a forked child's copies of the connections, unless the mailbox was locked at the time of the fork.
     pub(super) fn close_inherited(&self) {
         let Ok(mut mailbox) = self.mailbox.try_lock() else { return };
         for source in mailbox.sources.drain(..).filter_map(|source| source.upgrade()) {
@@ -210,7 +217,8 @@ impl Driver {
         }
     }
 
-    /// Whether the thread may wait until `deadline`. It may not if there is something to do now.
+    /// Publishes `sources` and `deadline` in the mailbox, and returns whether the thread may sleep. Returns `false` if
+    /// a job, a shutdown request or a pause request is pending.
     fn may_sleep(&self, sources: &[Arc<Source>], deadline: Instant) -> bool {
         let mut mailbox = lock(&self.mailbox);
         mailbox.sources = sources.iter().map(Arc::downgrade).collect();
@@ -219,13 +227,13 @@ impl Driver {
     }
 }
 
-/// The state of the thread, with the sessions that it drives.
+/// The driver thread's state, including the sessions being driven.
 struct DriverThread {
     driver: Arc<Driver>,
     host_waker: HostWaker,
     wake_session: Session,
     sessions: Vec<DriverSession>,
-    /// Until when further jobs are expected, because there have just been some.
+    /// More jobs are expected until this instant. Advanced whenever a job other than [`JobKind::Run`] arrives.
     busy_until: Instant,
 }
 
@@ -234,7 +242,7 @@ impl DriverThread {
         let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
         let socket_waker = wake_session.handle().effects().host_waker(wake_session.handle())?;
         let sleeper = Arc::clone(driver);
-        wake_session.turn(); // otherwise the first wait would miss the wake-up
+        wake_session.turn(); // start listening now, or the first wait would miss a wake-up
         let host_waker: HostWaker = Arc::new(move || {
             if sleeper.is_asleep.swap(false, Ordering::SeqCst) {
                 socket_waker();
@@ -249,8 +257,9 @@ impl DriverThread {
         })
     }
 
-    /// Runs the thread until there is nothing left to do, or until the process is about to fork. The next job starts
-    /// another one. If this one panics, all leases are lost, and it goes on with those that come later.
+    /// Runs until there is no work left or the process is about to fork. The next job then starts a new thread.
+    ///
+    /// After a panic, all current leases are lost, and the thread continues with later jobs.
     fn run(mut self) {
         #[cfg(target_os = "linux")]
         self.driver.thread_id.store(rustix::thread::gettid().as_raw_nonzero().get(), Ordering::Relaxed);
@@ -261,7 +270,7 @@ impl DriverThread {
             }
             let mut mailbox = lock(&driver.mailbox);
             if mailbox.jobs.is_empty() && (mailbox.pauses || self.sessions.is_empty()) {
-                // Do not start a thread for idle connections after the fork: the interpreter would warn of it.
+                // Drop idle sessions. Restarting the thread just for them would make Python warn about the fork.
                 self.sessions.retain(|driven| driven.idle_since.is_none());
                 mailbox.host_waker = None;
                 mailbox.pauses = false;
@@ -286,7 +295,7 @@ impl DriverThread {
             mailbox.finish = Finish::Begun;
         }
         drop(mailbox);
-        // Take the jobs one at a time, so that the others stay in the queue if one of them panics.
+        // Take one job at a time, so that the others stay queued if a job panics.
         let busy_until = BootClock.now().after(BUSY_WAIT);
         while let Some(job) = self.next_job() {
             if !matches!(job.kind, JobKind::Run(..)) {
@@ -295,7 +304,8 @@ impl DriverThread {
             self.begin(job);
         }
         if is_asked {
-            self.sessions.iter_mut().for_each(DriverSession::turn); // an operation can be cancelled only after it has begun
+            // An operation can only be canceled once it has started.
+            self.sessions.iter_mut().for_each(DriverSession::turn);
             for job in self.sessions.iter_mut().flat_map(DriverSession::finish).collect::<Vec<_>>() {
                 self.begin(job);
             }
@@ -306,7 +316,8 @@ impl DriverThread {
         lock(&self.driver.mailbox).jobs.pop_front()
     }
 
-    /// Starts a job in the session for its pool, or in one that the job brings along.
+    /// Starts a job in the driver's session for the job's pool, or in a borrowed session if the job needs a specific
+    /// one.
     fn begin(&mut self, Job { pool, mut kind }: Job) {
         let awaiting = match &mut kind {
             JobKind::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
@@ -330,7 +341,7 @@ impl DriverThread {
         self.sessions.push(driven);
     }
 
-    /// Gives sessions back, and closes those that have had nothing to do for long.
+    /// Returns finished borrowed sessions to their pools, and closes sessions whose idle timeout has elapsed.
     fn sweep(&mut self) {
         let now = BootClock.now();
         let is_finishing = lock(&self.driver.mailbox).finish != Finish::No;
@@ -348,7 +359,7 @@ impl DriverThread {
         }
     }
 
-    /// Waits until a task can continue. Only from here on, other threads that wake a task also wake the host.
+    /// Waits until a task can make progress. Other threads that wake a task signal the host only during this call.
     fn wait(&mut self) {
         self.driver.is_asleep.store(true, Ordering::SeqCst);
         let now = BootClock.now();
@@ -356,7 +367,7 @@ impl DriverThread {
         let may_sleep = self.driver.may_sleep(&sources, deadline);
         let timeout = if may_sleep { deadline.since(now) } else { Duration::ZERO };
         let woke = || self.driver.is_asleep.store(false, Ordering::SeqCst);
-        // If this fails, the next turn looks at the descriptors again.
+        // On failure, the next turn polls the descriptors again.
         _ = blocking::poll_then(&sources, timeout, woke);
         let late = BootClock.now().since(now.after(timeout));
         if late > STALL_THRESHOLD {
@@ -365,7 +376,7 @@ impl DriverThread {
         self.wake_session.turn();
     }
 
-    /// What all sessions wait for, and when to go on at the latest.
+    /// Returns the sources that the sessions are waiting for, and the deadline for the wait.
     fn awaited(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
         let mut sources = self.wake_session.wait().sources;
         let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_WAIT) };
@@ -394,7 +405,7 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Reports each event to the test, and runs `on_renewal` in the thread of the driver.
+    /// Reports each event to the test, and runs `on_renewal` on the driver thread.
     struct Reporter {
         told: Sender<&'static str>,
         on_renewal: fn(),
@@ -415,7 +426,7 @@ mod tests {
         fn on_log_event(&self) {}
     }
 
-    /// A lease on a delegated master. Its listener has to renew it, and does not do so.
+    /// Creates a lease on a delegated master. The listener is responsible for renewing the lease, but never does.
     fn lease(ttl_ms: u64, on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
         let (told, woken) = channel();
         let lock_state = LockState::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
@@ -425,7 +436,7 @@ mod tests {
         (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { told, on_renewal }))), woken)
     }
 
-    /// The same, but its renewal is due in a moment. Its loss is minutes away, so a busy machine changes nothing.
+    /// Creates a lease whose renewal is almost due. Expiry is minutes away, so a busy machine cannot affect the test.
     fn due_lease(on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
         let (lease, woken) = lease(600_000, on_renewal);
         let Step::Wait(due) = lease.with(|state| state.next(BootClock.now())) else { unreachable!() };
@@ -476,7 +487,7 @@ mod tests {
         renew(&driver, &lease);
         assert!(lease.with(|state| state.begin_release(BootClock.now())));
         drop(lease);
-        assert!(woken.recv_timeout(LONG).is_err(), "the driver lets go of it");
+        assert!(woken.recv_timeout(LONG).is_err(), "the driver should drop the lease");
         wait_for_end(&driver);
     }
 
@@ -497,7 +508,7 @@ mod tests {
     fn a_job_that_panics_does_not_end_the_next_one() {
         let driver = Arc::default();
         let (open, gate) = channel();
-        call(&driver, move || gate.recv().unwrap()); // the thread takes up the next two together
+        call(&driver, move || gate.recv().unwrap()); // block the thread so that the next two jobs queue up
         call(&driver, || panic!("deliberate panic"));
         let (lease, woken) = due_lease(|| ());
         renew(&driver, &lease);
@@ -519,7 +530,7 @@ mod tests {
         let (lease, woken) = lease(60_000, || ());
         driver.is_refused.store(true, Ordering::Relaxed);
         assert!(try_to_renew(&driver, &lease).is_err());
-        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), None, "it is valid for its TTL");
+        assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), None, "the lease is still valid");
         assert!(woken.try_recv().is_err());
     }
 
@@ -547,7 +558,7 @@ mod tests {
         driver.resume().unwrap();
     }
 
-    /// The clock may jump during a wait, since the machine may be suspended.
+    /// The clock can jump during a wait if the machine is suspended.
     #[test]
     fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
         let mut thread = DriverThread::new(&Arc::default()).unwrap();
@@ -558,7 +569,8 @@ mod tests {
         assert_eq!(thread.awaited(now).1, now.after(MAX_WAIT));
     }
 
-    /// Such a session has sent something about the lock, so the release must not overtake it. Then it goes back.
+    /// The driver borrows a session with an outstanding command for a lock, so that the release cannot overtake that
+    /// command. The session then returns to the pool, where other threads use it.
     #[test]
     fn a_session_that_was_lent_wakes_the_thread_that_uses_it_later() {
         let silent: HostWaker = Arc::new(|| ());
@@ -593,7 +605,7 @@ mod tests {
         for _ in 0..4 {
             all_done.recv_timeout(LONG).unwrap();
         }
-        assert!(lock(&driver.mailbox).host_waker.is_some(), "it goes on when all have forked");
+        assert!(lock(&driver.mailbox).host_waker.is_some(), "the thread should be running after the last fork");
     }
 
     #[cfg(unix)]
@@ -610,17 +622,17 @@ mod tests {
         let (tell, told) = channel();
         call(&driver, move || tell.send(is_deaf()).unwrap());
         assert_eq!(told.recv_timeout(LONG), Ok(true));
-        assert!(!is_deaf(), "the caller's are as before");
+        assert!(!is_deaf(), "the caller's signal mask should be unchanged");
     }
 
     #[test]
     fn the_end_of_the_process_does_not_wait_for_longer_than_it_has() {
         let driver = Arc::new(Driver::default());
-        driver.finish(LONG); // there is no thread
+        driver.finish(LONG); // returns immediately, because no thread is running
         let (lease, _heard) = lease(600_000, || ());
         renew(&driver, &lease);
         while lock(&driver.mailbox).wakes_at < BootClock.now() {
-            thread::yield_now(); // the first wake-up of all must wake it
+            thread::yield_now(); // let the thread fall asleep, so that the very first wake-up is tested
         }
         driver.finish(LONG);
         wait_for_end(&driver);

@@ -1,6 +1,6 @@
-//! What a certificate says where OpenSSL checks more than webpki does. X.509 is read here and never written.
+//! Read-only access to the X.509 fields that OpenSSL checks and webpki does not.
 //!
-//! This module checks no signature and no name. A certificate that it cannot read is left to Python's `ssl`.
+//! This module does not verify signatures or hostnames. A certificate that cannot be parsed is left to Python's `ssl`.
 
 use x509_cert::Version;
 use x509_cert::certificate::{CertificateInner, Raw, TbsCertificateInner};
@@ -13,11 +13,11 @@ use x509_cert::ext::pkix::{
     AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
 };
 
-/// `nsCertType`, and its bit that allows a TLS server.
+/// The OID of the `nsCertType` extension. `NETSCAPE_SERVER_BIT` is the bit that permits use by a TLS server.
 const NETSCAPE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.113730.1.1");
 const NETSCAPE_SERVER_BIT: usize = 1;
 
-/// The extensions that OpenSSL knows, so that they may be critical.
+/// The extensions that OpenSSL recognizes, and which may therefore be marked critical.
 const KNOWN: [ObjectIdentifier; 11] = [
     rfc5280::ID_CE_KEY_USAGE,
     rfc5280::ID_CE_SUBJECT_ALT_NAME,
@@ -32,11 +32,11 @@ const KNOWN: [ObjectIdentifier; 11] = [
     NETSCAPE_TYPE,
 ];
 
-/// One certificate, with the extensions that most rules read.
+/// A parsed certificate, with the commonly used extensions already decoded.
 #[derive(Debug)]
 pub(super) struct Certificate {
     whole: CertificateInner<Raw>,
-    /// Whether its basic constraints are critical, and what they are.
+    /// The basic constraints extension, preceded by its critical flag.
     pub(super) basic: Option<(bool, BasicConstraints)>,
     pub(super) key_usage: Option<KeyUsage>,
     pub(super) key_id: Option<SubjectKeyIdentifier>,
@@ -52,7 +52,7 @@ impl std::ops::Deref for Certificate {
 }
 
 impl Certificate {
-    /// Reads a certificate; `None` if it is malformed, or has an extension twice.
+    /// Parses a DER certificate. Returns `None` if the certificate is malformed or has a duplicate extension.
     pub(super) fn read(der: &[u8]) -> Option<Self> {
         let whole = CertificateInner::<Raw>::from_der(der).ok()?;
         let body = whole.tbs_certificate();
@@ -70,8 +70,9 @@ impl Certificate {
         self.extensions()?.iter().find(|extension| extension.extn_id == id)
     }
 
-    /// Whether it names itself as its issuer, and no other key as the one that signed it. The signature is not checked:
-    /// OpenSSL does not check it either, since a certificate that is trusted needs no signature.
+    /// Returns whether the certificate is self-issued and does not identify a different signing key.
+    ///
+    /// As in OpenSSL, the signature is not checked, because a trusted certificate does not need one.
     pub(super) fn is_self_signed(&self) -> bool {
         let AuthorityKeyIdentifier { key_identifier, authority_cert_serial_number: serial, .. } = &self.authority;
         self.is_self_issued()
@@ -79,39 +80,41 @@ impl Certificate {
             && serial.as_ref().is_none_or(|serial| serial.as_bytes() == self.serial_number().as_bytes())
     }
 
-    /// Whether it names itself as its issuer.
+    /// Returns whether the issuer and the subject are the same.
     pub(super) fn is_self_issued(&self) -> bool {
         self.issuer() == self.subject()
     }
 
-    /// Whether its basic constraints say that it belongs to a CA.
+    /// Returns whether the basic constraints mark this as a CA certificate.
     pub(super) fn is_ca(&self) -> bool {
         self.basic.as_ref().is_some_and(|(_, basic)| basic.ca)
     }
 
-    /// How many intermediates may follow it.
+    /// Returns the maximum number of intermediates allowed below this certificate, or `None` if there is no limit.
     pub(super) fn path_length(&self) -> Option<usize> {
         self.basic.as_ref()?.1.path_len_constraint.map(usize::from)
     }
 
-    /// Whether it has no basic constraints, and OpenSSL accepts it as a CA's all the same, unless it is strict.
+    /// Returns whether this is a legacy CA certificate: one that lacks basic constraints, but that OpenSSL still
+    /// accepts as a CA outside strict mode.
     pub(super) fn is_old_ca(&self) -> bool {
         let old = self.version() == Version::V1 && self.is_self_signed();
         self.basic.is_none() && self.allows(KeyUsages::KeyCertSign) && (old || self.key_usage.is_some())
     }
 
-    /// Whether its key may be used in this way.
+    /// Returns whether the key usage extension permits `usage`. A missing extension permits everything.
     pub(super) fn allows(&self, usage: KeyUsages) -> bool {
         self.key_usage.is_none_or(|allowed| allowed.0.contains(usage))
     }
 
-    /// Whether it may be used for TLS servers, or by a CA of such servers.
+    /// Returns whether the extended key usage, if present, permits use by a TLS server or by a CA for TLS servers.
     pub(super) fn serves(&self) -> bool {
         self.get_extension::<ExtendedKeyUsage>()
             .is_ok_and(|found| found.is_none_or(|(_, purposes)| purposes.0.contains(&rfc5280::ID_KP_SERVER_AUTH)))
     }
 
-    /// Whether Netscape's old extension, which OpenSSL still reads, allows it for TLS servers.
+    /// Returns whether the legacy `nsCertType` extension, if present, permits use by a TLS server. OpenSSL still checks
+    /// this extension.
     pub(super) fn serves_netscape(&self) -> bool {
         self.extension(NETSCAPE_TYPE).is_none_or(|extension| {
             BitStringRef::from_der(extension.extn_value.as_bytes())
@@ -119,18 +122,18 @@ impl Certificate {
         })
     }
 
-    /// Whether it has a critical extension that OpenSSL does not know.
+    /// Returns whether the certificate has a critical extension that OpenSSL does not recognize.
     pub(super) fn has_unknown_critical(&self) -> bool {
         self.extensions().into_iter().flatten().any(|each| each.critical && !KNOWN.contains(&each.extn_id))
     }
 
-    /// Its alternative names, as encoded, and whether they are critical.
+    /// Returns the encoded subject alternative names and the extension's critical flag.
     pub(super) fn alternative_names(&self) -> Option<(&[u8], bool)> {
         let extension = self.extension(rfc5280::ID_CE_SUBJECT_ALT_NAME)?;
         Some((AnyRef::from_der(extension.extn_value.as_bytes()).map_or(&[], AnyRef::value), extension.critical))
     }
 
-    /// Whether it names the same signature algorithm inside and outside of what is signed.
+    /// Returns whether the signature algorithm inside the signed data matches the outer one.
     pub(super) fn has_one_algorithm(&self) -> bool {
         self.signature() == self.whole.signature_algorithm()
     }

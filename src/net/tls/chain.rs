@@ -1,4 +1,4 @@
-//! Whether a chain of certificates leads from a master to a CA that is trusted.
+//! Verification of the certificate chain from a master to a trusted CA.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::certificate::Certificate;
 use super::roots::Trusted;
 use super::rules::Rules;
 
-/// A reason that rustls has no error for.
+/// A reason for rejecting a chain that has no matching rustls error.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct ChainError(String);
@@ -21,11 +21,11 @@ fn refusal(reason: impl Into<String>) -> Error {
     Error::Other(OtherError(Arc::new(ChainError(reason.into()))))
 }
 
-/// What a master sent, and what it is judged by.
+/// The certificates that a master presented, and the parameters for verifying them.
 pub(super) struct Chain<'a> {
     /// The master's own certificate.
     pub(super) leaf: &'a CertificateDer<'a>,
-    /// The intermediates that it sent.
+    /// The intermediate certificates that the master sent.
     pub(super) sent: &'a [CertificateDer<'a>],
     pub(super) name: &'a ServerName<'a>,
     pub(super) now: UnixTime,
@@ -34,7 +34,7 @@ pub(super) struct Chain<'a> {
 }
 
 impl Chain<'_> {
-    /// Whether the chain ends at a certificate that the settings or the system trust.
+    /// Checks that the chain ends at a certificate trusted by the settings (`named`) or by the system.
     pub(super) fn check_trust(&self, named: &[Trusted], system: &[Trusted]) -> Result<(), Error> {
         let leaf = Certificate::read(self.leaf).ok_or(CertificateError::BadEncoding)?;
         let trusted = || named.iter().chain(system);
@@ -48,7 +48,7 @@ impl Chain<'_> {
         let mut roots = Vec::new();
         let mut rejected = Vec::new();
         for trusted in trusted() {
-            // Only the system's store can have a certificate that is unreadable: in the settings it was an error.
+            // Only the system store can contain unparsable certificates. In the settings, they cause an earlier error.
             let Some(root) = Certificate::read(&trusted.certificate) else { continue };
             let anchor = anchor_from_trusted_cert(&trusted.certificate).map_err(|_| "it is malformed");
             match self.rules.accept_root(&root, self.now).and(anchor) {
@@ -79,7 +79,7 @@ impl Chain<'_> {
         if let Some(why) = objection.take() {
             return Err(refusal(why));
         }
-        // The issuer may be among the trusted certificates, but be no root that is accepted: say why.
+        // If the issuer is among the trusted certificates but was rejected as a root, report the reason.
         let issuers: Vec<_> =
             intermediates.iter().filter_map(|der| Certificate::read(der)).map(|each| each.issuer().clone()).collect();
         let rejected =
@@ -95,14 +95,14 @@ impl Chain<'_> {
         }
     }
 
-    /// Whether the certificate names the master as the settings do.
+    /// Checks that the certificate is valid for the configured hostname or IP address.
     pub(super) fn check_name(&self) -> Result<(), Error> {
         let shown = EndEntityCert::try_from(self.leaf).map_err(convert)?;
         shown.verify_is_valid_for_subject_name(self.name).map_err(convert)
     }
 }
 
-/// webpki's reason as an error of rustls. [`CertificateError::Other`] means that OpenSSL may judge differently.
+/// Converts a webpki error into a rustls error. [`CertificateError::Other`] means that OpenSSL may decide differently.
 fn convert(error: webpki::Error) -> Error {
     use webpki::Error as E;
     Error::from(match error {
@@ -110,7 +110,7 @@ fn convert(error: webpki::Error) -> Error {
         E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
         E::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
         E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        // Without a DNS name among the alternative names, OpenSSL looks at the common name.
+        // If the subject alternative names include no DNS name, OpenSSL falls back to the common name.
         E::CertNotValidForName(names)
             if matches!(names.expected, ServerName::IpAddress(_))
                 || names.presented.iter().any(|name| name.starts_with("DnsName")) =>

@@ -1,4 +1,4 @@
-//! The configuration of rustls that follows from the settings.
+//! Builds the rustls client configuration from [`TlsSettings`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,9 +20,10 @@ use super::rules::Rules;
 use super::settings::{TlsError, TlsSettings};
 use super::verifier::{Unverified, Verifier};
 
-/// Stands in for a client certificate that the settings lack, and records whether the server has asked for one.
+/// The client certificate resolver used when no client certificate is configured.
 #[derive(Debug, Default)]
 pub(super) struct NoCertificate {
+    /// Set when the server requests a client certificate.
     pub(super) is_missed: AtomicBool,
 }
 
@@ -38,10 +39,10 @@ impl ResolvesClientCert for NoCertificate {
 }
 
 impl TlsSettings {
-    /// Reads what the settings name, and makes the configuration of one connection.
+    /// Reads the files specified in the settings, and builds the configuration for one connection.
     ///
-    /// Sessions are not resumed, as in Python's `ssl`. Their cache would have a mutex, which another thread may hold
-    /// when the process forks.
+    /// Session resumption is disabled, as in Python's `ssl`. A session cache would need a mutex, which another thread
+    /// might hold when the process forks.
     pub(super) fn config(&self, no_certificate: Arc<NoCertificate>) -> Result<Arc<ClientConfig>, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = self.verifier(&provider)?;
@@ -64,9 +65,11 @@ impl TlsSettings {
         if self.tls13_only { NEWEST } else { DEFAULT_VERSIONS }
     }
 
-    /// Trusts the CAs of the settings beside the system's, as redis-py does: it calls `load_verify_locations` on a
-    /// default context. The CAs of the settings are read even if nothing is verified, so that a wrong path is always an
-    /// error, as it is in Python.
+    /// Builds the server certificate verifier.
+    ///
+    /// The CAs from the settings are trusted in addition to the system's, as in redis-py, which calls
+    /// `load_verify_locations` on a default context. They are loaded even if verification is disabled, so that a wrong
+    /// path is always an error, as in Python.
     fn verifier(&self, provider: &CryptoProvider) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
         let named = roots::named(self)?;
         let algorithms = provider.signature_verification_algorithms;
@@ -98,7 +101,8 @@ impl TlsSettings {
         let (Ok(key), Some(leaf)) = (provider.key_provider.load_private_key(key), Certificate::read(&chain[0])) else {
             return Err(TlsError::Unsupported { place });
         };
-        // rustls's own check would refuse a certificate of X.509 version 1. Servers accept one from a client.
+        // Compare the keys here, because rustls's check rejects X.509 version 1 client certificates, which servers
+        // accept.
         if key.public_key().is_some_and(|key| leaf.subject_public_key_info().to_der().as_deref() != Ok(key.as_ref())) {
             return Err(TlsError::KeyMismatch { place });
         }
@@ -107,7 +111,7 @@ impl TlsSettings {
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    // PKCS#8 has it in its header (`BEGIN ENCRYPTED PRIVATE KEY`), the older formats in a line of its own.
+    // PKCS#8 has this word in the header (`BEGIN ENCRYPTED PRIVATE KEY`). Older formats have it on a separate line.
     const ENCRYPTED: &[u8] = b"ENCRYPTED";
     let place = at("client key file", file);
     let pem = read(file, &place)?;

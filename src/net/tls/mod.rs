@@ -1,12 +1,12 @@
-//! TLS to one master, with the meaning that redis-py's `ssl_*` arguments have.
+//! TLS connections to a master, following the semantics of redis-py's `ssl_*` arguments.
 //!
-//! rustls does the handshake, on the I/O traits of tokio, without a runtime and without a process-wide crypto provider.
+//! rustls performs the handshake over tokio's I/O traits, without a runtime or a process-wide crypto provider.
 //!
-//! - `settings`: what callers ask for
-//! - `config`: the configuration of rustls for it
-//! - `roots`: which certificates are trusted, and where they are
-//! - `verifier`: whether a master's certificate is accepted, by `chain` and `rules`
-//! - `certificate`: what is in one certificate
+//! - `settings`: the caller's TLS settings, and configuration errors
+//! - `config`: builds the rustls configuration from the settings
+//! - `roots`: loads the trusted certificates
+//! - `verifier`: verifies a master's certificate, using `chain` and `rules`
+//! - `certificate`: parses a single certificate
 
 mod certificate;
 mod chain;
@@ -33,16 +33,18 @@ use crate::runtime::{ByteStream, Source, Stream};
 
 pub use settings::{SystemStore, TlsError, TlsSettings};
 
-/// Does the TLS handshake over `stream`, with a master called `server_name`: a DNS name or an IP address without
-/// brackets.
+/// Performs the TLS handshake over `stream`. `server_name` is a DNS name, or an IP address without brackets. The files
+/// named in `tls` are read on every call.
 ///
-/// The files of the settings are read now. If one cannot be used, the error has the kind `InvalidInput`, and names it.
-/// If the certificate is refused, the error has the kind `InvalidData`, and says why. If rustls cannot judge it or load
-/// a key, the kind is `Unsupported`.
+/// Dropping the returned stream, or this future before completion, sends nothing, so a forked child can safely drop its
+/// parent's sessions. (Neither tokio-rustls's `TlsStream` and `Connect` nor rustls's `ClientConnection` implement
+/// `Drop`, and only `AsyncWrite::poll_shutdown` queues a `close_notify`.)
 ///
-/// Nothing is sent when the result is dropped, or this future before it ends. So a forked child can drop its parent's
-/// sessions. (Neither tokio-rustls's `TlsStream` and `Connect` nor rustls's `ClientConnection` implement `Drop`, and
-/// only `AsyncWrite::poll_shutdown` queues a `close_notify`.)
+/// # Errors
+///
+/// - `InvalidInput` if a file or setting is unusable. The message identifies which.
+/// - `InvalidData` if the certificate is rejected. The message gives the reason.
+/// - `Unsupported` if rustls cannot verify this kind of certificate or load this kind of key.
 pub async fn connect<S>(tls: &TlsSettings, server_name: &str, stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -85,12 +87,13 @@ impl HandshakeError {
     }
 }
 
-/// Gives the verifier's own reasons their text, and tells what rustls does not support from what it refuses.
+/// Converts a handshake error into a more useful one, or returns `None` to keep the original. Formats the custom
+/// verifier's reasons, and distinguishes what rustls does not support from what rustls rejects.
 fn explained(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
     let rejected = |why| io::Error::new(error.kind(), HandshakeError::Rejected(why));
     let unsupported = || format!("rustls does not support the form or an algorithm of its certificate ({error})");
     match error.get_ref()?.downcast_ref::<Error>()? {
-        // TLS 1.2 has no alert of its own for this.
+        // TLS 1.2 has no dedicated alert for a missing client certificate.
         Error::AlertReceived(AlertDescription::HandshakeFailure) if lacks_certificate => {
             Some(rejected("the server demands a client certificate: set ssl_certfile".into()))
         }

@@ -1,4 +1,4 @@
-//! Which certificates are trusted, and where they are.
+//! Loading of trusted certificates from the settings and from the system trust store.
 
 use std::fs;
 use std::io;
@@ -14,14 +14,15 @@ use super::certificate::Certificate;
 use super::settings::{SystemStore, TlsError, TlsSettings};
 use crate::os;
 
-/// A certificate that the settings or the system trust, and where it was found.
+/// A certificate trusted by the settings or the system, and its origin for use in error messages.
 #[derive(Debug)]
 pub(super) struct Trusted {
     pub(super) certificate: CertificateDer<'static>,
     pub(super) place: Arc<str>,
 }
 
-/// Names a file for messages. A caller may have passed a key in place of its path, so only a real path is shown.
+/// Describes a file for an error message. The path is shown only if the file or its parent directory exists, because
+/// the caller may have passed a private key instead of a path.
 pub(super) fn at(what: &str, path: &Path) -> String {
     let is_real = path.exists() || path.parent().is_some_and(Path::exists);
     if is_real {
@@ -31,13 +32,13 @@ pub(super) fn at(what: &str, path: &Path) -> String {
     }
 }
 
-/// Reads a file without its byte order mark.
+/// Reads a file, stripping any UTF-8 byte order mark.
 pub(super) fn read(file: &Path, place: &str) -> Result<Vec<u8>, TlsError> {
     let content = fs::read(file).map_err(|source| TlsError::Unreadable { place: place.to_owned(), source })?;
     Ok(content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&content).to_vec())
 }
 
-/// The certificates that the settings name. One that is malformed is an error.
+/// Loads the CA certificates specified in the settings. A malformed certificate in `ca_file` or `ca_data` is an error.
 pub(super) fn named(settings: &TlsSettings) -> Result<Vec<Trusted>, TlsError> {
     let mut named = Vec::new();
     if let Some(file) = &settings.ca_file {
@@ -64,13 +65,13 @@ fn placed(certificates: Vec<CertificateDer<'static>>, place: &Arc<str>) -> impl 
     certificates.into_iter().map(|certificate| Trusted { certificate, place: Arc::clone(place) })
 }
 
-/// The certificates that OpenSSL finds in a directory. It reads the files whose name is the hash of a subject and a
-/// number, and ignores what is not a certificate in them.
+/// Loads the certificates that OpenSSL would find in a directory. Like OpenSSL, reads only files named after a subject
+/// hash and a sequence number, and ignores any content that is not a certificate.
 fn hashed(directory: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let mut certificates = Vec::new();
     for entry in fs::read_dir(directory)?.flatten() {
         let file = entry.path();
-        // `is_file` follows the links that `openssl rehash` makes. It is false for a pipe, which would block.
+        // `is_file` follows the symlinks created by `openssl rehash`, and excludes pipes, which would block.
         if entry.file_name().to_str().is_some_and(is_hash) && file.is_file() {
             certificates.extend(CertificateDer::pem_slice_iter(&fs::read(file).unwrap_or_default()).flatten());
         }
@@ -78,7 +79,7 @@ fn hashed(directory: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     Ok(certificates)
 }
 
-/// `9d66eef0.0`
+/// Returns whether `name` is an OpenSSL hashed file name, such as `9d66eef0.0`.
 fn is_hash(name: &str) -> bool {
     name.split_once('.').is_some_and(|(hash, number)| {
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
@@ -97,7 +98,8 @@ pub(super) fn pem_certificates(pem: &[u8], place: &str) -> Result<Vec<Certificat
     }
 }
 
-/// Python takes text for PEM and bytes for DER. No DER certificate contains a PEM header.
+/// Parses `ssl_ca_data`. Python treats text as PEM and bytes as DER. Here the PEM header tells them apart, since DER
+/// certificates do not contain one.
 fn data_certificates(data: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const PEM: &[u8] = b"-----BEGIN ";
     if data.windows(PEM.len()).any(|window| window == PEM) {
@@ -117,29 +119,29 @@ fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     Some(certificates)
 }
 
-/// What was last read from the system's store, and the state of its files then. To read it takes milliseconds.
+/// The cached system trust store, and the state of its files when they were read. Loading the store takes milliseconds.
 struct Cached {
     store: SystemStore,
     stamps: Vec<FileStamp>,
     trusted: Arc<[Trusted]>,
 }
 
-/// Inode, size and time of the last change. If one of them differs, the file or directory has changed.
+/// The inode, size and modification time of a file or directory, used to detect changes.
 type FileStamp = Option<(u64, u64, SystemTime)>;
 
 static CACHED: Mutex<Option<Cached>> = Mutex::new(None);
 
 impl SystemStore {
-    /// Its places, for an error message.
+    /// Formats the store's paths as a suffix for an error message. Returns an empty string if there are none.
     pub(super) fn places(&self) -> String {
         let places: Vec<_> = self.file.iter().chain(&self.directories).map(|path| path.display().to_string()).collect();
         if places.is_empty() { String::new() } else { format!(" (looked into {})", places.join(", ")) }
     }
 
-    /// The certificates that the system trusts, without those that cannot be read.
+    /// Returns the certificates that the system trusts, skipping any that cannot be read.
     ///
-    /// They are kept until a file or directory has changed. The mutex is never waited for: in a forked child, the
-    /// thread that held it may be missing. Such a child reads the store each time.
+    /// The result is cached until a file or directory changes. Never blocks on the cache's mutex, because the thread
+    /// holding the mutex may not exist in a forked child. Such a child reloads the store on every call.
     pub(super) fn trusted(&self) -> Arc<[Trusted]> {
         let stamps: Vec<FileStamp> = self.file.iter().chain(&self.directories).map(|path| file_stamp(path)).collect();
         let Ok(mut cached) = CACHED.try_lock() else { return self.load() };

@@ -1,4 +1,4 @@
-//! What OpenSSL requires of certificates beyond what webpki checks.
+//! The certificate checks that OpenSSL performs in addition to webpki's.
 
 use tokio_rustls::rustls::pki_types::UnixTime;
 use webpki::VerifiedPath;
@@ -7,18 +7,18 @@ use x509_cert::ext::pkix::KeyUsages::{CRLSign, DigitalSignature, KeyAgreement, K
 
 use super::certificate::Certificate;
 
-/// Python's flags of verification.
+/// The verify flags of Python's `ssl` module.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rules {
     /// `VERIFY_X509_PARTIAL_CHAIN`: a chain may end at an intermediate.
     pub(super) partial_chain: bool,
-    /// `VERIFY_X509_STRICT`: certificates must keep to RFC 5280.
+    /// `VERIFY_X509_STRICT`: certificates must conform to RFC 5280.
     pub(super) strict: bool,
 }
 
 impl Rules {
-    /// Whether a server's certificate that is itself trusted is accepted. It may also belong to a CA, as most
-    /// self-signed certificates do.
+    /// Checks a server certificate that is trusted directly. The certificate may also be a CA certificate, as most
+    /// self-signed ones are.
     pub(super) fn accept_trusted(self, leaf: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         is_valid_at(leaf, now)?;
         if self.strict && leaf.is_old_ca() {
@@ -30,7 +30,7 @@ impl Rules {
         is_server(leaf)
     }
 
-    /// Whether a chain may end at this certificate, which is trusted.
+    /// Checks that the trusted certificate `root` can serve as a trust anchor.
     pub(super) fn accept_root(self, root: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         if !self.partial_chain && !root.is_self_signed() {
             return Err("it is an intermediate, and the root that has signed it is missing");
@@ -51,7 +51,7 @@ impl Rules {
         Ok(())
     }
 
-    /// Whether a chain from `leaf` to `root`, which webpki has verified, is accepted.
+    /// Applies the remaining checks to a chain from `leaf` to `root` that webpki has already verified.
     pub(super) fn accept_chain(
         self,
         leaf: &Certificate,
@@ -88,7 +88,7 @@ fn is_valid_at(certificate: &Certificate, now: UnixTime) -> Result<(), &'static 
     if now > validity.not_after.to_unix_duration().as_secs() { Err("it has expired") } else { Ok(()) }
 }
 
-/// What OpenSSL requires of a TLS server's certificate, beside its extended key usage.
+/// Checks OpenSSL's requirements for a TLS server certificate, other than the extended key usage.
 fn is_server(leaf: &Certificate) -> Result<(), &'static str> {
     let is_allowed = [DigitalSignature, KeyEncipherment, KeyAgreement].into_iter().any(|usage| leaf.allows(usage));
     if !is_allowed || !leaf.serves_netscape() {
@@ -97,7 +97,7 @@ fn is_server(leaf: &Certificate) -> Result<(), &'static str> {
     if leaf.has_unknown_critical() { Err("it has an unknown critical extension") } else { Ok(()) }
 }
 
-/// What OpenSSL checks only if it is strict: its `check_extensions`, after RFC 5280.
+/// Applies the RFC 5280 checks that OpenSSL performs only in strict mode. Source: OpenSSL's `check_extensions`.
 fn conforms(certificate: &Certificate) -> Result<(), &'static str> {
     let may = |usage| certificate.key_usage.is_some() && certificate.allows(usage);
     let signs = may(KeyCertSign);

@@ -1,4 +1,4 @@
-//! The settings that redis-py's `ssl_*` arguments stand for, and what can be wrong with them.
+//! The TLS settings that correspond to redis-py's `ssl_*` arguments, and the errors that invalid settings cause.
 
 use std::fmt;
 use std::io;
@@ -6,37 +6,38 @@ use std::path::PathBuf;
 
 use tokio_rustls::rustls::Error;
 
-/// The TLS settings of one master, each with the argument of redis-py that it comes from.
+/// One master's TLS settings. The corresponding redis-py arguments are given in parentheses.
 ///
-/// The files are read for each connection and not before, as in redis-py: they are mounted and replaced while programs run.
+/// As in redis-py, the files are read for each new connection rather than up front, because they may be mounted or
+/// replaced while the program is running.
 #[derive(Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each is an argument of redis-py")]
+#[expect(clippy::struct_excessive_bools, reason = "each mirrors a redis-py argument")]
 pub struct TlsSettings {
-    /// Whether the master's certificate must lead to a trusted CA (`ssl_cert_reqs`). If not, any certificate is
-    /// accepted: the connection is encrypted, but it is not known who is at the other end.
+    /// Whether the master's certificate must chain to a trusted CA (`ssl_cert_reqs`). If `false`, any certificate is
+    /// accepted: the connection is encrypted, but the server is not authenticated.
     pub verify: bool,
-    /// Whether the certificate must name the host (`ssl_check_hostname`). Without effect unless `verify` is set.
+    /// Whether the certificate must match the hostname (`ssl_check_hostname`). Ignored unless `verify` is set.
     pub check_hostname: bool,
-    /// The system's trust store.
+    /// The system trust store.
     pub system: SystemStore,
-    /// A file of PEM certificates to trust beside the system's (`ssl_ca_certs`).
+    /// A file of PEM certificates to trust in addition to the system's (`ssl_ca_certs`).
     pub ca_file: Option<PathBuf>,
-    /// A directory of PEM files to trust beside the system's (`ssl_ca_path`), named as `openssl rehash` names them.
+    /// A directory of PEM files to trust in addition to the system's (`ssl_ca_path`), named as by `openssl rehash`.
     pub ca_path: Option<PathBuf>,
-    /// Certificates to trust beside the system's (`ssl_ca_data`): PEM text, or DER one after another.
+    /// Certificates to trust in addition to the system's (`ssl_ca_data`), as PEM text or concatenated DER.
     pub ca_data: Option<Vec<u8>>,
-    /// Whether a chain may end at any trusted certificate, and not only at a self-signed one: Python's
-    /// `VERIFY_X509_PARTIAL_CHAIN`.
+    /// Whether a chain may end at any trusted certificate, not just a self-signed one (Python's
+    /// `VERIFY_X509_PARTIAL_CHAIN`).
     pub partial_chain: bool,
-    /// Whether certificates must keep to RFC 5280 where OpenSSL is otherwise lenient: Python's `VERIFY_X509_STRICT`.
+    /// Whether to enforce RFC 5280 where OpenSSL is otherwise lenient (Python's `VERIFY_X509_STRICT`).
     pub strict: bool,
-    /// The client's own PEM certificate, with its intermediates after it (`ssl_certfile`).
+    /// The PEM client certificate, followed by any intermediates (`ssl_certfile`).
     pub cert_file: Option<PathBuf>,
-    /// The client's PEM private key, unencrypted (`ssl_keyfile`); by default it is looked for in `cert_file`.
+    /// The client's unencrypted PEM private key (`ssl_keyfile`). By default, the key is read from `cert_file`.
     pub key_file: Option<PathBuf>,
-    /// Whether TLS 1.2 is refused (`ssl_min_version`).
+    /// Whether to require TLS 1.3 and reject TLS 1.2 (`ssl_min_version`).
     pub tls13_only: bool,
-    /// Whether the caller can use redis-py's client where rustls fails.
+    /// Whether the caller can fall back to redis-py's client when rustls fails.
     pub has_fallback: bool,
 }
 
@@ -45,71 +46,71 @@ pub struct TlsSettings {
 pub struct SystemStore {
     /// A file of PEM certificates.
     pub file: Option<PathBuf>,
-    /// Directories of PEM files, named as `openssl rehash` names them.
+    /// Directories of PEM files, named as by `openssl rehash`.
     pub directories: Vec<PathBuf>,
-    /// DER certificates that are in no file, as those of Windows.
+    /// DER certificates that do not come from a file, such as those in the Windows certificate store.
     pub certificates: Vec<Vec<u8>>,
 }
 
-/// Why settings cannot be used.
+/// An error in the TLS settings, or in the files that they refer to.
 ///
-/// No variant has the PEM reader's own error in it: that quotes the line that it cannot read, which may be a part of
-/// the key.
+/// No variant includes the PEM parser's error, because that error quotes the offending line, which may be part of a
+/// private key.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file or directory cannot be read.
     #[error("{place}: cannot be read: {source}")]
     Unreadable {
-        /// What was being read, and its path.
+        /// The file's role and path.
         place: String,
-        /// The operating system's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// There are no certificates where they were expected, or they are malformed.
+    /// A file or setting contains no certificates, or malformed ones.
     #[error("{place}: expected {expected}")]
     NoCertificate {
-        /// What was being read, and its path.
+        /// The file's role and path, or the name of the setting.
         place: String,
-        /// What was expected.
+        /// A description of the expected format.
         expected: &'static str,
     },
-    /// rustls does not support the form or the algorithm of a certificate or a key.
+    /// rustls does not support the format or algorithm of a certificate or key.
     #[error("{place}: rustls does not support its form or its algorithm")]
     Unsupported {
-        /// What was being read, and its path.
+        /// The file's role and path, or the name of the setting.
         place: String,
     },
-    /// The client's key does not belong to its certificate.
+    /// The client key does not match the client certificate.
     #[error("{place}: expected the certificate of the client key")]
     KeyMismatch {
-        /// What was being read, and its path.
+        /// The certificate file's role and path.
         place: String,
     },
     /// No private key was found.
     #[error("{place}: expected an unencrypted PEM private key (PKCS#8, PKCS#1 or SEC1)")]
     NoKey {
-        /// What was being read, and its path.
+        /// The key file's role and path.
         place: String,
     },
-    /// The private key is behind a password.
+    /// The private key is password-protected.
     #[error("{place}: the private key is encrypted, which is not supported: expected an unencrypted one")]
     EncryptedKey {
-        /// What was being read, and its path.
+        /// The key file's role and path.
         place: String,
     },
-    /// There is a key, but no certificate that it belongs to.
+    /// A client key is configured without a client certificate.
     #[error("{place}: expected a client certificate file to go with the key")]
     KeyWithoutCertificate {
-        /// What was given, and its path.
+        /// The key file's role and path.
         place: String,
     },
-    /// Neither the system nor the settings trust any certificate.
+    /// Neither the system trust store nor the settings provide any CA certificates.
     #[error("expected CA certificates in the system's trust store or in the settings, found none{places}")]
     NoRoots {
-        /// Where the system's store was looked for.
+        /// The paths that were searched for the system trust store, formatted as a message suffix.
         places: String,
     },
-    /// The crypto provider cannot do what was asked.
+    /// The crypto provider does not support the requested configuration.
     #[error("TLS cannot be set up: {0}")]
     Provider(Error),
 }
@@ -134,7 +135,7 @@ impl Default for TlsSettings {
 }
 
 impl fmt::Debug for TlsSettings {
-    /// Shows no setting: a caller may have put a key into `ca_data`, or in the place of a path.
+    /// Omits every field, because a caller may have passed a private key in `ca_data` or instead of a path.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TlsSettings").finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! Handshakes in memory, under every setting, with servers good and bad.
+//! In-memory TLS handshakes that cover every setting, against valid and invalid servers.
 
 use std::fs;
 use std::io;
@@ -26,7 +26,7 @@ use super::*;
 type Ca = CertifiedIssuer<'static, KeyPair>;
 type Outcome = (io::Result<TlsStream<DuplexStream>>, io::Result<ServerStream<DuplexStream>>);
 
-/// A directory that is removed after the test.
+/// A temporary directory that is removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -82,7 +82,8 @@ fn leaf_until(ca: &Ca, names: &[&str], year: i32) -> Leaf {
     Leaf { certificate: params.signed_by(&key, ca).unwrap(), key }
 }
 
-/// Only the two ends move a pipe in memory, so that polling until the end needs no waker. The bound finds a hang.
+/// Polls `future` to completion. No waker is needed, because only the two ends drive an in-memory pipe. The iteration
+/// limit detects a hang.
 fn run<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let mut context = Context::from_waker(Waker::noop());
@@ -91,7 +92,7 @@ fn run<F: Future>(future: F) -> F::Output {
             return output;
         }
     }
-    panic!("the handshake hangs");
+    panic!("the handshake did not complete");
 }
 
 fn server(leaf: &Leaf) -> ServerConfig {
@@ -166,7 +167,7 @@ fn the_ca_is_found_wherever_it_was_put() {
     }
 }
 
-/// The settings, on a system whose trust store is a file.
+/// Returns `settings` with `file` as the system trust store.
 fn on_a_system(settings: TlsSettings, file: PathBuf) -> TlsSettings {
     let system = SystemStore { file: Some(file), directories: Vec::new(), certificates: Vec::new() };
     TlsSettings { system, ..settings }
@@ -242,7 +243,7 @@ fn an_expired_certificate_is_refused_even_if_names_are_not_checked() {
     }
 }
 
-/// A certificate as `openssl req -x509` makes it: for a server, and for a CA that has signed itself.
+/// Creates a certificate like the one from `openssl req -x509`: both a server certificate and a self-signed CA.
 fn self_made(names: &[&str], year: i32) -> Leaf {
     let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
@@ -422,7 +423,7 @@ fn an_unusable_key_is_named_and_never_shown() {
         assert!(error.to_string().contains(message), "{error}");
         let shown = format!("{error} {error:?}");
         let leaks = content.lines().filter(|line| line.len() > 5).any(|line| shown.contains(line));
-        assert!(!leaks && !shown.contains("45, 45"), "{shown}"); // not as bytes either: 45 is a dash
+        assert!(!leaks && !shown.contains("45, 45"), "{shown}"); // nor as a byte list: 45 is ASCII for a dash
     }
 }
 
@@ -444,6 +445,6 @@ fn bytes_go_both_ways_and_dropping_sends_none() {
     run(served.read_exact(&mut buffer)).unwrap();
     assert_eq!(&buffer, b"PING");
     drop(client);
-    // With a close_notify this would be an orderly end of file, `Ok(0)`.
+    // If the client had sent a close_notify, this would be a clean EOF, `Ok(0)`.
     assert_eq!(run(served.read(&mut buffer)).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }

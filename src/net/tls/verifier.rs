@@ -1,9 +1,9 @@
-//! Whether a master's certificate is accepted: as Python's `ssl` decides, with its flags.
+//! Server certificate verification that matches Python's `ssl` module, including its verify flags.
 //!
-//! rustls's own verifier decides differently. It accepts roots that have expired or do not belong to a CA, and does not
-//! check the key usage. It also refuses a self-signed certificate that is itself trusted, and most Redis servers have
-//! one of these. So webpki, which that verifier uses as well, builds the chain here and checks signatures, times and
-//! names, and [`Rules`] adds the rest.
+//! rustls's stock verifier behaves differently: it accepts expired roots and roots that are not CAs, and does not check
+//! key usage. The stock verifier also rejects a directly trusted self-signed certificate, which is what most Redis
+//! servers have. This module therefore uses webpki, as the stock verifier does, to build the chain and check
+//! signatures, validity periods and names, and [`Rules`] adds the remaining checks.
 
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -15,10 +15,10 @@ use super::roots::Trusted;
 use super::rules::Rules;
 use super::settings::SystemStore;
 
-/// Verifies what Python's `ssl` would: chain and name, or the chain alone.
+/// A verifier that checks what Python's `ssl` would: the chain and, if `check_name` is set, the hostname.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// The certificates that the settings name.
+    /// The CA certificates specified in the settings.
     pub(super) named: Vec<Trusted>,
     pub(super) system: SystemStore,
     pub(super) check_name: bool,
@@ -26,15 +26,18 @@ pub(super) struct Verifier {
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Accepts any certificate, also one that webpki cannot read or whose signature it cannot verify: X.509 version 1,
-/// P-521, short keys. So the signature of the handshake is not checked either. It would show that the other side has
-/// the key of the certificate, but not who that is, since everyone can make a certificate.
+/// A verifier that accepts any certificate, including those that webpki cannot parse or verify: X.509 version 1, P-521
+/// and short keys.
+///
+/// The handshake signature is therefore not checked either. That signature would prove that the peer has the
+/// certificate's key, but not who the peer is, since anyone can create a certificate.
 #[derive(Debug)]
 pub(super) struct Unverified {
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// What the crypto provider can verify, and P-521: a server with such a key would not send its certificate otherwise.
+/// Returns the signature schemes to advertise: those that the crypto provider can verify, plus P-521. A server with a
+/// P-521 key would not send its certificate otherwise.
 fn offered(algorithms: &WebPkiSupportedAlgorithms) -> Vec<SignatureScheme> {
     [algorithms.supported_schemes(), vec![SignatureScheme::ECDSA_NISTP521_SHA512]].concat()
 }
@@ -49,7 +52,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain = Chain { leaf, sent, name, now, rules: self.rules, algorithms: self.algorithms };
-        // The system's store is read only if the chain does not end at what the settings name.
+        // Consult the system trust store only if the CAs from the settings do not verify the chain.
         if self.named.is_empty() || chain.check_trust(&self.named, &[]).is_err() {
             chain.check_trust(&self.named, &self.system.trusted())?;
         }
