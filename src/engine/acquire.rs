@@ -1,8 +1,11 @@
-//! Takes a lock: one round, or several until one succeeds.
+//! Acquires a lock by running rounds until one succeeds or the retry policy is exhausted.
 //!
-//! No wait is silent. A call logs a warning when a round has found no quorum, or when a quorum has been silent for
-//! 700 ms. It does so once for each outage. If a quorum refuses the login or the certificate, a mutex raises at once.
-//! `lock()` then keeps redlock-py's `False` and its timing, since programs call it in loops without a pause.
+//! A call never waits out an outage silently. A warning is logged, once per outage, when a round fails for lack of a
+//! quorum or a quorum has been unresponsive for 700 ms.
+//!
+//! If authentication or certificate verification fails on so many masters that no quorum remains, a mutex raises
+//! immediately. `lock()` instead returns `False` with redlock-py's timing, because programs call it in loops with no
+//! delay of their own.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -23,13 +26,13 @@ use crate::runtime::lock;
 use crate::timing::{LONG_WAIT, STALL_TIMEOUT};
 use crate::wire::script::Grant;
 
-/// How often a conclusive try is repeated at most, besides once for each permit.
+/// The maximum number of extra rounds after collisions in a non-blocking attempt, in addition to one per permit.
 const MAX_REPEATS: usize = 3;
 
-/// Asks for the lock, and waits and asks again for as long as `request.retry` allows. `Err` has the answers of each
-/// master in the last round that was not cut short.
+/// Acquires a lock, waiting and retrying for as long as `request.retry` allows.
 ///
-/// If the caller cancels, this returns after everything taken so far is released.
+/// `Err` contains each master's vote in the last round that was not cut short. If the caller cancels, this function
+/// releases everything acquired so far before returning.
 pub async fn acquire(context: &SessionContext, request: &Request, mut cancel: Cancel) -> Result<Held, Vec<Vote>> {
     let mut call = Call::new(context, request);
     match call.begin(context, request, &mut cancel).await {
@@ -38,24 +41,26 @@ pub async fn acquire(context: &SessionContext, request: &Request, mut cancel: Ca
     }
 }
 
-/// The state of a call that takes a lock. After its first round, the call may continue in another session.
+/// The state of one acquisition across all rounds. After the first round, the call may move to another session.
 #[derive(Debug, Clone)]
 pub struct Call {
     start: Instant,
-    /// When the last round began.
+    /// When the most recent round started. `None` before the first round.
     asked_at: Option<Instant>,
-    /// What each master answered in the last round, if there was one.
+    /// Each master's vote in the most recent failed round. `None` until a round has failed.
     votes: Option<Vec<Vote>>,
-    /// The greatest fencing token that any master has reported.
+    /// The highest fencing token that any master has reported.
     highest_seen: u64,
-    /// Whether connections that a NAT or firewall had dropped were replaced.
+    /// Set once the call has rerun a round because a NAT or firewall had dropped idle connections. This happens at most
+    /// once per call.
     is_reconnected: bool,
-    /// How long its rounds have taken since a master last refused the lock.
+    /// The total duration of failed rounds, which counts against [`STALL_TIMEOUT`]. Reset whenever a master refuses the
+    /// lock.
     stalled: Duration,
 }
 
 impl Call {
-    /// Starts a call now.
+    /// Creates the state of a call that starts now, and records the request's TTL with each master.
     #[must_use]
     pub fn new(masters: &Masters, request: &Request) -> Self {
         masters.iter().for_each(|master| master.record_ttl(request.ttl_ms));
@@ -69,12 +74,12 @@ impl Call {
         }
     }
 
-    /// Asks once, without waiting. Returns `None` if the caller has to wait.
+    /// Makes the first attempt, without waiting. Returns `None` if the caller has to continue with [`Self::wait`].
     ///
-    /// If others are known to wait, this does not ask at all. Otherwise a newcomer could take a lock that is free for a
-    /// moment, ahead of those who wait. Nor does it ask if as many calls are asking as can be granted: the refusals of
-    /// a burst would delay the grants. But if no quorum is known to be healthy, it asks anyway, because only an answer
-    /// shows that the masters are back.
+    /// The attempt is skipped if other callers are known to be waiting, because a newcomer could otherwise grab a
+    /// momentarily free lock ahead of them. It is also skipped if as many first attempts are in flight as can succeed,
+    /// because a burst of refusals would delay the grants. Neither rule applies if too few masters are healthy for a
+    /// quorum, because only a reply shows that they have recovered.
     pub async fn begin(
         &mut self,
         masters: &Masters,
@@ -83,7 +88,7 @@ impl Call {
     ) -> Option<Result<Held, Vec<Vote>>> {
         let name = request.target.queue_name();
         let first_try = masters.contention.begin_first_try(&name);
-        // Readers always ask, since the gate stops them if a writer waits.
+        // Readers never skip the first attempt, because the gate blocks them if a writer is waiting.
         let gives_way = masters.may_queue(request) && !request.target.is_shared();
         if gives_way && is_behind(masters, request, first_try.others) && !masters.needs_suspects(request.quorum) {
             return None;
@@ -98,8 +103,8 @@ impl Call {
         }
     }
 
-    /// Waits and asks until the call holds the lock, or its time or its tries are used up.
-    /// If others still hold it then, this asks who they are.
+    /// Waits and retries until the lock is acquired, the timeout elapses or the attempts are used up. If the lock is
+    /// still held at that point, looks up the holders for the error message.
     pub async fn wait(
         mut self,
         context: &SessionContext,
@@ -124,7 +129,7 @@ impl Call {
         result
     }
 
-    /// Makes each try that [`Waiting`] allows, and a last one if that is needed.
+    /// Makes each attempt that [`Waiting`] schedules, plus a final one if needed.
     async fn retry(
         &mut self,
         context: &SessionContext,
@@ -145,7 +150,7 @@ impl Call {
         // Leave the queue before the caller continues.
         drop(waiting);
         context.handle().sleep(Duration::ZERO).await;
-        // The last try asks one master first. Otherwise many calls with short timeouts would keep splitting the votes.
+        // Start the final attempt at one master, or many calls with short timeouts would keep splitting the votes.
         let first_master = context.first_master(request.target.resources(), request.quorum, 0);
         let first_master = first_master.filter(|_| matches!(request.retry, Retry::Until(_)));
         if needs_last_try
@@ -161,25 +166,27 @@ impl Call {
         Err(self.votes.take().unwrap_or_else(|| context.presumed()))
     }
 
-    /// Whether a call whose time is over must ask once more before it gives up.
+    /// Returns whether a call that has run out of time must make one more attempt before giving up.
     fn needs_last_try(&self, request: &Request, waiting: &Waiting<'_>) -> bool {
         match request.retry {
-            // The call may have skipped its last try because others were ahead in the queue. Those may have died.
+            // The call may have skipped the last attempt for waiters ahead in the queue, which may since have died.
             Retry::Count(tries) => {
                 self.asked_at < Some(self.after_pauses(request, tries.saturating_sub(1), waiting.schedule.skipped))
             }
-            // The timeout may have been too short to learn that the lock is free, or that the masters are silent.
+            // The timeout may have been too short to detect a free lock or unresponsive masters.
             Retry::Until(_) | Retry::Never => self.votes.is_none() && !waiting.is_behind_others(),
         }
     }
 
-    /// When redlock-py would have made so many `pauses`, less the time that a delegate has `skipped`.
+    /// Returns when redlock-py would have finished `pauses` retry delays, minus the time `skipped` by a delegate.
     fn after_pauses(&self, request: &Request, pauses: u64, skipped: Duration) -> Instant {
         request.after_pauses(self.start, pauses).before(skipped)
     }
 
-    /// Makes a try without a turn in the queue. Except for `lock()`, it is conclusive, as that of a local mutex is: it
-    /// is repeated if callers may have split the votes or chosen the same permit.
+    /// Makes an attempt without waiting for a turn in the queue.
+    ///
+    /// Except for `lock()`, the result is conclusive, as with a local mutex: the round is retried if callers may have
+    /// split the votes or chosen the same permit.
     async fn ask_outside_queue(
         &mut self,
         masters: &Masters,
@@ -192,14 +199,14 @@ impl Call {
             Retry::Until(_) => request.target.permits().len(),
             Retry::Never => request.target.permits().len() + MAX_REPEATS,
         };
-        // A single try waits out a stall that has just begun. If each did so during an outage, they would pile up.
+        // A non-blocking attempt waits out a new stall, but fails fast in a known outage so that calls don't pile up.
         let fails_fast = request.retry == Retry::Never && masters.needs_silent(request.quorum);
         let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
         let unhurried = AttemptPlan::unhurried(masters.handle().now(), timeout_at);
         self.ask(masters, request, AttemptPlan { first_master, ..unhurried }, repeats, cancel).await
     }
 
-    /// Makes one try, and up to `repeats` more rounds after collisions. Returns `None` if another try may follow.
+    /// Makes one attempt, with up to `repeats` extra rounds after collisions. Returns `None` if the call may retry.
     async fn ask(
         &mut self,
         masters: &Masters,
@@ -232,7 +239,7 @@ impl Call {
             if let Some(result) = self.run_round(masters, request, resources, next, cancel).await {
                 return Some(result);
             }
-            // Two callers can split the votes, and then both release. Retry, so that one of them wins.
+            // Two callers can split the votes and then both release. Retry so that one of them wins.
             let votes = self.votes.as_deref().unwrap_or_default();
             let may_be_split = votes.contains(&Ok(Grant::Granted));
             if !is_contended(votes, request.quorum) || !may_be_split && tried.is_empty() {
@@ -243,8 +250,8 @@ impl Call {
         None
     }
 
-    /// Runs one round, or two if it turns out that idle connections had been dropped. Returns `None` if another round
-    /// may follow.
+    /// Runs one round, and a second if idle connections turn out to have been dropped. Returns `None` if the call may
+    /// retry.
     async fn run_round(
         &mut self,
         masters: &Masters,
@@ -271,7 +278,7 @@ impl Call {
                     masters.record_votes(request, &[]);
                     return Some(Ok(held));
                 }
-                // If the timeout has cut this round short, the votes of the previous round say more about the lock.
+                // If the timeout cut this round short, the previous round's votes are more informative.
                 Err(votes) if masters.handle().now() >= limit => {
                     return Some(Err(self.votes.take().unwrap_or(votes)));
                 }
@@ -280,8 +287,8 @@ impl Call {
             masters.record_votes(request, &votes);
             let took = masters.handle().now().since(asked_at);
             self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
-            // A dropped connection is no answer of the master. There are new connections now, so ask again.
-            // A custom key is made for one round only.
+            // A dropped connection is not a vote, so retry on the new connections. A custom lock value rules this out,
+            // because each one is generated for a single round.
             if !self.is_reconnected && !cancel.is_terminated() && key.is_none() && was_stale(&votes, request.quorum) {
                 self.is_reconnected = true;
                 continue;
@@ -289,7 +296,7 @@ impl Call {
             if cancel.is_terminated() || is_final(&votes, request) {
                 return Some(Err(votes));
             }
-            // A denied `lock()` only keeps redlock-py's timing. The denial is already logged as an error.
+            // A denied `lock()` continues only to keep redlock-py's timing. The denial was already logged as an error.
             if request.retry.has_second_try() && !is_denied(&votes, request.quorum) {
                 let votes: Vec<_> = masters.iter().zip(&votes).map(|(master, vote)| blame(master, vote)).collect();
                 masters.warn_of_outage(request, &votes);
@@ -300,21 +307,24 @@ impl Call {
     }
 }
 
-/// Whether others are ahead of a new call: they wait, or as many are `asking` as can be granted.
+/// Returns whether other callers are ahead of a new call: either they are waiting, or as many first attempts are in
+/// flight (`asking`) as can succeed.
 fn is_behind(masters: &Masters, request: &Request, asking: usize) -> bool {
     asking >= request.target.capacity() || waiting::has_waiters(masters, request)
 }
 
-/// Whether a failed round ends the call, because another one would fail in the same way. After a denial, `lock()` still
-/// keeps redlock-py's timing, since programs call it in loops without a pause.
+/// Returns whether a failed round is final because a retry would fail the same way.
+///
+/// Denied access is not final for `lock()`, which keeps redlock-py's timing because programs call it in loops with no
+/// delay of their own.
 fn is_final(votes: &[Vote], request: &Request) -> bool {
     let is_hopeless = is_denied(votes, request.quorum) && !request.retry.is_counted();
     let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
     is_hopeless || needs_delegate || lacks_fencing_quorum(votes, request.quorum)
 }
 
-/// The vote as a warning reports it. A timeout counts only if the master is known to fail, since a round also runs out
-/// of time if its TTL is short or its caller is busy.
+/// Returns the vote to report in a warning. A timeout counts only if the master has a known failure, because a short
+/// TTL or a busy caller can also make a round time out.
 fn blame(master: &Master, vote: &Vote) -> Vote {
     match vote {
         Err(Error::Timeout) => Err(master.failure().unwrap_or(Error::NotAwaited)),
@@ -322,14 +332,14 @@ fn blame(master: &Master, vote: &Vote) -> Vote {
     }
 }
 
-/// Whether dropped connections may be the reason that no quorum granted the lock.
+/// Returns whether dropped connections may have cost the round its quorum.
 fn was_stale(votes: &[Vote], quorum: usize) -> bool {
     let may_grant =
         votes.iter().filter(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::StaleConnection))).count();
     votes.contains(&Err(Error::StaleConnection)) && may_grant >= quorum
 }
 
-/// Whether so many masters deny this client access that no quorum is left. Another try would not change that.
+/// Returns whether so many masters deny access that no quorum remains. Retrying would not help.
 fn is_denied(votes: &[Vote], quorum: usize) -> bool {
     let denied = votes.iter().filter(|vote| vote.as_ref().is_err_and(Error::is_denial)).count();
     !quorum::is_possible(votes.len(), denied, quorum)

@@ -1,5 +1,5 @@
-//! What a [round](super::round) says to each master: the `SET`, the proposal of a fencing token, and the release if the
-//! round fails. These requests may outlive the round, so they share an [`AcquireAttempt`].
+//! The commands that a [round](super::round) sends to each master: the `SET`, the fencing token proposal, and the
+//! release if the round fails. These requests may outlive the round, so they share an [`AcquireAttempt`].
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,42 +25,42 @@ use crate::wire::mode::Mode;
 use crate::wire::script::{BadReply, Grant};
 use crate::wire::shared;
 
-/// What differs between the rounds of one request.
+/// The parameters that vary between the rounds of one request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RoundPlan<'a> {
-    /// The names of the lock, or of the one permit.
+    /// The names of the lock, or the name of the chosen permit.
     pub(super) resources: &'a [Vec<u8>],
-    /// The caller's own key. If it is `None`, the round draws a fresh one.
+    /// A custom lock value supplied by the caller. If `None`, the round generates a random one.
     pub(super) key: Option<&'a [u8]>,
-    /// The master to ask first. If it refuses, the others are not asked.
+    /// The master to contact first. If that master refuses, the others are not contacted.
     pub(super) first_master: Option<usize>,
-    /// When the call began to wait. `None` if its turn has come in the queue, so that no gate stops it.
+    /// When the call started waiting. `None` once the call's turn in the queue has come, so that no gate blocks it.
     pub(super) waiting_since: Option<Instant>,
-    /// When the round must end.
+    /// The deadline for the round.
     pub(super) limit: Instant,
-    /// How long the call may still wait for silent masters that it needs.
+    /// How much longer the call may wait for unresponsive masters that the quorum depends on.
     pub(super) stall_budget: Duration,
 }
 
-/// One attempt to set one key on all masters.
+/// One attempt to set one lock value on all masters.
 pub(super) struct AcquireAttempt {
     pub(super) lock_state: Arc<LockState>,
     pub(super) ttl_ms: u64,
     drift: Duration,
-    /// The token to propose, if one was asked for.
+    /// The fencing token to propose, if one was requested.
     pub(super) proposal: Option<u64>,
-    /// Since when it has waited, if it is a reader that gives way to writers.
+    /// When the call started waiting. Set only for a reader that yields to writers.
     waiting_since: Option<Instant>,
     handle: Handle,
     state: Mutex<AttemptState>,
 }
 
 struct AttemptState {
-    /// Whether the round is over, so that no further master is asked.
+    /// Set when the round is decided. No more masters are sent the `SET` after that.
     is_decided: bool,
-    /// Which masters have answered for at least one of the resources.
+    /// Set for each master once it has replied for at least one resource.
     answered: Vec<bool>,
-    /// The masters that have granted it, even after the round was over.
+    /// The indexes of the masters that granted the lock, including grants that arrived after the round was decided.
     granted: Vec<usize>,
 }
 
@@ -98,15 +98,15 @@ impl AcquireAttempt {
         }
     }
 
-    /// Asks one master, unless the round is decided before there is a connection to it. The vote is a grant if the
-    /// master grants all resources.
+    /// Requests the lock from one master, unless the round is decided before a connection is available. The vote is a
+    /// grant only if the master grants every resource.
     pub(super) async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
         let vote = self.vote(&master, index).await;
         master.log_answer("lock", &self.lock_state, vote.as_ref().map(|(grant, _)| grant));
         vote
     }
 
-    /// Combines the answers of one master for all resources, and records a grant.
+    /// Combines one master's replies for all resources into a vote, and records a grant.
     async fn vote(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let answers =
             for_all_resources(&self.lock_state.resources, |resource| self.ask_for(resource, master, index)).await?;
@@ -119,17 +119,17 @@ impl AcquireAttempt {
         Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
     }
 
-    /// Whether the `SET` may still be sent. That a master is in quarantine may be known only after it has connected.
+    /// Returns whether the `SET` may still be sent. A quarantine may only be discovered after connecting to the master.
     fn is_still_needed(&self, master: &Master) -> bool {
         !lock(&self.state).is_decided && master.quarantine().is_none()
     }
 
-    /// Records that the round has its result, so that no further master gets the `SET`.
+    /// Marks the round as decided, so that no more masters are sent the `SET`.
     pub(super) fn mark_decided(&self) {
         lock(&self.state).is_decided = true;
     }
 
-    /// Sends the command that takes one resource.
+    /// Sends the command that acquires one resource.
     fn send<'a>(
         &'a self,
         connection: Connection,
@@ -143,7 +143,7 @@ impl AcquireAttempt {
         take(connection, resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed)
     }
 
-    /// Asks one master for one resource.
+    /// Requests one resource from one master.
     async fn ask_for(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let still_needed = || self.is_still_needed(master);
         let exchange = |connection| self.send(connection, resource, master, index);
@@ -152,7 +152,7 @@ impl AcquireAttempt {
         let has_several_keys = self.proposal.is_some() || self.lock_state.mode == Mode::Shared;
         let response = loop {
             match master.call(Purpose::Take, resource, exchange, still_needed).await {
-                // A script with several keys cannot run while its slot moves. The round waits as for a silent master.
+                // A multi-key script cannot run during slot migration. Retry; to the round, the master just looks slow.
                 Ok(Response { reply: Err(BadReply::Refused(error)), .. })
                     if has_several_keys && matches!(error.code(), "ASK" | "TRYAGAIN") =>
                 {
@@ -164,7 +164,7 @@ impl AcquireAttempt {
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
         lock(&self.state).answered[index] = true;
         if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
-            return Err(error); // the quarantine became known with this reply
+            return Err(error); // this reply revealed the quarantine
         }
         match response.reply.map_err(|reply| take_error(reply, self.lock_state.mode, self.proposal))? {
             (Grant::Refused, None) if response.repeated && !self.lock_state.has_custom_key => {
@@ -175,19 +175,20 @@ impl AcquireAttempt {
         }
     }
 
-    /// What is known about each master while the round still waits.
+    /// Returns a provisional error for each master, for the warning that is logged while the round is still waiting.
     pub(super) fn votes_so_far(&self, masters: &Masters) -> Vec<Vote> {
         masters.iter().enumerate().map(|(index, master)| Err(self.why_no_vote(master, index))).collect()
     }
 
-    /// The last failure of a master, or else whether it keeps this attempt waiting.
+    /// Returns the master's last failure if there is one, [`Error::Timeout`] if this attempt is waiting for the master,
+    /// and [`Error::NotAwaited`] otherwise.
     fn why_no_vote(&self, master: &Master, index: usize) -> Error {
         let is_asked = self.lock_state.at(index).was_asked() || master.is_connecting();
         let is_silent = is_asked && !lock(&self.state).answered[index];
         master.failure().unwrap_or(if is_silent { Error::Timeout } else { Error::NotAwaited })
     }
 
-    /// Adds the grants that came after a refusal had ended the round. They show that callers have split the votes.
+    /// Adds to `votes` the grants that arrived after a refusal decided the round. Such grants reveal a split vote.
     pub(super) fn add_late_grants(&self, votes: &mut [Vote]) {
         if votes.contains(&Ok(Grant::Refused)) {
             for &index in &lock(&self.state).granted {
@@ -196,19 +197,19 @@ impl AcquireAttempt {
         }
     }
 
-    /// Whether a master has granted the lock, or was asked and has not answered yet.
+    /// Returns whether a master granted the lock, or was sent the request and has not replied yet.
     pub(super) fn may_have_granted(&self, index: usize, answer: &Result<FencedGrant, Error>) -> bool {
         self.lock_state.at(index).was_asked() && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
     }
 
-    /// Proposes another token to one master. Returns whether it accepts the token for all resources.
+    /// Proposes a new fencing token to one master, and returns whether the master accepted it for every resource.
     pub(super) async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
         let replies =
             for_all_resources(&self.lock_state.resources, |resource| self.propose_for(resource, &master, token));
         Ok(replies.await?.iter().all(|reply| reply.accepted))
     }
 
-    /// Proposes the token for one resource. With `min_replicas`, the reply counts only when the replicas have it.
+    /// Proposes the token for one resource. With `min_replicas`, the reply counts only once the write is replicated.
     async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<Reply, Error> {
         let call = fence::Invocation::bump(resource, &self.lock_state.key, self.ttl_ms, token);
         let exchange = |connection| run_fencing(connection, |tagged| call.command(tagged), None, || true);
@@ -219,40 +220,40 @@ impl AcquireAttempt {
         replication.confirmed().await.map(|()| reply)
     }
 
-    /// Whether a quorum has accepted the proposed token, or no longer can.
+    /// Returns whether a quorum has accepted the proposed token, or no longer can.
     pub(super) fn is_ballot_decided(&self, fanout: &Fanout<FencedGrant>) -> bool {
         self.ballot(fanout).is_none_or(|ballot| ballot.verdict != Verdict::Open)
     }
 
-    /// What the masters have answered so far to the proposed token, if one was asked for.
+    /// Tallies the replies so far to the proposed token. Returns `None` if fencing was not requested.
     pub(super) fn ballot(&self, fanout: &Fanout<FencedGrant>) -> Option<Ballot> {
         let replies = fanout.answers.iter().flatten().filter_map(|(_, reply)| *reply);
         Some(Ballot::count(self.proposal?, replies, fanout.open(), fanout.quorum))
     }
 
-    /// Whether the lock that refused a repeated `SET` is our own. The first `SET` may have been executed before its
-    /// connection died.
+    /// Checks whether a resent `SET` was refused because of our own lock value. The first `SET` may have been executed
+    /// before its connection dropped.
     async fn is_ours(&self, resource: &[u8], master: &Master) -> Vote {
         let exchange = |connection| ask_has(connection, &self.lock_state, resource);
         let is_ours = master.call(Purpose::Ask, resource, exchange, || true).await?.reply.unwrap_or(false);
-        // Only the connection that has died could have asked whether the replicas have it.
+        // Only the dropped connection could have confirmed that the write was replicated.
         if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
     }
 
-    /// Returns the repairs for the masters that have missed the lock.
+    /// Returns a repair for each master that missed the lock.
     pub(super) fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Repair> {
         let missing = (0..votes.len()).filter(|&index| self.has_missed(index, &votes[index]));
         missing.map(|index| self.repair(index, until, token)).collect()
     }
 
-    /// Whether a master could take the lock, but neither has it nor has a `SET` on its way.
+    /// Returns whether a master is eligible for the lock, but neither has it nor has a `SET` in flight.
     fn has_missed(&self, index: usize, vote: &Vote) -> bool {
         let state = self.lock_state.at(index);
         let is_on_its_way = *vote == Err(Error::NotAwaited) && state.was_asked();
         !is_on_its_way && !state.has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
     }
 
-    /// The repair for a master whose answer came after a quorum had granted the lock, if it needs one.
+    /// Returns the repair, if any, for a master whose reply arrived after a quorum had granted the lock.
     pub(super) fn repair_after(
         &self,
         master: usize,
@@ -265,14 +266,14 @@ impl AcquireAttempt {
         }
     }
 
-    /// The repair for a master that has to get the lock.
+    /// Builds a repair that backfills the lock on `master`.
     fn repair(&self, master: usize, until: Instant, token: Option<Token>) -> Repair {
         let kind = RepairKind::Lock(token.map(|token| token.number));
         Repair { lock_state: Arc::clone(&self.lock_state), master, kind, is_sent: false, until, drift: self.drift }
     }
 
-    /// Releases the key on every master that was asked, also on those that refused or have not answered. An answer may
-    /// be wrong or late, but a release does no harm unless the key is custom.
+    /// Rolls back a failed round by releasing the lock on every master that was contacted, including those that refused
+    /// or did not respond. A reply may be wrong or late, and a release is harmless unless the lock value is custom.
     pub(super) async fn undo(&self, masters: &Masters, votes: &[Vote]) {
         self.lock_state.apply(LockEvent::ReleaseBegun);
         let deliveries = votes.iter().enumerate().map(|(index, vote)| self.delivery(&masters[index], index, vote));
@@ -282,14 +283,15 @@ impl AcquireAttempt {
         releases.finish(Instant::NEVER).await;
     }
 
-    /// How the release of a failed round reaches a master that gave this vote.
+    /// Chooses how to deliver a failed round's release to a master, based on the master's vote.
     fn delivery(&self, master: &Master, index: usize, vote: &Vote) -> Delivery {
         match vote {
             _ if !self.lock_state.at(index).was_asked() => Delivery::Skip,
             Ok(Grant::Refused) if self.lock_state.has_custom_key => Delivery::Skip,
-            // A master that has refused one of several resources may have granted another. A delegate keeps redlock-py's calls.
+            // With several resources, a master that refused one may have granted another, so the release is awaited. So
+            // is a delegate's, to match the calls that redlock-py makes.
             Ok(Grant::Refused) if self.lock_state.resources.len() == 1 && !master.is_delegated() => Delivery::Once,
-            // A master that has answered for some of many resources is working, not hung.
+            // A master that replied for some of many resources is busy, not hung.
             Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => Delivery::FireAndForget,
             _ => Delivery::Awaited,
         }
@@ -327,6 +329,6 @@ mod tests {
                 && attempt.lock_state.apply_at(0, MasterEvent::Granted)
         );
         let missing: Vec<_> = attempt.missing(&votes, now, None).iter().map(|repair| repair.master).collect();
-        assert_eq!(missing, [1, 3], "master 2 still has to answer");
+        assert_eq!(missing, [1, 3], "the reply from master 2 is still outstanding");
     }
 }

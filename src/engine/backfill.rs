@@ -1,8 +1,9 @@
-//! Gives a lock to a master that has missed or lost it, and checks that the lock is still held.
+//! Backfill: sets a lock on a master that missed or lost it, and verifies that the lock is still held.
 //!
-//! The master gets the time that is left, and the fencing token unless it has lost a lease. Another process may have
-//! released the lock meanwhile, and only the other masters know that. So a [repair](super::repair) asks them before, if
-//! the grant is not fresh, and again afterwards. If no quorum has the lock any more, this master gets the release.
+//! The master gets the remaining TTL and, unless it lost an existing lease, the fencing token. Another process may have
+//! released the lock in the meantime, which only the other masters can reveal. A [repair](super::repair) therefore
+//! checks with them before the backfill (unless the lock was just confirmed) and again afterward. If a quorum no longer
+//! has the lock, the backfilled master is sent a release.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::quorum;
 use crate::runtime::Handle;
 use crate::wire::script::{self, Extension, Grant};
 
-/// Gives one resource of a lock to a master. Returns whether the master has it now.
+/// Backfills one resource of a lock on a master, and returns whether the master now has the resource.
 pub(super) async fn backfill(
     handle: &Handle,
     master: &Master,
@@ -30,14 +31,14 @@ pub(super) async fn backfill(
     resource: &[u8],
 ) -> Result<bool, Error> {
     let lock_state = &repair.lock_state;
-    // Once an extension relies on this master, no release can follow a `SET` that gets no answer. That `SET` could
-    // arrive after the holder's release. So it is sent only if the lock is really missing.
+    // Once an extension relies on this master, an unanswered `SET` can no longer be followed by a release, and could
+    // arrive after the holder's own release. Send the `SET` only if the lock is really missing.
     if lock_state.at(repair.master).is_counted() {
         if prolong(handle, master, repair, resource).await? {
             return Ok(true);
         }
         if lock_state.status().is_over() {
-            return Ok(false); // the holder's own release may have deleted it
+            return Ok(false); // the holder's own release may have deleted the key
         }
         lock_state.apply_at(repair.master, MasterEvent::Missing);
     }
@@ -50,16 +51,16 @@ pub(super) async fn backfill(
     Ok(grant == Grant::Granted || prolong(handle, master, repair, resource).await?)
 }
 
-/// Has a master keep one resource of a lock for the time that is left, if the master has it. Returns whether it does:
-/// an earlier command may have been carried out although its answer never arrived.
+/// Extends one resource of a lock to the remaining TTL, and returns whether the master has the resource. An earlier
+/// command may have been executed even though the reply never arrived.
 pub(super) async fn prolong(handle: &Handle, master: &Master, repair: &Repair, resource: &[u8]) -> Result<bool, Error> {
     let exchange = |connection| extend_or_read(connection, handle, repair, resource);
     let answer = master.call(Purpose::Ask, resource, exchange, || repair.is_still_needed(handle.now(), master)).await?;
     Ok(answer.reply? == Extension::Extended)
 }
 
-/// Extends one resource. A user that only takes locks may lack the permission for that. A read then shows whether the
-/// master has the lock.
+/// Extends one resource. If the master rejects the command, falls back to a read that shows whether the master has the
+/// lock: an ACL user that only acquires locks may lack permission to extend them.
 async fn extend_or_read(
     connection: Connection,
     handle: &Handle,
@@ -75,7 +76,8 @@ async fn extend_or_read(
     Ok(script::read(reply, |reply| script::extension(reply, key)))
 }
 
-/// Gives a lease once to a delegated master that has lost it. The next extension tries again.
+/// Makes a single attempt to backfill a lease on a delegated master that lost it. On failure, the next extension
+/// retries.
 pub(super) async fn backfill_delegated(handle: Handle, masters: Vec<Arc<Master>>, repair: Repair) {
     let master = &masters[repair.master];
     let backfill = |resource| backfill(&handle, master, &repair, None, resource);
@@ -83,30 +85,30 @@ pub(super) async fn backfill_delegated(handle: Handle, masters: Vec<Arc<Master>>
         repair.lock_state.apply_at(repair.master, MasterEvent::Found);
     }
     if repair.lock_state.status().is_over() {
-        // Another thread's release may have come first.
+        // Another thread's release may have overtaken the backfill.
         _ = delete(master, &repair.lock_state, repair.master, Purpose::ReleaseLater).await;
     }
 }
 
-/// Asks the other masters whether a lock is still held. Another process, or another event loop, may have released it,
-/// and only they know that.
+/// Checks with the other masters whether a lock is still held. Only they can reveal a release by another process or
+/// event loop.
 pub(super) async fn is_still_held(masters: &Masters, repair: &Repair) -> bool {
     loop {
         let before = presence(masters, &repair.lock_state);
         let is_held = is_held_by(&repair.lock_state, &check_others(masters, repair).await);
-        // A master that has got the lock after it answered would look as if it had lost it.
+        // A master that got the lock after replying would appear to have lost it, so check again in that case.
         if is_held || presence(masters, &repair.lock_state) == before || repair.lock_state.status().is_over() {
             return is_held;
         }
     }
 }
 
-/// Whether each master is known to have the lock.
+/// Returns, for each master, whether that master is known to have the lock.
 fn presence(masters: &Masters, lock_state: &LockState) -> Vec<bool> {
     (0..masters.len()).map(|index| lock_state.at(index).has_lock()).collect()
 }
 
-/// Asks the other masters, and returns whether each of them may have the lock.
+/// Queries every master except the one being repaired, and returns each one's index and whether it may have the lock.
 async fn check_others(masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, Result<bool, Error>)> {
     let lock_state = &repair.lock_state;
     let ask = |index: usize| async move {
@@ -116,10 +118,11 @@ async fn check_others(masters: &[Arc<Master>], repair: &Repair) -> Vec<(usize, R
     join_all((0..masters.len()).filter(|&index| index != repair.master).map(ask)).await
 }
 
-/// Whether a lock that one master has is still held, given which of the others have it.
+/// Returns whether a lock is still held, given that one master has the lock and the `others` replied as shown.
 ///
-/// Returns `false` if they are no quorum together with this master, or if one of them has lost the lock: its release
-/// may still be on its way to the others. If a quorum has lost the lock, this notes the loss.
+/// Returns `false` if the masters that have the lock, including that one, are not a quorum. Also returns `false` if any
+/// other master lost the lock, because a release may still be in flight to the rest. If a quorum is no longer possible,
+/// marks the lock as lost.
 fn is_held_by(lock_state: &LockState, others: &[(usize, Result<bool, Error>)]) -> bool {
     let masters = others.len() + 1;
     let quorum = quorum::majority(masters);
@@ -138,7 +141,7 @@ mod tests {
     #[test]
     fn the_other_masters_know_whether_a_lock_is_still_held() {
         let (yes, no, silent) = (Ok(true), Ok(false), Err(Error::Timeout));
-        // Master 0 has the lock. The others are asked, and master 1 had it.
+        // Master 0 has the lock, and master 1 had it earlier. `answers` are the replies of masters 1 to 4.
         for (answers, is_held, is_lost) in [
             ([&yes, &yes, &yes, &yes], true, false),
             ([&yes, &yes, &silent, &silent], true, false),

@@ -1,14 +1,15 @@
-//! Tracks who else wants a lock, as far as this process knows. A new caller cannot learn that from the masters.
+//! Tracks what this process knows about contention for each lock. A new caller cannot get this information from the
+//! masters.
 //!
-//! - If a client has met others at a name in the last ten seconds, it joins the queue before it asks for this name
-//!   again. Otherwise it would always win after its own release. If the timeout ends before it has learned anything,
-//!   it makes one try all the same. So a free lock that nobody waits for is granted, however short the timeout, and
-//!   silent masters are not taken for contention.
-//! - A call also joins the queue without a first try if as many calls of its process are making theirs as can be
-//!   granted. Otherwise the refusals of a burst would delay all answers.
-//! - A client that takes a name again and again without waiting asks whether there is a queue: after a grant, at most
-//!   ten times a second, and without waiting for the answer. If there is one, its next call joins it. Calls that may
-//!   not wait, and the first two calls of a new process, can still pass the queue.
+//! - If a client saw contention for a name in the last ten seconds, the next call joins the wait queue before making an
+//!   attempt. Otherwise a client would always win right after its own release. If the timeout elapses before the call
+//!   has learned anything, the call still makes one attempt. A free lock with no waiters is therefore acquired however
+//!   short the timeout, and unresponsive masters are not mistaken for contention.
+//! - A call also skips the first attempt and joins the queue if this process already has as many first attempts in
+//!   flight as can succeed. Otherwise a burst of refusals would delay all replies.
+//! - A client that repeatedly acquires a name without waiting probes for a queue: after an acquisition, at most ten
+//!   times per second, and without waiting for the reply. If a queue exists, the next call joins it. Non-blocking
+//!   calls, and the first two calls of a new process, can still bypass the queue.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,45 +23,47 @@ use crate::lock_state::PoolId;
 use crate::runtime::lock;
 use crate::timing::{CONTENTION_MEMORY, POLL_INTERVAL, SPLIT_MEMORY};
 
-/// For how many resources probes are remembered. Then all are forgotten, which delays the next probe of each by a call.
+/// The maximum number of resources with probe state. At the limit all state is cleared, which delays each resource's
+/// next probe by one call.
 const MAX_PROBES: usize = 4096;
 
-/// The calls that wait, by resource. The sessions of one manager share it.
+/// Per-resource contention state, shared by all sessions of one manager.
 #[derive(Debug, Default)]
 pub struct ContentionTracker {
-    /// The pool of those sessions.
+    /// The pool that the sessions belong to.
     pub pool: PoolId,
     waiters: Mutex<HashMap<Vec<u8>, Arc<Contention>>>,
     probes: Mutex<HashMap<Vec<u8>, Probe>>,
-    /// How many calls have their first try on its way.
+    /// The number of first attempts in flight, per resource. An entry is removed when the count drops to zero.
     first_tries: Mutex<HashMap<Vec<u8>, usize>>,
-    /// When a round last had some votes but too few.
+    /// When a round last split the votes, per resource. Entries are ignored after [`SPLIT_MEMORY`].
     splits: Mutex<HashMap<Vec<u8>, Instant>>,
 }
 
-/// What is known about the queue of a resource that this process has got without waiting.
+/// What is known about the wait queue of a resource that this process acquired without waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// Nothing. The master is asked from this instant on.
+    /// No queue is known. The next probe is due at this instant.
     DueAt(Instant),
-    /// Others wait. This holds until a call joins them, however long the lock is held.
+    /// A probe found waiters. Stays set until a call joins the queue, however long the lock is held.
     Waiters,
-    /// The master does not say, and is not asked again.
+    /// The master rejected the probe, so no more probes are sent.
     Refused,
 }
 
-/// What is known about one resource. The map and each waiting call hold a reference.
+/// The contention state of one resource. The tracker's map and each waiting call hold one reference.
 #[derive(Debug, Default)]
 struct Contention {
+    /// Until when the resource counts as contended even without waiters. Set and cleared by [`WaiterGuard::remember`].
     remembered_until: Mutex<Option<Instant>>,
     /// Set when a waiting call finds the lock held or other sessions ahead. Cleared when a call is the first to wait.
     has_met_others: AtomicBool,
-    /// Says that this process has sent a release.
+    /// Notified when this process has sent a release of the resource.
     released: Arc<Notify>,
 }
 
 impl ContentionTracker {
-    /// Counts the caller among those who wait for `resource`, until the returned guard is dropped.
+    /// Registers the caller as a waiter for `resource` until the returned guard is dropped.
     #[must_use]
     pub fn join(&self, resource: &[u8], now: Instant) -> WaiterGuard {
         if let Some(probe @ Probe::Waiters) = lock(&self.probes).get_mut(resource) {
@@ -77,7 +80,7 @@ impl ContentionTracker {
         WaiterGuard(Arc::clone(contention))
     }
 
-    /// Counts the caller among those whose first try for `resource` is on its way, until the result is dropped.
+    /// Registers an in-flight first attempt for `resource` until the returned guard is dropped.
     pub(super) fn begin_first_try<'a>(&'a self, resource: &'a [u8]) -> FirstTry<'a> {
         let mut first_tries = lock(&self.first_tries);
         let count = first_tries.entry(resource.to_vec()).or_default();
@@ -85,7 +88,7 @@ impl ContentionTracker {
         FirstTry { tracker: self, resource, others: *count - 1 }
     }
 
-    /// Records that a round has split the votes for `resource` with another client.
+    /// Records that a round split the votes for `resource` with another client.
     pub(super) fn record_split(&self, resource: &[u8], now: Instant) {
         let mut splits = lock(&self.splits);
         if splits.len() == splits.capacity() {
@@ -94,24 +97,24 @@ impl ContentionTracker {
         splits.insert(resource.to_vec(), now);
     }
 
-    /// Lets the next round ask all masters at once again.
+    /// Clears the recorded split, so that the next round contacts all masters in parallel again.
     pub(super) fn forget_split(&self, resource: &[u8]) {
         lock(&self.splits).remove(resource);
     }
 
-    /// Whether the votes were split lately. That may have happened to another call: under overload, no call has the
-    /// time for a second round.
+    /// Returns whether any call split the votes for `resource` within [`SPLIT_MEMORY`]. Splits are shared between calls
+    /// because, under overload, no single call has time for a second round.
     pub(super) fn is_split(&self, resource: &[u8], now: Instant) -> bool {
         lock(&self.splits).get(resource).is_some_and(|&at| now.since(at) < SPLIT_MEMORY)
     }
 
-    /// How many calls wait for a lock, over all resources.
+    /// Returns the number of waiting calls across all resources.
     #[must_use]
     pub fn count(&self) -> usize {
         lock(&self.waiters).values().map(|contention| Arc::strong_count(contention) - 1).sum()
     }
 
-    /// Whether others wait for `resource`, or did so recently.
+    /// Returns whether `resource` has known waiters, or was recently contended.
     #[must_use]
     pub fn is_contended(&self, resource: &[u8], now: Instant) -> bool {
         let has_queue = lock(&self.probes).get(resource) == Some(&Probe::Waiters);
@@ -121,20 +124,21 @@ impl ContentionTracker {
                 .is_some_and(|contention| Arc::strong_count(contention) > 1 || contention.is_remembered(now))
     }
 
-    /// Whether calls of this process wait for the lock of these resources.
+    /// Returns whether any call in this process is waiting for the lock on `resources`.
     #[must_use]
     pub fn has_waiters(&self, resources: &[Vec<u8>]) -> bool {
         self.released(&queue_name(resources)).is_some()
     }
 
-    /// What tells the calls that wait for `resource` of its release. `None` if no call waits.
+    /// Returns the notifier that wakes the waiters for `resource` on release, or `None` if no call is waiting.
     pub(super) fn released(&self, resource: &[u8]) -> Option<Arc<Notify>> {
         let waiters = lock(&self.waiters);
         let contention = waiters.get(resource).filter(|contention| Arc::strong_count(contention) > 1)?;
         Some(Arc::clone(&contention.released))
     }
 
-    /// Whether to ask for the queue of a resource that was just granted. A name that is used once costs no probe.
+    /// Returns whether to probe the wait queue of a just-acquired resource, and if so schedules the next probe. The
+    /// first acquisition never probes, so single-use names cost nothing extra.
     pub(super) fn claim_queue_probe(&self, resource: &[u8], now: Instant) -> bool {
         let mut probes = lock(&self.probes);
         let next = Probe::DueAt(now.after(POLL_INTERVAL));
@@ -165,11 +169,11 @@ impl Contention {
     }
 }
 
-/// Marks one call as making its first try.
+/// A guard that counts one call's first attempt as in flight.
 pub(super) struct FirstTry<'a> {
     tracker: &'a ContentionTracker,
     resource: &'a [u8],
-    /// How many other calls were making theirs when it began.
+    /// How many other first attempts were in flight when this one started.
     pub(super) others: usize,
 }
 
@@ -183,27 +187,28 @@ impl Drop for FirstTry<'_> {
     }
 }
 
-/// Marks one call as waiting for a resource.
+/// A guard that counts one call as waiting for a resource.
 #[derive(Debug)]
 pub struct WaiterGuard(Arc<Contention>);
 
 impl WaiterGuard {
-    /// Records whether others competed for the resource. If they did, the next call joins the queue before it asks.
+    /// Records whether the resource was contended. If so, calls within [`CONTENTION_MEMORY`] join the wait queue before
+    /// making an attempt.
     pub(super) fn remember(&self, is_contended: bool, now: Instant) {
         *lock(&self.0.remembered_until) = is_contended.then(|| now.after(CONTENTION_MEMORY));
     }
 
-    /// Records that the lock is held, or that other sessions are ahead.
+    /// Records that the lock is held, or that other sessions are ahead in the queue.
     pub(super) fn record_others(&self) {
         self.0.has_met_others.store(true, Ordering::Relaxed);
     }
 
-    /// Whether any of the calls that wait now has recorded that.
+    /// Returns whether [`Self::record_others`] was called since the resource last had no waiters.
     pub(super) fn has_met_others(&self) -> bool {
         self.0.has_met_others.load(Ordering::Relaxed)
     }
 
-    /// Says that this process has sent a release of the resource.
+    /// Returns the notifier that fires when this process has sent a release of the resource.
     pub(super) fn released(&self) -> Arc<Notify> {
         Arc::clone(&self.0.released)
     }

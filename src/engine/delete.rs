@@ -1,4 +1,4 @@
-//! Deletes the keys of a lock on one master, if they still have its value.
+//! Compare-and-delete on one master: deletes a lock's keys if they still contain the lock value.
 
 use std::sync::Arc;
 
@@ -15,17 +15,19 @@ use crate::runtime::Handle;
 use crate::timing::{RELEASE_TIMEOUT, RETRY_PAUSE};
 use crate::wire::script::{self, BadReply, CompareAndDelete, Release, Reply};
 
-/// After which errors a caller tries a release again, for [`RELEASE_TIMEOUT`] at most.
+/// Which errors a caller retries a release after, for at most [`RELEASE_TIMEOUT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryOn {
     Nothing,
-    /// The master has become a replica. Only its successor can release the lock, and knows whether it has survived.
+    /// Retry if the master was demoted to a replica. Only the new master can release the lock and report whether the
+    /// lock survived the failover.
     Demotion,
-    /// Also any other error that may pass, since the process may end before a repair could succeed.
+    /// Also retry after any other error that may be transient, because the process may exit before a repair could
+    /// succeed.
     Failure,
 }
 
-/// Deletes all resources of a lock on the master with this `index`, and records the results in `lock_state`.
+/// Deletes all resources of a lock on the master at `index`, and records the results in `lock_state`.
 pub(super) async fn delete(
     master: &Master,
     lock_state: &LockState,
@@ -48,7 +50,8 @@ pub(super) async fn delete(
     let answers: Result<Vec<Release>, Error> =
         for_each_index(lock_state.resources.len(), MAX_AT_ONCE, delete_one).await.into_iter().collect();
     let answer = answers.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
-    // A read may have gone to a replica that lags. Only the caller's own script or client can invent a release.
+    // A successful delete overrides the earlier read, which may have gone to a lagging replica. Only a custom script or
+    // client can report a false success.
     if answer == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated() {
         lock_state.record_read(index, true);
     }
@@ -59,7 +62,7 @@ pub(super) async fn delete(
     answer
 }
 
-/// Does [`delete`] for a caller that waits.
+/// Runs [`delete`] for a waiting caller, retrying after the errors that `retry_on` selects.
 pub(super) async fn delete_with_retries(
     master: Arc<Master>,
     lock_state: Arc<LockState>,
@@ -87,7 +90,8 @@ pub(super) async fn delete_with_retries(
     }
 }
 
-/// Whether the release may not have arrived at a master, or was not carried out yet.
+/// Returns whether a release is worth retrying, because the command may not have reached the master or was not executed
+/// yet.
 pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
     match answer {
         Ok(_) | Err(Error::NotSent | Error::UnsupportedTls(_)) => false,
@@ -96,7 +100,7 @@ pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
     }
 }
 
-/// Sends the release of one resource, in the cheapest form that the master has and allows.
+/// Sends the release of one resource, using the cheapest command that the master supports and permits.
 async fn send(
     connection: Connection,
     lock_state: &LockState,
@@ -115,7 +119,8 @@ async fn send(
     }
 }
 
-/// What a release has done. That is not known without an answer, or after an error of unknown meaning.
+/// Classifies the effect of a release command. The effect is unknown if there was no reply, or after an unrecognized
+/// error.
 fn result_of(reply: &Result<Reply<Release>, Error>) -> DeleteResult {
     match reply {
         Ok(Ok(Release::Released)) => DeleteResult::Found,

@@ -1,4 +1,4 @@
-//! Asks all masters at once. Their answers are taken until a quorum decides.
+//! Sends a request to all masters in parallel, and collects replies until a quorum decides.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -12,34 +12,34 @@ use crate::error::Error;
 use crate::quorum::{self, Verdict};
 use crate::runtime::Sleep;
 
-/// The answers of all masters to one question, as they arrive.
+/// One request to all masters, and the replies received so far.
 pub(super) struct Fanout<T> {
-    /// What each master has answered. Before that, it is [`Error::NotAwaited`], or [`Error::NotSent`] if the master was
-    /// not asked.
+    /// Each master's reply. Starts as [`Error::NotSent`], becomes [`Error::NotAwaited`] when the request is started,
+    /// and is overwritten when the reply is collected.
     pub(super) answers: Vec<Result<T, Error>>,
-    /// The answers that are still to come.
+    /// The outstanding requests. Each resolves to a master's index and reply.
     pub(super) rest: FuturesUnordered<BoxFuture<'static, (usize, Result<T, Error>)>>,
-    /// Which masters the verdict still waits for.
+    /// Whether the verdict still waits for each master. Cleared when the master's reply is collected.
     open: Vec<bool>,
     pub(super) quorum: usize,
     agrees: fn(&T) -> bool,
 }
 
 impl<T> Fanout<T> {
-    /// A question that no master was asked yet. The verdict waits for the masters that are `awaited`. `quorum` of them
-    /// must give an answer that `agrees`.
+    /// Creates a fanout with no requests started yet. The verdict waits for the `awaited` masters, and needs `quorum`
+    /// replies that satisfy `agrees`.
     pub(super) fn new(quorum: usize, awaited: Vec<bool>, agrees: fn(&T) -> bool) -> Self {
         let answers = awaited.iter().map(|_| Err(Error::NotSent)).collect();
         Self { answers, rest: FuturesUnordered::new(), open: awaited, quorum, agrees }
     }
 
-    /// Asks one master.
+    /// Adds the request to the master at `index`. The future makes progress while replies are being collected.
     pub(super) fn ask(&mut self, index: usize, answer: impl Future<Output = Result<T, Error>> + Send + 'static) {
         self.answers[index] = Err(Error::NotAwaited);
         self.rest.push(answer.map(move |answer| (index, answer)).boxed());
     }
 
-    /// Takes answers until `is_enough` returns `true`, or all masters that were asked have answered.
+    /// Collects replies until `is_enough` returns `true` or no request is outstanding.
     pub(super) async fn take_until(&mut self, is_enough: impl Fn(&Self) -> bool) {
         poll_fn(|cx| {
             while !is_enough(self) {
@@ -58,39 +58,39 @@ impl<T> Fanout<T> {
         .await;
     }
 
-    /// Takes answers until they decide.
+    /// Collects replies until the verdict is decided or no request is outstanding, and returns the verdict.
     pub(super) async fn decide(&mut self) -> Verdict {
         self.take_until(|answers| answers.verdict() != Verdict::Open).await;
         self.verdict()
     }
 
-    /// Takes the answers of all masters that were asked.
+    /// Collects the replies to all outstanding requests.
     pub(super) async fn take_all(&mut self) {
         self.take_until(|_| false).await;
     }
 
-    /// Takes answers until the verdict waits for none of these `masters`, or until the `timeout`.
+    /// Collects replies until the verdict no longer waits for any of `masters`, or until `timeout` elapses.
     pub(super) async fn take_from(&mut self, masters: &[usize], timeout: Sleep) {
         let answered = self.take_until(|fanout| !masters.iter().any(|&index| fanout.awaits(index)));
         select(pin!(answered), timeout).await;
     }
 
-    /// Whether the verdict waits for this master.
+    /// Returns whether the verdict still waits for the master at `index`.
     pub(super) fn awaits(&self, index: usize) -> bool {
         self.open[index]
     }
 
-    /// How many masters the verdict waits for.
+    /// Returns how many masters the verdict still waits for.
     pub(super) fn open(&self) -> usize {
         self.open.iter().filter(|&&is_open| is_open).count()
     }
 
-    /// Whether only silence keeps the question open: no master has disagreed.
+    /// Returns whether the verdict is open only because replies are missing, with no master having disagreed.
     pub(super) fn is_stalled(&self) -> bool {
         self.verdict() == Verdict::Open && self.answers.iter().flatten().all(self.agrees)
     }
 
-    /// What the answers so far decide.
+    /// Returns the verdict based on the replies so far.
     pub(super) fn verdict(&self) -> Verdict {
         let agreed = self.answers.iter().flatten().filter(|answer| (self.agrees)(answer)).count();
         quorum::verdict(agreed, self.open(), self.quorum)

@@ -1,4 +1,4 @@
-//! Finds out what is stored under the name of a lock, and for how long.
+//! Inspects locks: reads the value and remaining TTL stored under a name.
 
 use std::sync::Arc;
 
@@ -22,24 +22,25 @@ use crate::timing::OPTIONAL_ANSWER_TIMEOUT;
 use crate::wire::script::{self, BadReply, Reply};
 use crate::wire::shared::{self, Action};
 
-/// For how many of its names a call that gives up asks who holds them.
+/// The maximum number of names whose holders a waiting or timed-out call looks up.
 const MAX_HOLDERS: usize = 8;
 
-/// The room for the readers of one lock, in kibibytes.
+/// The reply size allowed for the list of one lock's readers, in KiB.
 const READERS_KIB: usize = 4096;
 
-/// What one master knows about some locks.
+/// The state of the inspected locks on one master.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Known {
     /// The names that are in use.
     pub entries: Vec<Entry>,
-    /// For each name, how many processes wait in the queue on this master. Only one of the masters keeps that queue.
+    /// For each name, the number of processes in the wait queue on this master. Only one master keeps each queue.
     pub waiting: Vec<u64>,
-    /// Why some permits could not be read. They may be on a shard that is down.
+    /// The error that prevented reading some permits, for example because their shard is down.
     pub failure: Option<Error>,
 }
 
-/// Asks every master about these `names`, and about the further `permits` that a semaphore of such a name may have.
+/// Queries every master for `names`, and for the additional `permits` that exist if a name is a semaphore. Returns one
+/// result per master.
 pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) -> Vec<Result<Known, Error>> {
     let handle = masters.handle();
     let look = |index: usize| async move {
@@ -54,7 +55,7 @@ pub async fn inspect(masters: &Masters, names: &[Vec<u8>], permits: &[Vec<u8>]) 
     masters.ask_all(look).await
 }
 
-/// Asks whether a `quorum` has a lock now. Also returns what each master has answered.
+/// Checks whether `quorum` masters currently have a lock. Returns the result and each master's reply.
 pub(super) async fn ownership(
     masters: &Masters,
     lock_state: &Arc<LockState>,
@@ -84,7 +85,7 @@ pub(super) async fn ownership(
     (ownership, fanout.answers)
 }
 
-/// Warns if a name for which a call waits holds something that never expires, such as the application's own data.
+/// Logs a warning if a call is waiting for a key that never expires, such as the application's own data.
 pub(super) fn warn_of_permanent_keys(masters: &Masters, request: &Request) {
     let Some(master) = masters.iter().find(|master| master.is_healthy()).cloned() else { return };
     let Some(reservation) = masters.try_reserve_holder_read() else { return };
@@ -96,7 +97,7 @@ pub(super) fn warn_of_permanent_keys(masters: &Masters, request: &Request) {
             if status.is_ok_and(|status| status.exists && status.expires_at.is_none()) {
                 let name = one_line(&String::from_utf8_lossy(&name));
                 let why =
-                    "that name holds data that never expires; give the lock another name, or the manager a prefix";
+                    "that key holds data that never expires; use another lock name or set a prefix on the manager";
                 master.health().warn_of_wait(format!("waiting for lock '{name}', but {why}"));
             }
         }
@@ -104,7 +105,8 @@ pub(super) fn warn_of_permanent_keys(masters: &Masters, request: &Request) {
     });
 }
 
-/// Asks who holds the lock that a call has waited for in vain. Returns what the masters say at once.
+/// Looks up the holders of a lock after a call has given up waiting. Returns only the replies that arrive within
+/// [`OPTIONAL_ANSWER_TIMEOUT`].
 pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> {
     let Some(reservation) = masters.try_reserve_holder_read() else { return Vec::new() };
     let names: Arc<[_]> = request.target.names().iter().take(MAX_HOLDERS).cloned().collect();
@@ -117,12 +119,13 @@ pub(super) async fn holders(masters: &Masters, request: &Request) -> Vec<Entry> 
         answers().any(|one| answers().filter(|&other| other == one).count() >= request.quorum)
     };
     masters.handle().within(OPTIONAL_ANSWER_TIMEOUT, std::pin::pin!(fanout.take_until(is_agreed))).await;
-    // The connections must still expect the other answers.
+    // Keep the remaining requests alive, because the connections must still expect their replies.
     masters.handle().spawn(fanout.rest.count().map(|_| drop(reservation)));
     fanout.answers.into_iter().flatten().flatten().collect()
 }
 
-/// Calls `read` for each name, for many at the same time. But a client would open a connection for each of them.
+/// Calls `read` for each name concurrently, or sequentially on a delegated master, whose client would open a connection
+/// per concurrent call.
 pub(super) async fn each<'a, F: Future>(
     master: &Master,
     names: &'a [Vec<u8>],
@@ -141,7 +144,8 @@ async fn values(master: Arc<Master>, names: Arc<[Vec<u8>]>) -> Result<Vec<Entry>
     each(master, &names, read).await.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Reads those of many `permits` that are held, and returns the first failure, too. An ACL may allow only some of them.
+/// Returns the entries of the held `permits`, and the first error other than denied access. An ACL may allow only some
+/// of the permits.
 async fn held(master: &Master, permits: &[Vec<u8>], handle: &Handle) -> Result<(Vec<Entry>, Option<Error>), Error> {
     let keys: Vec<&[u8]> = permits.iter().map(Vec::as_slice).collect();
     let statuses = match read::together(master, &keys, Tracking::Off).await? {
@@ -154,7 +158,8 @@ async fn held(master: &Master, permits: &[Vec<u8>], handle: &Handle) -> Result<(
     Ok((entries(master, &held.map(|(name, _)| name.clone()).collect::<Vec<_>>()).await?, failure))
 }
 
-/// Lists the readers of those `entries` that readers hold. If the master does not say, their marker stands for them.
+/// Lists the readers of each read-locked name in `entries`. If the master does not list them, only the entry for their
+/// marker represents them.
 async fn readers(master: &Master, entries: &[Entry]) -> Vec<Entry> {
     let is_shared = |entry: &&Entry| matches!(&entry.stored, Stored::String(value) if value == shared::MARKER);
     let mut readers = Vec::new();
@@ -187,7 +192,7 @@ async fn entry(connection: Connection, name: &[u8]) -> Result<Reply<Option<Entry
         (Ok(stored), Ok(ttl)) => (stored, ttl),
     };
     let stored = match stored {
-        // The value is empty, or the key was set between the two commands.
+        // Either the value is empty, or the key was set between the two commands.
         None => {
             let value = script::read(connection.call(&script::get(name), None).await?, script::holder);
             value.map(|value| value.map(Stored::String))
@@ -204,8 +209,8 @@ async fn ask_type(connection: &Connection, name: &[u8]) -> Result<Option<String>
     Ok(Some(name).filter(|name| name.len() < 40 && name.bytes().all(|byte| byte.is_ascii_graphic())))
 }
 
-/// Reads the beginning of what is stored under `name`. That may be the application's data, of any size. Returns `None`
-/// if there is no such key, or if its value is empty.
+/// Reads a prefix of the value under `name`, which may be application data of any size. Returns `None` if the key does
+/// not exist or the value is empty.
 pub(super) async fn peek(connection: &Connection, name: &[u8]) -> Result<Reply<Option<Stored>>, Error> {
     let mut reply = connection.call(&script::getrange(name), None).await;
     if matches!(&reply, Ok(Value::ServerError(error)) if refuses_command(error)) {
@@ -222,7 +227,7 @@ fn refuses_command(error: &redis::ServerError) -> bool {
     script::is_unknown_command(error) || error.code() == "NOPERM" && !refuses_key(error)
 }
 
-/// Whether the user may run a command, but not with this key.
+/// Returns whether `error` is an ACL denial for the key rather than the command.
 pub(super) fn refuses_key(error: &redis::ServerError) -> bool {
     error.code() == "NOPERM" && mentions(error.details().unwrap_or_default(), &["to access"])
 }

@@ -1,7 +1,8 @@
-//! Chooses the permit of a semaphore that a round asks for. This only advises: each permit is an ordinary lock.
+//! Chooses which semaphore permit a round tries to acquire. The choice is only advisory: each permit is an ordinary
+//! lock.
 //!
-//! A counter on each master would be no semaphore. With masters A, B and C and two permits, three clients could hold
-//! AB, BC and AC.
+//! A counter on each master would not implement a semaphore. With masters A, B and C and two permits, three clients
+//! could hold AB, BC and AC.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,12 +23,12 @@ use crate::quorum;
 use crate::runtime::Handle;
 use crate::timing::HEDGE_DELAY;
 
-/// How many permits are read first. The others are read only if all of these are held, so the cost of a call does not
-/// grow with the size of a semaphore that has room.
+/// How many permits are read first. The rest are read only if all of these are held, so the cost of a call does not
+/// grow with the size of an unsaturated semaphore.
 const SAMPLE_SIZE: usize = 64;
 
-/// Returns the index of the permit that is most likely to be granted, or `None` if all are held. Among equal ones it
-/// chooses at random, so that callers rarely collide. Those that were `tried` come last.
+/// Returns the index of the permit most likely to be granted, or `None` if all permits are held. Ties are broken at
+/// random, so that callers rarely collide. Permits in `tried` are chosen last.
 pub(super) async fn choose(masters: &Masters, request: &Request, tried: &[usize]) -> Option<usize> {
     let mut permits: Vec<usize> = (0..request.target.permits().len()).collect();
     masters.handle().with_random(|random| permits.shuffle(random));
@@ -39,8 +40,8 @@ pub(super) async fn choose(masters: &Masters, request: &Request, tried: &[usize]
     }
 }
 
-/// Reads these permits in one round trip. This waits only for a quorum: the round finds out about the other masters,
-/// and about an outage.
+/// Reads `permits` in one round trip and returns the best candidate. Waits only for a quorum, because the following
+/// round covers the other masters and detects an outage.
 async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried: &[usize]) -> Option<usize> {
     let names: Arc<[_]> = permits.iter().map(|&permit| request.target.permits()[permit].clone()).collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
@@ -51,7 +52,7 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
     for index in first {
         fanout.ask(index, read(index));
     }
-    // Suspect masters may be back, while another master has just failed.
+    // A healthy master may have just failed, and the suspect masters may have recovered.
     if !suspects.is_empty() && masters.handle().within(HEDGE_DELAY, pin!(fanout.decide())).await.is_none() {
         for index in suspects {
             fanout.ask(index, read(index));
@@ -64,7 +65,7 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
     open.min_by_key(|(permit, refusals)| (tried.contains(permit), *refusals)).map(|(permit, _)| permit)
 }
 
-/// Which of these names are held at this master. A name counts as held if its shard of a cluster does not answer.
+/// Returns whether each name is held on this master. In a cluster, a name counts as held if its shard does not respond.
 async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
     let (start, keys): (_, Vec<&[u8]>) = (handle.now(), names.iter().map(Vec::as_slice).collect());
     if let Some(statuses) = read::together(&master, &keys, Tracking::Off).await? {
@@ -79,7 +80,7 @@ async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> 
     while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut end).await {
         match status {
             Ok(status) if !status.exists && master.is_cluster() && !held.contains(&false) => {
-                // A free permit is known now. Wait for the other shards only for as long as this answer took.
+                // A free permit was found. Wait for the other shards only as long as this reply took.
                 held[index] = false;
                 end = handle.sleep(handle.now().since(start));
             }

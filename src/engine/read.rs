@@ -1,4 +1,4 @@
-//! Reads whether keys exist on one master, and has the master notify of their next change.
+//! Reads whether keys exist on one master, optionally with client tracking to be notified of their next change.
 
 use std::pin::pin;
 
@@ -15,29 +15,30 @@ use crate::runtime::Handle;
 use crate::wire::script;
 use crate::wire::shared::MARKER;
 
-/// Whether a read asks the master for a notification of the next change.
+/// Whether a read also requests a notification of the key's next change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tracking {
     On,
     Off,
 }
 
-/// What one master has said about one key.
+/// The state of one key on one master.
 #[derive(Debug)]
 pub(super) struct KeyStatus {
     pub(super) exists: bool,
-    /// When the key expires, if it exists and that is known.
+    /// When the key expires. `None` if the key does not exist, has no TTL, or was read without its TTL.
     pub(super) expires_at: Option<Instant>,
     change: Option<KeyInvalidated>,
 }
 
 impl KeyStatus {
-    /// Whether the master notifies of the next change.
+    /// Returns whether the master will send a notification when the key next changes.
     pub(super) const fn is_tracked(&self) -> bool {
         self.change.is_some()
     }
 
-    /// Waits for the master's notification. Fails if the connection is lost, so that none can come.
+    /// Waits for the master's notification, indefinitely if the key is not tracked. Fails if the connection is lost,
+    /// because no notification can arrive after that.
     pub(super) async fn notified(&mut self) -> Result<(), Error> {
         let Some(change) = &mut self.change else { return pending().await };
         change.notified().await.map_err(|_| Error::Closed)
@@ -56,7 +57,7 @@ pub(super) async fn track(master: &Master, key: &[u8]) -> Result<(), Error> {
     master.call(Purpose::Ask, key, exchange, || true).await?.reply?
 }
 
-/// Makes a master stop tracking those of `keys` that do not exist. Errors are ignored, because nothing depends on it.
+/// Makes a master stop tracking those `keys` that do not exist. This is best-effort cleanup, so errors are ignored.
 pub(super) async fn untrack(master: &Master, keys: &[Vec<u8>]) {
     let batches: Vec<_> = keys.chunks(if master.is_cluster() { 1 } else { keys.len() }).collect();
     let untrack = async |keys: &[Vec<u8>]| {
@@ -65,7 +66,7 @@ pub(super) async fn untrack(master: &Master, keys: &[Vec<u8>]) {
     for_each_index(batches.len(), MAX_AT_ONCE, |index| untrack(batches[index])).await;
 }
 
-/// Like [`one`], but a lock that readers hold does not count as existing.
+/// Like [`one`], but reports a read-locked key as absent.
 pub(super) async fn for_reader(
     master: &Master,
     key: &[u8],
@@ -89,8 +90,10 @@ pub(super) async fn one(master: &Master, key: &[u8], tracking: Tracking, handle:
     Ok(KeyStatus { exists, expires_at: expiry.filter(|_| exists).map(|left| handle.now().after(left)), change })
 }
 
-/// Reads several keys with one `MGET`, which says nothing about their expiry. Returns `None` if the master refuses
-/// that. A cluster may do so even for the keys of one slot, while that moves.
+/// Reads several keys with one `MGET`, which does not report their TTLs.
+///
+/// Returns `None` if the keys must be read individually: there are fewer than two, the master rejects `MGET`, or the
+/// master is a cluster. A cluster can reject `MGET` even for keys in one slot, while that slot is migrating.
 pub(super) async fn together(
     master: &Master,
     keys: &[&[u8]],
@@ -119,7 +122,8 @@ pub(super) async fn together(
     Ok(master.call(Purpose::Ask, keys[0], exchange, || true).await?.reply?)
 }
 
-/// Sends a `command` that reads `keys`. Returns its reply, and a notification for each key or for none.
+/// Sends a `command` that reads `keys`. Returns the reply and one pending notification per key, or no notifications if
+/// the read is not tracked.
 async fn call(
     connection: &Connection,
     command: &redis::Cmd,

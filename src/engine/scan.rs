@@ -1,4 +1,4 @@
-//! Finds the locks among all keys of the masters, one batch after another. Source: `SCAN` in the Redis documentation.
+//! Lists the locks on each master by scanning the keyspace in batches. Source: `SCAN` in the Redis documentation.
 
 use redis::{Value, cmd};
 
@@ -13,34 +13,34 @@ use crate::master::Master;
 use crate::master::connection::Connection;
 use crate::wire::script::{self, BadReply, Reply};
 
-/// How many keys a server looks at for one batch.
+/// The `COUNT` argument of `SCAN`: roughly how many keys a server examines per batch.
 const BATCH_SIZE: usize = 1000;
 
-/// The room for the names of one batch, in kibibytes.
+/// The reply size allowed for one batch of names, in KiB.
 const BATCH_KIB: usize = 4096;
 
-/// How far the scan of one master has got, and what its last batch has found.
+/// The progress of one master's scan, and the result of the latest batch.
 #[derive(Debug, Clone, Default)]
 pub struct Scan {
-    /// The nodes that are still to be scanned, the present one last. `None` before the first batch.
+    /// The nodes left to scan, with the current one last. `None` before the first batch.
     nodes: Option<Vec<Option<Address>>>,
     cursor: u64,
-    /// How many keys the master has looked at so far, roughly.
+    /// The approximate number of keys examined so far.
     pub scanned: usize,
-    /// The names in the last batch that may be locks.
+    /// The names in the latest batch that may be locks.
     pub names: Vec<Vec<u8>>,
 }
 
 impl Scan {
-    /// Whether all keys were seen.
+    /// Returns whether every node has been scanned completely.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.nodes.as_ref().is_some_and(Vec::is_empty)
     }
 }
 
-/// Scans the next batch of the names that match the glob `pattern` on each master. A master that has failed is not asked
-/// again.
+/// Scans the next batch of names that match the glob `pattern` on each master. `scans` is the previous result, or empty
+/// for the first batch. A master whose scan has failed is not queried again.
 pub async fn next_batch(masters: &Masters, pattern: &[u8], scans: &[Result<Scan, Error>]) -> Vec<Result<Scan, Error>> {
     let go_on = |index: usize| async move {
         advance(&masters[index], pattern, scans.get(index).cloned().unwrap_or_else(|| Ok(Scan::default()))?).await
@@ -63,7 +63,7 @@ async fn advance(master: &Master, pattern: &[u8], scan: Scan) -> Result<Scan, Er
     Ok(Scan { nodes: Some(nodes), cursor, scanned: scan.scanned + BATCH_SIZE, names })
 }
 
-/// Returns the next cursor, and the names whose values look like the key of a lock.
+/// Runs one `SCAN`, and returns the next cursor and the names whose values look like lock values.
 async fn batch(
     master: &Master,
     connection: Connection,
@@ -86,7 +86,7 @@ async fn batch(
         match value? {
             Ok(Some(Stored::String(value))) if key::may_be_key(&value) => found.push(name),
             Ok(_) => {}
-            Err(BadReply::Refused(error)) if is_redirection(&error) => found.push(name), // its slot is moving
+            Err(BadReply::Refused(error)) if is_redirection(&error) => found.push(name), // slot is migrating
             Err(BadReply::Refused(error)) if refuses_key(&error) => {}
             Err(error) => return Ok(Err(error)),
         }

@@ -1,4 +1,4 @@
-//! The session, which runs the operations. A host drives it.
+//! The session, which runs the engine's operations when a host drives it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -18,18 +18,19 @@ use crate::master::endpoint::Endpoint;
 use crate::master::health::Health;
 use crate::runtime::{Effects, Executor, Handle, Wait};
 
-/// The connections to N masters, and the operations in progress on them. A session belongs to one caller, or one event
-/// loop, at a time.
+/// The connections to N masters, and the operations in progress on them. A session belongs to one caller or one event
+/// loop at a time.
 #[derive(Debug)]
 pub struct Session {
     executor: Executor,
     pub(super) masters: Arc<Masters>,
     waiters: Arc<Waiters>,
-    /// Its share of `max_connections` at each master.
+    /// This session's share of each master's `max_connections`, released when the session is dropped.
     reservations: Vec<OwnedSemaphorePermit>,
 }
 
-/// What an operation gets from its session. Only a call that waits for a lock needs more than the [`Masters`].
+/// The parts of a session that an operation can use. Dereferences to [`Masters`], which is enough for everything except
+/// waiting for a lock.
 #[derive(Debug)]
 pub struct SessionContext {
     masters: Arc<Masters>,
@@ -45,7 +46,8 @@ impl Deref for SessionContext {
 }
 
 impl SessionContext {
-    /// The same connections for one operation in which `delegate` takes part. It shares no queue with other calls.
+    /// Returns a context with the same connections for a single operation that uses `delegate`. The operation does not
+    /// share waiters with other calls.
     #[must_use]
     pub fn with_delegate(&self, delegate: Arc<dyn Delegate>) -> Self {
         Self { masters: self.masters.with_delegate(delegate), waiters: Arc::default() }
@@ -53,8 +55,8 @@ impl SessionContext {
 }
 
 impl Session {
-    /// Makes a session without connections. `masters` are the endpoints and their health. Other sessions may share the
-    /// health, `contention` and `repair_queue`.
+    /// Creates a session, without connecting yet. `masters` pairs each endpoint with its health record. The health
+    /// records, `contention` and `repair_queue` may be shared with other sessions.
     #[must_use]
     pub fn new(
         masters: &[(Arc<Endpoint>, Arc<Health>)],
@@ -76,44 +78,44 @@ impl Session {
         }
     }
 
-    /// The same session, which keeps these reservations for its connections until it is closed.
+    /// Attaches the `max_connections` reservations, which the session keeps until dropped.
     #[must_use]
     pub fn with_reservations(mut self, reservations: Vec<OwnedSemaphorePermit>) -> Self {
         self.reservations = reservations;
         self
     }
 
-    /// Whether it has masters. Otherwise it only waits for another session.
+    /// Returns whether the session has any masters. A session without masters only waits for another session.
     #[must_use]
     pub fn has_masters(&self) -> bool {
         !self.masters.is_empty()
     }
 
-    /// The timers, the tasks and the outside world of this session.
+    /// Returns the session's runtime handle, which provides timers, task spawning and external effects.
     #[must_use]
     pub fn handle(&self) -> &Handle {
         self.masters.handle()
     }
 
-    /// How many locks and releases must still be sent before the process ends. A master that is down, or that gives no
-    /// votes, is not waited for.
+    /// Returns how many locks and releases must still be sent before the process exits. Masters that are down or cannot
+    /// vote are not counted.
     #[must_use]
     pub fn pending(&self) -> usize {
         let is_up = |master: &Master| master.quarantine().or_else(|| master.failure()).is_none_or(|why| why.is_slow());
         self.masters.repair_queue.pending().iter().filter(|repair| is_up(&self.masters[repair.master])).count()
     }
 
-    /// Closes the session, and leaves the locks that masters still have to get to `heir`.
+    /// Closes the session, and transfers the pending backfills and extensions to `heir`.
     pub fn hand_over(self, heir: &Self) {
         let mut repairs = self.masters.repair_queue.pending();
-        // Releases are not handed over. The caller may take the lock again with the same key, and the heir would then
-        // delete the new lock.
+        // Don't transfer releases. The caller may reacquire the lock with the same value, and `heir` would then delete
+        // the new lock.
         repairs.retain(|repair| repair.kind != RepairKind::Release);
         drop(self);
         heir.masters.enqueue_repairs(repairs);
     }
 
-    /// Starts `operation`. It makes progress in each [`Session::turn`], whether a caller waits for it or not.
+    /// Starts `operation`, which makes progress on every [`Session::turn`] whether or not a caller is waiting for it.
     pub fn spawn<F>(&self, operation: impl FnOnce(SessionContext) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -122,7 +124,7 @@ impl Session {
         self.handle().spawn(operation(context));
     }
 
-    /// Starts `operation`, and returns a channel for its result.
+    /// Starts `operation`, and returns a channel that receives the result.
     pub fn start<T, F>(&self, operation: impl FnOnce(SessionContext) -> F) -> oneshot::Receiver<T>
     where
         T: Send + 'static,
@@ -133,45 +135,47 @@ impl Session {
         result
     }
 
-    /// Runs all tasks until each of them waits for something.
+    /// Runs all tasks until none can make progress.
     pub fn turn(&mut self) {
         self.executor.run_until_stalled();
     }
 
-    /// Whether a master has not yet answered a lock: the one with this key, or any if `key` is `None`.
+    /// Returns whether any master has yet to reply to an acquire command: the one with the lock value `key`, or any if
+    /// `key` is `None`.
     #[must_use]
     pub fn awaits(&self, key: Option<&[u8]>) -> bool {
         self.masters.iter().any(|master| master.awaits(key))
     }
 
-    /// Whether a task of this session runs repairs, or a master has not yet answered a lock.
+    /// Returns whether a repair worker is running, or any master has yet to reply to an acquire command.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.masters.repair_queue.has_worker() || self.awaits(None)
     }
 
-    /// Records that the caller is back and calls [`Session::turn`] again.
+    /// Records that the caller has resumed calling [`Session::turn`].
     pub fn unpark(&self) {
         self.executor.unpark();
     }
 
-    /// Records that the caller leaves. Until it is back, no task can continue.
+    /// Records that the caller stops driving the session. No task makes progress until [`Session::unpark`].
     pub fn park(&self) {
         self.executor.park();
     }
 
-    /// Since when the caller has been away. `None` if it is not away.
+    /// Returns when the session was parked, or `None` if it is not parked.
     #[must_use]
     pub fn parked_at(&self) -> Option<Instant> {
         self.executor.parked_at()
     }
 
-    /// Records that the caller was away for the time `absent` without having called [`Session::park`].
+    /// Records that the caller did not drive the session for the duration `absent`, without having called
+    /// [`Session::park`].
     pub fn record_stall(&self, absent: Duration) {
         self.executor.record_stall(absent);
     }
 
-    /// What the tasks of this session wait for.
+    /// Returns what the host must wait for before the next [`Session::turn`].
     #[must_use]
     pub fn wait(&self) -> Wait {
         self.executor.wait()

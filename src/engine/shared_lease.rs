@@ -1,7 +1,8 @@
-//! A lease that several threads share. Its methods ask the masters, and record the result in its [`Lease`].
+//! A lease shared between threads. [`SharedLease`] sends requests to the masters and records the results in a
+//! [`Lease`].
 //!
-//! One session may renew a lease while others extend or release it. The order does not matter: an extension neither
-//! shortens a lock nor sets a key.
+//! One session may renew a lease while others extend or release it. The order does not matter, because an extension
+//! never shortens a lock or sets a key.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,40 +25,42 @@ use crate::quorum::Ownership;
 use crate::runtime::{Handle, lock};
 use crate::timing::{LONG_HOLD, RELEASE_TIMEOUT};
 
-/// Receives the events of a lease. The methods run in any thread, so they must not wait for anything.
+/// Callbacks for the events of a lease. They can run on any thread and must not block.
 pub trait Listener: Send + Sync {
-    /// The masters were asked to extend the lease, and have answered within the time `took`.
+    /// Called after each extension attempt, with the result and the time taken.
     fn asked(&self, was_extended: bool, took: Duration);
 
-    /// The lease is lost. The holder must be told.
+    /// Called once when the lease is lost. The implementation must notify the holder.
     fn lost(&self, reason: Reason);
 
-    /// The release has ended, and has shown no loss.
+    /// Called when the release has finished without detecting a loss.
     fn released(&self) {}
 
-    /// The lease is due for [`SharedLease::extend`], which needs a delegate.
+    /// Called when a renewal is due but requires a delegate. The implementation must arrange a call to
+    /// [`SharedLease::extend`].
     fn renew(&self, ttl: Ttl);
 
-    /// The lease was let go, and is due for [`SharedLease::release`], which needs a delegate.
+    /// Called when a pending release requires a delegate. The implementation must arrange a call to
+    /// [`SharedLease::release`].
     fn release(&self) {}
 
-    /// There is something to log about the masters.
+    /// Called when there are new log events about the masters.
     fn on_log_event(&self);
 }
 
-/// A lease. Its holders and the task that renews it share it.
+/// A lease shared between its holders and the renewal task.
 pub struct SharedLease {
     lock_state: Arc<LockState>,
     quorum: usize,
     state: Mutex<Lease>,
-    /// Notifies the task that renews the lease of changes to the state.
+    /// Notifies the renewal task when `state` changes.
     changed: Change,
-    /// Set when the release has ended, with or without answers.
+    /// Set when the release has finished, whether or not the masters replied.
     release_ended: SetOnce<()>,
     listener: Arc<dyn Listener>,
 }
 
-/// Notifies one task of a change. The change is remembered until the task has seen it.
+/// Notifies a single task of a change. The notification stays pending until the task polls for it.
 #[derive(Default)]
 struct Change {
     is_new: AtomicBool,
@@ -83,26 +86,27 @@ impl std::fmt::Debug for SharedLease {
 }
 
 impl SharedLease {
-    /// Makes a lease of what was taken with `lock_state`. `quorum` masters must agree to each extension.
+    /// Creates a lease for the acquired lock in `lock_state`. Each extension must be confirmed by `quorum` masters.
     #[must_use]
     pub fn new(lock_state: Arc<LockState>, quorum: usize, state: Lease, listener: Arc<dyn Listener>) -> Self {
         let (changed, release_ended) = Default::default();
         Self { lock_state, quorum, state: Mutex::new(state), changed, release_ended, listener }
     }
 
-    /// What is needed to extend and release the lock.
+    /// Returns the state needed to extend and release the lock.
     #[must_use]
     pub const fn lock_state(&self) -> &Arc<LockState> {
         &self.lock_state
     }
 
-    /// How many masters must agree to an extension.
+    /// Returns how many masters must confirm an extension.
     #[must_use]
     pub const fn quorum(&self) -> usize {
         self.quorum
     }
 
-    /// Reads or changes the state in one step. If that makes the lease lost, the listener is told.
+    /// Runs `work` on the lease state atomically. Notifies the listener if `work` marks the lease as lost or finishes
+    /// the release.
     pub fn with<T>(&self, work: impl FnOnce(&mut Lease) -> T) -> T {
         let mut state = lock(&self.state);
         let was_lost = state.loss().is_some();
@@ -128,58 +132,62 @@ impl SharedLease {
         result
     }
 
-    /// Waits until the release has ended, but not beyond `deadline`. Returns whether it has.
+    /// Waits until the release has finished or `deadline` passes. Returns whether the release finished.
     async fn wait_for_release(&self, handle: &Handle, deadline: Instant) -> bool {
         matches!(select(pin!(self.release_ended.wait()), handle.sleep_until(deadline)).await, Either::Left(_))
     }
 
-    /// Has the lease renewed from now on, for `max_hold` at most if that is given.
+    /// Enables automatic renewal. With `max_hold`, the lease expires at most that long after it was requested.
     pub fn renew(&self, now: Instant, max_hold: Option<Duration>) {
         self.with(|state| state.renew(now, max_hold));
     }
 
-    /// Keeps the name taken for `min_hold` from `now` on, even if the lease is released. The TTL of the grant must
-    /// cover that, so that it also holds if the process is killed. Source: `lockAtLeastFor` of `ShedLock`.
+    /// Keeps other clients out for at least `min_hold` from `now`, even if the lease is released sooner. The initial
+    /// TTL must cover `min_hold`, so that the guarantee also holds if the process is killed.
+    ///
+    /// Source: `ShedLock`'s `lockAtLeastFor`.
     pub fn set_min_hold(&self, now: Instant, min_hold: Duration) {
         self.lock_state.apply(LockEvent::TakenUntil(now.after(min_hold)));
     }
 
-    /// Makes the lease lost, unless it has ended.
+    /// Marks the lease as lost, unless it is already released or lost.
     pub fn lose(&self, reason: Reason) {
         self.with(|state| state.lose(reason));
     }
 
-    /// Tells the listener that there is something to log about the masters.
+    /// Notifies the listener of new log events about the masters.
     pub fn notify_of_log(&self) {
         self.listener.on_log_event();
     }
 
-    /// Tells the listener that the lease is due for an extension through a delegate.
+    /// Notifies the listener that a renewal through a delegate is due.
     pub(super) fn notify_of_renewal(&self, ttl: Ttl) {
         self.listener.renew(ttl);
     }
 
-    /// Is ready if the lease has changed since it was last ready. Only one task may call this.
+    /// Returns `Poll::Ready` if the lease has changed since the last `Poll::Ready`. Only one task may call this method.
     pub(super) fn poll_change(&self, cx: &Context<'_>) -> Poll<()> {
         self.changed.poll(cx)
     }
 
-    /// What to do next for the lease, and when.
+    /// Returns the renewal task's next step.
     pub(super) fn next(&self, now: Instant) -> Step {
         self.with(|state| state.next(now))
     }
 
-    /// Ends the lease here, without asking a master. Returns whether [`Self::release`] still has to follow.
+    /// Marks the lease as released locally, without contacting the masters. Returns whether [`Self::release`] still has
+    /// to run.
     pub fn begin_release(&self, now: Instant) -> bool {
         if self.lock_state.status().is_over() {
-            self.lose(Reason::Expired); // a release by key in this process has ended the lock
+            self.lose(Reason::Expired); // this process already released the lock by value
         }
         self.with(|state| state.begin_release(now))
     }
 
-    /// Releases the lease. Returns what each master answered, or `None` if an earlier release has ended.
+    /// Releases the lease. Returns each master's reply, or `None` if an earlier release has already finished.
     ///
-    /// The lease is lost if answers within its validity show that no quorum had it. Silence is no loss.
+    /// The lease is marked as lost if replies that arrive within the validity show that no quorum had the lock. A
+    /// timeout alone does not count as a loss.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
         if !self.begin_release(masters.handle().now()) {
             return None;
@@ -193,27 +201,27 @@ impl SharedLease {
         Some(own.into_iter().enumerate().map(|(index, own)| known.release_answer(index).map_or(own, Ok)).collect())
     }
 
-    /// Whether the answers to the release alone could miss or invent a loss. The caller's own client may repeat a release
-    /// without saying so, and its own script may return anything.
+    /// Returns whether the lock must be read first, because the replies to the release alone could hide a loss or
+    /// report a false one. A custom client may silently resend a release, and a custom script may return anything.
     fn needs_read(&self, masters: &Masters) -> bool {
         masters.handle().now().since(self.with(|state| state.asked_at())) > LONG_HOLD
             || self.lock_state.script.is_custom()
             || masters.has_delegated()
     }
 
-    /// Whether its release has ended, and a quorum has answered it.
+    /// Returns whether the release has finished and a quorum has confirmed it.
     #[must_use]
     pub fn is_release_confirmed(&self) -> bool {
         self.release_ended.initialized() && self.lock_state.released_masters() >= self.quorum
     }
 
-    /// Whether its release was sent to a quorum.
+    /// Returns whether the release has been sent to a quorum.
     fn is_release_sent(&self, masters: &Masters) -> bool {
         (0..masters.len()).filter(|&index| self.lock_state.is_release_sent(index)).count() >= self.quorum
     }
 
-    /// Completes the release for a holder that a signal may have interrupted, or whose event loop may stop. The holder has
-    /// until `due` to send it.
+    /// Completes the release on behalf of a holder that may have been interrupted by a signal, or whose event loop may
+    /// stop. The holder has until `due` to send the release itself.
     pub async fn ensure_release(&self, masters: &Masters, due: Instant) {
         if self.wait_for_release(masters.handle(), due).await || self.is_release_sent(masters) {
             self.wait_for_release(masters.handle(), due.after(RELEASE_TIMEOUT)).await;
@@ -227,7 +235,8 @@ impl SharedLease {
         }
     }
 
-    /// Asks whether a quorum has the lease, and makes it lost if not. Also returns what each master has answered.
+    /// Checks whether a quorum still has the lease, and marks the lease as lost if the replies rule that out. Returns
+    /// the result and each master's reply.
     pub async fn check(&self, masters: &Masters) -> (Ownership, Vec<Result<bool, Error>>) {
         let (ownership, answers) = inspect::ownership(masters, &self.lock_state, self.quorum).await;
         if ownership == Ownership::Lost {
@@ -236,8 +245,8 @@ impl SharedLease {
         (ownership, answers)
     }
 
-    /// Asks the masters once to keep the lease for `ttl` at least, but not beyond `max_hold`. Another try may
-    /// succeed only after [`Reason::Unavailable`].
+    /// Makes one attempt to ensure that at least `ttl` remains, capped by `max_hold`. Of the possible errors, only
+    /// [`Reason::Unavailable`] is worth retrying.
     pub async fn extend(&self, masters: &Masters, ttl: Ttl) -> Result<(), Reason> {
         let start = masters.handle().now();
         let state = self.with(|state| state.clone());
@@ -265,15 +274,15 @@ impl SharedLease {
         self.extension_ended(now, ttl, answers)
     }
 
-    /// The end of the validity that `ttl` asked for, if another extension has reached it after `start`. An event
-    /// loop may have been blocked until the answers to its own came too late.
+    /// Returns the expiry that `ttl` requested, if another extension confirmed after `start` has already reached that
+    /// expiry. A blocked event loop may have read the replies to its own extension too late.
     fn extended_meanwhile(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
         let wanted = ttl.expires_at(start);
         (self.lock_state.status().confirmed_at > start && self.with(|state| state.expires_at()) >= wanted)
             .then_some(wanted)
     }
 
-    /// Records the result of an extension: the new end of the validity, or why the masters did not extend the lease.
+    /// Records the result of an extension: the new expiry, or the reason for the failure.
     fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
         let result = self.with(|state| match (state.check(now), answers) {
             (Some(reason), _) => Err(reason),
@@ -287,7 +296,8 @@ impl SharedLease {
         result
     }
 
-    /// Does [`Lease::advance`] for a time in which no renewal has succeeded.
+    /// Calls [`Lease::advance`] to simulate `time` passing without a successful renewal, and marks the lease as lost if
+    /// the time runs out.
     pub fn advance(&self, now: Instant, time: Duration) {
         self.with(|state| {
             state.advance(time);
@@ -307,7 +317,7 @@ mod tests {
     const START: Instant = Instant::from_zero(Duration::from_secs(100));
     const TTL: Ttl = Ttl { ms: 1000, drift_ms: 12 };
 
-    /// The losses that the holder was told of.
+    /// A listener that records the reported losses.
     #[derive(Default)]
     struct Losses(Mutex<Vec<Reason>>);
 
@@ -334,7 +344,7 @@ mod tests {
         (SharedLease::new(lock_state, 2, Lease::new(TTL, TTL.expires_at(START)), listener), losses)
     }
 
-    /// Whether the lease has changed since the last call.
+    /// Returns whether the lease has changed since the last call.
     fn has_changed(lease: &SharedLease) -> bool {
         lease.changed.poll(&Context::from_waker(Waker::noop())).is_ready()
     }

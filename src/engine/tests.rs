@@ -1,4 +1,4 @@
-//! What the tests of the engine have in common.
+//! Shared fixtures for the engine's unit tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::host::System;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
 
-/// A session over three masters, and their health.
+/// Returns a session with three unconnected masters, and each master's health record.
 pub(super) fn session() -> (Session, Vec<Arc<Health>>) {
     let health = |_| Arc::new(Health::new(String::new(), Arc::default(), Arc::default()));
     let endpoint = |port| Arc::new(Endpoint::new(Address::Tcp { host: "a".into(), port }));
@@ -18,7 +18,7 @@ pub(super) fn session() -> (Session, Vec<Arc<Health>>) {
     (Session::new(&masters, Arc::default(), Arc::default(), Arc::new(System::default())), health)
 }
 
-/// A request for one lock.
+/// Returns a request for the single resource `r`, with a 1 s TTL and three attempts.
 pub(super) fn request() -> Request {
     Request {
         target: Target::All(vec![b"r".to_vec()]),
