@@ -85,7 +85,7 @@ pub const fn close_inherited(_: &impl AsFd) {}
 ///
 /// Always.
 pub fn connect_unix(_: &Path) -> io::Result<OwnedFd> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "Unix sockets do not work on Windows: use a host and a port"))
+    Err(io::Error::new(io::ErrorKind::Unsupported, "Unix sockets are not supported on Windows; use a host and port"))
 }
 
 /// The inode of a file. The standard library does not say it.

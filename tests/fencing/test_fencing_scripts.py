@@ -157,7 +157,7 @@ def test_a_token_just_above_a_fence_far_ahead_is_accepted(fenced: Fenced) -> Non
 def test_an_invalid_fence_value_is_an_error_and_leaves_no_lock(fenced: Fenced, foreign: str) -> None:
     fenced.client.set(FENCE, foreign)
     for call in (fenced.acquire, fenced.bump):
-        with pytest.raises(redis.ResponseError, match="no token"):
+        with pytest.raises(redis.ResponseError, match="does not contain a valid fencing token"):
             call("a", now())
     assert not fenced.client.exists("r")
 

@@ -203,7 +203,7 @@ def test_unsupported_features_are_refused_on_windows(urls):
         refused = redlock(urls, *arguments)
         assert refused.returncode == 2
         assert "works only on" in refused.stderr
-    with pytest.raises(QuorumUnavailable, match="Unix sockets do not work on Windows"):
+    with pytest.raises(QuorumUnavailable, match="Unix sockets are not supported on Windows"):
         Redlock(["unix:///tmp/redis"]).mutex("r").acquire(blocking=False)
 
 

@@ -16,6 +16,6 @@ end
 -- that.
 local fence = redis.call('GET', KEYS[2])
 if fence and not string.find(fence, '^[1-9]%d*$') then
-    return redis.error_reply('ERR the fence holds something that is no token')
+    return redis.error_reply('ERR the fence key does not contain a valid fencing token')
 end
 local floor, greatest = fence or clock(-60), fence or clock(0)
