@@ -81,7 +81,7 @@ where
             (Ok(value), None) => return Completion::Finished(value),
             (Ok(value), Some(why)) => return Completion::Interrupted(value, why),
             (Err(TryRecvError::Empty), why) => interrupted = why,
-            (Err(TryRecvError::Closed), _) => unreachable!("an operation that started ends with its result"),
+            (Err(TryRecvError::Closed), _) => unreachable!("a started operation always sends a result"),
         }
         if let Err(why) = wait_once(session, &mut wait) {
             if getpid() != pid {

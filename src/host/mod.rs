@@ -51,7 +51,7 @@ impl Effects for System {
     /// Panics if the operating system cannot provide random bytes, because no lock value would be safe without them.
     fn fill_random(&self, bytes: &mut [u8]) {
         if let Err(error) = SysRng.try_fill_bytes(bytes) {
-            panic!("the operating system gives no random numbers: {error}");
+            panic!("could not get random bytes from the operating system: {error}");
         }
     }
 

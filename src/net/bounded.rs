@@ -80,7 +80,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
             buf.set_filled(before);
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "the server sent more than it was asked for",
+                "the server sent more data than expected",
             )));
         };
         self.allowance = left;

@@ -85,7 +85,7 @@ pub async fn connect_any(
         attempt.is_reached = true;
         Ok(socket)
     };
-    let no_address = || io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let no_address = || io::Error::new(io::ErrorKind::NotFound, "hostname did not resolve to any address");
     race(unreached.sorted(addresses).into_iter().map(connect), HEAD_START, handle)
         .await
         .unwrap_or_else(|| Err(no_address()))

@@ -390,9 +390,9 @@ def test_a_common_name_is_enough_if_host_names_are_not_checked(served, tmp_path,
 
 
 CURES = {
-    "an expired root": "ca.pem, is not trusted: it has expired",
-    "a root that is no CA": "do not say CA:TRUE",
-    "an intermediate without its root": "the root that has signed it is missing",
+    "an expired root": "ca.pem is not trusted: the certificate has expired",
+    "a root that is no CA": "basicConstraints lacks CA:TRUE",
+    "an intermediate without its root": "an intermediate whose root CA is missing",
 }
 
 

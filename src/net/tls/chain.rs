@@ -50,7 +50,7 @@ impl Chain<'_> {
         for trusted in trusted() {
             // Only the system store can contain unparsable certificates. In the settings, they cause an earlier error.
             let Some(root) = Certificate::read(&trusted.certificate) else { continue };
-            let anchor = anchor_from_trusted_cert(&trusted.certificate).map_err(|_| "it is malformed");
+            let anchor = anchor_from_trusted_cert(&trusted.certificate).map_err(|_| "the certificate is malformed");
             match self.rules.accept_root(&root, self.now).and(anchor) {
                 Ok(anchor) => {
                     anchors.push(anchor);
@@ -86,7 +86,7 @@ impl Chain<'_> {
             rejected.iter().find(|(root, ..)| root.subject() == leaf.issuer() || issuers.contains(root.subject()));
         match (error, rejected) {
             (webpki::Error::UnknownIssuer, Some((_, why, place))) => {
-                Err(refusal(format!("UnknownIssuer: its issuer, in {place}, is not trusted: {why}")))
+                Err(refusal(format!("UnknownIssuer: the issuer in {place} is not trusted: {why}")))
             }
             (webpki::Error::CaUsedAsEndEntity, _) if leaf.is_self_signed() => {
                 Err(CertificateError::UnknownIssuer.into())

@@ -91,11 +91,11 @@ impl HandshakeError {
 /// verifier's reasons, and distinguishes what rustls does not support from what rustls rejects.
 fn explained(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
     let rejected = |why| io::Error::new(error.kind(), HandshakeError::Rejected(why));
-    let unsupported = || format!("rustls does not support the form or an algorithm of its certificate ({error})");
+    let unsupported = || format!("rustls does not support the server certificate's format or algorithm ({error})");
     match error.get_ref()?.downcast_ref::<Error>()? {
         // TLS 1.2 has no dedicated alert for a missing client certificate.
         Error::AlertReceived(AlertDescription::HandshakeFailure) if lacks_certificate => {
-            Some(rejected("the server demands a client certificate: set ssl_certfile".into()))
+            Some(rejected("the server requires a client certificate: set ssl_certfile".into()))
         }
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             Some(io::Error::new(io::ErrorKind::Unsupported, HandshakeError::Alert(unsupported())))

@@ -135,7 +135,7 @@ impl SystemStore {
     /// Formats the store's paths as a suffix for an error message. Returns an empty string if there are none.
     pub(super) fn places(&self) -> String {
         let places: Vec<_> = self.file.iter().chain(&self.directories).map(|path| path.display().to_string()).collect();
-        if places.is_empty() { String::new() } else { format!(" (looked into {})", places.join(", ")) }
+        if places.is_empty() { String::new() } else { format!(" (searched {})", places.join(", ")) }
     }
 
     /// Returns the certificates that the system trusts, skipping any that cannot be read.
@@ -164,7 +164,7 @@ impl SystemStore {
         }
         certificates.sort_unstable_by(|one, other| one.as_ref().cmp(other.as_ref()));
         certificates.dedup();
-        placed(certificates, &"the system's trust store".into()).collect()
+        placed(certificates, &"the system trust store".into()).collect()
     }
 }
 

@@ -22,10 +22,10 @@ impl Rules {
     pub(super) fn accept_trusted(self, leaf: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         is_valid_at(leaf, now)?;
         if self.strict && leaf.is_old_ca() {
-            return Err("strict: it may sign certificates, but has no basicConstraints");
+            return Err("strict: the certificate can sign certificates but has no basicConstraints");
         }
         if !leaf.serves() {
-            return Err("its extended key usage does not include TLS servers");
+            return Err("the certificate's extended key usage does not allow TLS server authentication");
         }
         is_server(leaf)
     }
@@ -33,20 +33,20 @@ impl Rules {
     /// Checks that the trusted certificate `root` can serve as a trust anchor.
     pub(super) fn accept_root(self, root: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         if !self.partial_chain && !root.is_self_signed() {
-            return Err("it is an intermediate, and the root that has signed it is missing");
+            return Err("the certificate is an intermediate whose root CA is missing");
         }
         is_valid_at(root, now)?;
         if !root.allows(KeyCertSign) {
-            return Err("its key usage does not allow it to sign certificates");
+            return Err("the certificate's key usage does not allow certificate signing");
         }
         if !(root.is_ca() || root.is_old_ca() && !self.strict) {
-            return Err("it is no CA: its basic constraints do not say CA:TRUE");
+            return Err("not a CA certificate (basicConstraints lacks CA:TRUE)");
         }
         if !root.serves() {
-            return Err("its extended key usage does not include TLS servers");
+            return Err("the certificate's extended key usage does not allow TLS server authentication");
         }
         if root.has_unknown_critical() {
-            return Err("it has an unknown critical extension");
+            return Err("the certificate has an unknown critical extension");
         }
         Ok(())
     }
@@ -61,14 +61,14 @@ impl Rules {
         let between: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
         let between: Option<Vec<_>> = between.iter().map(|der| Certificate::read(der)).collect();
         let (Some(between), Some(root)) = (between, root) else {
-            return Err("a CA's certificate above it is malformed");
+            return Err("a CA certificate in the chain is malformed");
         };
         is_server(leaf)?;
         if between.iter().any(|each| !each.allows(KeyCertSign)) {
-            return Err("the key usage of a CA above it does not allow it to sign certificates");
+            return Err("an intermediate CA's key usage does not allow certificate signing");
         }
         if root.path_length().is_some_and(|longest| between.len() > longest) {
-            return Err("its root allows fewer intermediates than there are");
+            return Err("the chain exceeds the root CA's path length constraint");
         }
         if self.strict {
             std::iter::once(leaf).chain(&between).try_for_each(conforms)?;
@@ -83,18 +83,18 @@ fn is_valid_at(certificate: &Certificate, now: UnixTime) -> Result<(), &'static 
     let now = now.as_secs();
     let validity = certificate.validity();
     if now < validity.not_before.to_unix_duration().as_secs() {
-        return Err("it is not valid yet");
+        return Err("the certificate is not yet valid");
     }
-    if now > validity.not_after.to_unix_duration().as_secs() { Err("it has expired") } else { Ok(()) }
+    if now > validity.not_after.to_unix_duration().as_secs() { Err("the certificate has expired") } else { Ok(()) }
 }
 
 /// Checks OpenSSL's requirements for a TLS server certificate, other than the extended key usage.
 fn is_server(leaf: &Certificate) -> Result<(), &'static str> {
     let is_allowed = [DigitalSignature, KeyEncipherment, KeyAgreement].into_iter().any(|usage| leaf.allows(usage));
     if !is_allowed || !leaf.serves_netscape() {
-        return Err("its key usage does not allow it to be a TLS server");
+        return Err("the certificate's key usage does not allow use by a TLS server");
     }
-    if leaf.has_unknown_critical() { Err("it has an unknown critical extension") } else { Ok(()) }
+    if leaf.has_unknown_critical() { Err("the certificate has an unknown critical extension") } else { Ok(()) }
 }
 
 /// Applies the RFC 5280 checks that OpenSSL performs only in strict mode. Source: OpenSSL's `check_extensions`.
@@ -103,40 +103,41 @@ fn conforms(certificate: &Certificate) -> Result<(), &'static str> {
     let signs = may(KeyCertSign);
     if certificate.is_ca() {
         if certificate.key_usage.is_none() {
-            return Err("strict: a CA's certificate above it has no keyUsage: make it with \
-                        `openssl req -x509 ... -addext keyUsage=critical,keyCertSign`, or set ssl_exclude_verify_flags");
+            return Err("strict: a CA certificate in the chain has no keyUsage; recreate the CA with \
+                        `openssl req -x509 ... -addext keyUsage=critical,keyCertSign`, \
+                        or set ssl_exclude_verify_flags");
         }
         if matches!(certificate.basic, Some((false, _))) {
-            return Err("strict: the basicConstraints of a CA's certificate above it are not critical");
+            return Err("strict: the basicConstraints of a CA certificate in the chain are not critical");
         }
         if certificate.key_id.is_none() {
-            return Err("strict: a CA's certificate above it has no subjectKeyIdentifier");
+            return Err("strict: a CA certificate in the chain has no subjectKeyIdentifier");
         }
     } else if signs {
-        return Err("strict: its keyUsage has keyCertSign, but it is no CA's");
+        return Err("strict: a non-CA certificate has keyCertSign in its keyUsage");
     }
     if certificate.path_length().is_some() && !(certificate.is_ca() && signs) {
-        return Err("strict: it limits the length of chains, but is no CA's");
+        return Err("strict: a path length constraint requires CA:TRUE and keyCertSign");
     }
     let names = certificate.alternative_names();
     let unnamed = certificate.subject().is_empty();
     let needs_subject = certificate.is_ca() || may(CRLSign) || names.is_none();
     if certificate.issuer().is_empty() || unnamed && needs_subject {
-        return Err("strict: it, or a CA's above it, has an empty subject or issuer");
+        return Err("strict: a certificate in the chain has an empty subject or issuer");
     }
     if names.is_some_and(|(names, critical)| names.is_empty() || unnamed && !critical) {
-        return Err("strict: its subjectAltName is empty, or not critical where there is no other name");
+        return Err("strict: subjectAltName is empty, or is not critical although the subject is empty");
     }
     if !certificate.has_one_algorithm() {
-        return Err("strict: it, or a CA's above it, names two signature algorithms");
+        return Err("strict: a certificate in the chain has mismatched signature algorithms");
     }
     if certificate.version() != Version::V3 && certificate.extensions().is_some_and(|all| !all.is_empty()) {
-        return Err("strict: it, or a CA's above it, has extensions without being X.509 version 3");
+        return Err("strict: a certificate in the chain has extensions but is not X.509 version 3");
     }
     Ok(())
 }
 
 fn names_its_issuers_key(certificate: &Certificate) -> Result<(), &'static str> {
     let is_named = certificate.authority.key_identifier.is_some();
-    if is_named { Ok(()) } else { Err("strict: it, or a CA's above it, has no authorityKeyIdentifier") }
+    if is_named { Ok(()) } else { Err("strict: a certificate in the chain has no authorityKeyIdentifier") }
 }

@@ -75,13 +75,13 @@ pub enum TlsError {
         expected: &'static str,
     },
     /// rustls does not support the format or algorithm of a certificate or key.
-    #[error("{place}: rustls does not support its form or its algorithm")]
+    #[error("{place}: rustls does not support this format or algorithm")]
     Unsupported {
         /// The file's role and path, or the name of the setting.
         place: String,
     },
     /// The client key does not match the client certificate.
-    #[error("{place}: expected the certificate of the client key")]
+    #[error("{place}: the certificate does not match the client key")]
     KeyMismatch {
         /// The certificate file's role and path.
         place: String,
@@ -93,25 +93,25 @@ pub enum TlsError {
         place: String,
     },
     /// The private key is password-protected.
-    #[error("{place}: the private key is encrypted, which is not supported: expected an unencrypted one")]
+    #[error("{place}: the private key is encrypted; only unencrypted keys are supported")]
     EncryptedKey {
         /// The key file's role and path.
         place: String,
     },
     /// A client key is configured without a client certificate.
-    #[error("{place}: expected a client certificate file to go with the key")]
+    #[error("{place}: a client key requires a client certificate: set ssl_certfile")]
     KeyWithoutCertificate {
         /// The key file's role and path.
         place: String,
     },
     /// Neither the system trust store nor the settings provide any CA certificates.
-    #[error("expected CA certificates in the system's trust store or in the settings, found none{places}")]
+    #[error("no CA certificates found in the TLS settings or the system trust store{places}")]
     NoRoots {
         /// The paths that were searched for the system trust store, formatted as a message suffix.
         places: String,
     },
     /// The crypto provider does not support the requested configuration.
-    #[error("TLS cannot be set up: {0}")]
+    #[error("TLS setup failed: {0}")]
     Provider(Error),
 }
 

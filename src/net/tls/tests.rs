@@ -132,7 +132,7 @@ fn failure(settings: &TlsSettings) -> String {
 #[test]
 fn an_empty_trust_store_is_named() {
     let error = failure(&TlsSettings::default());
-    assert!(error.contains("found none"), "{error}");
+    assert!(error.contains("no CA certificates found"), "{error}");
 }
 
 #[test]
@@ -380,7 +380,7 @@ fn a_path_that_is_not_there_is_named() {
     for (settings, place) in [
         (TlsSettings { ca_file: path.clone(), ..none() }, "CA file /nowhere.pem: cannot be read"),
         (TlsSettings { cert_file: path.clone(), ..none() }, "client certificate file /nowhere.pem: cannot"),
-        (TlsSettings { key_file: path, ..none() }, "client key file /nowhere.pem: expected a client"),
+        (TlsSettings { key_file: path, ..none() }, "client key file /nowhere.pem: a client key requires"),
     ] {
         let error = failure(&settings);
         assert!(error.starts_with(place), "{error}");
@@ -415,7 +415,7 @@ fn an_unusable_key_is_named_and_never_shown() {
         (&one_line, "expected an unencrypted PEM private key"),
         (pkcs8, "the private key is encrypted"),
         (pkcs1, "the private key is encrypted"),
-        (&KeyPair::generate().unwrap().serialize_pem(), "expected the certificate of the client key"),
+        (&KeyPair::generate().unwrap().serialize_pem(), "the certificate does not match the client key"),
     ] {
         let key_file = Some(scratch.write("client.key", content));
         let settings = TlsSettings { cert_file: cert_file.clone(), key_file, ..trusting(&ca) };
