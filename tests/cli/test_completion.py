@@ -95,4 +95,4 @@ def test_completion_without_shtab_says_what_to_install():
     code = "import sys; sys.modules['shtab'] = None; from redlock.cli import main; main(['completion', 'zsh'])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr == "error: completion needs shtab: pip install 'redlock-rs[completion]'\n"
+    assert done.stderr == "error: completion requires shtab: pip install 'redlock-rs[completion]'\n"

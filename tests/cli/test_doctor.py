@@ -83,7 +83,7 @@ def test_doctor_warns_of_an_even_number_of_servers(masters, doctor, count):
 def test_doctor_treats_one_server_as_the_ordinary_case(masters, run):
     code, out, _ = run("doctor", masters(1)[0].url, "--ignore=persistence", "--ignore=latency")
     assert code == 0
-    assert "ok connectivity: the server answers" in out
+    assert "ok connectivity: the server is reachable" in out
     assert [word for word in ("servers", " each ", "machines", "twice") if word in out] == []
 
 
@@ -338,9 +338,9 @@ def test_doctor_prints_a_readable_report(masters, capsys, monkeypatch):
     lines = out.splitlines()
     assert lines[0].split() == ["SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY", "FULL", "CLOCK", "P50", "P99"]
     first = lines.index("")
-    assert lines[first + 1].startswith(f"error connectivity: {name(servers[2])} does not answer: ")
+    assert lines[first + 1].startswith(f"error connectivity: {name(servers[2])} is unavailable: ")
     assert lines[first + 2].startswith("    why: ")
-    assert lines[first + 3].startswith("    do:  ")
+    assert lines[first + 3].startswith("    fix: ")
     # A finding that several servers share is printed once.
     assert f"warning persistence: each of {name(servers[0])}, {name(servers[1])} has no append-only file" in lines
     assert "\x1b" not in out
@@ -350,4 +350,4 @@ def test_ignoring_an_unknown_check_is_a_usage_error(capsys):
     with pytest.raises(SystemExit) as caught:
         main(["doctor", "redis://localhost:1", "--ignore", "everything"])
     assert caught.value.code == 2
-    assert "no check 'everything'; there are connectivity, count" in capsys.readouterr().err
+    assert "unknown check 'everything'; choose from connectivity, count" in capsys.readouterr().err

@@ -21,13 +21,23 @@ def test_extend_makes_a_lock_last_longer(masters, run):
     assert run(*urls(servers), "extend", "r", key, "1h") == (0, "", "ok\n")
     assert sum(server.admin.pttl("r") > 3_000_000 for server in servers) >= 2
     run(*urls(servers), "unlock", "r", key)
-    assert run(*urls(servers), "extend", "r", key, "1h") == (1, "", "failed: it is not held any more\n")
+    assert run(*urls(servers), "extend", "r", key, "1h") == (1, "", "failed: the lock is no longer held\n")
+
+
+def test_extend_never_shortens_a_lock_and_its_help_says_so(masters, run):
+    servers = masters(1)
+    key = run(*urls(servers), "lock", "r", "1h")[1].strip()
+    assert run(*urls(servers), "extend", "r", key, TTL) == (0, "", "ok\n")
+    assert servers[0].admin.pttl("r") > 3_000_000
+    manual = " ".join(run("extend", "--help")[1].split())
+    assert "Ensure that at least TTL remains on a lock. Never shortens the lock." in manual
+    assert "TTL keep the lock for at least this long" in manual
 
 
 def test_extend_exits_with_1_if_another_client_holds_the_lock(masters, run):
     servers = masters(1)
     run(*urls(servers), "lock", "r", TTL)
-    assert run(*urls(servers), "extend", "r", "wrong", "1h") == (1, "", "failed: others hold it\n")
+    assert run(*urls(servers), "extend", "r", "wrong", "1h") == (1, "", "failed: another client holds the lock\n")
 
 
 def test_extend_exits_with_3_in_an_outage(masters, run):

@@ -43,7 +43,7 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     assert (code, len(out), err) == (0, 23, "")
     assert redlock_(*urls(servers), "--quiet", "lock", "r", TTL, "--retry-count=0") == (1, "", "")
     assert redlock_(*urls(servers), "--quiet", "run", "r", "--", "echo", "no") == (75, "", "")
-    lost = "failed: no server held this lock with this key\n"
+    lost = "failed: no server held the lock with the given KEY\n"
     assert redlock_(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
     servers[0].kill()
     servers[1].kill()
@@ -103,7 +103,11 @@ def test_names_do_not_depend_on_the_locale(masters):
 def test_unlock_exits_with_1_if_no_server_has_the_key(masters, key):
     servers = masters(3)
     _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
-    assert redlock_(*urls(servers), "unlock", "r", key) == (1, "", "failed: no server held this lock with this key\n")
+    assert redlock_(*urls(servers), "unlock", "r", key) == (
+        1,
+        "",
+        "failed: no server held the lock with the given KEY\n",
+    )
     assert held(servers).count(out.strip().encode()) >= 2
 
 
@@ -142,14 +146,14 @@ def test_no_servers_is_a_usage_error(words):
     """Otherwise a cron job without its environment would run on each machine, with a lock on its own localhost."""
     code, out, err = redlock_(*words)
     assert (code, out) == (2, "")
-    assert err == "error: no servers: set REDLOCK_URLS, or give --redis URL for each of them, or --urls-file FILE\n"
+    assert err == "error: no servers configured: set REDLOCK_URLS, or pass --redis URL or --urls-file FILE\n"
 
 
 @pytest.mark.parametrize("empty", ["", "  ", " , "])
 def test_empty_redlock_urls_is_a_usage_error(empty):
     code, out, err = redlock_("lock", "r", TTL, env={"REDLOCK_URLS": empty})
     assert (code, out) == (2, "")
-    assert err == "error: REDLOCK_URLS is set, but names no server\n"
+    assert err == "error: REDLOCK_URLS is set but contains no URLs\n"
 
 
 @pytest.mark.parametrize("second", ["redis://127.0.0.1:{}/1", "redis://localhost:{}"], ids=["databases", "names"])
@@ -180,7 +184,7 @@ def test_retry_count_of_minus_1_waits_forever(masters):
     servers = masters(3)
     _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
     with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=10") as waiting:
-        assert waiting.stderr.readline() == "r: others hold it; waiting\n"
+        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         redlock_(*urls(servers), "unlock", "r", out.strip())
         key, err = waiting.communicate(timeout=60)
     assert (waiting.returncode, err) == (0, "ok\n")
@@ -201,7 +205,7 @@ def test_lock_with_endless_retries_survives_an_outage(masters):
 def test_ctrl_c_ends_the_wait(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     with command("--redis", server.url, "lock", "r", TTL, "--retry-count=-1", "--retry-delay=60000") as waiting:
-        assert waiting.stderr.readline() == "r: others hold it; waiting\n"
+        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         start = time.monotonic()
         waiting.send_signal(signal.SIGINT)
         assert waiting.communicate(timeout=60) == ("", "")
@@ -296,11 +300,11 @@ sys.exit(codes[0])
         (["--redis=redis://u:s3c", "ret@h", "status", "r"], "invalid choice: ...@h'"),
         (
             ["--redis", "redis://h", "--redis", "http://h", "lock", "r", "1s"],
-            "error: server 2 of 2: its scheme is none of",
+            "error: server 2 of 2: unsupported URL scheme; expected one of",
         ),
         (
             ["--redis", "redis://h:port", "lock", "r", "1000"],
-            "error: server 1 of 1: its login, host or port cannot be read",
+            "error: server 1 of 1: cannot parse the credentials, host or port",
         ),
         (["--redis", "redis://h", "--redis", "redis://h", "lock", "r", "1000"], "listed twice"),
         (["--redis", "redis://h", "lock", "r", str(10**20)], "error: ttl must be at most"),
@@ -330,7 +334,7 @@ def test_help(words):
 
 def test_help_lists_exit_codes_and_environment_variables():
     _, out, _ = redlock_("--help")
-    assert "3 if Redis did not answer" in out
+    assert "3  Redis is unreachable" in out
     assert "REDLOCK_URLS" in out
 
 

@@ -89,14 +89,14 @@ def test_sockets_do_not_reuse_the_descriptors_of_closed_streams(masters):
 
 
 def test_urls_from_a_closed_stdin_are_a_usage_error():
-    assert redirected("<&-", "--urls-file=-", "lock", "r", TTL) == (2, "", "error: --urls-file: no URL in -\n")
+    assert redirected("<&-", "--urls-file=-", "lock", "r", TTL) == (2, "", "error: --urls-file: no URLs in -\n")
 
 
 @pytest.mark.parametrize(
     "words, text",
     [
-        (["run", "r", "--ttl", "30", "--", "true"], "argument --ttl: 30: expected a duration, 30s?"),
-        (["run", "r", "--wait", "1.5", "--", "true"], "argument -w/--wait: 1.5: expected a duration, 1.5s?"),
+        (["run", "r", "--ttl", "30", "--", "true"], "argument --ttl: 30: missing unit; did you mean 30s?"),
+        (["run", "r", "--wait", "1.5", "--", "true"], "argument -w/--wait: 1.5: missing unit; did you mean 1.5s?"),
         (["lock", "r", "1s", "extra"], "unrecognized arguments: extra"),
     ],
 )
@@ -147,7 +147,7 @@ def test_json_of_an_outage_and_of_a_bad_url(masters, decoded):
     assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
     code, facts = decoded("--redis", "http://h", "status", "r")
     assert code == 2
-    assert facts["error"].startswith("server 1 of 1: its scheme is none of")
+    assert facts["error"].startswith("server 1 of 1: unsupported URL scheme; expected one of")
 
 
 def test_urls_are_read_from_a_file(masters, tmp_path, decoded):
@@ -228,7 +228,7 @@ def test_durations_are_parsed(text, ms):
 
 @pytest.mark.parametrize("text", ["10", "s", "-1s", "1 s", "1e3s", "ten", "", "infs", "nan"])
 def test_invalid_durations_are_rejected(text):
-    with pytest.raises(parser.argparse.ArgumentTypeError, match=r"invalid duration|expected a duration"):
+    with pytest.raises(parser.argparse.ArgumentTypeError, match=r"invalid duration|missing unit"):
         durations.milliseconds(text)
 
 

@@ -226,7 +226,7 @@ def test_command_does_not_start_without_the_requested_token(spawn):
     url = f"redis://u:pw@127.0.0.1:{server.port}"
     code, out, err = redlock_("--redis", url, "run", "--fencing", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
-    assert err.startswith("error: no fencing tokens\n")
+    assert err.startswith("error: fencing tokens are unavailable\n")
 
 
 # -- when `redlock run` does not get the lock --------------------------------------------------------------------------
@@ -251,7 +251,7 @@ def test_run_names_the_holder_without_waiting(masters):
         assert redlock_("--quiet", *words) == (75, "", "")
 
 
-WAITING = "r: others hold it; waiting\n"
+WAITING = "r: the lock is already held; waiting\n"
 
 
 def test_run_exits_with_75_if_its_wait_times_out(masters):
@@ -285,7 +285,7 @@ def test_run_names_only_holders_that_are_in_its_way(masters):
     for name, owner in [("r::rlpermit:2", "other"), ("r", "blocker")]:
         servers[0].admin.set(name, f"{owner}:redlock/host/1/{len(owner)}/key", px=60_000)
     assert "held by blocker" in redlock_(*urls(servers), "run", "--wait=1ms", "r", "--", "true")[2]
-    assert "and by others" in redlock_(*urls(servers), "run", "--wait=1ms", "--permits=2", "r", "--", "true")[2]
+    assert ", among others" in redlock_(*urls(servers), "run", "--wait=1ms", "--permits=2", "r", "--", "true")[2]
 
 
 @pytest.mark.parametrize("wait", ["30s", "forever"])
@@ -321,7 +321,7 @@ def test_run_reports_that_it_waits_for_the_servers(masters, quiet):
 def test_run_inside_a_run_with_the_same_name_reports_the_conflict(masters, names):
     servers = masters(3)
     words = [word for name in names for word in (*WORDS, *urls(servers), "run", name, "--")]
-    assert redlock_(*words[len(WORDS) :], "true") == (75, "", "r: held by the `redlock run` around this one\n")
+    assert redlock_(*words[len(WORDS) :], "true") == (75, "", "r: held by an enclosing `redlock run`\n")
 
 
 def test_run_exits_with_3_in_an_outage_and_lists_each_server(masters):
@@ -389,7 +389,7 @@ def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reaso
         code, out, err = run.finish()
     assert (code, out) == (76, "told\n")
     errors = [line for line in err.splitlines() if not (line.startswith("warning: ") and "release" in line)]
-    assert errors == [f"error: r: the lock was lost ({reason}); the command ended with 4"]
+    assert errors == [f"error: r: the lock was lost ({reason}); the command exited with code 4"]
 
 
 @pytest.mark.timing
@@ -414,7 +414,7 @@ def test_a_lost_lock_kills_the_command_at_once_if_kill_after_is_0(masters):
         lose_by_deletion(servers)
         code, out, err = run.finish()
     assert (code, out) == (76, "")
-    assert err.endswith("the command ended with 137\n")
+    assert err.endswith("the command exited with code 137\n")
 
 
 # Only root can start a program as another user. So the system refuses all signals instead.
@@ -438,7 +438,7 @@ def test_run_reports_processes_of_another_user_that_outlive_the_lock(masters):
     with Run(servers, script, *options, prefix=(sys.executable, "-c", REFUSED)) as run:
         assert run.hear() == "ready"
         lose_by_deletion(servers)
-        expected = "error: r: processes of another user continue without the lock: use `sudo redlock run`\n"
+        expected = "error: r: another user's processes are still running without the lock; use `sudo redlock run`\n"
         assert run.complaint() == expected
         run.say()
         assert run.finish()[0] == 76
@@ -465,7 +465,7 @@ main()
 def test_run_does_not_mistake_a_zombie_for_a_process_of_another_user(masters):
     with Run(masters(1), "exec sleep 60", "--max-hold=500ms", prefix=(sys.executable, "-c", ZOMBIES_REFUSE)) as run:
         code, _, err = run.finish()
-    assert (code, err) == (76, "error: r: the lock was lost (--max-hold is over); the command ended with 143\n")
+    assert (code, err) == (76, "error: r: the lock was lost (--max-hold elapsed); the command exited with code 143\n")
 
 
 @pytest.mark.timing
@@ -513,7 +513,7 @@ def test_command_stopped_beyond_its_ttl_is_ended_before_it_continues(masters, tm
         run.send(signal.SIGCONT)
         code, _, err = run.finish()
     assert code == 76
-    assert "the lock was lost (expired); the command ended with 143" in err
+    assert "the lock was lost (expired); the command exited with code 143" in err
     assert out.stat().st_size == size
 
 
@@ -572,7 +572,7 @@ def test_max_hold_ends_the_command(masters, longest):
     with Run(servers, "sleep 60", f"--ttl={KEPT}ms", f"--max-hold={longest}") as run:
         code, out, err = run.finish()
     assert (code, out) == (76, "")
-    assert err == "error: r: the lock was lost (--max-hold is over); the command ended with 143\n"
+    assert err == "error: r: the lock was lost (--max-hold elapsed); the command exited with code 143\n"
     nothing_left(servers)
 
 
@@ -583,7 +583,7 @@ def test_run_keeps_the_exit_code_and_warns_if_the_release_gets_no_answer(masters
         assert run.hear() == "ready"
         getattr(server, fault)()
         run.say(str(expected))
-        assert any("is not confirmed" in line for line in run.process.stderr)
+        assert any("could not confirm release" in line for line in run.process.stderr)
         assert run.finish()[0] == expected
 
 
@@ -595,7 +595,7 @@ def test_run_exits_with_76_if_the_lock_was_gone_when_the_command_ended(masters):
         run.say()
         code, _, err = run.finish()
     assert code == 76
-    assert "the command ended with 3" in err
+    assert "the command exited with code 3" in err
 
 
 def test_killing_run_ends_the_command(masters):
@@ -729,10 +729,10 @@ def test_command_that_was_in_the_background_can_read_from_the_terminal(masters, 
         (["r"], "expected a command after --"),
         (["r", "--"], "expected a command after --"),
         (["--", "true"], "NAME"),
-        (["r", "--ttl", "10", "--", "true"], "10: expected a duration, 10s?"),
+        (["r", "--ttl", "10", "--", "true"], "10: missing unit; did you mean 10s?"),
         (["r", "--wait", "soon", "--", "true"], "invalid duration: 'soon'"),
         (["r", "--redis=redis://h", "--ttl=1ms", "--", "true"], "1ms: expected at least 3ms"),
-        (["r", "--urls-file=-", "--", "true"], "both want standard input"),
+        (["r", "--urls-file=-", "--", "true"], "--urls-file=- cannot be used with run"),
         (["r", "s", "--", "true"], "unrecognized arguments: s"),
         (["r", "-E", "256", "--", "true"], "256: expected a number from 0 to 255"),
         (["r", "--kill-after", "200000d", "--", "true"], "200000d: expected at most 1000d"),
@@ -792,7 +792,7 @@ def test_run_writes_json_to_stderr(masters):
     "words, error",
     [
         (["run", "r", "--", "/nonexistent"], "/nonexistent: No such file or directory"),
-        (["--redis=http://h", "run", "r", "--", "true"], "server 2 of 2: its scheme is none of"),
+        (["--redis=http://h", "run", "r", "--", "true"], "server 2 of 2: unsupported URL scheme; expected one of"),
     ],
 )
 def test_run_writes_one_json_object_to_stderr_after_an_error(masters, words, error):

@@ -120,7 +120,7 @@ def test_unlock_with_force_spares_a_holder_that_came_after_the_question(servers,
 
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True, readline=answer))
     code, _, err = run(*urls(servers), "unlock", "--force", "r")
-    assert (code, err.endswith("failed: it has a new holder meanwhile\n")) == (1, True)
+    assert (code, err.endswith("failed: the lock has since changed hands\n")) == (1, True)
     assert dlm.extend(new[0], TTL)
 
 

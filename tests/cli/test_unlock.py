@@ -22,7 +22,7 @@ def test_unlock_with_force_needs_no_key(masters, run):
     run(*urls(servers), "lock", "r", TTL)
     assert run(*urls(servers), "unlock", "--force", "r") == (0, "", "ok\n")
     nothing_left(servers)
-    assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no server had this lock\n")
+    assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no server held the lock\n")
 
 
 @pytest.mark.parametrize("answer, code, end", [("y", 0, "ok\n"), ("", 1, "failed\n")])
@@ -43,6 +43,6 @@ def test_unlock_with_force_wakes_a_waiting_client(masters, run):
     servers = masters(3)
     run(*urls(servers), "lock", "r", "1h")
     with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=3600000") as waiting:
-        assert waiting.stderr.readline() == "r: others hold it; waiting\n"
+        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         assert run(*urls(servers), "unlock", "--force", "r")[0] == 0
         assert waiting.wait(timeout=60) == 0

@@ -76,7 +76,7 @@ def test_redlock_py_over_this_library_is_reported_and_can_be_kept_out(installer,
     call(sys.executable, "-m", "venv", "env")
     packages("install", wheel)
     packages("install", PACKAGES[0])
-    repair = re.search("has replaced its files.*`pip uninstall (.*?)`", call(*doctor, code=2), re.DOTALL)
+    repair = re.search("has overwritten the files.*`pip uninstall (.*?)`", call(*doctor, code=2), re.DOTALL)
     assert repair
     packages("uninstall", *repair[1].split())
 

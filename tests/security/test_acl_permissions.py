@@ -135,7 +135,7 @@ def test_the_doctor_names_each_missing_right_and_the_features_that_need_it(maste
             assert found["level"] == "ok"
             assert server.keys() == set()
             continue
-        assert found["what"] == f"does not give the user {missing}"
+        assert found["what"] == f"does not grant the user {missing}"
         assert found["level"] == ("error" if missing in ACL_PERMISSIONS[BASIC].split() else "warning")
         assert all(feature in found["why"] for feature, rights in ACL_PERMISSIONS.items() if missing in rights.split())
         assert all(server.admin.pttl(key) != -1 for key in server.keys())  # noqa: SIM118 - no dictionary

@@ -13,8 +13,7 @@ __all__ = ["main"]
 
 if "AsyncRedlock" not in getattr(redlock, "__all__", ()):
     sys.stderr.write(
-        "error: `import redlock` does not give redlock-rs: the package redlock-py or redlock has replaced its files\n"
-        f"To repair this: {REINSTALL}\n"
+        f"error: the redlock-py or redlock package has overwritten the files of redlock-rs\nTo fix this, {REINSTALL}\n"
     )
     sys.exit(2)  # what `redlock doctor` returns if something is wrong
 

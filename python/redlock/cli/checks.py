@@ -90,7 +90,7 @@ def _findings(name: str, check: Check, case: Case) -> list[Finding]:
     for each in case.servers:
         missing = [field for field in check.fields if field not in each.info]
         if missing and each.error is None:
-            what = f"INFO has no {', '.join(missing)}" if each.info else "INFO is not allowed"
+            what = f"INFO does not report {', '.join(missing)}" if each.info else "INFO is not allowed"
             found.append(_unknown(name, each, what))
         else:
             known.append(each)
@@ -106,9 +106,10 @@ def _reachable(case: Case) -> Iterator[Finding]:
                 "connectivity",
                 "error",
                 each.name,
-                f"does not answer: {each.error}",
-                "it grants no locks" + (", so fewer of the other servers may fail" if case.servers[1:] else ""),
-                "start it, open the network to it, or correct its URL and login",
+                f"is unavailable: {each.error}",
+                "the server cannot grant locks"
+                + (", so fewer other failures are tolerated" if case.servers[1:] else ""),
+                "start the server, allow network access to it, or correct the URL and credentials",
             )
 
 
@@ -118,9 +119,9 @@ def _count(case: Case) -> Iterator[Finding]:
             "count",
             "warning",
             None,
-            f"an even number of servers: {count}",
-            f"no more of them may fail than of {count - 1}, and two clients can get one half each",
-            f"use {count - 1} or {count + 1}, and change one at a time",
+            f"the number of servers is even: {count}",
+            f"{count} servers tolerate no more failures than {count - 1}, and two clients can split the vote evenly",
+            f"use {count - 1} or {count + 1} servers; add or remove only one server at a time",
         )
 
 
@@ -134,9 +135,9 @@ def _distinct(case: Case) -> Iterator[Finding]:
                 "same-server",
                 "error",
                 None,
-                f"one server under {len(names)} names: {', '.join(names)}",
-                "it has several votes: less than a majority of servers can grant a lock",
-                "list each server once, with one database",
+                f"the same server is listed under {len(names)} names: {', '.join(names)}",
+                "the server gets several votes, so a lock can be acquired without a true majority",
+                "list each server once, with a single database",
             )
     for cluster in {each.cluster for each in case.asked} - {None}:
         if len(names := [each.name for each in case.asked if each.cluster == cluster]) > 1:
@@ -144,9 +145,9 @@ def _distinct(case: Case) -> Iterator[Finding]:
                 "same-server",
                 "error",
                 None,
-                f"{len(names)} nodes of one cluster: {', '.join(names)}",
-                "each key is on one node, so only one of them can grant a lock",
-                "list one node only: a cluster counts as one server",
+                f"{len(names)} nodes belong to the same cluster: {', '.join(names)}",
+                "each key is stored on a single node, so only one of these nodes can grant a given lock",
+                "list only one node: a cluster counts as one server",
             )
 
 
@@ -160,9 +161,9 @@ def _machines(case: Case) -> Iterator[Finding]:
                 "same-machine",
                 "warning",
                 None,
-                f"{len(names)} servers on one machine: {host}",
-                "they fail together",
-                "put each server on its own machine, rack or zone",
+                f"{len(names)} servers run on the same machine: {host}",
+                "a single machine failure takes all of them down",
+                "run each server on a separate machine, rack or zone",
             )
 
 
@@ -174,8 +175,8 @@ def _role(case: Case) -> Iterator[Finding]:
                 "error",
                 each.name,
                 "is a replica",
-                "it grants no locks while it is read-only; if it is writable, a resynchronization deletes locks",
-                "list its master instead, or make it a master: REPLICAOF NO ONE",
+                "a read-only replica cannot grant locks, and a writable replica loses its locks when it resynchronizes",
+                "list the master instead, or promote the replica with REPLICAOF NO ONE",
             )
 
 
@@ -191,14 +192,14 @@ def _failover(case: Case) -> Iterator[Finding]:
         elif len(case.servers) == 1:
             remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
         else:
-            remedy = "remove the replicas: the other servers are the redundancy"
-            remedy += "; turn the failover off" if automatic else ""
+            remedy = "remove the replicas: the other servers already provide redundancy"
+            remedy += "; disable automatic failover" if automatic else ""
         yield Finding(
             "failover",
             "warning",
             each.name,
             f"{how} {replicas} replica{'s' if replicas > 1 else ''}",
-            "replication is asynchronous: a promoted replica may not have the lock, and may grant it again",
+            "replication is asynchronous: a promoted replica may be missing a lock and grant it a second time",
             remedy,
         )
 
@@ -211,43 +212,45 @@ def _eviction(case: Case) -> Iterator[Finding]:
                 "eviction",
                 "error",
                 each.name,
-                f"evicts keys when its memory is full: {policy}",
-                "a lock is a key with a TTL, so it can be evicted, and another client can take it",
-                "CONFIG SET maxmemory-policy noeviction, and in its configuration file",
+                f"evicts keys when memory is full: {policy}",
+                "locks are keys with a TTL, so a held lock can be evicted and then acquired by another client",
+                "run CONFIG SET maxmemory-policy noeviction, and update the configuration file to match",
             )
         elif limit and int(each.info["used_memory"]) > limit * 0.9:
             yield Finding(
                 "eviction",
                 "warning",
                 each.name,
-                "its memory is nearly full",
-                "when it is full, it grants no locks",
-                "raise maxmemory, or move its other data",
+                "is close to its memory limit",
+                "the server cannot grant locks once memory is full",
+                "raise maxmemory, or move other data off the server",
             )
 
 
 def _persistence(case: Case) -> Iterator[Finding]:
     for each in case.asked:
-        otherwise = "or fencing tokens" if each.info.get("cluster_enabled") else "or restart_guard=True in all clients"
+        otherwise = (
+            "use fencing tokens" if each.info.get("cluster_enabled") else "use restart_guard=True in all clients"
+        )
         if not int(each.info["aof_enabled"]):
             yield Finding(
                 "persistence",
                 "warning",
                 each.name,
                 "has no append-only file",
-                "after a restart, locks are missing, and other clients can take them",
-                f"appendonly yes and appendfsync always, {otherwise}",
+                "a restart loses held locks, which other clients can then acquire",
+                f"set appendonly yes and appendfsync always, or {otherwise}",
             )
         elif (fsync := (each.config or {}).get("appendfsync")) is None:
-            yield _unknown("persistence", each, "CONFIG is not allowed: how often its append-only file is written")
+            yield _unknown("persistence", each, "CONFIG is not allowed, so appendfsync is unknown")
         elif fsync != "always":
             yield Finding(
                 "persistence",
                 "warning",
                 each.name,
-                f"does not write its append-only file at once: appendfsync {fsync}",
-                "after a power cut, the locks of the last seconds are missing, and other clients can take them",
-                f"appendfsync always, {otherwise}",
+                f"does not fsync every write: appendfsync {fsync}",
+                "a power failure loses recently acquired locks, which other clients can then acquire",
+                f"set appendfsync always, or {otherwise}",
             )
 
 
@@ -263,9 +266,9 @@ def _clocks(case: Case) -> Iterator[Finding]:
                 "clock",
                 "error" if off > CLOCK_ERROR_MS else "warning",
                 name,
-                f"its clock is {format_duration(abs(offset - middle))} {'ahead' if offset > middle else 'behind'}",
-                "each server ends locks by its own clock: if that clock jumps, they end too early or too late",
-                "run an NTP client that corrects it slowly",
+                f"has a clock {format_duration(abs(offset - middle))} {'ahead' if offset > middle else 'behind'}",
+                "each server expires locks by its own clock, so a clock jump makes locks expire early or late",
+                "run an NTP client that slews the clock instead of stepping it",
             )
     for each in case.asked:
         if each.offset_ms is None:
@@ -283,26 +286,27 @@ def _latency(case: Case) -> Iterator[Finding]:
                 "latency",
                 "error" if p99 > timeout else "warning",
                 each.name,
-                f"is slow: p50 {format_duration(percentile(each.round_trips_ms, 50))}, p99 {format_duration(p99)}",
+                f"has high latency: p50 {format_duration(percentile(each.round_trips_ms, 50))}, "
+                f"p99 {format_duration(p99)}",
                 f"with a TTL of {format_duration(case.ttl_ms)}, a call waits up to {format_duration(timeout)} for a "
-                "reply, and the lock is valid for less time",
-                "move it nearer, check its SLOWLOG, or use a longer TTL",
+                "reply, and slow replies reduce the lock's validity",
+                "move the server closer to its clients, check SLOWLOG, or use a longer TTL",
             )
 
 
 def _rights(case: Case) -> Iterator[Finding]:
     for each in case.asked:
         if each.denied is None:
-            yield _unknown("acl", each, "ACL DRYRUN is not allowed, or does not exist (before Redis 7)")
+            yield _unknown("acl", each, "ACL DRYRUN is not allowed or not supported (it requires Redis 7)")
         elif missing := sorted(f"+{command}" for command in each.denied):
             features = [name for name, rights in ACL_PERMISSIONS.items() if set(rights.split()).intersection(missing)]
             yield Finding(
                 "acl",
                 "error" if BASIC in features else "warning",
                 each.name,
-                f"does not give the user {' '.join(missing)}",
-                f"that affects {'; '.join(features)}",
-                "add the rights with ACL SETUSER; if the user has them for certain names only, use --name",
+                f"does not grant the user {' '.join(missing)}",
+                f"these permissions are required for: {'; '.join(features)}",
+                "grant them with ACL SETUSER; if the user is restricted to a key pattern, pass a matching --name",
             )
 
 
@@ -316,17 +320,17 @@ def _commands(case: Case) -> Iterator[Finding]:
                 "commands",
                 "error",
                 each.name,
-                "does not have the command EVAL",
-                "locks need scripts, so it is not asked for locks",
-                "undo its rename-command, or use another server",
+                "does not support the EVAL command",
+                "locks require Lua scripts, so this server is not used for locking",
+                "remove the rename-command directive for EVAL, or use another server",
             )
 
 
 _WHY_TRIED = {
-    "lock": "it grants no locks",
-    "extend": "leases cannot be extended: they end with the TTL",
+    "lock": "the server cannot grant locks",
+    "extend": "leases cannot be extended, so they expire after their TTL",
     "status": "`status` and `locked` do not work",
-    "release": "locks stay until they expire",
+    "release": "locks cannot be released, so they stay held until they expire",
 }
 
 
@@ -337,36 +341,36 @@ def _trial(case: Case) -> Iterator[Finding]:
                 "test-lock",
                 "error" if step in ("lock", "release") else "warning",
                 each.name,
-                f"{step} failed: {reply}",
+                f"failed the {step} step: {reply}",
                 _WHY_TRIED[step],
-                "give the user these rights; if it has them for certain names only, use --name",
+                "check the user's ACL permissions; if the user is restricted to a key pattern, pass a matching --name",
             )
 
 
 def _encryption(case: Case) -> Iterator[Finding]:
     for each in case.servers:
         if each.is_delegated:
-            what = "rustls does not support a certificate, a key or a setting, so redis-py's client is used"
-            why = "calls are slower, waiters poll, renewals need the interpreter, and the guards cannot be used"
-            remedy = "use certificates of version 3 with a subjectAltName, signed with SHA-256 by RSA or P-256 keys"
+            what = "has a certificate, key or setting that rustls does not support, so redis-py's client is used"
+            why = "calls are slower, waiters poll, renewals need the GIL, and restart_guard and min_replicas don't work"
+            remedy = "use X.509 v3 certificates with a subjectAltName, signed with SHA-256 by an RSA or P-256 key"
             yield Finding("tls", "warning", each.name, what, why, remedy)
         if each.tls is False:
             yield Finding(
                 "tls",
                 "error",
                 each.name,
-                "its certificate is not verified",
-                "another machine on the network can pretend to be this server, and gets the password",
-                "remove ssl_cert_reqs and ssl_check_hostname, and name your CA file in ssl_ca_certs",
+                "is used without certificate verification",
+                "an attacker on the network can impersonate the server and obtain the password",
+                "remove ssl_cert_reqs and ssl_check_hostname, and set ssl_ca_certs to your CA file",
             )
         elif each.tls is None and each.is_remote:
-            what = "the password is sent without encryption" if each.login else "no encryption, and no password"
+            what = "receives the password unencrypted" if each.login else "is used without TLS or a password"
             why = (
-                "other machines on the network can read it"
+                "other machines on the network can read the password"
                 if each.login
-                else "any client can take and release every lock"
+                else "any client can acquire or release any lock"
             )
-            yield Finding("tls", "warning", each.name, what, why, "use rediss://, and a separate user")
+            yield Finding("tls", "warning", each.name, what, why, "use a rediss:// URL and a dedicated ACL user")
 
 
 def _installed(_case: Case) -> Iterator[Finding]:
@@ -381,8 +385,8 @@ def _installed(_case: Case) -> Iterator[Finding]:
             "installed",
             "error",
             None,
-            f"{other} {version} is installed, too",
-            "both install a package `redlock` and overwrite each other's files",
+            f"{other} {version} is also installed",
+            "both distributions install a `redlock` package and overwrite each other's files",
             REINSTALL,
         )
 
@@ -394,24 +398,24 @@ def _unknown(check: str, each: Facts, what: str) -> Finding:
         each.name,
         f"could not be checked: {what}",
         "",
-        f"use a user that may, or check it yourself and add --ignore {check}",
+        f"connect as a user with more permissions, or check manually and pass --ignore {check}",
     )
 
 
 CHECKS = {
-    "connectivity": Check("{each} answers", _reachable, "url"),
+    "connectivity": Check("{each} is reachable", _reachable, "url"),
     "count": Check("the number of servers is odd", _count, "url"),
     "same-server": Check("no server is listed twice", _distinct, fields=("run_id",)),
     "same-machine": Check("the servers are on different machines", _machines, "url"),
     "role": Check("{each} is a master", _role, fields=("role",)),
     "failover": Check("no replica can be promoted without its locks", _failover, fields=("connected_slaves",)),
-    "eviction": Check("no lock is evicted", _eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")),
-    "persistence": Check("no restart forgets a lock", _persistence, fields=("aof_enabled",)),
-    "clock": Check("the clock of {each} agrees with that of this machine", _clocks),
-    "latency": Check("{each} is fast enough", _latency),
-    "acl": Check("the user has the rights for every feature", _rights),
-    "commands": Check("{each} runs scripts", _commands),
-    "test-lock": Check("a test lock was taken, extended and released on {each}", _trial),
-    "tls": Check("no password is sent to another machine without encryption", _encryption, "url"),
-    "installed": Check("no other package `redlock` is installed", _installed, "url"),
+    "eviction": Check("locks cannot be evicted", _eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")),
+    "persistence": Check("locks survive a restart", _persistence, fields=("aof_enabled",)),
+    "clock": Check("{each}'s clock agrees with the local clock", _clocks),
+    "latency": Check("{each}'s latency is low enough", _latency),
+    "acl": Check("the user has the ACL permissions for every feature", _rights),
+    "commands": Check("{each} supports Lua scripts", _commands),
+    "test-lock": Check("a test lock was acquired, extended and released on {each}", _trial),
+    "tls": Check("no password is sent unencrypted to a remote host", _encryption, "url"),
+    "installed": Check("no conflicting `redlock` package is installed", _installed, "url"),
 }

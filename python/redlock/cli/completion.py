@@ -39,11 +39,11 @@ def completion(options: argparse.Namespace) -> int:
     try:
         import shtab  # noqa: PLC0415 - an extra
     except ImportError:
-        message = "completion needs shtab: pip install 'redlock-rs[completion]'"
+        message = "completion requires shtab: pip install 'redlock-rs[completion]'"
         raise ValueError(message) from None
     parser = build()
     commands = subcommands(parser)
-    commands["run"].add_argument("command", nargs=ZERO_OR_MORE, help="a program and its arguments")
+    commands["run"].add_argument("command", nargs=ZERO_OR_MORE, help="program to run, with its arguments")
     for each in (parser, *commands.values()):
         for action in each._actions:
             described: Any = action

@@ -26,7 +26,7 @@ def doctor(options: argparse.Namespace) -> int:
     """Run ``redlock doctor``."""
     unknown = set(options.ignore) - set(CHECKS)
     if unknown:
-        raise ValueError(f"--ignore: no check {min(unknown)!r}; there are {', '.join(CHECKS)}")
+        raise ValueError(f"--ignore: unknown check {min(unknown)!r}; choose from {', '.join(CHECKS)}")
     if options.read_only:
         options.ignore.append("test-lock")
     servers = gather(options)
@@ -62,7 +62,7 @@ def _format(servers: Sequence[Facts], findings: Sequence[Finding]) -> str:
         light = colorize("●" if color else each.level, _COLORS[each.level], on=color)
         whose = ("each of " if names[1:] and all(names) else "") + ", ".join(filter(None, names))
         lines.append(f"{light} {colorize(each.check, 'bold', on=color)}: {whose}{whose and ' '}{printable(each.what)}")
-        lines += [f"    {mark} {text}" for mark, text in (("why:", each.why), ("do: ", each.remedy)) if text]
+        lines += [f"    {mark} {text}" for mark, text in (("why:", each.why), ("fix:", each.remedy)) if text]
     return "\n".join(lines)
 
 

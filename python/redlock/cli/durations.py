@@ -31,8 +31,8 @@ def milliseconds(text: str) -> int:
         if text == "0":
             return 0
         if _NUMBER.fullmatch(text):
-            raise argparse.ArgumentTypeError(f"{text}: expected a duration, {text}s?")
-        raise argparse.ArgumentTypeError(f"invalid duration: {text!r} (500ms, 10s, 2m, 1h)")
+            raise argparse.ArgumentTypeError(f"{text}: missing unit; did you mean {text}s?")
+        raise argparse.ArgumentTypeError(f"invalid duration: {text!r} (examples: 500ms, 10s, 2m, 1h)")
     ms = float(found[1]) * _UNITS_MS[found[2]]
     if ms > _MAX_DAYS * _UNITS_MS["d"]:
         raise argparse.ArgumentTypeError(f"{text}: expected at most {_MAX_DAYS}d")

@@ -85,7 +85,7 @@ def unlock(options: argparse.Namespace) -> int:
     """Run ``redlock unlock``."""
     out = Output(options)
     if options.force == (options.key is not None):
-        raise ValueError("unlock needs the lock's KEY or --force, and not both")
+        raise ValueError("unlock requires either KEY or --force, but not both")
     if options.force:
         return _force(out, options)
     manager = servers.manager(options)
@@ -95,7 +95,7 @@ def unlock(options: argparse.Namespace) -> int:
     replies = votes(answers)
     if outcome.reason:
         facts = {"name": options.name, "error": "not held", "servers": replies}
-        return _lost(out, "no server held this lock with this key", facts)
+        return _lost(out, "no server held the lock with the given KEY", facts)
     out.say("ok")
     out.result({"name": options.name, "released": True, "servers": replies})
     return DONE
@@ -113,7 +113,7 @@ def _force(out: Output, options: argparse.Namespace) -> int:
             if not _confirm(f"Release {name}?"):
                 return _conflict(out, {"name": name, "error": "not confirmed"})
             if _digests(manager.status(encoded)) - _digests(status):
-                return _lost(out, "it has a new holder meanwhile", {"name": name, "error": "new holder"})
+                return _lost(out, "the lock has since changed hands", {"name": name, "error": "new holder"})
         released = manager.force_release(encoded)
     except QuorumUnavailable as error:
         return out.outage(name, error.servers)
@@ -121,7 +121,7 @@ def _force(out: Output, options: argparse.Namespace) -> int:
         out.error(str(error), name=name)
         return NOT_DONE
     if not released:
-        return _lost(out, "no server had this lock", {"name": name, "error": "not held"})
+        return _lost(out, "no server held the lock", {"name": name, "error": "not held"})
     out.say("ok")
     out.result({"name": name, "released": True, "holders": as_json(status)["holders"] if status else []})
     return DONE
@@ -149,7 +149,7 @@ def extend(options: argparse.Namespace) -> int:
         return out.outage(options.name, answers)
     facts = {"name": options.name, "error": outcome.reason, "servers": votes(answers)}
     is_taken = outcome.reason == "taken over"
-    return _lost(out, CONTENDED if is_taken else "it is not held any more", facts)
+    return _lost(out, "another client holds the lock" if is_taken else "the lock is no longer held", facts)
 
 
 def _conflict(out: Output, facts: dict[str, object]) -> int:

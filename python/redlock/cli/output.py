@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 DONE, NOT_DONE, USAGE, OUTAGE = 0, 1, 2, 3
 
-CONTENDED = "others hold it"
+CONTENDED = "the lock is already held"
 NO_MAJORITY = "cannot use a majority of the Redis servers"
 
 _COLORS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1}

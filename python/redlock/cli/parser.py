@@ -18,21 +18,21 @@ if TYPE_CHECKING:
 DEMO = "demo"
 EPILOG = """
 environment:
-    REDLOCK_URLS    the server's URL, such as redis://localhost:6379; separate several by whitespace or commas.
-                    It is used if there is no --redis and no --urls-file. Put a URL with a password here or into a
-                    file, because all users of the machine can read arguments.
-    REDLOCK_PREFIX  the default for --prefix
-    NO_COLOR        if set, there are no colours. Colours are used only on a terminal.
+    REDLOCK_URLS    server URLs, such as redis://localhost:6379, separated by whitespace or commas.
+                    Used unless --redis or --urls-file is given. Put URLs with passwords here or in a
+                    file: command-line arguments are visible to all users of the machine.
+    REDLOCK_PREFIX  default for --prefix
+    NO_COLOR        if set, disables color. Color is only used on a terminal.
 
 durations:
     500ms, 10s, 2m, 1h
 
 exit codes:
-    0 if the action succeeded
-    1 if it did not: others hold the lock, or it was not held with this key
-    2 if there was an error with the options
-    3 if Redis did not answer or rejected the client (of several servers: no usable majority)
-    `run`, `status` and `doctor` have others: see their --help
+    0  success
+    1  failure: the lock is already held, or was not held with the given KEY
+    2  usage error
+    3  Redis is unreachable or rejected the client (with several servers: no usable majority)
+    `run`, `status` and `doctor` have their own exit codes; see their --help.
 """
 
 
@@ -81,7 +81,7 @@ def build() -> Parser:
     """Return the parser of the command. ``options.function`` names the module and the function to call."""
     parser = Parser(
         prog="redlock",
-        description="Distributed locks on one Redis server, or on several independent ones.",
+        description="Distributed locks on one Redis server or several independent ones.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=EPILOG,
     )
@@ -104,17 +104,17 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
         default=default,
         action="append",
         metavar="URL",
-        help="the server's URL; repeat the option for several servers (default: REDLOCK_URLS)",
+        help="server URL; repeat for several servers (default: REDLOCK_URLS)",
     )
     suppress = argparse.SUPPRESS
     parser.add_argument(
-        "--urls-file", default=suppress, metavar="FILE", help="read URLs from a file; - means standard input"
+        "--urls-file", default=suppress, metavar="FILE", help="read server URLs from FILE, or from stdin if FILE is -"
     )
     parser.add_argument(
         "--prefix",
         default=suppress,
         metavar="TEXT",
-        help="prefix of all lock names in Redis, like prefix= in Python (default: REDLOCK_PREFIX)",
+        help="prefix for all lock names in Redis, like prefix= in Python (default: REDLOCK_PREFIX)",
     )
     parser.add_argument("--json", action="store_true", default=suppress, help="print the result as JSON")
     parser.add_argument("-v", "--verbose", action="store_true", default=suppress, help="print the debug log to stderr")
@@ -123,7 +123,7 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
         "--quiet-conflict",
         action="store_true",
         default=suppress,
-        help="do not report success, that others hold the lock, or that the command waits for it",
+        help="suppress success, lock-held and waiting messages; errors are still printed",
     )
 
 
@@ -152,7 +152,7 @@ def _add(commands: Any, name: str, function: str, short: str, text: str = "") ->
 
 
 def _add_name(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="the name of the lock")
+    parser.add_argument("name", metavar="NAME", help="lock name")
 
 
 def _add_guards(parser: argparse.ArgumentParser) -> None:
@@ -161,52 +161,54 @@ def _add_guards(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=0,
         metavar="N",
-        help="accept a lock only when N of the server's replicas have it (default: 0)",
+        help="accept a lock only after at least N of the server's replicas acknowledge it (default: 0)",
     )
     parser.add_argument(
         "--restart-guard",
         type=lambda text: durations.ttl(text) / 1000,
         default=False,
         metavar="TIME",
-        help="take no lock on a server for this time after its restart or failover: the longest TTL in use",
+        help="don't acquire locks on a server for TIME after it restarts or fails over; set this to your longest TTL",
     )
 
 
 def _add_owner(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--owner", metavar="TEXT", help="a label for the holder, which `redlock status` shows")
+    parser.add_argument("--owner", metavar="TEXT", help="label for the holder, shown by `redlock status`")
 
 
 # -- one lock ----------------------------------------------------------------------------------------------------------
 
 RUN = """
-Run a command while holding a lock. The lock is renewed while the command runs, and released when it has ended.
+Run a command while holding a lock. The lock is renewed while COMMAND runs and released when it exits.
 
-`redlock run` passes signals on to the command. If the lock is lost, because Redis does not answer or another client
-has taken it, the command and its child processes get SIGTERM shortly before the lock ends, and SIGKILL after
---kill-after. The same happens when --max-hold is over, and if `redlock run` itself is killed. Background processes
-that are still running when the command ends continue without the lock.
+Signals are forwarded to COMMAND. If the lock is lost, because Redis is unreachable or another client
+acquired the lock, COMMAND and its child processes receive SIGTERM shortly before the lock expires,
+then SIGKILL after --kill-after. The same happens when --max-hold elapses, or if `redlock run` itself
+is killed. Background processes that outlive COMMAND keep running without the lock.
 
-environment of the command:
-    REDLOCK_NAME     the name of the lock, without the prefix
-    REDLOCK_KEY      its key: the secret for `redlock extend` and `redlock unlock`
-    REDLOCK_TOKEN    its fencing token, with --fencing
-    REDLOCK_HOLDERS  who holds this lock, and the locks of each `redlock run` around this one
-    REDLOCK_URLS     the same as for `redlock run`, unless --hide-urls is set
+environment of COMMAND:
+    REDLOCK_NAME     lock name, without the prefix
+    REDLOCK_KEY      lock value: the secret KEY for `redlock extend` and `redlock unlock`
+    REDLOCK_TOKEN    fencing token, with --fencing
+    REDLOCK_HOLDERS  identifies the holder of this lock and of each enclosing `redlock run`
+    REDLOCK_URLS     inherited from `redlock run`, unless --hide-urls is given
 
 exit codes:
-    that of the command, or 128 + n if signal n ended it; 126 if it cannot be run, 127 if it cannot be found
-    75 if others hold the lock, so the command was not run (see --conflict-exit-code)
-     3 if Redis did not answer or rejected the client (of several servers: no usable majority), or gave
-       no fencing token, so the command was not run
-    76 if the lock was lost, or --max-hold was over; the command may have succeeded
-     2 if there was an error with the options
+    The exit code of COMMAND (128 + n if it was terminated by signal n), or one of these:
+      2  usage error
+      3  Redis is unreachable, rejected the client (with several servers: no usable majority) or
+         did not issue a fencing token; COMMAND was not run
+     75  the lock is already held; COMMAND was not run (see --conflict-exit-code)
+     76  the lock was lost or --max-hold elapsed; COMMAND may have succeeded
+    126  COMMAND cannot be executed
+    127  COMMAND was not found
 
 examples:
     redlock run nightly-report -- ./report.sh
     redlock run deploy --wait 10m --max-hold 1h -- ansible-playbook site.yml
     ENTRYPOINT ["redlock", "run", "leader", "--wait", "forever", "--", "/app"]  (Dockerfile)
 
-in a crontab, on each machine:
+in the crontab of each host:
     REDLOCK_URLS=redis://cache:6379
     * * * * *  /usr/local/bin/redlock run poll --min-hold 30s --quiet-conflict -- /usr/local/bin/poll
 """
@@ -226,7 +228,7 @@ def _run(commands: Any) -> None:
         "--ttl",
         type=durations.ttl,
         default=10_000,
-        help="how long Redis keeps the lock if this machine dies (default: 10s)",
+        help="how long the lock survives without renewal, for example if this host crashes (default: 10s)",
     )
     parser.add_argument(
         "-w",
@@ -234,38 +236,38 @@ def _run(commands: Any) -> None:
         type=durations.wait,
         default=0.0,
         metavar="TIME",
-        help="how long to wait for the lock; `forever` for no limit (default: 0, which tries once)",
+        help="wait up to TIME for the lock, or indefinitely with `forever` (default: 0, a single attempt)",
     )
     parser.add_argument(
-        "-n", dest="wait", action="store_const", const=0.0, help="do not wait, as in flock: the default"
+        "-n", dest="wait", action="store_const", const=0.0, help="don't wait, like flock -n (the default)"
     )
     parser.add_argument(
         "-s",
         "--shared",
         action="store_true",
-        help="take a read lock, as in flock: commands with this option run side by side, and all others run alone",
+        help="acquire a shared (read) lock, like flock -s",
     )
     parser.add_argument(
-        "--permits", type=_positive, default=1, metavar="N", help="let N commands run at a time (default: 1)"
+        "--permits", type=_positive, default=1, metavar="N", help="allow up to N concurrent holders (default: 1)"
     )
     parser.add_argument(
         "--min-hold",
         type=durations.seconds,
         metavar="TIME",
-        help="keep the name taken for this time from the start, even if the command ends earlier",
+        help="keep others out for at least TIME after acquiring, even if COMMAND exits sooner",
     )
     parser.add_argument(
         "--max-hold",
         type=durations.seconds,
         metavar="TIME",
-        help="end the command when it has held the lock for this time (default: no limit)",
+        help="terminate COMMAND once it has held the lock for TIME (default: no limit)",
     )
     parser.add_argument(
         "--kill-after",
         type=durations.seconds,
         default=5.0,
         metavar="TIME",
-        help="time between SIGTERM and SIGKILL when the lock is lost; 0 for SIGKILL at once (default: 5s)",
+        help="delay between SIGTERM and SIGKILL when the lock is lost; 0 sends SIGKILL immediately (default: 5s)",
     )
     parser.add_argument(
         "--conflict-exit-code",
@@ -273,20 +275,22 @@ def _run(commands: Any) -> None:
         type=_exit_code,
         default=75,
         metavar="N",
-        help="the exit code if others hold the lock (default: 75)",
+        help="exit code if the lock is already held (default: 75)",
     )
-    parser.add_argument("--fencing", action="store_true", help="get a fencing token, in REDLOCK_TOKEN")
+    parser.add_argument("--fencing", action="store_true", help="pass a fencing token to COMMAND in REDLOCK_TOKEN")
     _add_guards(parser)
     _add_owner(parser)
-    parser.add_argument("--hide-urls", action="store_true", help="remove REDLOCK_URLS from the command's environment")
+    parser.add_argument("--hide-urls", action="store_true", help="remove REDLOCK_URLS from COMMAND's environment")
     _add_name(parser)
 
 
 LOCK = """
-Acquire a lock and print its key: the secret that releases it. The lock ends after VALIDITY, unless it is extended.
+Acquire a lock and print its value, the secret KEY that `redlock unlock` and `redlock extend` require.
+The lock expires after VALIDITY unless it is extended.
 
-To try only once, set --retry-count=0. To wait without a limit, set --retry-count=-1. Otherwise it waits for
---retry-count times --retry-delay at most, and tries again as soon as the lock is released.
+Use --retry-count=0 for a single attempt, or --retry-count=-1 to wait indefinitely. Otherwise,
+`redlock lock` waits for at most --retry-count times --retry-delay, and retries as soon as the lock is
+released.
 
 examples:
     key=$(redlock lock nightly-report 60s) && make report; redlock unlock nightly-report "$key"
@@ -295,16 +299,16 @@ examples:
 
 
 def _lock(commands: Any) -> None:
-    parser = _add(commands, "lock", "locks.lock", "acquire a lock and print its key", LOCK)
+    parser = _add(commands, "lock", "locks.lock", "acquire a lock and print its value", LOCK)
     parser.add_argument(
-        "--retry-count", type=int, default=3, metavar="N", help="number of retries, -1 for no limit (default: 3)"
+        "--retry-count", type=int, default=3, metavar="N", help="number of retries; -1 is unlimited (default: 3)"
     )
     parser.add_argument(
         "--retry-delay",
         type=durations.bare_milliseconds,
         default=200,
         metavar="MS",
-        help="longest pause between retries; 0 means 200 (default: 200)",
+        help="maximum delay between retries; 0 means 200 (default: 200)",
     )
     _add_guards(parser)
     _add_owner(parser)
@@ -313,17 +317,20 @@ def _lock(commands: Any) -> None:
         "validity",
         type=durations.bare_ttl,
         metavar="VALIDITY",
-        help="how long Redis keeps the lock: a duration, or milliseconds",
+        help="lock TTL, as a duration or a number of milliseconds",
     )
 
 
 UNLOCK = """
 Release a lock.
 
-With --force, no key is needed. Use it only if you know that the holder is dead: if it is alive, it continues without
-the lock until it next renews or extends it. On a terminal, `redlock` asks before it releases the lock.
-It releases all permits of a semaphore; NAME::rlpermit:2 names a single one. It deletes only values that look
-like a lock. That includes those that `redlock status` shows as unverified, which may be application data.
+--force releases a lock without its KEY. Use it only if you know that the holder is dead: a live holder
+keeps running without the lock until its next renewal or extension. On a terminal, --force asks for
+confirmation.
+
+For a semaphore, --force releases all permits; pass a name such as NAME::rlpermit:2 to release just one.
+Only values that look like locks are deleted. That includes values that `redlock status` shows as
+unverified, which may be application data.
 
 examples:
     redlock unlock nightly-report "$key"
@@ -334,55 +341,63 @@ examples:
 def _unlock(commands: Any) -> None:
     parser = _add(commands, "unlock", "locks.unlock", "release a lock", UNLOCK)
     _add_name(parser)
-    parser.add_argument("key", metavar="KEY", nargs="?", help="what `redlock lock` printed; not with --force")
-    parser.add_argument("--force", action="store_true", help="release the lock without its key")
+    parser.add_argument("key", metavar="KEY", nargs="?", help="lock value printed by `redlock lock`; omit with --force")
+    parser.add_argument("--force", action="store_true", help="release the lock without its KEY")
+
+
+EXTEND = """
+Ensure that at least TTL remains on a lock. Never shortens the lock.
+
+examples:
+    redlock extend nightly-report "$key" 60s
+"""
 
 
 def _extend(commands: Any) -> None:
-    parser = _add(commands, "extend", "locks.extend", "extend a lock")
+    parser = _add(commands, "extend", "locks.extend", "extend a lock", EXTEND)
     _add_guards(parser)
     _add_name(parser)
-    parser.add_argument("key", metavar="KEY", help="what `redlock lock` printed")
+    parser.add_argument("key", metavar="KEY", help="lock value printed by `redlock lock`")
     parser.add_argument(
         "ttl",
         type=durations.bare_ttl,
         metavar="TTL",
-        help="how long Redis keeps the lock from now on: a duration, or milliseconds",
+        help="keep the lock for at least this long from now, as a duration or a number of milliseconds",
     )
 
 
 STATUS = """
-Show who holds a lock, or the permits of a semaphore, since when, and how many processes wait for it.
+Show who holds a lock or a semaphore's permits, since when, and how many processes are waiting.
 
-The key of the lock is not shown, because any client that knows it can release the lock.
+The lock value is not shown, because any client that knows the value can release the lock.
 
 exit codes:
-    0 if the lock, or a permit of the semaphore, is held
-    1 if it is free
-    2 if there was an error with the options
-    3 if Redis did not answer or rejected the client (of several servers: no usable majority)
+    0  the lock, or at least one permit of the semaphore, is held
+    1  the lock is free
+    2  usage error
+    3  Redis is unreachable or rejected the client (with several servers: no usable majority)
 """
 
 
 def _no_url(text: str) -> str:
     """Refuse a server's URL in place of a name. The answer would be that no such lock is held."""
     if re.match(r"(redis|valkey|unix)[+\w]*://", text):
-        raise argparse.ArgumentTypeError("expected a name, not a URL: give each server as --redis URL")
+        raise argparse.ArgumentTypeError("expected a lock name, not a URL; pass servers with --redis URL")
     return text
 
 
 def _status(commands: Any) -> None:
     parser = _add(commands, "status", "status.status", "show who holds a lock, and since when", STATUS)
-    parser.add_argument("name", type=_no_url, metavar="NAME", help="the name of the lock")
+    parser.add_argument("name", type=_no_url, metavar="NAME", help="lock name")
 
 
 # -- all of them -------------------------------------------------------------------------------------------------------
 
 LIST = """
-List the locks that are held, the oldest first.
+List held locks, oldest first.
 
-SCAN goes through all keys in Redis, and the beginning of each string whose name matches is read. So give a
-pattern if Redis also has other data.
+Pass a pattern on a shared database: listing scans every key with SCAN, and reads the start of each
+string whose name matches.
 
 examples:
     redlock list 'orders:*'
@@ -392,32 +407,33 @@ examples:
 
 def _positive(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text}: expected a number from 1")
+        raise argparse.ArgumentTypeError(f"{text}: expected a positive integer")
     return int(text)
 
 
 def _list(commands: Any) -> None:
-    parser = _add(commands, "list", "status.list_locks", "list the locks that are held", LIST)
+    parser = _add(commands, "list", "status.list_locks", "list held locks", LIST)
     parser.add_argument(
         "pattern",
         nargs="?",
         type=_no_url,
         default="*",
         metavar="PATTERN",
-        help="which names, with * ? [abc] (default: all)",
+        help="glob pattern for lock names (default: *)",
     )
 
 
 DOCTOR = """
-Find settings of Redis that can break locks in production, and say what to do about each.
+Check for Redis settings that can break locks in production, and suggest a fix for each problem.
 
-It reads INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. Unless --read-only is set, it also takes a test lock, and
-tries the user's rights on a test key. If it is not allowed to read something, it reports that as `unknown`.
+The doctor runs INFO, CONFIG GET, TIME, ACL DRYRUN and COMMAND INFO. Unless --read-only is given, it
+also acquires a test lock and tests the user's ACL permissions on a test key. A check is reported as
+`unknown` if the server does not allow a command that the check needs.
 
 exit codes:
-    0 if it found no problem
-    1 if there are warnings, or it could not check something
-    2 if something is wrong, or there was an error with the options
+    0  no problems found
+    1  a check reported a warning or could not be run
+    2  a check reported an error, or the options are invalid
 
 examples:
     redlock doctor redis://localhost:6379
@@ -426,23 +442,21 @@ examples:
 
 
 def _doctor(commands: Any) -> None:
-    parser = _add(commands, "doctor", "doctor.doctor", "find settings that can break locks in production", DOCTOR)
-    parser.add_argument("urls", nargs="*", metavar="URL", help="the server's URL, or several (default: see --redis)")
+    parser = _add(commands, "doctor", "doctor.doctor", "check for settings that can break locks in production", DOCTOR)
+    parser.add_argument("urls", nargs="*", metavar="URL", help="server URLs (default: see --redis)")
     parser.add_argument(
         "--ttl",
         type=durations.ttl,
         default=10_000,
-        help="the TTL that you will use; round trips are compared with it (default: 10s)",
+        help="lock TTL that you plan to use, for the latency check (default: 10s)",
     )
     parser.add_argument(
         "--name",
         default="redlock-doctor",
-        help="name of the test lock; a random ending is added (default: redlock-doctor)",
+        help="name of the test lock; a random suffix is appended (default: redlock-doctor)",
     )
-    parser.add_argument("--read-only", action="store_true", help="write no test lock and no test key")
-    parser.add_argument(
-        "--ignore", action="append", default=[], metavar="CHECK", help="leave out the findings of this check"
-    )
+    parser.add_argument("--read-only", action="store_true", help="don't write a test lock or a test key")
+    parser.add_argument("--ignore", action="append", default=[], metavar="CHECK", help="skip CHECK; can be repeated")
     parser.add_argument(
         "--samples", type=_positive, default=50, metavar="N", help="number of round trips to measure (default: 50)"
     )
@@ -450,14 +464,14 @@ def _doctor(commands: Any) -> None:
 
 def _demo(commands: Any) -> None:
     # The demo reads its own arguments, --help among them.
-    demo = commands.add_parser("demo", add_help=False, help="run five real servers, and break two of them")
+    demo = commands.add_parser("demo", add_help=False, help="run locks on five local servers while two of them fail")
     demo.set_defaults(function=DEMO)
 
 
 COMPLETION = """
-Print a script that completes the arguments of redlock.
+Print a shell completion script for redlock.
 
-It needs shtab: pip install 'redlock-rs[completion]'
+Requires shtab: pip install 'redlock-rs[completion]'
 
 examples:
     redlock completion bash > ~/.local/share/bash-completion/completions/redlock
@@ -467,7 +481,7 @@ examples:
 
 
 def _completion(commands: Any) -> None:
-    parser = _add(commands, "completion", "completion.completion", "print a completion script for a shell", COMPLETION)
+    parser = _add(commands, "completion", "completion.completion", "print a shell completion script", COMPLETION)
     parser.add_argument("shell", choices=["bash", "zsh", "fish"])
 
 

@@ -1,6 +1,6 @@
 """The advice for an installation that redlock-py has overwritten. This must work there, so it imports nothing."""
 
 REINSTALL = (
-    "run `pip uninstall redlock-py redlock redlock-rs`, and install redlock-rs again. "
-    'If another package requires redlock-py, see "Packages that require redlock-py" in the guide to migrating'
+    "run `pip uninstall redlock-py redlock redlock-rs`, then reinstall redlock-rs. "
+    'If another package requires redlock-py, see "Packages that require redlock-py" in the migration guide'
 )

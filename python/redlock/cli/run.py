@@ -41,10 +41,10 @@ def run(options: argparse.Namespace) -> int:
     """
     out = Output(options)
     if os.name != "posix":
-        out.error("run ends a command with all its processes, which works only on Linux and macOS, and in WSL")
+        out.error("run requires POSIX process groups, so it works only on Linux, macOS and WSL")
         return USAGE
     if options.urls_file == servers.STDIN:
-        out.error("--urls-file=- and run both want standard input")
+        out.error("--urls-file=- cannot be used with run, because COMMAND inherits standard input")
         return USAGE
     if options.shared and (options.permits > 1 or options.fencing or options.min_hold is not None):
         out.error("--shared cannot be combined with --permits, --fencing or --min-hold")
@@ -97,9 +97,9 @@ def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = Fa
     with suppress(QuorumUnavailable):
         if (around or by_name) and (status := manager.status(servers.lock_name(options))):
             if any(each.digest in around for each in status.holders):
-                return "held by the `redlock run` around this one"
+                return "held by an enclosing `redlock run`"
             if by_name and (holders := [each for each in status.holders if each.permit <= options.permits]):
-                return describe_holder(holders[0]) + (", and by others" if holders[1:] else "")
+                return describe_holder(holders[0]) + (", among others" if holders[1:] else "")
     return CONTENDED
 
 
@@ -110,7 +110,7 @@ def _refused(out: Output, manager: Redlock, options: argparse.Namespace, error: 
         return int(options.conflict_exit_code)
     if not isinstance(error, FencingUnavailable):
         return out.outage(options.name, error.servers)
-    out.error("no fencing tokens", error.servers, name=options.name)
+    out.error("fencing tokens are unavailable", error.servers, name=options.name)
     return OUTAGE
 
 
@@ -177,7 +177,7 @@ def _wait_for_rest(command: Command, signals: Signals, kill_at: float) -> None:
 
 def _report_foreign(out: Output, command: Command, name: str) -> None:
     if command.is_foreign():
-        out.warn(f"error: {name}: processes of another user continue without the lock: use `sudo redlock run`")
+        out.warn(f"error: {name}: another user's processes are still running without the lock; use `sudo redlock run`")
 
 
 def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
@@ -198,8 +198,8 @@ def _verdict(out: Output, lease: Lease, options: argparse.Namespace, held_since:
     # The lease ends a little before `max_hold` is over, by a third of the TTL at most.
     longest = inf if options.max_hold is None else options.max_hold
     if reason == "expired" and now() > held_since + longest - min(options.ttl / 1000, longest) / 3:
-        reason = "--max-hold is over"
+        reason = "--max-hold elapsed"
     code = as_in_shells(code)
-    out.warn(f"error: {options.name}: the lock was lost ({reason}); the command ended with {code}")
+    out.warn(f"error: {options.name}: the lock was lost ({reason}); the command exited with code {code}")
     out.result({"name": options.name, "error": "lost", "reason": reason, "exit_code": code, "lost": reason})
     return LOST

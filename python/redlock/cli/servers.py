@@ -23,7 +23,8 @@ _SCHEMES = (
     *("redis+sentinel", "rediss+sentinel", "valkey+sentinel", "valkeys+sentinel"),
 )
 _UNREADABLE = (
-    "its login, host or port cannot be read; in a login, a blank is %20, a comma %2C, / %2F, ? %3F, # %23, @ %40"
+    "cannot parse the credentials, host or port; percent-encode special characters in credentials "
+    "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40)"
 )
 # The beginnings of Python's error messages that quote a part of a URL.
 _QUOTING = ("Port ", "Invalid IPv6", "netloc ", "'utf-8'")
@@ -46,10 +47,10 @@ def _given_urls(options: argparse.Namespace) -> list[str]:
         return _from_file(options.urls_file)
     text = os.environ.get("REDLOCK_URLS")
     if text is None:
-        raise ValueError("no servers: set REDLOCK_URLS, or give --redis URL for each of them, or --urls-file FILE")
+        raise ValueError("no servers configured: set REDLOCK_URLS, or pass --redis URL or --urls-file FILE")
     found = split_urls(text)
     if not found:
-        raise ValueError("REDLOCK_URLS is set, but names no server")
+        raise ValueError("REDLOCK_URLS is set but contains no URLs")
     return found
 
 
@@ -60,7 +61,7 @@ def _from_file(path: str) -> list[str]:
         raise ValueError(f"--urls-file: {error.strerror}") from None  # without the path: it may be a URL by mistake
     found = [url for line in text.splitlines() if not line.lstrip().startswith("#") for url in split_urls(line)]
     if not found:
-        raise ValueError(f"--urls-file: no URL in {path}")
+        raise ValueError(f"--urls-file: no URLs in {path}")
     return found
 
 
@@ -97,7 +98,7 @@ def checked(given: list[str]) -> list[str]:
 def _mistake(url: str) -> str | None:
     scheme, _, rest = url.partition("://")
     if scheme not in _SCHEMES:
-        return f"its scheme is none of {', '.join(_SCHEMES)}"
+        return f"unsupported URL scheme; expected one of {', '.join(_SCHEMES)}"
     place = re.split("[/?#]", rest)[0]
     if not scheme.endswith("unix") and "@" in rest[len(place) :].partition("=")[0]:
         return _UNREADABLE
@@ -106,7 +107,7 @@ def _mistake(url: str) -> str | None:
     except Warning as warning:
         text = str(warning)
         if "unexpected keyword argument" in text:
-            return "it has an option that is not known"
+            return "unknown option in the URL"
         return _UNREADABLE if text.startswith(_QUOTING) else text
     return None
 
