@@ -30,7 +30,7 @@ def frames() -> list[str]:
         except OSError:  # on Linux, this means that the terminal was closed
             pass
     if demo.returncode:
-        raise SystemExit(f"the demo failed: exit status {demo.returncode}")
+        raise SystemExit(f"the demo failed: exit code {demo.returncode}")
     return NEXT_FRAME.split(written.decode())
 
 

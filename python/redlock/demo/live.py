@@ -18,7 +18,7 @@ STATES = {
     "up": Text("● up", "green"),
     "down": Text("✖ killed", "bold red"),
     "frozen": Text("❄ frozen", "bold cyan"),
-    "starting": Text("◌ starts", "yellow"),
+    "starting": Text("◌ init", "yellow"),
 }
 WORKERS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 WIDTH = 80
@@ -79,14 +79,14 @@ class LiveView:
         return table
 
     def _lock_table(self) -> Table:
-        table = _table("lock", "holder", ">hand-overs")
+        table = _table("lock", "holder", ">  handoffs")
         for lock, section in sorted(self._score.last.items()):
             holder = Text(f"worker {section.worker}", WORKERS[section.worker % len(WORKERS)])
             table.add_row(lock, holder, str(self._score.hand_overs[lock]))
         return table
 
     def _phase_table(self) -> Table:
-        table = _table("phase", ">sections", ">lock+unlock p50", ">p99", ">hand-over ms")
+        table = _table("phase", ">sections", ">lock+unlock p50", ">p99", ">  handoff ms")
         now = self._score.phases.index(self._score.phase)
         for number, phase in enumerate(self._score.phases):
             if number > now:

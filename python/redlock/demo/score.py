@@ -22,11 +22,11 @@ class Step(NamedTuple):
 # The second server stays down for two steps, which is longer than any ttl. If it came back without its data while locks
 # that it had granted are still held, it could grant them again. This applies to every implementation of Redlock.
 STEPS = (
-    Step("five servers, all up", "all five up", lambda _: None),
-    Step("server 2 is killed (SIGKILL); its locks are gone", "one killed", lambda servers: servers[1].kill()),
-    Step("server 4 is frozen (SIGSTOP); it will never answer", "one killed, one frozen", lambda m: m[3].freeze()),
-    Step("server 2 is started again, empty", "one back, one frozen", lambda servers: servers[1].start()),
-    Step("server 4 goes on (SIGCONT)", "all five up again", lambda servers: servers[3].thaw()),
+    Step("all five servers are up", "all five up", lambda _: None),
+    Step("server 2 is killed (SIGKILL) and loses its locks", "one killed", lambda servers: servers[1].kill()),
+    Step("server 4 is frozen (SIGSTOP) and stops responding", "one killed, one frozen", lambda m: m[3].freeze()),
+    Step("server 2 restarts with no data", "one back, one frozen", lambda servers: servers[1].start()),
+    Step("server 4 resumes (SIGCONT)", "all five up again", lambda servers: servers[3].thaw()),
 )
 
 
@@ -87,8 +87,8 @@ class Score:
         """Return the result in one sentence."""
         idle = [phase.title for phase in self.phases if not phase.sections]
         sections, hand_overs = self.sections.total(), self.hand_overs.total()
-        text = f"{sections} critical sections, {hand_overs} hand-overs, {self.overlaps} overlaps"
-        return text + (f"; no work was done with {', '.join(idle)}" if idle else "")
+        text = f"{sections} critical sections, {hand_overs} handoffs, {self.overlaps} overlaps"
+        return text + (f"; no progress with {', '.join(idle)}" if idle else "")
 
 
 class View(Protocol):
@@ -130,4 +130,4 @@ class PlainView:
     def _conclude(self) -> None:
         if self._shown is not None:
             sections, p50, p99, hand_over = self._shown.row()
-            print(f"         {sections} sections; lock+unlock p50 {p50}, p99 {p99} ms; hand-over p50 {hand_over} ms")
+            print(f"         {sections} sections; lock+unlock p50 {p50}, p99 {p99} ms; handoff p50 {hand_over} ms")

@@ -126,7 +126,7 @@ def running_servers(binary: str, directory: Path, count: int = SERVERS) -> Itera
         deadline = time.monotonic() + START_TIMEOUT
         while not all(server.reading.state == "up" for server in servers):
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{binary}: not all of {count} servers answered within {START_TIMEOUT:g} s")
+                raise TimeoutError(f"{binary}: not all {count} servers started within {START_TIMEOUT:g} s")
             time.sleep(0.02)
             read(servers)
         yield servers
