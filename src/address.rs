@@ -1,44 +1,44 @@
-//! Where a server listens, and how a connection to it is kept alive.
+//! Server addresses and TCP keepalive settings.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Where a server listens.
+/// The address of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
-    /// TCP to a name or an IP address.
+    /// A TCP endpoint.
     Tcp {
-        /// A DNS name or an IP address, IPv6 without brackets.
+        /// A DNS name or an IP address. IPv6 addresses have no brackets.
         host: String,
         /// The TCP port.
         port: u16,
     },
     /// A Unix domain socket.
     Unix(PathBuf),
-    /// The address of the master that sentinels name.
+    /// A master whose current address is discovered through Redis Sentinel.
     Sentinel {
-        /// What the sentinels call the master.
+        /// The service name under which the sentinels monitor the master.
         service: String,
-        /// Host and port of each sentinel.
+        /// The host and port of each sentinel.
         sentinels: Vec<(String, u16)>,
     },
-    /// Only a client of the caller reaches it. This is its name in logs.
+    /// A server that is only reachable through a caller-supplied client. The string identifies the server in logs.
     Client(String),
 }
 
-/// TCP keep-alive, off by default as in redis-py.
+/// TCP keepalive settings. Keepalive is off by default, as in redis-py.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Keepalive {
     /// Whether to probe idle connections.
     pub enabled: bool,
-    /// How long a connection is idle before the first probe.
+    /// How long a connection must be idle before the first probe.
     pub idle: Option<Duration>,
-    /// The time between two probes.
+    /// The interval between probes.
     pub interval: Option<Duration>,
-    /// How many probes may stay without an answer before the connection is closed.
+    /// How many probes may go unanswered before the connection is closed.
     pub count: Option<u32>,
-    /// How long sent data may stay without an acknowledgement, in milliseconds. Only on Linux.
+    /// How long sent data may remain unacknowledged, in milliseconds. Linux only.
     pub user_timeout: Option<u32>,
 }
 

@@ -1,10 +1,10 @@
-//! Random pauses, so that clients that have failed together do not try again together.
+//! Jitter for retry delays, so that clients that failed together do not retry together.
 
 use std::time::Duration;
 
 use rand::{Rng, RngExt};
 
-/// A random duration between half of `delay` and `delay`.
+/// Returns a random duration between `delay / 2` and `delay`, inclusive.
 pub fn jittered(delay: Duration, random: &mut impl Rng) -> Duration {
     delay.mul_f64(random.random_range(0.5..=1.0))
 }

@@ -1,56 +1,57 @@
-//! Time that cannot be set, and that goes on while the machine is suspended.
+//! A monotonic clock that keeps running while the machine is suspended.
 
 use std::time::{Duration, SystemTime};
 
 use crate::os;
 
-/// A point in time on a [`Clock`]. Only the difference of two instants has a meaning.
+/// A point in time on a [`Clock`]. Only the difference between two instants is meaningful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(Duration);
 
 impl Instant {
-    /// An instant that never comes.
+    /// The latest representable instant, used as a deadline that is never reached.
     pub const NEVER: Self = Self::from_zero(Duration::MAX);
 
-    /// The instant that is `since` after the clock's zero.
+    /// Returns the instant `since` after the clock's zero.
     #[must_use]
     pub const fn from_zero(since: Duration) -> Self {
         Self(since)
     }
 
-    /// The time from the clock's zero to this instant.
+    /// Returns the time from the clock's zero to this instant.
     #[must_use]
     pub const fn since_zero(self) -> Duration {
         self.0
     }
 
-    /// The time from `earlier` to this instant, or zero if `earlier` is later.
+    /// Returns the time from `earlier` to this instant, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The instant that is `lead` earlier, but not before the clock's zero.
+    /// Returns this instant minus `lead`, saturating at the clock's zero.
     #[must_use]
     pub const fn before(self, lead: Duration) -> Self {
         Self(self.0.saturating_sub(lead))
     }
 
-    /// The instant that is `delay` later, but not after the last one that can be represented.
+    /// Returns this instant plus `delay`, saturating at [`Self::NEVER`].
     #[must_use]
     pub const fn after(self, delay: Duration) -> Self {
         Self(self.0.saturating_add(delay))
     }
 }
 
-/// What the engine reads the time from. The simulation has its own.
+/// The engine's time source. The simulation substitutes a virtual clock.
 pub trait Clock {
-    /// The time now. It never goes back.
+    /// Returns the current time, which never decreases.
     fn now(&self) -> Instant;
 }
 
-/// The time since the machine was started, with the time in which it was suspended: the keys in Redis expire while a
-/// laptop or a virtual machine is suspended.
+/// A clock that measures the time since boot, including time spent suspended.
+///
+/// Suspended time must count, because Redis keys keep expiring while a laptop or virtual machine is suspended.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
@@ -60,9 +61,9 @@ impl Clock for BootClock {
     }
 }
 
-/// The wall clock: the time since 1970. It may be set at any time, so it is no more than a hint.
+/// Returns the wall-clock time since the Unix epoch. The wall clock can jump, so use this value only as a hint.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "no more than a hint")]
+#[expect(clippy::disallowed_methods, reason = "used only as a hint")]
 pub fn since_epoch() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

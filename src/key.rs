@@ -1,28 +1,34 @@
-//! The key of a lock: 22 random letters and digits, as in redlock-py, but from the operating system's generator. The
-//! key of a lease also records its holder.
+//! Lock values, which the code calls *keys*, as redlock-py does.
+//!
+//! A lock value is 22 random letters and digits, as in redlock-py, but comes from the operating system's random number
+//! generator. The lock value of a lease also identifies the holder.
 
 use std::time::Duration;
 
-/// The length of a key in bytes.
+/// The length of a [`Key`] in bytes.
 pub const KEY_LEN: usize = 22;
 
-/// The value of a lock on every master. It proves who holds the lock: it has 131 random bits, which cannot be guessed.
+/// The random value that every master stores under the lock's name. With 131 random bits, the value is unguessable and
+/// serves as proof of ownership.
 pub type Key = [u8; KEY_LEN];
 
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// The beginning of the record of a holder.
+/// Marks the start of the holder information in a lock value.
 const TAG: &[u8] = b"redlock/";
 
-/// The part of a key that names its holder: `[owner:]redlock/host/pid/`. `redlock._core.status` reads it.
+/// Builds the prefix that identifies the holder in a lock value: `[owner:]redlock/host/pid/`.
+///
+/// `redlock._core.status` parses this format.
 #[must_use]
 pub fn holder(owner: &[u8], host: &str, pid: u32) -> Vec<u8> {
     let host = host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !".-".contains(letter), "_");
     [owner, if owner.is_empty() { b"" } else { b":" }, TAG, format!("{host}/{pid}/").as_bytes()].concat()
 }
 
-/// The key for a `holder` that asks at this time: the holder, the milliseconds since 1970, `/` and the `unique` part.
-/// Without a holder it is only the latter, as in redlock-py.
+/// Builds a lock value from the `holder` prefix, the Unix time in milliseconds, `/` and the `unique` part.
+///
+/// If `holder` is empty, returns only `unique`, as in redlock-py.
 #[must_use]
 pub fn with_holder(holder: &[u8], since_epoch: impl FnOnce() -> Duration, unique: &[u8]) -> Vec<u8> {
     if holder.is_empty() {
@@ -31,22 +37,23 @@ pub fn with_holder(holder: &[u8], since_epoch: impl FnOnce() -> Duration, unique
     [holder, format!("{}/", since_epoch().as_millis()).as_bytes(), unique].concat()
 }
 
-/// Whether a value is worth a closer look in a search for locks.
+/// Returns whether `value` looks like a lock value. Used to filter candidates when scanning for locks.
 #[must_use]
 pub fn may_be_key(value: &[u8]) -> bool {
     value.len() == KEY_LEN && value.iter().all(u8::is_ascii_alphanumeric)
         || value.windows(TAG.len()).any(|at| at == TAG)
 }
 
-/// Makes a key with random bytes from `fill`, which must be the operating system's generator. redlock-py uses Python's
-/// `random`: there, two workers that both call `random.seed(42)` have the same keys.
+/// Generates a lock value from the random bytes of `fill`, which must be the operating system's generator.
+///
+/// redlock-py uses Python's `random` instead, so two workers that both call `random.seed(42)` generate the same values.
 pub fn generate(mut fill: impl FnMut(&mut [u8])) -> Key {
     let mut key = [0; KEY_LEN];
     let mut filled = 0;
     while filled < KEY_LEN {
         let mut bytes = [0; 32];
         fill(&mut bytes);
-        // Two of the 64 values are not used, so that each of the 62 characters is equally likely.
+        // Discard two of the 64 possible values, so that all 62 characters are equally likely.
         let letters = bytes.iter().filter_map(|byte| ALPHABET.get(usize::from(byte & 63)));
         for (slot, &letter) in key[filled..].iter_mut().zip(letters) {
             *slot = letter;

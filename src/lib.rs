@@ -1,17 +1,18 @@
 //! Redlock: a distributed lock over N independent Redis masters.
 //!
-//! The algorithm (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>), as
-//! `engine/round.rs` runs it:
+//! `engine/round.rs` implements the
+//! [Redlock algorithm](https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/):
 //!
-//! 1. read the clock;
-//! 2. send `SET resource key NX PX ttl` to every master at once;
-//! 3. read the replies as they arrive; the lock is held as soon as a majority has replied `OK`
-//!    and `ttl − elapsed − drift > 0`, which is its validity ([`quorum`]);
-//! 4. otherwise release on every master, pause for a random time ([`backoff`]) and try again with a new key ([`key`]);
-//! 5. to release, delete the key on every master if its value is still ours ([`wire::script`]).
+//! 1. Read the clock.
+//! 2. Send `SET resource value NX PX ttl` to all masters in parallel.
+//! 3. Process the replies as they arrive. The lock is acquired as soon as a majority has replied `OK`, provided that
+//!    the validity, `ttl − elapsed − drift`, is positive ([`quorum`]).
+//! 4. Otherwise, release on every master, wait for a random delay ([`backoff`]), and retry with a new lock value
+//!    ([`key`]).
+//! 5. To release, delete the key on every master where the value is still ours ([`wire::script`]).
 //!
-//! The engine never blocks, never sleeps and never starts a thread: it says which descriptors and which instant it is
-//! waiting for ([`engine::Session`]), and a [`host`] does the waiting.
+//! The engine never blocks, sleeps or starts a thread. An [`engine::Session`] reports the file descriptors and the
+//! deadline to wait for, and a [`host`] does the waiting.
 
 pub mod address;
 pub mod backoff;

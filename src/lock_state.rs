@@ -1,13 +1,14 @@
-//! The lock that one attempt asks for, and what is known about it at each master.
+//! The lock requested by one attempt, and what is known about that lock on each master.
 //!
-//! These rules keep the commands on different connections from conflicting:
+//! Three rules keep commands on different connections from conflicting:
 //!
-//! - A release never overtakes its `SET`. While a master has not answered the `SET`, it gets the release over the
-//!   same connection. If another thread or an event loop is using this connection, the release waits for the answer.
-//! - A released lock is not sent to any other master.
-//! - A release never undoes an extension. When a connection is closed, each `SET` without an answer is followed by
-//!   its release. But an extension over another connection may have found the lock on that master, and counted the
-//!   master for its quorum. Whichever came first wins: either the master is not counted, or the release is not sent.
+//! - A release never overtakes its `SET`. Until a master has replied to the `SET`, the release is sent on the same
+//!   connection. If another thread or an event loop is using that connection, the release waits for the reply.
+//! - A released lock is not sent to any more masters.
+//! - A release never undoes an extension. When a connection is closed, each unanswered `SET` is *withdrawn* by sending
+//!   a release after it. However, an extension on another connection may have found the lock on that master and counted
+//!   the master toward a quorum. Whichever comes first wins: either the master is not counted, or the release is not
+//!   sent.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,30 +21,31 @@ use crate::runtime::lock;
 use crate::wire::mode::Mode;
 use crate::wire::script::{CompareAndDelete, Release, UnlockScript};
 
-/// The lock that one attempt asks for, and what is needed to release it. All sessions that work on this lock share it.
+/// The lock requested by one attempt, with everything needed for the release. Shared by all sessions that work on the
+/// lock.
 #[derive(Debug)]
 pub struct LockState {
-    /// The resources, one or several that are locked together: the keys in Redis.
+    /// The Redis keys to lock: one resource, or several that are locked together.
     pub resources: Vec<Vec<u8>>,
-    /// The value of each of them, which proves who holds the lock.
+    /// The lock value, which is stored under each resource and proves ownership.
     pub key: Vec<u8>,
-    /// Whether an overridden `get_unique_id` has made the key, so that others may use it, too.
+    /// Whether the lock value came from an overridden `get_unique_id`, and so may not be unique.
     pub has_custom_key: bool,
-    /// How it is held.
+    /// Whether the lock is exclusive or shared.
     pub mode: Mode,
-    /// The script that releases it.
+    /// The script that releases the lock.
     pub script: Arc<UnlockScript>,
-    /// The pool of the masters that `state` is about, if that is known.
+    /// The pool whose masters `state` describes. Set by `in_pool`, and `None` if unknown.
     pool: Option<PoolId>,
     state: Mutex<State>,
     release_progress: Notify,
 }
 
-/// Tells the masters of one pool from those of another.
+/// Identifies a pool, because a master's index is only meaningful within one pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolId(pub u64);
 
-/// Each default is a new id.
+/// Each call to `default` returns a new, unique ID.
 impl Default for PoolId {
     fn default() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(1);
@@ -51,25 +53,25 @@ impl Default for PoolId {
     }
 }
 
-/// What is known about a lock as a whole.
+/// The state of a lock across all masters.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Status {
     phase: Phase,
-    /// The key is in use for another lock. Nothing is done for this one any more.
+    /// Set when the lock value is reused for another lock, and never cleared. All work on this lock then stops.
     pub is_superseded: bool,
-    /// A release is on its way to a master, although the holder has not begun one.
+    /// Set when a withdrawal is sent to a master before the holder has begun a release. Cleared when a release begins.
     pub has_withdrawal: bool,
-    /// How often a release has begun. The loss of a lease counts as one, too.
+    /// How many times a release has begun. Losing a lease also counts as a release.
     pub releases: usize,
-    /// When its validity ends, if it is granted and that is known.
+    /// When the validity ends. `None` until a quorum has granted or extended the lock.
     pub until: Option<Instant>,
-    /// When a quorum last said that it has the lock.
+    /// When a quorum last confirmed the lock.
     pub confirmed_at: Instant,
-    /// The end of `min_hold`. Until then, a release leaves the name taken.
+    /// When `min_hold` ends. A release before this instant leaves the resources locked until then.
     pub taken_until: Instant,
 }
 
-/// A lock only moves down this list.
+/// The phase of a lock, which only advances in declaration order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     #[default]
@@ -78,48 +80,48 @@ enum Phase {
     Releasing,
 }
 
-/// What changes a [`Status`].
+/// An event that changes a [`Status`].
 #[derive(Debug, Clone, Copy)]
 pub enum LockEvent {
-    /// A quorum has the lock at the first instant. It is valid at least until the second.
+    /// A quorum confirmed the lock at the first instant. The lock is valid until at least the second.
     Confirmed(Instant, Instant),
-    /// It is valid at least until then.
+    /// The lock is valid until at least this instant.
     Extended(Instant),
-    /// A quorum has lost it, perhaps because another process has released it.
+    /// A quorum no longer has the lock, possibly because another process released it.
     Lost,
-    /// From now on, a release leaves it on the masters until then.
+    /// From now on, a release leaves the resources locked until this instant.
     TakenUntil(Instant),
-    /// Its release begins.
+    /// A release is starting.
     ReleaseBegun,
-    /// Its key is about to be used for another lock: no release of this one may be sent any more.
+    /// The lock value is about to be reused for another lock, so no more releases may be sent for this one.
     Superseded,
 }
 
-/// What is known about a lock at one master.
+/// The state of a lock on one master.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MasterState {
-    /// The master cannot have the lock, since it was never sent there.
+    /// Set while the lock is known never to have been sent to this master. Cleared by `Sent`.
     is_untouched: bool,
-    /// How many commands that take the lock have no answer yet, in all sessions.
+    /// The number of unanswered acquire commands, across all sessions.
     unanswered: usize,
-    /// Whether the read before the release has found the lock, if it was answered.
+    /// Whether the read before the release found the lock. `None` until that read is answered, and after `Demoted`.
     read: Option<bool>,
     presence: Presence,
     decision: Option<Decision>,
-    /// For each [`Need`], whether a repair is queued.
+    /// Whether a repair is queued, indexed by [`Need`].
     queued_repairs: [bool; 2],
 }
 
-/// What a repair gives to a master. An extension cannot stand in for the lock, since it sets no key.
+/// What a repair sends to a master. An extension cannot substitute for the lock, because extensions never create a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
     /// The lock itself.
     Lock,
-    /// An extension, if it has the lock.
+    /// An extension, which only takes effect if the master has the lock.
     Extension,
 }
 
-/// What a master's last answer says about a lock.
+/// What a master's most recent reply showed about a lock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Presence {
     #[default]
@@ -128,63 +130,65 @@ enum Presence {
     Released,
 }
 
-/// A connection that is given up sends the release of each lock that has no answer on it. Before that, an extension
-/// over another connection may find the lock at the same master, and count it for its quorum. Whichever comes first
-/// excludes the other.
+/// The outcome of the race between a withdrawal and an extension on one master.
+///
+/// An abandoned connection sends a release for each unanswered acquire command. Before that, an extension on another
+/// connection may find the lock on the same master and count that master toward a quorum. Whichever comes first rules
+/// out the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
     Counted,
     Withdrawn,
 }
 
-/// What changes a [`MasterState`]. If an event is refused, the caller must not act on it.
+/// An event that changes a [`MasterState`]. If an event is rejected, the caller must not act on it.
 #[derive(Debug, Clone, Copy)]
 pub enum MasterEvent {
-    /// A command that takes the lock is about to be sent. Refused if the lock is lost, or its holder has let go.
+    /// An acquire command is about to be sent. Rejected if the lock is lost or a release has begun.
     Sent,
-    /// Such a command was answered, or will not be.
+    /// An acquire command was answered, or never will be.
     Answered,
-    /// The master has granted the lock. Refused after `Withdrawn`.
+    /// The master granted the lock. Rejected after `Withdrawn`.
     Granted,
-    /// The master has extended the lock, and the holder is to rely on that. Refused after `Withdrawn`.
+    /// The master extended the lock, and the holder will rely on that extension. Rejected after `Withdrawn`.
     Extended,
-    /// A release that the holder did not ask for is about to be sent. Refused after `Extended`.
+    /// A release that the holder did not request is about to be sent. Rejected after `Extended`.
     Withdrawn,
-    /// A repair has found the lock there, or has put it there.
+    /// A repair found or set the lock on the master.
     Found,
-    /// The master has not confirmed an extension.
+    /// The master did not confirm an extension.
     Unconfirmed,
-    /// The master has lost the lock, so the holder no longer relies on it there.
+    /// The master lost the lock, so the holder no longer relies on this master.
     Missing,
-    /// A repair is to make the master get or keep the lock. Refused if there is such a repair already.
+    /// A repair is being queued to set or extend the lock on the master. Rejected if the same kind is already queued.
     RepairQueued(Need),
-    /// That repair has ended.
+    /// The queued repair of this kind finished.
     RepairEnded(Need),
-    /// The master has turned out to be a replica, so its read confirms nothing.
+    /// The master turned out to be a replica, so the read before the release proves nothing.
     Demoted,
-    /// The master has confirmed the release.
+    /// The master confirmed the release.
     Released,
 }
 
-/// How a command that releases one resource has ended. Of several such commands, the result that is last here counts.
+/// The result of a command that releases one resource. If there are several results, the variant declared last wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeleteResult {
-    /// The master has not carried it out.
+    /// The master did not execute the command.
     NotExecuted,
-    /// The lock was not there.
+    /// The master did not have the lock.
     Absent,
-    /// It has got no answer, but may have been carried out.
+    /// No reply arrived, but the command may have been executed.
     Unknown,
-    /// It has found the lock.
+    /// The command found the lock.
     Found,
 }
 
-/// What the releases of all sessions have shown about one resource at one master.
+/// The combined results of all sessions' releases of one resource on one master.
 #[derive(Debug, Clone, Copy, Default)]
 struct Deletion {
-    /// How many of them are on their way.
+    /// The number of releases in flight.
     open: usize,
-    /// The greatest of their results.
+    /// The greatest result so far. `None` until the first release finishes.
     result: Option<DeleteResult>,
 }
 
@@ -197,7 +201,8 @@ impl Deletion {
         self.result == Some(DeleteResult::Found)
     }
 
-    /// A release that finds nothing shows a loss only if no other release can have deleted the resource.
+    /// Returns whether the resource was already gone. A release that finds nothing proves a loss only if no other
+    /// release can have deleted the resource.
     fn was_gone(&self) -> bool {
         self.result == Some(DeleteResult::Absent) && self.open == 0
     }
@@ -207,9 +212,9 @@ impl Deletion {
 struct State {
     status: Status,
     masters: Vec<MasterState>,
-    /// The state of a master before its first event.
+    /// The state of a master that has had no events yet.
     initial: MasterState,
-    /// By master and resource.
+    /// Indexed by `master * resources.len() + resource`.
     deletions: Vec<Deletion>,
 }
 
@@ -221,19 +226,19 @@ impl State {
 }
 
 impl Status {
-    /// Whether the lock is released or lost, so that no further master gets it.
+    /// Returns whether the lock is lost or a release has begun. The lock is then not sent to any more masters.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.phase != Phase::Active
     }
 
-    /// Whether its release has begun.
+    /// Returns whether a release has begun.
     #[must_use]
     pub fn is_releasing(&self) -> bool {
         self.phase == Phase::Releasing
     }
 
-    /// For how many milliseconds a release that is sent `now` leaves the name taken.
+    /// Returns how long a release sent at `now` must leave the resources locked, in milliseconds, rounded up.
     #[must_use]
     pub fn min_hold_left_ms(&self, now: Instant) -> u64 {
         u64::try_from(self.taken_until.since(now).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
@@ -256,44 +261,45 @@ impl Status {
 }
 
 impl MasterState {
-    /// Whether the master has the lock, by its last answer.
+    /// Returns whether the master has the lock, according to the most recent reply.
     #[must_use]
     pub fn has_lock(&self) -> bool {
         self.presence == Presence::Present
     }
 
-    /// Whether it has confirmed the release.
+    /// Returns whether the master has confirmed the release.
     #[must_use]
     pub fn is_released(&self) -> bool {
         self.presence == Presence::Released
     }
 
-    /// Whether the lock was sent there, or may have been.
+    /// Returns whether the lock was, or may have been, sent to the master.
     #[must_use]
     pub const fn was_asked(&self) -> bool {
         !self.is_untouched
     }
 
-    /// Whether another session waits for an answer to the lock, if this one waits for `own` answers. A command of this
-    /// session could then overtake the lock.
+    /// Returns whether another session has an unanswered acquire command, given that this session has `own` of them. If
+    /// so, a command from this session could overtake the other session's.
     #[must_use]
     pub const fn is_pending_elsewhere(&self, own: usize) -> bool {
         self.unanswered > own
     }
 
-    /// Whether a release may still find the lock there.
+    /// Returns whether a release might still find the lock on the master.
     #[must_use]
     pub fn needs_release(&self) -> bool {
         self.was_asked() && !self.is_released()
     }
 
-    /// Whether the master should have the lock: it had it, and this client has not withdrawn it.
+    /// Returns whether the master is expected to have the lock: the last reply showed the lock, and this client has not
+    /// withdrawn it.
     #[must_use]
     pub fn should_have_lock(&self) -> bool {
         self.has_lock() && !self.is_withdrawn()
     }
 
-    /// Whether the holder relies on the lock there, so that only its own release may be sent.
+    /// Returns whether the holder relies on the lock on this master. If so, only the holder's own release may be sent.
     #[must_use]
     pub fn is_counted(&self) -> bool {
         self.decision == Some(Decision::Counted)
@@ -303,8 +309,8 @@ impl MasterState {
         self.decision == Some(Decision::Withdrawn)
     }
 
-    /// Whether the master had the lock until its release. Each resource counts by itself: neither a failure nor a second
-    /// find of one may hide the loss of another.
+    /// Returns whether the master had the lock until the release. Each resource is judged separately, so that neither a
+    /// failed release nor a duplicate success for one resource can hide the loss of another.
     fn ownership(&self, deletions: &[Deletion]) -> Ownership {
         match self.read {
             Some(true) => Ownership::Held,
@@ -315,7 +321,7 @@ impl MasterState {
         }
     }
 
-    /// Whether the event can happen now. If not, the engine has a bug.
+    /// Returns whether `event` is valid in the current state. An invalid event is a bug in the engine.
     fn is_legal(&self, event: MasterEvent, status: &Status) -> bool {
         match event {
             MasterEvent::Answered => self.unanswered > 0,
@@ -362,7 +368,7 @@ impl MasterState {
     }
 }
 
-/// The first resource, for logs. The key is a secret.
+/// Formats the first resource, for logs. The lock value is secret, and is never shown.
 impl std::fmt::Display for LockState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Some((first, others)) = self.resources.split_first() else { return Ok(()) };
@@ -372,21 +378,23 @@ impl std::fmt::Display for LockState {
 }
 
 impl LockState {
-    /// A lock that was not sent to any master yet.
+    /// Creates the state of a lock that has not been sent to any master yet.
     #[must_use]
     pub fn new(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let initial = MasterState { is_untouched: true, ..MasterState::default() };
         Self { state: Mutex::new(State { initial, ..State::default() }), ..Self::of_key(resources, key, script) }
     }
 
-    /// The same lock, to be sent only to the masters of this pool.
+    /// Ties the lock to `pool`. The lock must then only be sent to that pool's masters.
     #[must_use]
     pub fn in_pool(self, pool: PoolId) -> Self {
         Self { pool: Some(pool), ..self }
     }
 
-    /// What is known about this lock at the masters of this pool. If it was sent to another pool, that is only the
-    /// key: the caller may have changed its list of masters.
+    /// Returns the state of this lock on the masters of `pool`.
+    ///
+    /// If the lock was sent to a different pool, because the caller changed the list of masters, the per-master state
+    /// does not apply, and this is equivalent to [`Self::by_key`].
     #[must_use]
     pub fn seen_from(self: &Arc<Self>, pool: PoolId) -> Arc<Self> {
         if self.pool.is_none_or(|own| own == pool) {
@@ -395,13 +403,13 @@ impl LockState {
         self.by_key()
     }
 
-    /// The same lock, as if only its key were known.
+    /// Returns a copy with the same resources, lock value and script, but no knowledge of any master.
     #[must_use]
     pub fn by_key(&self) -> Arc<Self> {
         Arc::new(Self::of_key(self.resources.clone(), self.key.clone(), Arc::clone(&self.script)))
     }
 
-    /// A lock if only the key is known. Any master may have the lock.
+    /// Creates the state of a lock for which only the lock value is known. Any master may have the lock.
     #[must_use]
     pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let state = Mutex::default();
@@ -409,45 +417,46 @@ impl LockState {
         Self { resources, key, has_custom_key: false, mode, script, pool: None, state, release_progress: Notify::new() }
     }
 
-    /// Whether both are the same lock. The key alone does not say it: a caller may use one key for all its locks.
+    /// Returns whether `other` is the same lock. Comparing lock values is not enough, because a caller may use one
+    /// value for several locks.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
-        // There may be thousands of names, so they are compared last.
+        // Compare the resources last, because there may be thousands.
         std::ptr::eq(self, other) || self.key == other.key && self.resources == other.resources
     }
 
-    /// Whether the release of one would also release a resource of the other.
+    /// Returns whether releasing one of the two locks would also release a resource of the other.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.key == other.key && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 
-    /// The command that releases one of its resources in this `way`, unless its mode or `min_hold` needs a script.
+    /// Builds the command that releases `resource`. Uses `way`, unless the lock's mode or `min_hold` requires a script.
     #[must_use]
     pub fn release_command(&self, way: CompareAndDelete, resource: &[u8], now: Instant) -> redis::Cmd {
         let own = self.mode.release(resource, &self.key, self.status().min_hold_left_ms(now));
         own.unwrap_or_else(|| way.release(&self.script, resource, &self.key))
     }
 
-    /// What is known about the lock now.
+    /// Returns a snapshot of the lock's overall state.
     #[must_use]
     pub fn status(&self) -> Status {
         lock(&self.state).status
     }
 
-    /// What is known about it at the master with this index now.
+    /// Returns a snapshot of the lock's state on the master with this index.
     #[must_use]
     pub fn at(&self, master: usize) -> MasterState {
         let state = lock(&self.state);
         *state.masters.get(master).unwrap_or(&state.initial)
     }
 
-    /// Applies an event of the whole lock.
+    /// Applies an event to the lock's overall state.
     pub fn apply(&self, event: LockEvent) {
         lock(&self.state).status.apply(event);
     }
 
-    /// Applies an event at one master. Returns `false` if it is refused.
+    /// Applies an event to the state of one master. Returns `false` if the event is rejected.
     pub fn apply_at(&self, master: usize, event: MasterEvent) -> bool {
         let is_accepted = {
             let mut state = lock(&self.state);
@@ -460,7 +469,7 @@ impl LockState {
         is_accepted
     }
 
-    /// Reads or changes in one step what is known about a master, and about the release of each resource there.
+    /// Runs `work` atomically on a master's state and on the release state of each resource on that master.
     fn with_deletions<T>(&self, master: usize, work: impl FnOnce(&mut MasterState, &mut [Deletion]) -> T) -> T {
         let state = &mut *lock(&self.state);
         let range = master * self.resources.len()..(master + 1) * self.resources.len();
@@ -474,7 +483,7 @@ impl LockState {
         self.with_deletions(master, |_, deletions| deletions[resource].open += 1);
     }
 
-    /// Records how that command has ended.
+    /// Records the result of a release that was registered with [`Self::begin_delete`].
     pub fn end_delete(&self, master: usize, resource: usize, result: DeleteResult) {
         self.with_deletions(master, |_, deletions| {
             let deletion = &mut deletions[resource];
@@ -484,7 +493,8 @@ impl LockState {
         self.release_progress.notify_waiters();
     }
 
-    /// Records a read before the release. A missing lock shows nothing if a release was sent there meanwhile.
+    /// Records the result of the read before a release. A missing lock is ignored if a release has been sent to that
+    /// master in the meantime.
     pub fn record_read(&self, master: usize, has_it: bool) {
         self.with_deletions(master, |at, deletions| {
             if has_it || !deletions.iter().any(Deletion::is_sent) {
@@ -493,19 +503,19 @@ impl LockState {
         });
     }
 
-    /// Whether any session has sent a master the release of each resource.
+    /// Returns whether a release of every resource has been sent to `master`, by any session.
     #[must_use]
     pub fn is_release_sent(&self, master: usize) -> bool {
         self.with_deletions(master, |_, deletions| deletions.iter().rev().all(Deletion::is_sent))
     }
 
-    /// Whether any session waits for a master's answer to a release.
+    /// Returns whether any session is waiting for `master` to reply to a release.
     #[must_use]
     pub fn is_deleting(&self, master: usize) -> bool {
         self.with_deletions(master, |_, deletions| deletions.iter().any(|deletion| deletion.open > 0))
     }
 
-    /// What a master has answered to the releases of all sessions together, if it has answered.
+    /// Returns the combined reply of `master` to all sessions' releases, or `None` if the release is unconfirmed.
     #[must_use]
     pub fn release_answer(&self, master: usize) -> Option<Release> {
         self.with_deletions(master, |at, deletions| {
@@ -514,20 +524,20 @@ impl LockState {
         })
     }
 
-    /// How many masters have answered its release.
+    /// Returns how many masters have confirmed the release.
     #[must_use]
     pub fn released_masters(&self) -> usize {
         lock(&self.state).masters.iter().filter(|at| at.is_released()).count()
     }
 
-    /// Whether a `quorum` of this many `masters` had the lock until its release, by their answers so far.
+    /// Returns whether a `quorum` of the `masters` had the lock until the release, according to the replies so far.
     #[must_use]
     pub fn ownership(&self, masters: usize, quorum: usize) -> Ownership {
         let shown = (0..masters).map(|master| self.with_deletions(master, |at, deletions| at.ownership(deletions)));
         quorum::ownership(&shown.collect::<Vec<_>>(), quorum)
     }
 
-    /// Waits until any session gets an answer to a release, or gives up on one.
+    /// Waits until a release in any session is answered or abandoned.
     pub async fn release_progress(&self) {
         self.release_progress.notified().await;
     }
@@ -542,7 +552,7 @@ mod tests {
     use super::MasterEvent::*;
     use super::*;
 
-    /// A lock after these events at master 1.
+    /// Returns the state of a lock after applying `events` to master 1.
     fn after(events: &[MasterEvent]) -> LockState {
         let lock_state = LockState::new(Vec::new(), Vec::new(), Arc::default());
         assert!(events.iter().all(|&event| lock_state.apply_at(1, event)));
@@ -603,7 +613,7 @@ mod tests {
     #[test]
     fn a_release_that_finds_nothing_shows_a_loss_unless_another_may_have_deleted_that_resource() {
         use DeleteResult::{Absent, Found, NotExecuted, Unknown};
-        // The first result is that of resource 0. `None` stands for a release that is still on its way.
+        // The first result is for resource 0. `None` stands for a release that is still in flight.
         for (first, resource, second, expected) in [
             (Found, 1, Some(Found), Ownership::Held),
             (Found, 0, Some(Found), Ownership::Unknown),

@@ -1,4 +1,4 @@
-//! The arithmetic of the quorum: how many masters must agree, how long a lock is valid, when a round is decided.
+//! Quorum arithmetic: how many masters must agree, how long a lock is valid, and when a round is decided.
 //!
 //! Source: "The Redlock algorithm" in the Redis documentation, with redlock-py's constants.
 
@@ -7,17 +7,17 @@ use std::time::Duration;
 use crate::clock::Instant;
 use crate::timing::{DEFAULT_TIMEOUT, STALL_TIMEOUT};
 
-/// The strict majority of `masters`. Two majorities always have a master in common.
+/// Returns the size of a strict majority of `masters`. Any two majorities share at least one master.
 #[must_use]
 pub const fn majority(masters: usize) -> usize {
     masters / 2 + 1
 }
 
-/// How long a lock that was just taken can be relied on, in whole milliseconds. `None` if its validity is over.
+/// Returns how long a newly acquired lock is valid, in whole milliseconds, or `None` if no validity remains.
 ///
-/// `validity = int(ttl − elapsed − drift)`, as redlock-py computes it. `elapsed` counts from before the first byte was
-/// sent: no master can have started its TTL earlier than that. `drift_ms` bounds how far apart the masters' clocks may
-/// run within one TTL, plus 2 ms for the precision of Redis expiry.
+/// `validity = int(ttl − elapsed − drift)`, as in redlock-py. `elapsed` must be measured from before the first byte was
+/// sent, because no master can have started the TTL earlier. `drift_ms` bounds how far the masters' clocks may drift
+/// apart within one TTL, plus 2 ms for the precision of Redis expiry.
 #[must_use]
 pub fn validity_ms(ttl_ms: u64, elapsed: Duration, drift_ms: u64) -> Option<u64> {
     let spent = elapsed.saturating_add(Duration::from_millis(drift_ms));
@@ -25,13 +25,13 @@ pub fn validity_ms(ttl_ms: u64, elapsed: Duration, drift_ms: u64) -> Option<u64>
     u64::try_from(left.as_millis()).ok().filter(|&left| left > 0)
 }
 
-/// When the validity of a lock ends. No byte of its commands was sent before `start`.
+/// Returns when a lock's validity ends. No part of the lock's commands may have been sent before `start`.
 #[must_use]
 pub const fn expires_at(start: Instant, ttl_ms: u64, drift_ms: u64) -> Instant {
     start.after(Duration::from_millis(ttl_ms.saturating_sub(drift_ms)))
 }
 
-/// Until when a round waits for the masters. No wait ends after half the TTL, or after the limit of the call.
+/// The deadlines of one round. None is later than half the TTL after the start, or than the call's limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadlines {
     start: Instant,
@@ -42,8 +42,10 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// The deadlines of a round that begins at `start`, and that must end at `limit`. `answer_timeout` is the longest
-    /// that any master has. `stall_budget` is how long the call may still wait for silent masters.
+    /// Computes the deadlines of a round that begins at `start` and must finish by `limit`.
+    ///
+    /// `answer_timeout` is the longest reply timeout of any master. `stall_budget` is how much longer the call may wait
+    /// for unresponsive masters.
     #[must_use]
     pub fn new(start: Instant, ttl_ms: u64, answer_timeout: Duration, stall_budget: Duration, limit: Instant) -> Self {
         Self {
@@ -55,38 +57,41 @@ impl Deadlines {
         }
     }
 
-    /// For the master that is asked before the others. If it does not answer, there must be time left to ask them.
+    /// Returns the deadline for the master that is contacted first. This is at most a quarter of the TTL after the
+    /// start, which leaves time to contact the others if that master does not respond.
     #[must_use]
     pub fn first_master(&self) -> Instant {
         self.answers(self.start).min(self.start.after(Duration::from_millis(self.ttl_ms / 4)))
     }
 
-    /// For masters that are asked at `asked_at`. Those that are asked second get the full time, too: over a long
-    /// distance, one round trip may fit into it where two do not.
+    /// Returns the deadline for replies to commands sent at `asked_at`.
+    ///
+    /// Masters contacted after the first one also get the full timeout, because on a high-latency link the timeout may
+    /// cover one round trip but not two.
     #[must_use]
     pub fn answers(&self, asked_at: Instant) -> Instant {
         asked_at.after(self.answer_timeout).min(self.end)
     }
 
-    /// For silent masters, as long as no other master has disagreed.
+    /// Returns the deadline for unresponsive masters, which applies as long as no other master has voted against.
     #[must_use]
     pub fn silence(&self) -> Instant {
         self.start.after(self.stall_timeout).min(self.end)
     }
 }
 
-/// Whether a lock was held until its release, at one master or at a quorum.
+/// Whether a lock was still held at the time of release, on one master or on a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ownership {
-    /// The answers show that it was.
+    /// The replies show that the lock was still held.
     Held,
-    /// The answers show that it was not.
+    /// The replies show that the lock was no longer held.
     Lost,
-    /// The answers do not decide. This is no loss: a lease is valid until its deadline.
+    /// The replies are inconclusive. This does not count as a loss, because a lease is valid until its deadline.
     Unknown,
 }
 
-/// Decides from what each master has shown whether a `quorum` of them has held a lock.
+/// Combines the ownership on each master into the ownership on a `quorum`.
 #[must_use]
 pub fn ownership(masters: &[Ownership], quorum: usize) -> Ownership {
     let count = |kind| masters.iter().filter(|&&shown| shown == kind).count();
@@ -97,18 +102,18 @@ pub fn ownership(masters: &[Ownership], quorum: usize) -> Ownership {
     }
 }
 
-/// What the votes so far decide.
+/// The result of a round, given the votes received so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The votes that are still to come decide.
+    /// The result depends on the outstanding votes.
     Open,
-    /// A quorum has granted.
+    /// A quorum voted in favor.
     Granted,
-    /// A quorum can no longer grant.
+    /// A quorum can no longer be reached.
     Denied,
 }
 
-/// The verdict when `granted` masters have agreed, and `open` more may still do so.
+/// Returns the verdict when `granted` masters have voted in favor and `open` more still may.
 #[must_use]
 pub const fn verdict(granted: usize, open: usize, quorum: usize) -> Verdict {
     if granted >= quorum {
@@ -120,7 +125,7 @@ pub const fn verdict(granted: usize, open: usize, quorum: usize) -> Verdict {
     }
 }
 
-/// Whether a quorum is still possible if `lost` of the `masters` cannot be a part of it.
+/// Returns whether a quorum is still possible without `lost` of the `masters`.
 #[must_use]
 pub const fn is_possible(masters: usize, lost: usize, quorum: usize) -> bool {
     lost + quorum <= masters

@@ -1,7 +1,7 @@
-//! What threads share: mutexes, atomics, the threads themselves, and their wait for descriptors.
+//! Synchronization primitives: mutexes, atomics, threads and `poll`.
 //!
-//! In tests with the feature `schedules`, these are shuttle's. Then a test decides at each step which thread goes on,
-//! and tries thousands of orders (`host/schedules.rs`).
+//! In tests with the `schedules` feature, these come from shuttle, which lets a test choose the thread that runs at
+//! each step and explore thousands of interleavings (`host/schedules.rs`).
 
 use std::sync::{Arc, PoisonError};
 
@@ -18,8 +18,8 @@ pub(crate) use shuttle::{
     thread,
 };
 
-/// Waits until another thread has made a descriptor ready. There is no time limit, but if `timeout` is zero, this does
-/// not wait.
+/// Yields to other threads until a descriptor is ready. A zero `timeout` returns immediately, and any other timeout is
+/// ignored.
 #[cfg(all(test, feature = "schedules"))]
 pub(crate) fn poll(
     fds: &mut [rustix::event::PollFd<'_>],
@@ -35,23 +35,23 @@ pub(crate) fn poll(
     }
 }
 
-/// Counts the tasks or threads that are at work. Each of them holds a guard.
+/// Counts active tasks or threads, each of which holds a guard.
 #[derive(Debug, Default)]
 pub(crate) struct TaskCounter(Arc<()>);
 
 impl TaskCounter {
-    /// Counts one more, until the guard is dropped.
+    /// Increments the count until the returned guard is dropped.
     pub(crate) fn enter(&self) -> impl Send + use<> {
         Arc::clone(&self.0)
     }
 
-    /// How many guards there are.
+    /// Returns the number of live guards.
     pub(crate) fn count(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
 }
 
-/// Locks a mutex, even if a thread has panicked while it held it: each critical section leaves the data consistent.
+/// Locks a mutex, ignoring poisoning. This is safe because every critical section leaves the data consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,117 +1,122 @@
-//! All fixed times of the engine, with their reasons.
+//! The engine's fixed timeouts and intervals, with the rationale for each.
 //!
-//! None of them decides who holds a lock: only the validity in [`quorum`](crate::quorum) does. The times of connections
-//! and of threads stand beside their code, in `src/master` and `src/host`.
+//! None of these values decides who holds a lock: only the validity computed in [`quorum`](crate::quorum) does. The
+//! constants for connections and threads are defined where they are used, in `src/master` and `src/host`.
 
 use std::time::Duration;
 
-// ---- Answers ----
+// ---- Replies ----
 
-/// How long a call waits for one answer of one master, unless the caller sets a timeout.
+/// How long a call waits for one reply from one master, unless the caller sets a timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a call waits for silent masters without which it cannot decide, unless the caller sets a timeout.
+/// How long a call waits for unresponsive masters whose votes are decisive, unless the caller sets a timeout.
 /// Source: the default `socket_timeout` of redis-py 8.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a call that has its result still waits for answers that it can do without: those of a minority that is
-/// slow or still connecting, and the name of a holder for an error message.
+/// How long a call that is already decided waits for optional replies: those from a minority that is slow or still
+/// connecting, and the holder's name for an error message.
 pub const OPTIONAL_ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long a request may be unanswered before a second one is sent, over another connection or to suspect masters.
-/// The value is not critical: a measurement with one distant master showed no clear difference with 10 ms.
+/// How long a request may go unanswered before a hedged request is sent, on another connection or to suspect masters.
+/// The value is not critical: with one high-latency master, 10 ms made no clear difference in a measurement.
 pub const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a call waits for silent masters before it logs that. With the delay of the hosts, that is within a second.
+/// How long a call waits for unresponsive masters before logging a warning. Including the host's delay, the warning
+/// appears within a second.
 pub const SILENCE_WARNING: Duration = Duration::from_millis(700);
 
 // ---- Retries ----
 
-/// The least `retry_delay`. Without any, a call would ask as fast as the processor can, and nothing else could run.
+/// The minimum `retry_delay`. With no delay, retries would busy-loop and starve other tasks.
 pub const MIN_RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// The pause after `TRYAGAIN`. A slot with few keys moves within milliseconds.
+/// The retry delay after `TRYAGAIN`. A slot with few keys migrates within milliseconds.
 pub const TRY_AGAIN_PAUSE: Duration = Duration::from_millis(10);
 
-/// The pause before a failed release or repair is tried again. Many such tries fit into [`RELEASE_TIMEOUT`].
+/// The delay before a failed release or repair is retried. Short enough for many retries within [`RELEASE_TIMEOUT`].
 pub const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The longest pause between two tries of a renewal or a repair, so that a master that is back is soon used again.
+/// The maximum retry delay for a renewal or a repair, so that a recovered master is soon used again.
 pub const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 // ---- Leases ----
 
-/// How long before the end of its validity a holder is told of a loss at least, so that it has time to stop.
+/// The minimum advance notice of a loss that a holder gets before the validity ends, so that the holder has time to
+/// stop. Capped at a third of the TTL.
 pub const MIN_NOTICE: Duration = Duration::from_millis(50);
 
-/// A lease that was held for longer than this is read before its release. For a shorter one, that round trip would
-/// lower the rate of grants, and a failover hardly fits into it.
+/// A lease held for longer than this is read back before release. For shorter holds, the extra round trip would reduce
+/// throughput, and a failover is unlikely to complete in so little time.
 pub const LONG_HOLD: Duration = Duration::from_millis(250);
 
-/// How long the release of a lease waits for silent masters, unless their own timeout is longer. With the delay of the
-/// hosts, the end of a block takes less than a second.
+/// How long the release of a lease waits for unresponsive masters, unless their own timeout is longer. Including the
+/// host's delay, exiting a `with` block then takes less than a second.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_millis(900);
 
-/// How long a release has at least after its read, even if a delegate has blocked the thread beyond the deadline.
+/// The minimum time left for a release after the preceding read, even if a delegate blocked the thread past the
+/// deadline.
 pub const MIN_RELEASE_TIMEOUT: Duration = Duration::from_millis(10);
 
 // ---- Repairs ----
 
-/// How often repairs that are not urgent are picked up. The value is not critical: a measurement with one distant
-/// master showed no difference with 1 ms.
+/// How often non-urgent repairs are picked up. The value is not critical: with one high-latency master, 1 ms made no
+/// difference in a measurement.
 pub const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The shortest time between two reads of the answers in sessions that no caller uses. Each read goes through all of
-/// these sessions, so all repairs share it. A repair waits this long for what a read has found.
+/// The minimum interval between drains, which read the pending replies of idle sessions. One drain covers all idle
+/// sessions, so all repairs share the result. A repair also waits this long for that result.
 pub const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long after a grant or a backfill the masters are asked whether the lock is still held. By then, a release by
-/// another process has usually reached them.
+/// How long after an acquisition or a backfill the engine checks that the lock is still held. By then, a release from
+/// another process has usually reached the masters.
 pub const BACKFILL_CHECK_DELAY: Duration = Duration::from_millis(50);
 
 // ---- Waiting for a lock ----
 
-/// How long a waiter relies on notifications before it reads again, since a server may lose one.
+/// How long a waiter relies on notifications before reading the lock again, because a server may drop a notification.
 pub const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a process that keeps acquiring a lock without waiting checks whether there is a queue, and how often waiters
-/// far behind the head check for expired tickets, at most. redis-py's `Lock` polls at the same rate.
+/// The minimum interval between two kinds of check: for a queue, by a process that keeps acquiring a lock without
+/// waiting, and for expired tickets, by a waiter far behind the head. redis-py's `Lock` polls at the same rate.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After this time, a call for a lease finds out whether it waits for something that never expires. Most waits end
-/// before, and save that read.
+/// How long a call waits for a lease before checking whether the blocking key has no expiry. Most waits are shorter,
+/// and avoid that read.
 pub const LONG_WAIT: Duration = Duration::from_millis(1200);
 
-/// How long contention is remembered. The other clients may be in other processes, so its end cannot be seen.
+/// How long a lock is still treated as contended after contention was last seen. Other clients may be in other
+/// processes, so the end of contention cannot be observed.
 pub const CONTENTION_MEMORY: Duration = Duration::from_secs(10);
 
-/// How long a split of the votes is remembered. This is short, since each try meanwhile takes a second round trip.
+/// How long a split vote is remembered. Kept short, because each attempt in that period takes an extra round trip.
 pub const SPLIT_MEMORY: Duration = Duration::from_secs(1);
 
 // ---- The queue and the gate ----
 
-/// The longest time between two refreshes of a ticket. A ticket expires after a second (`queue.lua`), so any number of
-/// dead waiters are gone by then, and a live one may be 250 ms late.
+/// The maximum interval between refreshes of a ticket. Tickets expire after one second (`queue.lua`), so any number of
+/// dead waiters are gone by then, and a live waiter's refresh may be up to 250 ms late.
 pub const TICKET_REFRESH_INTERVAL: Duration = Duration::from_millis(750);
 
-/// The shortest delay between two polls of a waiter in the queue. An event loop's timers are no more precise.
+/// The minimum delay between polls of a queued waiter. Event loop timers are no more precise than this.
 pub const MIN_POLL_DELAY: Duration = Duration::from_millis(1);
 
-/// The longest delay between two polls of a waiter in the queue. With the refreshes of its ticket, a long-waiting call
-/// then sends fewer than 6 requests/s. It is independent of `retry_delay`, because a slow head would delay all others.
+/// The maximum delay between polls of a queued waiter. Including ticket refreshes, a long-waiting call then sends fewer
+/// than 6 requests/s. Independent of `retry_delay`, because a slow head would delay all other waiters.
 pub const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
 
-/// The minimum time that the head has to acquire a free lock. A shorter time would reorder waiters on a busy machine.
+/// The minimum time that the head of the queue gets to acquire a free lock. A shorter time would reorder waiters on a
+/// busy machine.
 pub const MIN_RESPONSE_TIME: Duration = Duration::from_millis(50);
 
-/// The maximum time that the head has to react to a notification, regardless of latency.
+/// The maximum time that the head of the queue gets to react to a notification, regardless of latency.
 pub const MAX_RESPONSE_TIME: Duration = Duration::from_millis(500);
 
 /// Below this round-trip time, even an empty `with` block outlasts the delay of a speculative round.
 pub const MIN_SPECULATION_ROUND_TRIP: Duration = Duration::from_millis(1);
 
-/// How long a writer that has died stops readers with its gate, in milliseconds. They go on within a second.
+/// The TTL of a writer's gate, in milliseconds. If the writer dies, readers resume within a second.
 pub const GATE_TTL_MS: u64 = 900;
 
-/// How often a writer refreshes its gate, or tries to set it while it belongs to another. It can miss one refresh.
+/// How often a writer refreshes its gate, or tries to take over another writer's. The gate survives one missed refresh.
 pub const GATE_REFRESH_INTERVAL: Duration = Duration::from_millis(GATE_TTL_MS / 3);

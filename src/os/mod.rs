@@ -1,4 +1,4 @@
-//! What differs between operating systems. Each of them has the same functions here.
+//! Platform-specific functions, with the same API on every operating system.
 
 #[cfg(unix)]
 mod unix;

@@ -1,4 +1,4 @@
-//! Linux, macOS, and systems like them.
+//! Platform support for Linux, macOS and other Unix systems.
 
 use std::fs::Metadata;
 use std::io;
@@ -14,16 +14,16 @@ use rustix::fs::{FileType, fstat};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Identifies a process: the lower half is its number, the upper half its generation.
+/// A process identifier: the OS process ID in the lower 32 bits, and a fork generation in the upper 32.
 ///
-/// The system gives the number of a process that has ended to another one. That may be a descendant, which still has
-/// the values of its ancestor in its memory. So each forked process that forks starts a new generation.
+/// The OS reuses the IDs of exited processes, so a descendant may get an ancestor's ID while still holding a copy of
+/// that ancestor's memory. To tell the two apart, each forked process that forks again starts a new generation.
 pub type Pid = u64;
 
-/// The last process that has forked: this one, or one that it was forked from. 0 if there is none.
+/// The process that forked most recently: this process or an ancestor. 0 until [`on_fork`] is first called.
 static LAST_FORKED: AtomicU64 = AtomicU64::new(0);
 
-/// The process that calls.
+/// Returns the identifier of the calling process.
 #[must_use]
 pub fn getpid() -> Pid {
     identify(std::process::id(), LAST_FORKED.load(Ordering::Relaxed))
@@ -40,10 +40,10 @@ fn identify(number: u32, last_forked: Pid) -> Pid {
     if last_forked == same { same } else { same + (1 << 32) }
 }
 
-/// The time since the machine was started, with the time in which it was suspended.
+/// Returns the time since boot, including time spent suspended.
 ///
-/// On Linux, `CLOCK_BOOTTIME` includes that time. `CLOCK_MONOTONIC`, which `std::time::Instant` reads, does not. On
-/// Apple systems, `CLOCK_MONOTONIC` includes it.
+/// On Linux, `CLOCK_BOOTTIME` includes suspended time, but `CLOCK_MONOTONIC`, which `std::time::Instant` uses, does
+/// not. On Apple systems, `CLOCK_MONOTONIC` does.
 #[must_use]
 pub fn since_boot() -> Duration {
     #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -55,14 +55,16 @@ pub fn since_boot() -> Duration {
     Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
-/// How many descriptors the process may have.
+/// Returns the soft limit on open file descriptors, or `u64::MAX` if there is no limit.
 #[must_use]
 pub fn max_descriptors() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Whether signals must be able to end the wait of this thread. The interpreter handles signals in the main thread. If
-/// the system does not say which thread that is, this is `true` for every thread.
+/// Returns whether signals must be able to interrupt a wait on the calling thread.
+///
+/// Python handles signals on the main thread. On platforms where the main thread cannot be identified, this returns
+/// `true` for every thread.
 #[must_use]
 pub fn is_signalled() -> bool {
     #[cfg(target_os = "linux")]
@@ -71,11 +73,11 @@ pub fn is_signalled() -> bool {
     return true;
 }
 
-/// Calls `start`, which starts a thread. No signal is ever delivered to that thread.
+/// Calls `start` with all signals blocked, so that a thread spawned by `start` never receives a signal.
 ///
 /// # Errors
 ///
-/// The signal mask cannot be changed.
+/// Fails if the signal mask cannot be changed.
 pub fn without_signals<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
     let started = start();
@@ -83,14 +85,14 @@ pub fn without_signals<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     Ok(started)
 }
 
-/// Makes two sockets that are connected with each other, in non-blocking mode.
+/// Creates a pair of connected, non-blocking sockets.
 ///
 /// # Errors
 ///
-/// There are no descriptors left.
+/// Fails if no file descriptors are available.
 pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (near, far) = UnixStream::pair()?;
-    // A write after the other end was closed must not end a program that has restored the default for SIGPIPE.
+    // A write after the peer has closed must not kill a program that restored the default SIGPIPE action.
     #[cfg(target_vendor = "apple")]
     for socket in [&near, &far] {
         rustix::net::sockopt::set_socket_nosigpipe(socket, true)?;
@@ -98,38 +100,39 @@ pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((near.into(), far.into()))
 }
 
-/// Closes a descriptor that this process has inherited. The objects that have it must not be used or dropped any more.
+/// Closes a descriptor inherited across a fork. The objects that own the descriptor must not be used or dropped
+/// afterward.
 pub fn close_inherited(fd: &impl AsFd) {
     _ = nix::unistd::close(fd.as_fd().as_raw_fd());
 }
 
-/// Starts to connect to a Unix domain socket.
+/// Starts a non-blocking connection to a Unix domain socket.
 ///
 /// # Errors
 ///
-/// No server listens there.
+/// Fails if no server is listening at `path`.
 pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
     Ok(UnixStream::connect(path)?.into())
 }
 
-/// The inode of a file, which changes when the file is replaced.
+/// Returns a file's inode number, which changes when the file is replaced.
 #[must_use]
 pub fn inode(metadata: &Metadata) -> u64 {
     metadata.ino()
 }
 
-/// What the system says about the identity of an open file.
+/// The identity of an open file, used to detect that a descriptor number was reused for another file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Identity {
     device: u64,
     inode: u64,
-    /// The process that opened it, if files may share one inode, as all epoll descriptors do. Then only this process
-    /// may close it.
+    /// The process that opened the file. Set only if the inode may not be unique (all epoll descriptors share one, for
+    /// example), in which case only that process may close the descriptor.
     process: Option<Pid>,
 }
 
 impl Identity {
-    /// The identity of the file that a descriptor belongs to now.
+    /// Returns the identity of the file that `fd` currently refers to, or `None` if `fstat` fails.
     #[must_use]
     #[allow(clippy::unnecessary_cast, clippy::cast_lossless, clippy::cast_sign_loss, reason = "types differ by system")]
     pub fn of(fd: &impl AsFd) -> Option<Self> {
@@ -147,7 +150,7 @@ mod tests {
     #[test]
     fn a_process_is_another_one_than_an_ancestor_with_its_number() {
         let launcher = identify(7, 0);
-        assert_eq!(identify(7, launcher), launcher, "it stays the same when it has forked");
+        assert_eq!(identify(7, launcher), launcher, "forking does not change the parent's identifier");
         let daemon = identify(8, launcher);
         assert_eq!(identify(8, daemon), daemon);
         let worker = identify(7, daemon);

@@ -1,4 +1,4 @@
-//! Windows. It has no fork and no signals.
+//! Platform support for Windows, which has neither `fork` nor signals.
 
 use std::fs::Metadata;
 use std::io;
@@ -9,57 +9,57 @@ use std::time::{Duration, Instant};
 
 use rustix::fd::{AsFd, OwnedFd};
 
-/// The number of a process.
+/// An OS process ID.
 pub type Pid = u32;
 
-/// The number of this process.
+/// Returns the ID of the calling process.
 #[must_use]
 pub fn getpid() -> Pid {
     std::process::id()
 }
 
-/// Does nothing, since no process forks.
+/// Does nothing, because Windows has no `fork`.
 pub const fn on_fork() {}
 
-/// What the clock shows when it is first read. The standard library does not say how long the machine has been running.
-/// But servers may have started long before this process, and their start must not come before the zero of the clock.
+/// The clock's initial reading. The standard library does not expose the system uptime, and this offset keeps the start
+/// time of a long-running server from falling before the clock's zero.
 const FIRST: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A clock that cannot be set, and that goes on while the machine is suspended: the performance counter.
+/// Returns the time on the performance counter, a monotonic clock that keeps running while the machine is suspended.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "on Windows, this clock does not stop")]
+#[expect(clippy::disallowed_methods, reason = "on Windows, this clock includes suspended time")]
 pub fn since_boot() -> Duration {
     static START: OnceLock<Instant> = OnceLock::new();
     FIRST + START.get_or_init(Instant::now).elapsed()
 }
 
-/// How many sockets the process may have. There is no limit.
+/// Returns `u64::MAX`, because Windows has no per-process limit on sockets.
 #[must_use]
 pub const fn max_descriptors() -> u64 {
     u64::MAX
 }
 
-/// Whether signals must be able to end the wait of this thread. Windows has no such signals: Ctrl-C starts a new
-/// thread, which only makes a note for the interpreter.
+/// Returns `false`, because signals never interrupt a wait on Windows. Ctrl-C is handled on a new thread, which only
+/// sets a flag for the Python interpreter.
 #[must_use]
 pub const fn is_signalled() -> bool {
     false
 }
 
-/// Calls `start`, which starts a thread.
+/// Calls `start`, which spawns a thread. Windows has no signals to block.
 ///
 /// # Errors
 ///
-/// None.
+/// Never fails.
 pub fn without_signals<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     Ok(start())
 }
 
-/// Makes two sockets that are connected with each other, in non-blocking mode.
+/// Creates a pair of connected, non-blocking sockets over loopback TCP.
 ///
 /// # Errors
 ///
-/// There are no ports left.
+/// Fails if no ports are available.
 pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let near = TcpStream::connect(listener.local_addr()?)?;
@@ -67,7 +67,7 @@ pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
         let (far, peer) = listener.accept()?;
         if peer == near.local_addr()? {
             break far;
-        } // otherwise another program was faster
+        } // otherwise another program connected first
     };
     for end in [&near, &far] {
         end.set_nonblocking(true)?;
@@ -76,30 +76,30 @@ pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((near.into(), far.into()))
 }
 
-/// Does nothing, since no process inherits sockets.
+/// Does nothing, because sockets are not inherited on Windows.
 pub const fn close_inherited(_: &impl AsFd) {}
 
-/// Unix domain sockets are not supported here.
+/// Rejects the connection, because this library does not support Unix domain sockets on Windows.
 ///
 /// # Errors
 ///
-/// Always.
+/// Always fails with [`io::ErrorKind::Unsupported`].
 pub fn connect_unix(_: &Path) -> io::Result<OwnedFd> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "Unix sockets are not supported on Windows; use a host and port"))
 }
 
-/// The inode of a file. The standard library does not say it.
+/// Returns 0, because the standard library does not expose inode numbers on Windows.
 #[must_use]
 pub const fn inode(_: &Metadata) -> u64 {
     0
 }
 
-/// What identifies an open socket. This is empty, since no other code of the program closes our sockets.
+/// The identity of an open socket. Empty, because on Windows no other code in the program closes our sockets.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Identity;
 
 impl Identity {
-    /// The identity of a socket.
+    /// Returns the identity of a socket, which is the same for all sockets.
     #[must_use]
     pub fn of(_: &impl AsFd) -> Option<Self> {
         Some(Self)
