@@ -1,10 +1,10 @@
-//! Fencing tokens: which token is proposed, the scripts by which a master accepts it, and what their replies mean.
+//! Fencing tokens: choosing a proposal, the scripts with which a master accepts one, and parsers for their replies.
 //!
-//! Each master has a *fence* for each lock, under a name of its own: the greatest token that it has accepted. A token
-//! is proposed to all masters together with the lock. A master accepts it if it is greater than its fence. The token is
-//! valid if a strict majority has accepted it. Two majorities have a master in common, and each master accepts only
-//! greater values. So every token is greater than all tokens before, whatever the clocks show: they only make it likely
-//! that the first proposal is accepted. See `docs/internals/fencing-protocol.md`.
+//! For each lock, each master stores a *fence* under a separate key: the highest token that the master has accepted.
+//! The client proposes a token to all masters together with the lock, and a master only accepts a proposal greater than
+//! its fence. A token is valid once a strict majority has accepted it. Any two majorities share a master, so tokens are
+//! strictly increasing regardless of the clocks, which only make the first proposal likely to succeed. See
+//! `docs/internals/fencing-protocol.md`.
 
 use std::time::Duration;
 
@@ -15,48 +15,48 @@ use crate::error::Error;
 use crate::quorum::{self, Verdict};
 use crate::wire::script::{BadReply, is_unknown_command};
 
-/// How long a master keeps a fence after the last use of its lock, at least: 24 h in milliseconds.
+/// The minimum time that a master keeps a fence after the lock was last used: 24 hours, in milliseconds.
 ///
-/// The master's clock takes the place of a fence that has expired. So the clock may be set back by no more than this.
+/// Once a fence has expired, the master's clock is used instead, so that clock must not be set back by more than this.
 const MIN_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The longest time to live that is sent. Servers refuse some that are a little longer.
+/// The maximum TTL sent for a fence, in milliseconds. Servers reject TTLs that are not much larger.
 const MAX_TTL_MS: u64 = 1 << 60;
 
-/// Takes the lock, and accepts the token that is proposed. The script describes its keys, arguments and reply.
+/// The script that acquires the lock and proposes a token. `acquire.lua` documents the keys, arguments and reply.
 pub const ACQUIRE: &str = concat!(include_str!("fence/common.lua"), include_str!("fence/acquire.lua"));
 
-/// Accepts a second proposal for a lock that is held. The script describes its keys, arguments and reply.
+/// The script that proposes another token for a held lock. `bump.lua` documents the keys, arguments and reply.
 pub const BUMP: &str = concat!(include_str!("fence/common.lua"), include_str!("fence/bump.lua"));
 
-/// The token to propose. It is greater than any token that was seen, and no less than the wall clock in microseconds:
-/// then no client with a right clock has proposed a greater one before. A wrong clock costs a second round and nothing
-/// else.
+/// Returns the token to propose: greater than `highest_seen`, and at least the wall-clock time in microseconds.
+///
+/// No client with an accurate clock will then have proposed a higher token. Clock skew only costs a second round.
 #[must_use]
 pub fn propose(highest_seen: u64, since_epoch: Duration) -> u64 {
     let clock = u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX);
     highest_seen.saturating_add(1).max(clock)
 }
 
-/// How long the masters keep the fence of a lock that was taken for `ttl_ms`.
+/// Returns the TTL of the fence for a lock acquired for `ttl_ms`. Both are in milliseconds.
 #[must_use]
 pub fn ttl_ms(ttl_ms: u64) -> u64 {
     ttl_ms.saturating_mul(2).clamp(MIN_TTL_MS, MAX_TTL_MS)
 }
 
-/// The answer of one master in either round.
+/// One master's reply to either fencing script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reply {
-    /// Whether the master has granted the lock.
+    /// Whether the master granted the lock.
     pub granted: bool,
-    /// Whether the master has accepted the proposal: it is the fence now.
+    /// Whether the master accepted the proposal as the new fence.
     pub accepted: bool,
-    /// The greatest token that the master has seen: its fence, or its clock if it has none.
+    /// The highest token that the master has seen: the fence, or the master's clock if there is no fence.
     pub fence: u64,
 }
 
 impl Reply {
-    /// The answer for two locks that are taken together: the worse of both.
+    /// Combines the replies for two resources that are locked together, keeping the worse result of each field.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -67,20 +67,20 @@ impl Reply {
     }
 }
 
-/// What the replies so far say about a proposed token.
+/// The tally of the replies received so far for a proposed token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ballot {
     /// Whether a quorum has accepted the proposal.
     pub verdict: Verdict,
-    /// The proposal if a quorum has accepted it. Otherwise it is the token to propose next, which is greater than the
-    /// fence of each master that has granted the lock.
+    /// The proposal, if a quorum accepted it. Otherwise the next token to propose, which exceeds the fence of every
+    /// master that granted the lock.
     pub token: u64,
-    /// The greatest token that any master has seen.
+    /// The highest token that any master has seen.
     pub highest_seen: u64,
 }
 
 impl Ballot {
-    /// Counts the `replies` to a `proposal`. `open` more masters may still accept it.
+    /// Tallies the `replies` to a `proposal`. `open` is the number of masters that may still accept.
     #[must_use]
     pub fn count(proposal: u64, replies: impl Iterator<Item = Reply> + Clone, open: usize, quorum: usize) -> Self {
         let verdict = quorum::verdict(replies.clone().filter(|reply| reply.accepted).count(), open, quorum);
@@ -91,7 +91,7 @@ impl Ballot {
     }
 }
 
-/// Reads the reply to one of the scripts.
+/// Parses the reply to either fencing script.
 pub fn reply(reply: Value) -> Result<Reply, Error> {
     match reply {
         Value::Array(items) => parse(&items),
@@ -100,7 +100,8 @@ pub fn reply(reply: Value) -> Result<Reply, Error> {
     .ok_or_else(|| Error::unusable_reply(&"unexpected reply to a fencing script"))
 }
 
-/// Why a master has not answered one of the scripts.
+/// Converts a bad reply to a fencing script into an error, which is [`Error::Unfenced`] if the master cannot run the
+/// scripts.
 #[must_use]
 pub fn failure_reason(reply: BadReply) -> Error {
     match reply {
@@ -115,8 +116,8 @@ fn parse(items: &[Value]) -> Option<Reply> {
     Some(Reply { granted: *granted == 1, accepted: *accepted == 1, fence })
 }
 
-/// Whether the server, as it is configured, will never run the scripts: it does not know the command, or the user has
-/// no right to it. Servers have three texts for the latter.
+/// Returns whether the server, as configured, can never run the scripts: the command is unknown, or the user lacks an
+/// ACL permission. Servers report the latter in three different ways.
 pub(super) fn runs_no_scripts(error: &ServerError) -> bool {
     let says = |words| error.details().is_some_and(|details| details.contains(words));
     error.code() == "NOPERM"
@@ -125,7 +126,7 @@ pub(super) fn runs_no_scripts(error: &ServerError) -> bool {
         || says("ACL failure in script")
 }
 
-/// One call of one of the scripts.
+/// One call to a fencing script.
 #[derive(Debug)]
 pub struct Invocation<'a> {
     script: &'static str,
@@ -134,22 +135,22 @@ pub struct Invocation<'a> {
 }
 
 impl<'a> Invocation<'a> {
-    /// Takes `resource` with `key`, and proposes a token.
+    /// Creates a call that acquires `resource` with the lock value `key`, and proposes a token.
     #[must_use]
     pub fn acquire(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, proposal: u64) -> Self {
         let arguments = vec![key.to_vec(), decimal(lock_ttl_ms), decimal(proposal), decimal(ttl_ms(lock_ttl_ms))];
         Self { script: ACQUIRE, resource, arguments }
     }
 
-    /// Proposes a token for `resource`, which is held with `key`.
+    /// Creates a call that proposes `token` for `resource`, which is already held with `key`.
     #[must_use]
     pub fn bump(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, token: u64) -> Self {
         let arguments = vec![key.to_vec(), decimal(token), decimal(ttl_ms(lock_ttl_ms))];
         Self { script: BUMP, resource, arguments }
     }
 
-    /// The command for this call. If it is `tagged`, the name of the lock is the hash tag of its fence, since a cluster
-    /// needs both in one slot.
+    /// Builds the `EVAL` command. If `tagged` is set, the fence key uses the lock name as a hash tag, because a cluster
+    /// requires both keys to be in the same slot.
     #[must_use]
     pub fn command(&self, tagged: bool) -> Cmd {
         let fence = fence_of(self.resource, tagged);
@@ -161,11 +162,12 @@ fn decimal(number: u64) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// The name of the fence of `resource`. It begins with the name of the lock, so that a user's right to a prefix
-/// includes both. In a cluster, a name without a hash tag becomes the hash tag of the fence.
+/// Returns the fence key for `resource`. The lock name is the prefix, so that one ACL key pattern covers both keys. In
+/// a cluster, a lock name without a hash tag becomes the fence key's hash tag.
 fn fence_of(resource: &[u8], tagged: bool) -> Vec<u8> {
     let plain = [resource, b"::rlfence"].concat();
-    // If the plain name happens to be in the right slot, a new connection uses it without ever needing a tag.
+    // Keep the plain key if it already maps to the lock's slot: a new connection would use that key without ever
+    // switching to a tag.
     if tagged && !resource.contains(&b'{') && Slot::for_key(&plain) != Slot::for_key(resource) {
         [&plain[..], b"{", resource, b"}"].concat()
     } else {

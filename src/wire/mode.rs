@@ -1,5 +1,6 @@
-//! The commands that take, extend, read and release a lock on one master. Rounds, renewals and repairs are the same for
-//! all modes, since the commands of all modes have the same replies.
+//! The commands that acquire, extend, read and release a lock on one master, for each lock mode.
+//!
+//! The commands have the same replies in every mode, so rounds, renewals and repairs do not depend on the mode.
 
 use std::time::Duration;
 
@@ -8,24 +9,26 @@ use redis::Cmd;
 use crate::wire::script;
 use crate::wire::shared::{self, Action};
 
-/// How a lock is held.
+/// Whether a lock is exclusive or shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// By one holder, whose key is the value of the resource.
+    /// Held by a single holder, whose lock value is stored under the resource.
     Exclusive,
-    /// By one of any number of readers: see [`shared`].
+    /// Held by any number of readers. See [`shared`].
     Shared,
 }
 
 impl Mode {
-    /// The mode in which a lock with this key is held. So a client that knows only the key can extend and release it.
+    /// Returns the mode encoded in a lock value, so that the value alone is enough to extend or release a lock.
     #[must_use]
     pub fn of(key: &[u8]) -> Self {
         if key.ends_with(shared::SUFFIX) { Self::Shared } else { Self::Exclusive }
     }
 
-    /// Takes `resource` for `ttl_ms` milliseconds. [`script::grant`] reads the reply. A reader gives way to a writer that
-    /// has waited longer than `waited`, or to none if that is `None`.
+    /// Builds the command that acquires `resource` for `ttl_ms` milliseconds. [`script::grant`] parses the reply.
+    ///
+    /// A reader yields to a writer that has waited at least as long as `waited`. With `None`, the reader ignores
+    /// waiting writers.
     #[must_use]
     pub fn take(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
         match self {
@@ -34,7 +37,8 @@ impl Mode {
         }
     }
 
-    /// Keeps `resource` for at least `ttl_ms` milliseconds, if `key` holds it. [`script::extension`] reads the reply.
+    /// Builds the command that ensures that at least `ttl_ms` milliseconds remain on `resource`, if held with `key`.
+    /// [`script::extension`] parses the reply.
     #[must_use]
     pub fn extend(self, resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
         match self {
@@ -43,7 +47,8 @@ impl Mode {
         }
     }
 
-    /// Asks whether `key` holds `resource`. If so, the reply is that key. [`script::holder`] reads it.
+    /// Builds the command that checks whether `resource` is held with `key`, in which case the reply is `key`.
+    /// [`script::holder`] parses the reply.
     #[must_use]
     pub fn read(self, resource: &[u8], key: &[u8]) -> Cmd {
         match self {
@@ -52,9 +57,10 @@ impl Mode {
         }
     }
 
-    /// Releases `resource` if `key` holds it, but a writer leaves it for `min_hold_left_ms` milliseconds.
-    /// [`script::release`] reads the reply. `None` stands for a plain [compare and delete](script::CompareAndDelete),
-    /// whose form depends on the master.
+    /// Builds the command that releases `resource`, if held with `key`. [`script::release`] parses the reply.
+    ///
+    /// An exclusive lock stays locked for up to `min_hold_left_ms` more milliseconds. Returns `None` if a plain
+    /// [compare-and-delete](script::CompareAndDelete) is enough, because that command depends on the master.
     #[must_use]
     pub fn release(self, resource: &[u8], key: &[u8], min_hold_left_ms: u64) -> Option<Cmd> {
         match self {

@@ -1,4 +1,4 @@
-//! The commands and replies of a lock's wait queue. `queue.lua` describes the data structure and each action.
+//! Commands and replies for a lock's wait queue. `queue.lua` documents the data structure and each action.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use crate::error::Error;
 use crate::wire::script::unexpected;
 use crate::wire::shared::name_beside;
 
-/// The script that changes a queue.
+/// The Lua script that updates a queue.
 pub const SCRIPT: &str = include_str!("queue.lua");
 
-/// What the script does with a ticket.
+/// An operation of the queue script on one ticket.
 #[derive(Debug, Clone, Copy)]
 pub enum Action<'a> {
-    /// Adds the ticket, which has waited this long, or keeps it alive. [`standing`] reads the reply.
+    /// Adds the ticket, which has waited this long, or keeps the ticket alive. [`standing`] parses the reply.
     Refresh(Duration),
     /// Removes the ticket.
     Leave,
-    /// Removes the ticket if a lock has a certain value.
+    /// Removes the ticket if the lock has the given value.
     Claim {
         /// The name of the lock, which must be in the queue's cluster slot.
         lock: &'a [u8],
@@ -28,7 +28,7 @@ pub enum Action<'a> {
 }
 
 impl Action<'_> {
-    /// Builds the command that runs this action for `ticket` in the `queue` with this key.
+    /// Builds the command that runs this action for `ticket`. `queue` is the queue's key.
     #[must_use]
     pub fn command(self, queue: &[u8], ticket: &[u8]) -> Cmd {
         let mut command = cmd("EVAL");
@@ -47,9 +47,9 @@ impl Action<'_> {
 pub struct Standing {
     /// How many waiters must be served first. 0 is the head.
     pub position: u64,
-    /// When the head's ticket expires, unless its owner refreshes it.
+    /// The time until the head's ticket expires, unless refreshed.
     pub head_ttl: Duration,
-    /// How quickly the head reacts to a notification, or zero if it polls.
+    /// How quickly the head reacts to a notification, or zero if the head polls.
     pub head_response_time: Duration,
 }
 
@@ -78,7 +78,7 @@ pub fn length(queue: &[u8]) -> Cmd {
     cmd("ZCOUNT").arg(queue).arg("-inf").arg("(0").take()
 }
 
-/// Reads the reply to [`Action::Refresh`].
+/// Parses the reply to [`Action::Refresh`].
 pub fn standing(reply: &Value) -> Result<Standing, Error> {
     let Some(&[Value::Int(position @ 0..), Value::Int(ttl @ 0..), Value::Int(response_time @ 0..)]) =
         reply.as_sequence()

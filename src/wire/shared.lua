@@ -1,18 +1,18 @@
--- KEYS: the lock, the sorted set of its readers, and its gate if the action depends on that.
--- ARGV: the action, the caller's key, a TTL, and how long the caller has waited. All times are in milliseconds.
+-- KEYS: the lock, the sorted set of readers, and the gate if the action uses it.
+-- ARGV: the action, the caller's lock value, a TTL, and how long the caller has waited. All times are in milliseconds.
 --
--- join   Adds a reader, unless a writer holds the lock or the gate stops the reader. Replies OK or nil, as SET NX does.
--- renew  Moves the deadline of a reader forward. Replies as read does.
--- leave  Removes a reader, and the lock if no reader is left. Replies 1, or 0 if the caller was no reader.
--- read   Replies with the caller's key if it is a reader, with the writer's key if a writer holds the lock, or nil.
--- list   Replies with the key of each reader and its time left, or with the writer's key.
--- close  Sets or refreshes the gate, unless a writer that has waited longer has set it. Replies OK or nil.
--- open   Removes the gate if the caller has set it. Replies 1 or 0.
+-- join   Adds a reader, unless a writer holds the lock or the gate blocks the reader. Replies OK or nil, like SET NX.
+-- renew  Extends a reader's deadline. Replies like `read`.
+-- leave  Removes a reader, and the lock if no reader is left. Replies 1, or 0 if the caller was not a reader.
+-- read   Replies with the caller's value if the caller is a reader, the writer's if a writer holds the lock, or nil.
+-- list   Replies with each reader's value and remaining time, or with the writer's value.
+-- close  Sets or refreshes the gate, unless it belongs to a writer that has waited at least as long. Replies OK or nil.
+-- open   Removes the gate if it belongs to the caller. Replies 1 or 0.
 local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
 local action, key, ttl, waited = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local call, marker = redis.call, 'redlock/readers::rlshared'
 
--- The gate says how long its writer will have waited when the gate expires.
+-- The gate stores how long its writer will have waited when the gate expires.
 local age, owner = string.match(gate and call('get', gate) or '', '^(%d+):(.*)')
 local is_gated = age and age - call('pttl', gate) >= waited
 if action == 'close' then
@@ -31,7 +31,7 @@ elseif is_taken then
     return action ~= 'join' and found
 end
 
--- The lock expires with the last deadline. So that deadline, less the lock's TTL, is the present time.
+-- The lock expires at the latest deadline, so that deadline minus the lock's TTL is the current time.
 if not found then call('del', readers) end
 local top = call('zrange', readers, -2, -1, 'withscores')
 local before = tonumber(top[#top])
@@ -48,7 +48,7 @@ elseif not is_reader and (action == 'renew' or is_gated) then
     return false
 end
 
--- The actions join, renew and leave remain. `last` is the last deadline after the action.
+-- Only join, renew and leave reach this point. `last` is the latest deadline after the action.
 local is_leaving = action == 'leave'
 deadline = math.max(deadline, now + ttl)
 local last = tonumber(top[top[#top - 1] == key and #top - 2 or #top]) or 0

@@ -1,22 +1,22 @@
-//! The script by which readers share a lock, and by which a waiting writer stops later readers.
+//! The read-write lock script, which lets readers share a lock and lets a waiting writer block new readers.
 //!
-//! All readers together hold the ordinary lock, with the value [`MARKER`]. More keys are in its slot:
+//! The readers jointly hold the ordinary lock key, with the value [`MARKER`]. Two more keys are in the same slot:
 //!
-//! - The *readers* are a sorted set of their keys, each with its deadline. The marker expires with the last deadline. So
-//!   that deadline minus the marker's TTL is the present time: the script reads no clock, and a deadline stays right
-//!   when the keys move to another server. If the script fails between two writes, this time goes back and never
-//!   forward, so no reader ends early.
-//! - The *gate* names the writer that has waited longest. It says for how many milliseconds that writer will have waited
-//!   when the gate expires. A reader passes the gate only if it has waited longer. The gate only advises.
+//! - The *readers* key is a sorted set of the readers' lock values, scored by deadline. The marker expires at the
+//!   latest deadline, so that deadline minus the marker's TTL is the current time. The script therefore reads no clock,
+//!   and deadlines stay correct when the keys move to another server. If the script fails between two writes, the
+//!   derived time can only move backward, so no reader expires early.
+//! - The *gate* identifies the longest-waiting writer, and stores how many milliseconds that writer will have waited
+//!   when the gate expires. Only a reader that has waited longer may bypass the gate. The gate is advisory.
 //!
-//! The script never touches a key after it has removed its last member: a cluster refuses that while the slot moves. A
-//! renewal begins with `PEXPIRE`: a server whose memory is full runs a script only if its first write
-//! needs no memory.
+//! The script never accesses a key after removing the last member, because a cluster rejects that during slot
+//! migration. A renewal starts with `PEXPIRE`, because a server that is out of memory only runs a script if the first
+//! write needs no memory.
 //!
-//! Sharing is safe because a reader's quorum and a writer's have a master in common. There the key has one value, and
-//! the marker outlives each reader's deadline. Readers are not counted, so they cannot exceed a limit by using
-//! different quorums. A reader's key ends with `::rlshared`, and so does the marker. No writer's key may end that
-//! way.
+//! Sharing is safe because a reader's quorum and a writer's quorum share a master. On that master, the key has a single
+//! value, and the marker outlives every reader's deadline. Readers are not counted, so they cannot exceed a limit by
+//! using different quorums. The marker and every reader's lock value end with `::rlshared`, and a writer's lock value
+//! must not.
 
 use std::time::Duration;
 
@@ -26,41 +26,42 @@ use crate::error::{Error, is_cross_slot};
 use crate::wire::fence::runs_no_scripts;
 use crate::wire::script::{BadReply, unexpected};
 
-/// The script. It describes its keys, its arguments and each [`Action`].
+/// The Lua script for read-write locks. `shared.lua` documents the keys, the arguments and each [`Action`].
 pub const SCRIPT: &str = include_str!("shared.lua");
 
-/// The end of each reader's key, and of no writer's.
+/// The suffix of every reader's lock value. A writer's lock value never has this suffix.
 pub const SUFFIX: &[u8] = b"::rlshared";
 
-/// The value of a lock that readers hold. It ends as their keys do, so no writer can have it as its key.
+/// The value of the lock key while readers hold the lock. Ends with [`SUFFIX`], so no writer can have the same value.
 pub const MARKER: &[u8] = b"redlock/readers::rlshared";
 
-/// What the script does. `shared.lua` describes each action and its reply.
+/// An operation of the script. `shared.lua` documents each action and its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Takes the lock for a reader.
+    /// Acquires the lock for a reader.
     Join,
-    /// Extends the lock of a reader.
+    /// Extends a reader's lock.
     Renew,
-    /// Releases the lock of a reader.
+    /// Releases a reader's lock.
     Leave,
-    /// Asks whether a reader has the lock.
+    /// Checks whether a reader holds the lock.
     Read,
-    /// Lists the readers. [`readers`] reads the reply.
+    /// Lists the readers. [`readers`] parses the reply.
     List,
-    /// Sets the gate of a writer.
+    /// Sets or refreshes a writer's gate.
     Close,
-    /// Removes the gate of a writer.
+    /// Removes a writer's gate.
     Open,
 }
 
-/// The name of the gate of `resource`.
+/// Returns the key of the gate for `resource`.
 fn gate_of(resource: &[u8]) -> Vec<u8> {
     name_beside(resource, b"::rlgate")
 }
 
 impl Action {
-    /// The command. `waited` is how long the caller has waited. Without it, the script ignores the gate.
+    /// Builds the command that runs this action. `waited` is how long the caller has waited. With `None`, the script
+    /// ignores the gate.
     #[must_use]
     pub fn command(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
         let mut command = cmd("EVAL");
@@ -87,8 +88,8 @@ impl Action {
     }
 }
 
-/// A name that begins with that of the lock, so that a user's right to a prefix includes both. A name without a hash
-/// tag becomes the hash tag, so that both are in one slot of a cluster.
+/// Returns the key for auxiliary data of `resource`. The lock name is the prefix, so that one ACL key pattern covers
+/// both keys. A lock name without a hash tag becomes the hash tag, so that both keys are in the same cluster slot.
 pub(super) fn name_beside(resource: &[u8], suffix: &[u8]) -> Vec<u8> {
     if resource.contains(&b'{') {
         [resource, suffix].concat()
@@ -97,11 +98,11 @@ pub(super) fn name_beside(resource: &[u8], suffix: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Reads a reply to [`Action::List`]. Returns the key of each reader that has not expired, and its milliseconds.
+/// Parses a reply to [`Action::List`]. Returns the lock value and remaining milliseconds of each unexpired reader.
 pub fn readers(reply: Value) -> Result<Vec<(Vec<u8>, u64)>, Error> {
     let items = match reply {
         Value::Array(items) => items,
-        Value::BulkString(_) => return Ok(Vec::new()), // a writer has taken the lock meanwhile
+        Value::BulkString(_) => return Ok(Vec::new()), // a writer has since acquired the lock
         other => return Err(unexpected("list readers", &other)),
     };
     let reader = |pair: &[Value]| match pair {
@@ -111,7 +112,8 @@ pub fn readers(reply: Value) -> Result<Vec<(Vec<u8>, u64)>, Error> {
     Ok(items.chunks(2).filter_map(reader).collect())
 }
 
-/// Why a master has not answered a join. If another try cannot help, this is a denial that says what is needed.
+/// Converts a bad reply to [`Action::Join`] into an error. If a retry cannot help, returns an [`Error::Denied`] that
+/// states what read locks require.
 #[must_use]
 pub fn failure_reason(reply: BadReply) -> Error {
     let needed = match &reply {

@@ -1,11 +1,11 @@
 
--- Accept a second proposal for a lock that is still held.
+-- Accepts a second proposal for a lock that is still held.
 --   KEYS[1]   the lock
---   KEYS[2]   its fence
---   ARGV[1]   the key of this attempt
+--   KEYS[2]   the fence
+--   ARGV[1]   the lock value of this attempt
 --   ARGV[2]   the token
---   ARGV[3]   the time to live of the fence, in milliseconds
---   returns   {1 if the lock is ours, 1 if the token was accepted, the greatest token seen}
+--   ARGV[3]   the fence's TTL, in milliseconds
+--   returns   {1 if the lock is ours, 1 if the token was accepted, the highest token seen}
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then
     return {0, 0, greatest}
 end

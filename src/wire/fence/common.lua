@@ -1,9 +1,9 @@
--- Tokens are decimal strings: a Lua number that is written out again loses digits from the fifteenth on.
+-- Tokens are decimal strings, because converting a Lua number to a string keeps only 14 significant digits.
 local function greater(a, b)
     return #a > #b or (#a == #b and a > b)
 end
 
--- What this server's clock will show after this number of seconds, in microseconds.
+-- clock(seconds) returns this server's time plus the given number of seconds, in microseconds.
 local has_time, time = pcall(redis.call, 'TIME')
 if not has_time then
     return redis.error_reply('NOPERM a script may not call TIME on this server, and fencing tokens need it')
@@ -12,8 +12,7 @@ local function clock(seconds)
     return string.format('%d%06d', math.max(1, time[1] + seconds), time[2])
 end
 
--- Where there is no fence, since it has expired or was lost, the clock takes its place: the fence was not greater than
--- that.
+-- If the fence has expired or was lost, use the clock instead: the missing fence was no greater than the clock.
 local fence = redis.call('GET', KEYS[2])
 if fence and not string.find(fence, '^[1-9]%d*$') then
     return redis.error_reply('ERR the fence key does not contain a valid fencing token')
