@@ -1,7 +1,8 @@
-//! The gate of a writer that waits for a read-write lock. It stops new readers, so that the writer does not starve.
+//! The gate with which a waiting writer blocks new readers of a read-write lock, to prevent writer starvation.
 //!
-//! The queue cannot do that, because a reader's first attempt does not consult it. A reader whose turn has come in the
-//! queue ignores the gate. The gate only advises, so errors are ignored: if a master misses its removal, it expires.
+//! The queue cannot do this, because a reader's first attempt skips the queue. A reader that has reached its turn in
+//! the queue ignores the gate. The gate is advisory, so errors are ignored: if a master misses the removal, the gate
+//! expires.
 
 use std::sync::Arc;
 
@@ -15,27 +16,27 @@ use crate::engine::exchange::ask;
 use crate::timing::{GATE_REFRESH_INTERVAL, GATE_TTL_MS};
 use crate::wire::shared::Action;
 
-/// The gate of one lock on all masters. It opens on drop.
+/// The gate of one lock on all masters. Dropping this value opens the gate.
 ///
 /// Each master's task has its own channel. A shared channel would wake the tasks in a random order, and a simulation
 /// run could not be replayed.
 pub(super) struct Gate(Vec<watch::Sender<()>>);
 
 impl Gate {
-    /// Stops the readers of `name` that began to wait after `since`.
+    /// Closes the gate, which blocks the readers of `name` that began to wait after `since`.
     pub(super) fn close(masters: &Masters, name: &[u8], since: Instant) -> Self {
         let (key, mut senders) = (masters.fresh_key(), Vec::new());
         for master in masters.iter().map(Arc::clone) {
             let (handle, name, (sender, mut refreshes)) = (masters.handle().clone(), name.to_vec(), watch::channel(()));
             senders.push(sender);
-            // One command at a time, so that the removal is the last one that the master executes.
+            // Send one command at a time, so that the master executes the removal last.
             masters.handle().spawn(async move {
                 let command =
                     |action: Action| action.command(&name, &key, GATE_TTL_MS, Some(handle.now().since(since)));
                 let mut is_first = true;
                 while refreshes.has_changed().is_ok() {
                     let is_refused = ask(&master, &name, &command(Action::Close)).await == Ok(Value::Nil);
-                    // The first refusal may come from the previous writer's gate, whose removal has been sent by now.
+                    // The first rejection may be due to the previous writer's gate, whose removal has been sent by now.
                     if !(std::mem::take(&mut is_first) && is_refused) {
                         select(std::pin::pin!(refreshes.changed()), handle.sleep(GATE_REFRESH_INTERVAL)).await;
                     }
@@ -46,7 +47,7 @@ impl Gate {
         Self(senders)
     }
 
-    /// Closes the gate again immediately, because the writer that had closed it has left the queue.
+    /// Closes the gate again immediately. Called when the previous writer, which owned the gate, has left the queue.
     pub(super) fn refresh(&self) {
         for sender in &self.0 {
             sender.send_replace(());

@@ -1,14 +1,15 @@
-//! Decides when a call makes its next try, and when it gives up.
+//! Decides when a call makes the next attempt, and when the call gives up.
 //!
-//! A call that finds the lock held queues for its session's [`waiter`], which has a [`ticket`] in the queue of all
-//! sessions and, near the head, a [`watch`] on the lock. A writer also closes the [`gate`] for readers. A call that
-//! finds no quorum backs off outside the queue, so that it does not hold up those that can reach one.
+//! A call that finds the lock held lines up for the session's [`waiter`]. The waiter has a [`ticket`] in the queue
+//! shared by all sessions and, near the head, a [`watch`] on the lock. A writer also closes the [`gate`] to readers. A
+//! call that cannot reach a quorum backs off outside the queue, so as not to delay callers that can.
 //!
-//! The queue only advises when to start a round. A quorum still decides who holds the lock.
+//! The queue is advisory, and only determines when to start a round. A quorum still decides who holds the lock.
 //!
-//! `lock()` has the timing of redlock-py. Its last try is no earlier than `(retry_count − 1) × retry_delay`, and
-//! `False` comes after `retry_count × retry_delay`. Programs choose their tries to outlast a holder, and call it in
-//! loops without a pause. A release before the last try still wakes it early.
+//! `lock()` keeps redlock-py's timing: the last attempt starts no earlier than `(retry_count − 1) × retry_delay`, and
+//! `False` is returned after `retry_count × retry_delay`. Programs rely on this, by choosing their retries to outlast a
+//! holder or by calling `lock()` in a loop without sleeping. A release before the last attempt still wakes the call
+//! early.
 
 mod gate;
 mod ticket;
@@ -40,25 +41,27 @@ use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
 use crate::wire::queue;
 use crate::wire::script::Grant;
 
-/// How many round trips a waiter gives the masters to say whether the lock is free, even if `retry_delay` is shorter.
+/// How many round trips the masters get to report whether the lock is free, even if `retry_delay` is shorter.
 const READ_ROUND_TRIPS: u32 = 3;
 
-/// How to make one try.
+/// The parameters of one attempt.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AttemptPlan {
-    /// The permit to ask for, if a free one is known.
+    /// The permit to request, if one is known to be free.
     pub(super) permit: Option<usize>,
-    /// The master to ask before the others. If all contenders ask the same one first, they cannot split the votes.
+    /// The master to contact before the others. Contenders that all start with the same master cannot split the vote.
     pub(super) first_master: Option<usize>,
-    /// When the call began to wait. `None` if its turn has come in the queue.
+    /// When the call began to wait. `None` if the call got its turn through the queue.
     pub(super) waiting_since: Option<Instant>,
-    /// When it is cut short.
+    /// The deadline at which the attempt is cut short.
     pub(super) limit: Instant,
 }
 
 impl AttemptPlan {
-    /// A try that begins `now` and gets the time for its answers, even if the call's timeout is nearly over. Under
-    /// overload, each call gets its turn just before its timeout. If those tries were cut short, none would succeed.
+    /// Plans an attempt that starts `now` and gets the full reply timeout, even if the call is about to time out.
+    ///
+    /// Under overload, every call gets a turn just before timing out. If those attempts were cut short, none would
+    /// succeed.
     pub(super) fn unhurried(now: Instant, timeout_at: Instant) -> Self {
         Self {
             permit: None,
@@ -69,37 +72,39 @@ impl AttemptPlan {
     }
 }
 
-/// The waits of one call.
+/// The state of one call between attempts.
 pub(super) struct Waiting<'a> {
     waiters: &'a Waiters,
-    /// The session's waiter and the turn that it gave this call, from then until the result of the round is known.
+    /// The session's waiter and this call's turn. Set when an exclusive turn begins, and cleared once the result of the
+    /// round is known.
     turn: Option<(OwnedMutexGuard<Waiter>, Turn)>,
-    /// Whether the call has reason to believe that it is waiting for other clients, although it has had no round.
+    /// Set when the call stops waiting without a turn, if other clients appear to hold the lock or to be ahead.
     is_behind_others: bool,
-    /// Closed from when a writer has the waiter, or polls without one.
+    /// Set once a writer has the waiter, or polls outside the queue. Cleared when the writer backs off because no
+    /// quorum is reachable.
     gate: Option<Gate>,
     start: Instant,
     contention: WaiterGuard,
     pub(super) schedule: Schedule<'a>,
-    /// The master that the last try has asked first.
+    /// The master that the most recent attempt contacted first, if any.
     first_master: Option<usize>,
-    /// How many rounds had the vote of the master that was asked first, but no quorum.
+    /// How many rounds won the vote of the first master, but not a quorum.
     splits: usize,
 }
 
-/// The pauses and the timeout of one call.
+/// The retry delays and the timeout of one call.
 pub(super) struct Schedule<'a> {
     masters: &'a Masters,
     request: &'a Request,
     pauses: u64,
     pause_ends_at: Instant,
     timeout_at: Instant,
-    /// How much of the pauses a delegate has skipped.
+    /// The total delay that a delegate has skipped instead of sleeping.
     pub(super) skipped: Duration,
 }
 
 impl<'a> Waiting<'a> {
-    /// The waits of a call that began at `start`.
+    /// Creates the waiting state for a call that began at `start`.
     pub(super) fn new(masters: &'a Masters, waiters: &'a Waiters, request: &'a Request, start: Instant) -> Self {
         let timeout_at = request.timeout_at(start);
         Self {
@@ -122,8 +127,9 @@ impl<'a> Waiting<'a> {
         }
     }
 
-    /// Waits until it is time for the next try. `votes` are the answers to the one before, if there was one. Returns
-    /// `None` if the call has used up its time or its tries, or is cancelled.
+    /// Waits until the next attempt is due. `votes` are the replies to the previous attempt, if there was one.
+    ///
+    /// Returns `None` if the call timed out, ran out of attempts, or was canceled.
     pub(super) async fn next_attempt(&mut self, votes: Option<&[Vote]>, cancel: &mut Cancel) -> Option<AttemptPlan> {
         let Schedule { masters, request, .. } = self.schedule;
         let is_refused = votes.is_none_or(|votes| is_contended(votes, request.quorum));
@@ -141,8 +147,8 @@ impl<'a> Waiting<'a> {
         let turn = self.wait_for_turn(&mut waiter, cancel).await?;
         self.turn = (turn.kind != TurnKind::Concurrent).then_some((waiter, turn));
 
-        // Other clients may ask at the same moment, after split votes or if no queue says whose turn it is. Then this
-        // call asks one master first, so that one client wins.
+        // After a split vote, or without a queue to assign turns, other clients may attempt at the same moment. In that
+        // case, contact one master first, so that a single client wins.
         let now = masters.handle().now();
         let may_split = turn.permit.is_none() || masters.contention.is_split(&request.target.queue_name(), now);
         let first_master = masters.first_master(request.target.resources(), request.quorum, self.splits);
@@ -152,7 +158,7 @@ impl<'a> Waiting<'a> {
         Some(AttemptPlan { permit: turn.permit, first_master: self.first_master, waiting_since, ..unhurried })
     }
 
-    /// Records that the last round acquired the lock. If the call met no other client, the next one skips the queue.
+    /// Records that the last round acquired the lock. If this call met no other client, the next call skips the queue.
     pub(super) fn record_grant(&mut self) {
         self.contention.remember(self.contention.has_met_others(), self.schedule.masters.handle().now());
         if let Some((mut waiter, turn)) = self.turn.take() {
@@ -160,12 +166,13 @@ impl<'a> Waiting<'a> {
         }
     }
 
-    /// Whether a call that gave up without a round may conclude that others hold the lock, or are ahead of it.
+    /// Returns whether a call that gave up without a round may conclude that other clients hold the lock or are ahead.
     pub(super) const fn is_behind_others(&self) -> bool {
         self.is_behind_others
     }
 
-    /// Records the `votes` of a failed round, if there was one. Returns the waiter if this call keeps it.
+    /// Records the `votes` of a failed round, if there was one. Returns the waiter, unless this call has to give it up
+    /// or never had it.
     fn record_failure(&mut self, votes: Option<&[Vote]>, is_refused: bool) -> Option<OwnedMutexGuard<Waiter>> {
         if is_refused && let Some(votes) = votes {
             self.splits += usize::from(votes.contains(&Ok(Grant::Granted)) && self.first_master.is_some());
@@ -180,7 +187,7 @@ impl<'a> Waiting<'a> {
         Some(waiter)
     }
 
-    /// Waits until the earlier calls of this session are done with its waiter.
+    /// Waits for this session's earlier calls to finish with the waiter. Returns `None` if this call gives up first.
     async fn queue_for_waiter(&mut self, cancel: &mut Cancel) -> Option<OwnedMutexGuard<Waiter>> {
         let mut queued = pin!(self.waiters.get_or_create(self.schedule.request).lock_owned());
         loop {
@@ -224,7 +231,7 @@ impl<'a> Waiting<'a> {
         None
     }
 
-    /// Waits for the end of the retry delay, without a position in the queue.
+    /// Waits out the retry delay without joining the queue.
     async fn pause_outside_queue(&mut self, is_refused: bool, cancel: &mut Cancel) -> Option<AttemptPlan> {
         if is_refused {
             self.close_gate();
@@ -238,7 +245,7 @@ impl<'a> Waiting<'a> {
         is_in_time.then_some(AttemptPlan { permit: None, first_master: None, waiting_since: Some(self.start), limit })
     }
 
-    /// Stops new readers, if this call is a writer.
+    /// Blocks new readers if this call is a writer.
     fn close_gate(&mut self) {
         if let (Target::Side(name, Role::Writer), None) = (&self.schedule.request.target, &self.gate) {
             self.gate = Some(Gate::close(self.schedule.masters, name, self.start));
@@ -254,15 +261,17 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Whether a new call has to expect others ahead of it. Without a queue, only those of this process count.
+/// Returns whether a new call should expect other waiters ahead. Without a queue, only waiters in this process count.
 pub(super) fn has_waiters(masters: &Masters, request: &Request) -> bool {
     let name = request.target.queue_name();
     masters.contention.is_contended(&name, masters.handle().now())
         && (masters.contention.released(&name).is_some() || keeper(masters, request).is_some())
 }
 
-/// Checks periodically whether others wait for a lock that was acquired without waiting. The reply is for the next
-/// call, which then joins the queue. Otherwise a loop would always win, because it needs no notification.
+/// Periodically checks whether other clients are queued for a lock that was acquired without waiting.
+///
+/// If so, the next call joins the queue. Otherwise a caller that reacquires in a loop would always win, because that
+/// caller does not have to wait for a notification.
 pub(super) fn probe(masters: &Masters, request: &Request) {
     let name = request.target.queue_name();
     if !masters.contention.claim_queue_probe(&name, masters.handle().now()) {
@@ -280,17 +289,17 @@ pub(super) fn probe(masters: &Masters, request: &Request) {
 }
 
 impl Schedule<'_> {
-    /// Whether the call has time for another try. If its last pause is over, this begins the next one.
+    /// Returns whether the call may make another attempt. Starts the next retry delay if the previous one has elapsed.
     ///
-    /// A try that begins early does not end the pause. So `lock()` takes the time that its tries allow.
+    /// An early attempt does not end the current delay, so `lock()` keeps waiting for as long as `retry_count` allows.
     fn try_continue(&mut self) -> bool {
         let handle = self.masters.handle();
         let delay = self.request.retry_delay.max(MIN_RETRY_DELAY);
         let now = handle.now();
         if now >= self.pause_ends_at {
             self.pauses += 1;
-            // With equal pauses, contenders try at the same time again and again. Source: "Retry on failure" in the
-            // Redis documentation.
+            // Without jitter, contenders would keep retrying in lockstep. Source: "Retry on failure" in the Redis
+            // documentation.
             let random = handle.with_random(|random| jittered(delay, random));
             self.pause_ends_at = match self.request.retry {
                 Retry::Count(tries) if self.pauses < tries => now.after(random.max(self.request.retry_delay)),
@@ -310,7 +319,7 @@ impl Schedule<'_> {
         }
     }
 
-    /// Waits until the end of the pause.
+    /// Sleeps until the current retry delay elapses, the call times out, or the call is canceled.
     async fn pause(&mut self, cancel: &mut Cancel) {
         let end = self.pause_ends_at.min(self.timeout_at);
         let latest = if self.request.retry.is_counted() { end } else { self.timeout_at };

@@ -1,9 +1,9 @@
 //! One session's ticket in the wait queue of a lock. `src/wire/queue.lua` decides the order.
 //!
-//! A ticket is one loop: run the script to learn the position, then sleep. The delay is proportional to the expected
-//! wait, and grows exponentially while the queue does not advance. With client tracking, the script also interrupts the
-//! sleep by deleting the ticket's wake-up key, as in an MCS lock. A ticket that is not refreshed expires, so dead
-//! waiters do not have to be detected.
+//! A ticket runs a simple loop: call the script to get the position, then sleep. The delay is proportional to the
+//! expected wait, and grows exponentially while the queue does not advance. With client tracking, the script also
+//! interrupts the sleep by deleting the ticket's wake-up key, as in an MCS lock. A ticket expires unless refreshed, so
+//! there is no need to detect dead waiters.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -43,11 +43,12 @@ pub(super) enum Position {
     Unqueued,
 }
 
-/// A position in the queue, which is given up on drop.
+/// A session's entry in the queue. Dropping the ticket leaves the queue.
 pub(super) struct Ticket {
-    /// `None` while no master keeps a queue for this waiter.
+    /// `None` while no master hosts a queue for this waiter.
     entry: Option<Arc<Entry>>,
-    /// When the ticket was created. The ticket keeps its position by this age if it expires, or the queue moves.
+    /// When the ticket was created. The ticket's age restores the position if the ticket expires or the queue moves to
+    /// another master.
     since: Instant,
     position: Position,
     /// How long the head may take to notice a free lock. Updated by each refresh.
@@ -61,7 +62,8 @@ pub(super) struct Ticket {
 enum Phase {
     /// Waiting until the next refresh is due.
     Sleeping(Sleep),
-    /// Waiting for the script's reply, which comes from a task of its own so that no call's timeout can cut it short.
+    /// Waiting for the script's reply. The refresh runs in a separate task, so that a call's timeout cannot cut it
+    /// short.
     Sent { reply: oneshot::Receiver<Result<(Standing, Option<KeyStatus>), Error>>, at: Instant, overdue: Sleep },
 }
 
@@ -72,7 +74,7 @@ struct Entry {
     queue: Vec<u8>,
     id: Key,
     is_reader: bool,
-    /// The ticket as the script knows it. Set by the first refresh, once the connection is known to track keys or not.
+    /// The ticket's name in the script. Set by the first refresh, once the connection's support for tracking is known.
     name: OnceLock<Vec<u8>>,
 }
 
@@ -87,7 +89,7 @@ impl Pace {
         *self = Self { moved_at: now, per_turn: now.since(self.moved_at) / saturate(turns.max(1)) };
     }
 
-    /// The expected wait at `position`. It grows while the current holder is overdue.
+    /// Returns the expected wait at `position`. The estimate grows while the current holder is overdue.
     fn expected_wait(&self, position: u64, now: Instant) -> Duration {
         self.per_turn.max(now.since(self.moved_at)).saturating_mul(saturate(position))
     }
@@ -110,13 +112,13 @@ impl Ticket {
         ticket
     }
 
-    /// Keeps the ticket alive, and returns its current position. The task is woken when the position may have changed.
+    /// Keeps the ticket alive, and returns the current position. The task is woken when the position may have changed.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, masters: &Masters, request: &Request) -> Position {
         loop {
             match &mut self.phase {
                 Phase::Sent { reply, at, overdue } => {
                     let Poll::Ready(reply) = reply.poll_unpin(cx) else {
-                        // The queue only advises, so a master that hangs must not hold up the waiters behind the head.
+                        // The queue is advisory, so a hung master must not block the waiters behind the head.
                         if self.position != Position::Queued(0) && overdue.poll_unpin(cx).is_ready() {
                             self.position = Position::Unqueued;
                         }
@@ -129,7 +131,8 @@ impl Ticket {
                 Phase::Sleeping(timer) => {
                     let is_due = timer.poll_unpin(cx).is_ready();
                     match self.poll_wake_up(cx, masters.handle().now()) {
-                        // The second writer is only woken when it becomes the head, so it need not wait for the reply.
+                        // A writer in second position is only woken on becoming the head, so there is no need to wait
+                        // for the reply.
                         Poll::Ready(true) if self.position == Position::Queued(1) && !request.target.is_shared() => {
                             self.position = Position::Queued(0);
                         }
@@ -142,12 +145,12 @@ impl Ticket {
         }
     }
 
-    /// How long the second waiter must leave a free lock to the head.
+    /// Returns how long the second waiter must leave a free lock to the head.
     pub(super) const fn head_start(&self) -> Duration {
         self.head_start
     }
 
-    /// Whether the script can wake this waiter.
+    /// Returns whether the script can wake this waiter, which requires client tracking.
     pub(super) fn can_be_woken(&self) -> bool {
         self.entry.as_ref().is_some_and(|entry| entry.master.supports(Feature::Tracking))
     }
@@ -166,8 +169,8 @@ impl Ticket {
         });
     }
 
-    /// Waits for a notification about the wake-up key. Returns whether the script caused it, rather than the key's expiry
-    /// or a lost connection.
+    /// Polls for a notification about the wake-up key. Returns `true` if the script deleted the key, or `false` if the
+    /// key expired or the connection was lost.
     fn poll_wake_up(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<bool> {
         let Some(wake_up) = &mut self.wake_up else { return Poll::Pending };
         let result = std::task::ready!(pin!(wake_up.notified()).poll(cx));
@@ -175,7 +178,7 @@ impl Ticket {
         Poll::Ready(result.is_ok() && expires_at.is_some_and(|at| now.after(MIN_RESPONSE_TIME) < at))
     }
 
-    /// Starts a refresh on the master that keeps the queue now, if any does.
+    /// Starts a refresh on the master that currently hosts the queue, if there is one.
     fn send(&mut self, masters: &Masters, request: &Request) {
         let (handle, now) = (masters.handle(), masters.handle().now());
         let keeper = keeper(masters, request);
@@ -198,7 +201,7 @@ impl Ticket {
         self.phase = Phase::Sent { reply, at: now, overdue };
     }
 
-    /// Records the result of the refresh that was sent at `sent_at`. Returns when the next one is due.
+    /// Records the result of the refresh sent at `sent_at`. Returns when the next refresh is due.
     fn record(
         &mut self,
         result: Result<(Standing, Option<KeyStatus>), Error>,
@@ -217,11 +220,11 @@ impl Ticket {
             Position::Queued(before) => self.pace.record_move(before - position, now),
             Position::Joining | Position::Unqueued => self.pace.record_move(1, now),
         }
-        // A head that polls first has to notice that it is the head, and then that the lock is free.
+        // A polling head needs two polls: one to learn the new position, and one to see that the lock is free.
         let polls = if head_response_time.is_zero() { 2 * MAX_POLL_DELAY } else { Duration::ZERO };
         self.head_start = polls + head_response_time.max(response_time(masters.round_trip_time()));
 
-        // A wake-up that crossed this refresh may be newer than the reply.
+        // A wake-up that raced with this refresh may be newer than the reply.
         let was_woken = self.wake_up.take_if(|earlier| earlier.notified().now_or_never().is_some()).is_some()
             || wake_up.as_ref().is_some_and(|status| !status.exists);
         self.wake_up = self.wake_up.take().or(wake_up);
@@ -235,7 +238,8 @@ impl Ticket {
             _ if self.wake_up.is_some() => expected_wait.saturating_mul(2).max(MIN_RESPONSE_TIME),
             _ => (expected_wait / 2).saturating_sub(now.since(sent_at)).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY),
         };
-        // Only a refresh removes an expired head, so one is due at the head's expiry. Waiters further back may be late.
+        // Only a refresh removes an expired head, so refresh when the head expires. Waiters further back may do so
+        // later.
         let head_expiry = (head_ttl + MIN_POLL_DELAY).max(if position > 1 { POLL_INTERVAL } else { Duration::ZERO });
         now.after(delay).min(sent_at.after(head_expiry.min(TICKET_REFRESH_INTERVAL)))
     }
@@ -270,7 +274,7 @@ impl Entry {
         })
     }
 
-    /// Runs a refresh, followed by a tracked read of the wake-up key if that is needed and possible.
+    /// Runs a refresh, followed by a tracked read of the wake-up key if needed and supported.
     async fn refresh(
         &self,
         waited: Duration,
@@ -286,7 +290,7 @@ impl Entry {
         if !still_needed() || needs_tracking && !can_track {
             return Err(Error::NotSent);
         }
-        // If the name's braces prevent a hash tag, the script may be unable to write the wake-up key.
+        // If braces in the lock name prevent a hash tag, the script may be unable to write the wake-up key.
         let can_wake = can_track && Slot::for_key(queue::wake_key(&self.queue, b"")) == Slot::for_key(&self.queue);
         let response_time = if can_wake { response_time(self.master.round_trip_time()) } else { Duration::ZERO };
         let name = self.name.get_or_init(|| queue::ticket(self.is_reader, response_time, &self.id));
@@ -306,7 +310,7 @@ impl Entry {
         Ok((standing?, wake_up))
     }
 
-    /// Runs an action that removes the ticket. Errors are ignored, because the ticket expires.
+    /// Runs an action that removes the ticket. Errors are ignored, because the ticket expires anyway.
     async fn finish(&self, action: Action<'_>) {
         if let Some(name) = self.name.get() {
             _ = ask(&self.master, &self.queue, &action.command(&self.queue, name)).await;
@@ -314,21 +318,22 @@ impl Entry {
     }
 }
 
-/// Returns the master that keeps the queue for `request`, or `None` if the call has to wait outside the queue.
+/// Returns the master that hosts the queue for `request`, or `None` if the call must wait outside the queue.
 pub(super) fn keeper<'a>(masters: &'a Masters, request: &Request) -> Option<&'a Arc<Master>> {
     let master = &masters[masters.first_master(request.target.resources(), request.quorum, 0)?];
-    // The writers in the queue are waiting for the read around a nested reader.
+    // A nested reader must not queue, because the queued writers are waiting for the enclosing read lock.
     let is_exempt = request.target.role() == Some(Role::NestedReader);
     (master.supports(Feature::Queue) && !is_exempt && (master.supports(Feature::Tracking) || !needs_tracking(request)))
         .then_some(master)
 }
 
-/// Whether the call only queues if it can be woken. Otherwise `lock()` would send many more commands than redlock-py's.
+/// Returns whether the call may only queue with client tracking. Without tracking, a queued `lock()` would send many
+/// more commands than redlock-py's.
 const fn needs_tracking(request: &Request) -> bool {
     request.retry.is_counted()
 }
 
-/// How long a waiter may take to react to a wake-up before the next one bypasses it.
+/// Returns how long a waiter may take to react to a wake-up before being bypassed by the next waiter.
 fn response_time(round_trip: Duration) -> Duration {
     (round_trip * 4).clamp(MIN_RESPONSE_TIME, MAX_RESPONSE_TIME)
 }

@@ -1,7 +1,7 @@
-//! One session's wait for one lock: a [`Ticket`] in the queue of all sessions, and a [`Watch`] while near the head.
+//! One session's wait for one lock: a [`Ticket`] in the shared queue, and a [`Watch`] while near the head.
 //!
-//! The session's calls take turns with its waiter, in the order in which they came. The waiter lasts while any of them
-//! waits, so a call that times out wastes nothing: the next one continues where it stopped.
+//! The session's calls use the waiter one at a time, in arrival order. The waiter lives as long as any call is waiting,
+//! so when one call times out, the next call takes over the position.
 //!
 //! One turn of the ticket serves the calls that were waiting when the turn began. This is lock cohorting (Dice, Marathe
 //! and Shavit, 2012): within a process, the next `SET` follows the release without waiting for a reply.
@@ -26,18 +26,18 @@ use crate::engine::waiting::watch::{Availability, Mode, Watch};
 use crate::runtime::{Sleep, lock};
 use crate::timing::{MIN_RETRY_DELAY, MIN_SPECULATION_ROUND_TRIP};
 
-/// How many acquisitions one turn gets at most, so that a process with many threads cannot starve one with few.
+/// The maximum number of acquisitions per turn, so that a process with many threads cannot starve one with few.
 const MAX_COHORT: usize = 8;
 
-/// The name of a lock's queue, its number of permits, the role of its callers, and whether they call `lock()`.
+/// Identifies a waiter by the queue's name, the number of permits, the callers' role, and whether they use `lock()`.
 type WaiterId = (Vec<u8>, usize, Option<Role>, bool);
 
-/// The waiters of one session. The mutex of each is fair, so it is also the queue of that session's calls.
+/// The waiters of one session. Tokio's mutex is fair, so each waiter's mutex also orders the session's calls.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Waiters(Mutex<HashMap<WaiterId, Weak<AsyncMutex<Waiter>>>>);
 
 impl Waiters {
-    /// Returns the waiter for `request`, which is new unless another call is using it.
+    /// Returns the waiter for `request`, creating one unless another call is already using it.
     pub(super) fn get_or_create(&self, request: &Request) -> Arc<AsyncMutex<Waiter>> {
         let (mut all, target) = (lock(&self.0), &request.target);
         if all.len() == all.capacity() {
@@ -61,7 +61,7 @@ pub(super) struct Waiter {
     seen: Seen,
     /// When to start a round without knowing that the lock is free. Set on reaching the head: see [`speculates`].
     speculate_at: Option<Instant>,
-    /// How many acquisitions the current turn has left. `None` before its first one.
+    /// How many acquisitions remain in the current turn. `None` until the turn's first acquisition.
     cohort: Option<usize>,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Waiter {
 struct Seen {
     position: Position,
     availability: Availability,
-    /// When either of them last changed, or a round last failed. Delays count from this instant.
+    /// When the position or the availability last changed, or a round last failed. Delays count from this instant.
     since: Instant,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Caller<'a> {
 /// Permission to start a round.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Turn {
-    /// The permit that seems to be free, which is 0 for a lock. `None` if the masters have not replied.
+    /// The permit that appears to be free, which is 0 for a lock. `None` if the masters have not replied.
     pub(super) permit: Option<usize>,
     pub(super) position: Position,
     pub(super) kind: TurnKind,
@@ -130,14 +130,14 @@ impl Waiter {
     fn next_round(&self, caller: Caller<'_>) -> Option<Instant> {
         let since = self.seen.since;
         match (self.seen.position, &self.seen.availability) {
-            // The queue is too slow for a large semaphore, so anyone may take a permit if one is left for the head.
+            // The queue is too slow for a large semaphore, so any waiter may take a permit if one is left for the head.
             (_, availability) if availability.has_spare() => Some(since),
             (Position::Queued(0), _) if self.speculate_at.is_some() => self.speculate_at,
             (Position::Queued(0) | Position::Unqueued, Availability::Free(_)) => Some(since),
-            // A head that leaves the lock free is dead, frozen, or unable to acquire the lock that this waiter sees.
+            // A head that leaves the lock free is dead, frozen, or unable to acquire a lock that looks free from here.
             (Position::Queued(1), Availability::Free(_)) => Some(since.after(self.ticket.as_ref()?.head_start())),
             (_, Availability::Held) | (Position::Queued(1..), _) => None,
-            // Masters that are known to fail will not reply. Only a round tells the call why.
+            // Masters that are known to be failing will not reply, and only a round gives the call an error to report.
             (_, Availability::Unknown) if !is_contended(&caller.masters.presumed(), caller.request.quorum) => {
                 Some(since)
             }
@@ -179,7 +179,7 @@ impl Waiter {
     /// Starts, polls or stops the watch as `position` requires. Without a watch, the lock counts as held.
     fn poll_watch(&mut self, cx: &Context<'_>, caller: Caller<'_>, position: Position, mode: Mode) -> Availability {
         if matches!(position, Position::Queued(2..)) {
-            // Even far behind, the caller of a semaphore awaits the read that it sent on joining, for spare permits.
+            // Even far back, a semaphore's waiter awaits the read sent on joining, which may show spare permits.
             let watch = self.watch.as_ref().filter(|_| self.target.capacity() > 1);
             match watch.map(|watch| watch.poll(cx, caller.request.quorum)) {
                 Some(availability) if availability.has_spare() || availability == Availability::Unknown => {
@@ -223,7 +223,7 @@ impl Waiter {
         Turn { permit, position: *position, kind: TurnKind::Exclusive { remaining, is_speculative } }
     }
 
-    /// Records that the round of `turn` acquired the lock. After the last call of a cohort, the ticket leaves the queue.
+    /// Records that the round of `turn` acquired the lock. The ticket leaves the queue after a cohort's last call.
     pub(super) fn record_grant(&mut self, turn: Turn) {
         // The watch of a lock would mistake the holder's own `SET` for a release.
         if self.target.capacity() == 1 {
@@ -242,18 +242,18 @@ impl Waiter {
         let Some(watch) = &self.watch else { return };
         match (turn.kind, turn.permit) {
             (TurnKind::Exclusive { is_speculative: true, .. }, _) | (_, None) => {}
-            // Reading again from scratch also discards the notifications that undoing a split round has caused.
+            // Restarting the watch also discards the notifications caused by undoing a split round.
             _ if turn.position != Position::Unqueued => self.watch = None,
             (_, Some(permit)) => watch.reserve(permit),
         }
     }
 
-    /// Leaves the queue. The next call joins it again at the end.
+    /// Leaves the queue. The next call rejoins at the end.
     pub(super) fn leave(&mut self) {
         (self.ticket, self.cohort, self.speculate_at) = (None, None, None);
     }
 
-    /// Whether the lock was last seen held.
+    /// Returns whether the watch last saw the lock held.
     pub(super) fn has_seen_holder(&self) -> bool {
         self.watch.is_some() && self.seen.availability == Availability::Held
     }
@@ -265,11 +265,11 @@ impl std::fmt::Debug for Waiter {
     }
 }
 
-/// Whether a new head starts a round before it knows that the lock is free.
+/// Returns whether a new head starts a round before knowing that the lock is free.
 ///
-/// The head is woken as its predecessor learns that it has the lock. After a short block, a `SET` that is sent an eighth
-/// of a round trip later arrives just behind the release, so the handoff takes one round trip instead of two. With
-/// several masters or names, that `SET` could split the predecessor's votes.
+/// The head is woken just as the predecessor learns that its acquisition succeeded. If the predecessor holds the lock
+/// only briefly, a `SET` sent an eighth of a round trip later arrives just behind the release, so the handoff takes one
+/// round trip instead of two. With several masters or names, that `SET` could split the predecessor's votes.
 fn speculates(masters: &Masters, request: &Request) -> bool {
     let is_one_key = masters.len() == 1 && request.target.names().len() == 1 && !request.target.is_shared();
     is_one_key && masters.round_trip_time() >= MIN_SPECULATION_ROUND_TRIP
@@ -291,6 +291,6 @@ mod tests {
         }
         assert!(Arc::ptr_eq(&one, &waiter_of(Target::All(names(&["b", "a"])))));
         assert!(!Arc::ptr_eq(&waiter_of(Target::All(names(&["a"]))), &waiter_of(Target::Any(names(&["a", "a2"])))));
-        assert!(lock(&waiters.0).len() < 20, "calls that have ended are forgotten");
+        assert!(lock(&waiters.0).len() < 20, "the waiters of finished calls are removed");
     }
 }

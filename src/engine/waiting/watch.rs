@@ -1,7 +1,7 @@
 //! Watches a lock, or the permits of a semaphore, so that a waiter at the front only starts a round that can succeed.
 //!
-//! Keys are tracked where the master supports that, and polled elsewhere. Every master is watched, because a holder may
-//! have a majority without the master that keeps the queue.
+//! The watch uses client tracking where a master supports it, and polls otherwise. Every master is watched, because a
+//! holder's majority may not include the master that hosts the queue.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -31,20 +31,20 @@ use crate::timing::{MAX_POLL_DELAY, MIN_POLL_DELAY, NOTIFICATION_TIMEOUT, TICKET
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Availability {
     Held,
-    /// Masters that have not replied would decide.
+    /// The result depends on masters that have not replied.
     Unknown,
     /// These permits are free on a quorum. A lock has the single permit 0.
     Free(Vec<usize>),
 }
 
 impl Availability {
-    /// Whether a permit would be left after taking one.
+    /// Returns whether a permit would be left after acquiring one.
     pub(super) fn has_spare(&self) -> bool {
         matches!(self, Self::Free(permits) if permits.len() > 1)
     }
 }
 
-/// The state of one name on one master. The state of a lock on several names is the least of their states.
+/// The state of one name on one master. A lock on several names has the minimum of their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyState {
     Held,
@@ -53,22 +53,22 @@ enum KeyState {
     Free,
 }
 
-/// How closely to watch.
+/// How closely a watch follows the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     /// For the front of the queue: track the keys, or poll them quickly after each change.
     Prompt,
-    /// For a second waiter that already polls its ticket: poll rarely, only to notice a head that is stuck.
+    /// For a waiter in second position that already polls its ticket: poll rarely, only to detect a stuck head.
     Standby,
-    /// Outside the queue: poll at random intervals up to this one. A notification would make all waiters start a round
-    /// at the same moment.
+    /// Outside the queue: poll at random intervals of at most this duration. A notification would make all waiters
+    /// start a round at the same moment.
     Random(Duration),
 }
 
-/// Reads the target on all masters until it is dropped.
+/// Keeps reading the target's state on all masters until dropped.
 ///
-/// The reads run in a task of their own. If the waiter polled them, they would stall during its round, and could hold up
-/// that round, for example in the middle of a query to a sentinel.
+/// The reads run in a separate task. If the waiter polled them, they would stall during the waiter's round, and could
+/// block that round, for example in the middle of a query to a sentinel.
 pub(super) struct Watch {
     reader: Arc<Reader>,
     _stop: oneshot::Sender<()>,
@@ -78,7 +78,7 @@ struct Reader {
     masters: Arc<Masters>,
     target: Arc<Target>,
     mode: Mode,
-    /// Whether a lock that readers hold counts as free.
+    /// Whether a lock held by readers counts as free.
     is_shared: bool,
     /// Indexed by master, then by name.
     states: Mutex<Vec<Vec<KeyState>>>,
@@ -114,18 +114,18 @@ impl Watch {
         Self { reader, _stop: stop }
     }
 
-    /// Returns the mode, and whether a lock that readers hold counts as free.
+    /// Returns the mode, and whether a lock held by readers counts as free.
     pub(super) fn settings(&self) -> (Mode, bool) {
         (self.reader.mode, self.reader.is_shared)
     }
 
-    /// Returns what is known now. The task is woken when that may have changed.
+    /// Returns the current availability. The task is woken when the availability may have changed.
     pub(super) fn poll(&self, cx: &Context<'_>, quorum: usize) -> Availability {
         self.reader.waiter.register(cx.waker());
         availability(&self.reader.target, &lock(&self.reader.states), quorum)
     }
 
-    /// Treats `permit` as held until it is read again.
+    /// Treats `permit` as held until the next read.
     pub(super) fn reserve(&self, permit: usize) {
         lock(&self.reader.states).iter_mut().for_each(|states| states[permit] = KeyState::Held);
     }
@@ -153,8 +153,10 @@ impl Reader {
         self.waiter.wake();
     }
 
-    /// Makes the masters stop tracking the names that do not exist. A server tracks a key until the next write, which may
-    /// never come. Even the lock just acquired may be gone: a release on another connection can overtake the last read.
+    /// Makes the masters stop tracking the names that do not exist.
+    ///
+    /// A server tracks a key until the next write, which may never come. Even a lock that was just acquired may be
+    /// gone, because a release on another connection can overtake the last read.
     async fn untrack(&self) {
         if self.has_tracked.load(Ordering::Relaxed) {
             let masters = self.masters.iter().filter(|master| master.is_healthy());
@@ -166,7 +168,7 @@ impl Reader {
     async fn run(&self, index: usize) {
         let master = &self.masters[index];
         loop {
-            // A key that is free on a master that cannot vote is no reason to start a round.
+            // A free key on a master that cannot vote does not justify a round.
             let can_vote = master.failure().is_none() && master.quarantine().is_none();
             if !can_vote || self.follow(index).await.is_err() {
                 self.update(|states| states[index].fill(KeyState::Unknown));
@@ -224,20 +226,22 @@ impl Reader {
                     }
                 }
             }
-            // Without `MGET`, the polled names take turns, so that a large semaphore costs no more than a mutex.
+            // Without `MGET`, poll the names round-robin, so that a large semaphore costs no more than a mutex.
             stale.extend(polled.drain(..if can_batch { polled.len() } else { polled.len().min(1) }));
             (statuses, _) = self.read(index, stale, tracking).await?;
         }
     }
 
-    /// Guesses the state of a key that has just changed, until it is read again. A held lock was released or renewed,
-    /// and assuming a release saves a round trip. Permits are renewed too often for that, and readers are too many.
+    /// Guesses the state of a key that has just changed, until the next read.
+    ///
+    /// A held lock was either released or renewed, and assuming a release saves a round trip. That guess would be wrong
+    /// too often for permits, which are renewed frequently, and for locks with many readers.
     fn assume_change(&self, index: usize, name: usize, existed: bool) {
         let is_released = existed && self.target.is_exclusive();
         self.update(|states| states[index][name] = if is_released { KeyState::Free } else { KeyState::Held });
     }
 
-    /// How long to sleep before the next poll, if no key has changed for `idle`.
+    /// Returns how long to sleep before the next poll, given that no key has changed for `idle`.
     fn poll_delay(&self, idle: Duration) -> Duration {
         match self.mode {
             Mode::Prompt => (idle / 3).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY),
@@ -246,11 +250,12 @@ impl Reader {
         }
     }
 
-    /// Reads some names and updates their states. Also returns whether one command read them all.
+    /// Reads the names with these indices, and updates their states. Also returns whether a single command read them
+    /// all.
     async fn read(&self, index: usize, names: Vec<usize>, tracking: Tracking) -> Result<(Statuses, bool), Error> {
         let (master, handle) = (&self.masters[index], self.masters.handle());
         let keys: Vec<&[u8]> = names.iter().map(|&name| &self.target.names()[name][..]).collect();
-        // To `MGET`, a key of another type looks free. A lock with such a name would start rounds without a delay.
+        // `MGET` reports a key of another type as missing, so a lock on such a name would start rounds in a busy loop.
         let batch = if self.target.capacity() > 1 { read::together(master, &keys, tracking).await? } else { None };
         let is_batch = batch.is_some();
         let statuses = match batch {
@@ -267,7 +272,7 @@ impl Reader {
     }
 }
 
-/// What a master reported about some names, by their index.
+/// The status that a master reported for each name, paired with the name's index.
 type Statuses = Vec<(usize, KeyStatus)>;
 
 #[cfg(test)]
