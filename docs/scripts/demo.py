@@ -1,4 +1,4 @@
-"""Run `redlock demo`, and draw one moment of it as it looked in the terminal: docs/img/demo.svg."""
+"""Run `redlock demo` and render one frame of its terminal output to docs/img/demo.svg."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from rich.console import Console
 from rich.text import Text
 
 COLUMNS = 80
-# rich begins each frame with these codes, which move up and clear the lines of the last one.
+# rich starts each frame with these escape codes, which move the cursor up and erase the previous frame.
 NEXT_FRAME = re.compile(r"(?:\r\x1b\[2K)?(?:\x1b\[1A\x1b\[2K)+")
 
 
 def frames() -> list[str]:
-    """Run the demo in its own terminal, and return its output, frame by frame."""
+    """Run the demo in a pseudo-terminal and return the output, split into frames."""
     ours, theirs = os.openpty()
     environment = {**os.environ, "TERM": "xterm-256color", "COLUMNS": str(COLUMNS), "LINES": "50"}
     written = b""
@@ -27,7 +27,7 @@ def frames() -> list[str]:
         try:
             while block := os.read(ours, 1 << 16):
                 written += block
-        except OSError:  # on Linux, this means that the terminal was closed
+        except OSError:  # raised on Linux when the demo closes the terminal
             pass
     if demo.returncode:
         raise SystemExit(f"the demo failed: exit code {demo.returncode}")
@@ -35,16 +35,16 @@ def frames() -> list[str]:
 
 
 def draw(frame: str) -> str:
-    """Return a frame as SVG."""
+    """Render a frame as SVG."""
     console = Console(width=COLUMNS, record=True, file=io.StringIO(), force_terminal=True)
     console.print(Text.from_ansi(frame.replace("\r", "").strip()))
     svg = console.export_svg(title="make demo", unique_id="demo")
-    # Remove the font, which would be loaded from another host.
+    # Remove the web font, which would be loaded from a third-party host.
     return re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)
 
 
 def main() -> None:
-    """Draw the end of the phase in which one master is killed and another one is frozen."""
+    """Render the last frame of the phase in which one server is killed and another is frozen."""
     *_, last = (frame for frame in frames() if "one killed, one frozen ◂" in frame)
     (Path(__file__).parents[1] / "img" / "demo.svg").write_text(draw(last))
 

@@ -1,4 +1,4 @@
-"""Writes the man pages of `redlock`, one for each subcommand, from its parser: `docs/scripts/man.py DIRECTORY`."""
+"""Generate a man page for `redlock` and each subcommand from the argument parser: `docs/scripts/man.py DIRECTORY`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from redlock.cli.parser import build, subcommands
 
 
 def main(directory: Path) -> None:
-    """Write the pages.
+    """Write the man pages.
 
     Args:
-        directory: where to write them. It is created if it does not exist.
+        directory: the output directory, which is created if necessary.
     """
     directory.mkdir(parents=True, exist_ok=True)
     parser = build()

@@ -1,4 +1,4 @@
-"""Fixtures of several files."""
+"""Fixtures shared by the CLI tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redlock.cli import main
 
 @pytest.fixture
 def run(capsys):
-    """Run the command in this process; return its exit code, standard output and standard error."""
+    """Run the CLI in this process and return its exit code, stdout and stderr."""
 
     def call(*words):
         with pytest.raises(SystemExit) as caught:
@@ -24,7 +24,7 @@ def run(capsys):
 
 @pytest.fixture
 def decoded(run):
-    """Run the command with --json; return its exit code and the object that it printed."""
+    """Run the CLI with --json and return its exit code and parsed output."""
 
     def call(*words):
         code, out, err = run("--json", *words)

@@ -1,4 +1,4 @@
-"""`redlock completion`: each script runs in its shell."""
+"""`redlock completion`: each generated script works in its shell."""
 
 from __future__ import annotations
 

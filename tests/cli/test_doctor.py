@@ -1,4 +1,4 @@
-"""`redlock doctor` finds each problem that breaks locks. Most tests use real servers that have the problem."""
+"""`redlock doctor` detects each problem that can break locks. Most tests reproduce the problem on real servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `redlock` command, run as a separate process."""
+"""`redlock lock` and `redlock unlock`, mostly run as a separate process."""
 
 from __future__ import annotations
 

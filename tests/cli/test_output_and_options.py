@@ -1,4 +1,4 @@
-"""What all commands have in common: output, JSON, the sources of URLs, and secrets."""
+"""Behavior shared by all subcommands: output, JSON, URL sources and password redaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`redlock run` holds the lock exactly as long as its command runs."""
+"""`redlock run` holds the lock for exactly as long as the child process runs."""
 
 from __future__ import annotations
 

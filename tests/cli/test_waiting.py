@@ -1,4 +1,4 @@
-"""No wait of the command is silent, and it does not wait if that cannot help."""
+"""The CLI reports every wait, and fails immediately when waiting cannot help."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One list of rights: docs/security.md shows it, it suffices for each feature, and the doctor checks it."""
+"""The ACL permissions in docs/security.md are sufficient for each feature, and match what the doctor checks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ALL = {right for rights in ACL_PERMISSIONS.values() for right in rights.split()}
 
 
 def user(server, rights):
-    """Create a user with exactly these rights, and return its URL."""
+    """Create a user with exactly these ACL permissions and return its URL."""
     server.admin.execute_command("ACL", "SETUSER", "exact", "reset", "on", ">pw", "~lock:*", *rights)
     server.admin.acl_log_reset()
     return f"redis://exact:pw@{server.host}:{server.port}"

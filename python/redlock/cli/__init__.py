@@ -1,7 +1,7 @@
-"""The command ``redlock``. Only :func:`main` is public, under the name that it has in redlock-py.
+"""The ``redlock`` CLI. The only public name is :func:`main`, as in redlock-py.
 
-If redlock-py is installed after this library, it replaces ``redlock/__init__.py`` and adds ``redlock/cli.py``. Python
-prefers a package to a module of the same name. So this package still starts, and can say what has happened.
+Installing redlock-py after this library overwrites ``redlock/__init__.py`` and adds ``redlock/cli.py``. Python prefers
+a package to a module of the same name, so this package is still imported and can report the broken installation.
 """
 
 import sys
@@ -15,6 +15,6 @@ if "AsyncRedlock" not in getattr(redlock, "__all__", ()):
     sys.stderr.write(
         f"error: the redlock-py or redlock package has overwritten the files of redlock-rs\nTo fix this, {REINSTALL}\n"
     )
-    sys.exit(2)  # what `redlock doctor` returns if something is wrong
+    sys.exit(2)  # the exit code of `redlock doctor` for an error
 
 from redlock.cli.dispatch import main

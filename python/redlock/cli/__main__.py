@@ -1,4 +1,4 @@
-"""``python -m redlock.cli``, as in redlock-py."""
+"""Entry point for ``python -m redlock.cli``, which redlock-py also supports."""
 
 from redlock.cli import main
 

@@ -1,4 +1,4 @@
-"""The checks of ``redlock doctor``: they turn facts into findings, and ask no server."""
+"""The ``redlock doctor`` checks, which turn collected facts into findings without contacting a server."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ if TYPE_CHECKING:
 
     Level = Literal["ok", "unknown", "warning", "error"]
 
-# How long a round waits for a server that does not answer; see src/engine/round.rs.
+# The longest that a round waits for an unresponsive server; see src/engine/round.rs.
 ROUND_TIMEOUT_MS = 500
-CLOCK_WARNING_MS, CLOCK_ERROR_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute
+CLOCK_WARNING_MS, CLOCK_ERROR_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute of skew
 
 
 class Finding(NamedTuple):
-    """One result of the doctor.
+    """One result of a doctor check.
 
     Attributes:
-        check: the name of the check, for `--ignore`.
-        level: how serious it is.
-        server: the server that it is about; ``None`` if it is about all.
-        what: what was found.
-        why: why that matters.
-        remedy: what to do about it.
+        check: the check's name, as accepted by ``--ignore``.
+        level: the severity.
+        server: the affected server, or ``None`` if the finding applies to the whole deployment.
+        what: what the check found. Printed after the server's name, if there is one.
+        why: why the finding matters.
+        remedy: how to fix the problem.
     """
 
     check: str
@@ -46,25 +46,26 @@ class Finding(NamedTuple):
 
 
 class Case(NamedTuple):
-    """The input of the checks."""
+    """Input to a check: the facts about each server, and the lock TTL that the user plans to use."""
 
     servers: Sequence[Facts]
     ttl_ms: int
 
     @property
     def asked(self) -> list[Facts]:
-        """The servers that could be asked."""
+        """The servers that responded."""
         return [each for each in self.servers if each.error is None]
 
 
 class Check(NamedTuple):
-    """One check of the facts.
+    """Definition of one doctor check.
 
     Attributes:
-        title: the finding if there is no problem.
-        find: yields the problems.
-        needs: what must be known of a server: only its URL, or that it answers.
-        fields: the fields of INFO that it reads. ``find`` gets only servers that have them.
+        title: the text to report if the check passes. ``{each}`` expands to "the server" or "each server".
+        find: yields a finding for each problem.
+        needs: ``"url"`` if the check always runs, or ``"answer"`` if at least one server must have responded.
+        fields: the INFO fields that the check reads. A server that omits one is reported as ``unknown`` instead of
+            being passed to ``find``.
     """
 
     title: str
@@ -74,7 +75,7 @@ class Check(NamedTuple):
 
 
 def judge(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
-    """Return all findings, the worst first. A check without problems has one finding that says so."""
+    """Run the checks and return their findings, most severe first. A passing check adds one ``ok`` finding."""
     case = Case(servers, options.ttl)
     left_out = [*options.ignore, *(("count", "same-server", "same-machine") if len(servers) == 1 else ())]
     findings = []
@@ -258,7 +259,7 @@ def _clocks(case: Case) -> Iterator[Finding]:
     told = [each for each in case.asked if each.offset_ms is not None]
     offsets = [(each.name, each.offset_ms or 0.0, each.offset_error_ms) for each in told]
     clocks = [("this machine", 0.0, 0.0), *offsets]
-    middle = statistics.median(offset for _, offset, _ in clocks) if offsets[1:] else 0.0  # two have no middle
+    middle = statistics.median(offset for _, offset, _ in clocks) if offsets[1:] else 0.0  # a median needs 3 clocks
     for name, offset, error in clocks if offsets else []:
         off = abs(offset - middle) - error
         if off > CLOCK_WARNING_MS:
@@ -380,7 +381,7 @@ def _installed(_case: Case) -> Iterator[Finding]:
         except metadata.PackageNotFoundError:
             continue
         if files and not any(file.parts[0] == "redlock" for file in files):
-            continue  # a placeholder, as in docs/migrating.md
+            continue  # an empty placeholder distribution, as described in docs/migrating.md
         yield Finding(
             "installed",
             "error",

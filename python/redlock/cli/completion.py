@@ -1,4 +1,4 @@
-"""``redlock completion``: prints completion scripts for shells, which shtab generates from the parser."""
+"""``redlock completion``: prints a shell completion script, which shtab generates from the argument parser."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redlock.cli.parser import build, subcommands
 if TYPE_CHECKING:
     import argparse
 
-# What follows `--` is the command line of another program.
+# Shell code that completes everything after `--` as another program's command line.
 PREAMBLES = {
     "bash": '_redlock_command() { compgen -c -f -- "$1"; }',
     "zsh": """\
@@ -31,13 +31,13 @@ end""",
 
 
 def completion(options: argparse.Namespace) -> int:
-    """Run ``redlock completion``.
+    """Run ``redlock completion`` and return the exit code.
 
     Raises:
         ValueError: shtab is not installed.
     """
     try:
-        import shtab  # noqa: PLC0415 - an extra
+        import shtab  # noqa: PLC0415 - an optional dependency
     except ImportError:
         message = "completion requires shtab: pip install 'redlock-rs[completion]'"
         raise ValueError(message) from None
@@ -52,6 +52,6 @@ def completion(options: argparse.Namespace) -> int:
             elif action.dest == "command":
                 described.complete = {"bash": "_redlock_command", "zsh": "_nothing", "fish": "(_redlock_command)"}
             elif not action.option_strings and not action.choices:
-                described.complete = {"zsh": "_nothing"}  # otherwise zsh lists the options and completes none
+                described.complete = {"zsh": "_nothing"}  # otherwise zsh lists the options without completing any
     print(shtab.complete(parser, options.shell, preamble=PREAMBLES[options.shell]))  # noqa: T201
     return DONE

@@ -1,6 +1,7 @@
-"""The command ``redlock``: locks for shell scripts.
+"""Entry point of the ``redlock`` CLI: parses arguments, runs a subcommand and maps errors to exit codes.
 
-The key of an acquired lock goes to stdout and everything else to stderr. Exit codes are those of redlock-py's command.
+Results, such as the value of an acquired lock, go to stdout, and messages go to stderr. Exit codes follow redlock-py's
+CLI.
 """
 
 from __future__ import annotations
@@ -23,19 +24,20 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import NoReturn, TextIO
 
-_BROKEN_PIPE = 141  # as in shells, for SIGPIPE
+_BROKEN_PIPE = 141  # 128 + SIGPIPE, as shells report it
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    """Run the command and exit.
+    """Run the CLI and exit.
 
     Args:
-        argv: the arguments after the command's name; those of the process by default. Then this process *is* the
-            command, and a signal that has ended the command also ends this process. Shells and systemd see the
-            difference from an exit code: Ctrl-C ends a loop, and a stopped service has not failed.
+        argv: the arguments after the program name. Defaults to ``sys.argv[1:]``, in which case a signal that
+            terminated the subcommand or its child process is re-raised to terminate this process too. Shells and
+            systemd treat that differently from an exit code: Ctrl-C breaks out of a loop, and a stopped service is not
+            marked as failed.
 
     Raises:
-        SystemExit: with the exit code: 128 + n after signal n.
+        SystemExit: with the exit code, which is 128 + n after signal n.
     """
     _open_closed_streams()
     parser = _parser.build()
@@ -45,10 +47,10 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     level, log = logger.level, logging.StreamHandler() if options.verbose else _Log(Output(options))
     if options.verbose:
         log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-        # `redlock lock` leaves its lock to expire on purpose.
+        # Hide the dropped-lease warning: `redlock lock` deliberately exits without releasing its lock.
         log.addFilter(lambda record: _event(record) != "dropped")
         logger.setLevel(logging.DEBUG)
-    logger.addHandler(logging.NullHandler())  # otherwise Python prints what is logged after the command
+    logger.addHandler(logging.NullHandler())  # otherwise Python prints records logged after `log` is removed
     logger.addHandler(log)
     try:
         code = _call(options)
@@ -56,13 +58,13 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
         Output(options).error(str(error))
         code = USAGE
     except KeyboardInterrupt as interruption:
-        code = -(interruption.args[0] if interruption.args else signal.SIGINT)  # Python raises it without a number
-    except BrokenPipeError:  # the reader has closed the pipe
+        code = -(interruption.args[0] if interruption.args else signal.SIGINT)  # Python's own handler passes no args
+    except BrokenPipeError:  # the reader closed the pipe
         _drop(sys.stdout)
         code = _BROKEN_PIPE
     except CannotWriteError as error:
         _drop(sys.stdout)
-        write(f"error: {error}", sys.stderr)  # with --json, there is no other place for it
+        write(f"error: {error}", sys.stderr)  # even with --json, because stdout is unusable
         code = NOT_DONE
     finally:
         logger.removeHandler(log)
@@ -77,9 +79,9 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 class _Log(logging.Handler):
-    """Prints the warnings of an outage during a wait or a release, and of a server that is listed twice.
+    """Log handler that prints warnings about an outage during a wait or release, and about a duplicate server.
 
-    The command itself reports everything else.
+    Other records are dropped, because the subcommands report those events themselves.
     """
 
     def __init__(self, out: Output) -> None:
@@ -100,9 +102,9 @@ def _event(record: logging.LogRecord) -> str | None:
 
 
 def _open_closed_streams() -> None:
-    """Open standard streams that are closed. Otherwise the next socket or file would get their numbers.
+    """Reopen closed standard streams on the null device, so that no socket or file reuses their descriptors.
 
-    To write to a closed standard output remains an error, as on a full disk.
+    Stdout is reopened read-only, so writing a result still fails, as it would on a full disk.
     """
     for name, flags, mode in (("stdin", os.O_RDONLY, "r"), ("stdout", os.O_RDONLY, "w"), ("stderr", os.O_WRONLY, "w")):
         if getattr(sys, name) is None:
@@ -110,16 +112,16 @@ def _open_closed_streams() -> None:
 
 
 def _drop(stream: TextIO) -> None:
-    """Discard what could not be written. Otherwise Python tries again at its end, and exits with 120."""
+    """Discard a stream's unwritten output. Otherwise Python retries the write at shutdown and exits with code 120."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 def _call(options: argparse.Namespace) -> int:
     if options.function == _parser.DEMO:
-        from redlock import demo  # noqa: PLC0415 - no other subcommand needs it
+        from redlock import demo  # noqa: PLC0415 - only this subcommand needs the module
 
         return demo.main(options.others)
     module, name = options.function.split(".")
-    # Import only what this subcommand needs: `lock` in a script should not wait for the imports of `doctor`.
+    # Import lazily, so that `redlock lock` in a script doesn't pay for the doctor's imports.
     code: int = getattr(importlib.import_module(f"redlock.cli.{module}"), name)(options)
     return code

@@ -1,4 +1,4 @@
-"""``redlock doctor``: looks for settings that break locks in production."""
+"""``redlock doctor``: checks for settings that can break locks in production."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _COLORS = {"error": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"
 
 
 def doctor(options: argparse.Namespace) -> int:
-    """Run ``redlock doctor``."""
+    """Run ``redlock doctor`` and return the exit code."""
     unknown = set(options.ignore) - set(CHECKS)
     if unknown:
         raise ValueError(f"--ignore: unknown check {min(unknown)!r}; choose from {', '.join(CHECKS)}")
@@ -55,7 +55,7 @@ def _format(servers: Sequence[Facts], findings: Sequence[Finding]) -> str:
     color = use_color()
     headings = ("SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY FULL", ">CLOCK", ">P50", ">P99")
     lines = [table(headings, map(_row, servers), color=color), ""]
-    same: dict[Finding, list[str]] = {}  # equal findings, with the servers that have them
+    same: dict[Finding, list[str]] = {}  # groups identical findings, so that each is printed once
     for each in findings:
         same.setdefault(each._replace(server=None), []).append(each.server or "")
     for each, names in same.items():

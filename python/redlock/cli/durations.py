@@ -1,4 +1,4 @@
-"""Reads, compares and formats durations such as ``500ms``, ``10s``, ``2m`` and ``1h``."""
+"""Parses and formats durations such as ``500ms``, ``10s``, ``2m`` and ``1h``, and computes percentiles."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_MAX_DAYS = 1_000  # the system cannot wait for much longer at once
-_MIN_TTL_MS = 3  # less leaves no validity
+_MAX_DAYS = 1_000  # a single OS wait cannot be much longer
+_MIN_TTL_MS = 3  # a shorter TTL leaves no validity after the drift allowance
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
 _TEXT = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 
 
 def milliseconds(text: str) -> int:
-    """Return a duration in whole milliseconds.
+    """Parse a duration and return it in whole milliseconds.
 
     Args:
-        text: a number and its unit; ``0`` needs none. Other numbers without a unit are refused, since many readers
-            would take them for seconds.
+        text: a number followed by a unit. Only ``0`` may omit the unit: other bare numbers are rejected, because many
+            readers would assume seconds.
 
     Raises:
-        argparse.ArgumentTypeError: not a duration, or one of more than 1000 days.
+        argparse.ArgumentTypeError: ``text`` is not a duration, or exceeds 1000 days.
     """
     found = _TEXT.fullmatch(text)
     if not found:
@@ -40,39 +40,40 @@ def milliseconds(text: str) -> int:
 
 
 def seconds(text: str) -> float:
-    """Return a duration in seconds.
+    """Parse a duration and return it in seconds.
 
     Raises:
-        argparse.ArgumentTypeError: not a duration.
+        argparse.ArgumentTypeError: ``text`` is not a valid duration.
     """
     return milliseconds(text) / 1000
 
 
 def bare_milliseconds(text: str) -> int:
-    """Return a duration in milliseconds. Like redlock-py's command, this also accepts a number without a unit.
+    """Parse a duration, or a bare number of milliseconds as in redlock-py's CLI, and return milliseconds.
 
     Raises:
-        argparse.ArgumentTypeError: neither a duration nor a number.
+        argparse.ArgumentTypeError: ``text`` is neither a valid duration nor an integer.
     """
     return int(text) if re.fullmatch(r"-?\d+", text) else milliseconds(text)
 
 
 def ttl(text: str) -> int:
-    """Return how long a lock lasts, in milliseconds.
+    """Parse a lock TTL and return it in milliseconds.
 
     Raises:
-        argparse.ArgumentTypeError: not a duration, or one that leaves no validity.
+        argparse.ArgumentTypeError: ``text`` is not a valid duration, or is too short to leave any validity.
     """
-    # A number without a unit is refused. But if it is too short in any unit, the error says that instead.
+    # Bare numbers are rejected. For those below the minimum, report the minimum instead of the missing unit.
     short = bare_milliseconds(text) if re.fullmatch(r"-\d+|[012]", text) else milliseconds(text)
     return _lasting(text, short)
 
 
 def bare_ttl(text: str) -> int:
-    """Do the same as :func:`ttl`, but also accept a number of milliseconds without a unit.
+    """Parse a lock TTL like :func:`ttl`, but also accept a bare number of milliseconds.
 
     Raises:
-        argparse.ArgumentTypeError: neither a duration nor a number, or one that leaves no validity.
+        argparse.ArgumentTypeError: ``text`` is neither a valid duration nor an integer, or is too short to leave any
+            validity.
     """
     return _lasting(text, bare_milliseconds(text))
 
@@ -84,22 +85,22 @@ def _lasting(text: str, ms: int) -> int:
 
 
 def wait(text: str) -> float | None:
-    """Return how long to wait, in seconds, or ``None`` for ``forever``.
+    """Parse a wait timeout and return it in seconds, or ``None`` for ``forever``.
 
     Raises:
-        argparse.ArgumentTypeError: neither a duration nor ``forever``.
+        argparse.ArgumentTypeError: ``text`` is neither a valid duration nor ``forever``.
     """
     return None if text == "forever" else seconds(text)
 
 
 def percentile(sample: Iterable[float], percent: int) -> float | None:
-    """Return a percentile by the nearest rank, or ``None`` for an empty sample."""
+    """Return the nearest-rank percentile of ``sample``, or ``None`` if the sample is empty."""
     ordered = sorted(sample)
     return ordered[min(len(ordered) - 1, len(ordered) * percent // 100)] if ordered else None
 
 
 def format_duration(ms: float | None) -> str:
-    """Format a duration for readers, in a suitable unit. The text for ``None`` is empty."""
+    """Format milliseconds for display in a suitable unit. Return an empty string for ``None``."""
     if ms is None:
         return ""
     if ms < 1:

@@ -1,4 +1,4 @@
-"""Collects facts about each server for ``redlock doctor``, with a redis-py client and a test lock."""
+"""Collects facts about each server for ``redlock doctor``, using a redis-py client and a test lock."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
     T = TypeVar("T")
 
-TIMEOUT = 2.0  # seconds for each question
+TIMEOUT = 2.0  # seconds per command
 CLOCK_SAMPLES = 5
 
-# The rights of each feature, as docs/security.md shows them. Every feature also needs those of BASIC.
+# The ACL permissions that each feature requires in addition to those of BASIC. Must match docs/security.md.
 BASIC = "every lock"
 ACL_PERMISSIONS = {
     BASIC: "+set +get +del +eval",
@@ -46,13 +46,13 @@ ACL_PERMISSIONS = {
     "`force_release`": "+getrange +pttl +zcount +mget +type +zrange +zscore +zrem +zremrangebyscore +pexpire",
     "`locks`": "+getrange +pttl +zcount +mget +type +zrange +zscore +scan",
 }
-# SET comes first and DEL last, so that the other commands find a string that expires, and create no key.
+# SET runs first and DEL last, so the other commands operate on an expiring string and never create a key.
 _COMMANDS = [
     "set",
     *sorted({word[1:] for each in ACL_PERMISSIONS.values() for word in each.split()} - {"set", "del"}),
     "del",
 ]
-# Harmless arguments, for the commands that do not just take a key.
+# Harmless arguments for the commands that take something other than a single key.
 _ARGUMENTS = {
     "set": "KEY 1 NX PX 60000",
     "psetex": "KEY 60000 1",
@@ -68,24 +68,26 @@ _ARGUMENTS = {
 
 @dataclass
 class Facts:
-    """The facts about one server. A field is ``None`` or empty if the server could not be asked for it.
+    """What the doctor knows about one server. A field is ``None`` or empty if its value could not be queried.
 
     Attributes:
-        name: its address.
-        host: the host in the URL; ``None`` for a Unix domain socket, and behind sentinels.
-        tls: whether its certificate is verified; ``None`` without TLS.
-        login: whether the URL has a password.
-        error: why it cannot be asked.
-        info: the fields of INFO.
-        config: the settings of CONFIG GET.
-        offset_ms: how far its clock is ahead of ours, with an error of up to ``offset_error_ms``.
-        round_trips_ms: how long some round trips took.
-        has_eval: whether it has the command EVAL.
-        denied: the commands of :data:`ACL_PERMISSIONS` that the user may not call.
-        sentinels: how many sentinels watch it.
-        cluster: the least ID of a node with slots, if it is in a cluster.
-        is_delegated: whether redis-py's client has to be used for its TLS.
-        trial: the errors of a test lock by step; ``None`` if there was no test lock.
+        name: the server's address.
+        host: the host in the URL; ``None`` for a Unix domain socket or a Sentinel URL.
+        tls: whether the server's certificate and host name are verified; ``None`` without TLS.
+        login: whether the URL includes a password.
+        by_sentinels: whether the server is discovered through Sentinel.
+        error: why the server could not be queried; ``None`` if the server responded.
+        info: the fields returned by INFO.
+        config: the settings returned by CONFIG GET.
+        offset_ms: how far the server's clock is ahead of the local clock.
+        offset_error_ms: the maximum measurement error of ``offset_ms``.
+        round_trips_ms: the sampled round-trip times.
+        has_eval: whether the server supports EVAL.
+        denied: the commands in :data:`ACL_PERMISSIONS` that the user is not permitted to run.
+        sentinels: the number of sentinels that monitor the server.
+        cluster: identifies the server's cluster, if any, by the lowest ID among the nodes that own slots.
+        is_delegated: whether TLS connections to the server must fall back to redis-py's client.
+        trial: the error for each failed step of the test lock; ``None`` if no test lock was attempted.
     """
 
     name: str
@@ -113,12 +115,12 @@ class Facts:
             return self.by_sentinels
         try:
             return not ipaddress.ip_address(self.host).is_loopback
-        except ValueError:  # a name
+        except ValueError:  # a host name, not an IP address
             return True
 
     @property
     def software(self) -> tuple[str, str] | None:
-        """The name of the server software, and its version."""
+        """The server software's name and version, or ``None`` if INFO is unavailable."""
         if not self.info:
             return None
         if "valkey_version" in self.info:
@@ -127,7 +129,7 @@ class Facts:
 
 
 def gather(options: argparse.Namespace) -> list[Facts]:
-    """Ask all servers at once. Only the round trips are measured one server after another."""
+    """Collect facts from all servers in parallel, then measure latency and test a lock on one server at a time."""
     urls = servers.urls(options)
     clients = probes(urls, TIMEOUT)
     name = f"{options.prefix}{options.name}-{secrets.token_hex(4)}"
@@ -138,7 +140,7 @@ def gather(options: argparse.Namespace) -> list[Facts]:
             _time(facts, client, name, options.samples)
             manager = Redlock([url], retry_count=1, retry_delay=0.001)
             if facts.tls is not None:
-                servers.ask(manager, Operation.inspect(manager, [name], ()))  # this shows the engine the certificate
+                servers.ask(manager, Operation.inspect(manager, [name], ()))  # makes the engine attempt a handshake
                 facts.is_delegated = manager._route().servers.engine.has_delegates
             if not options.read_only:
                 facts.trial = _try_lock(manager, name, options.ttl)
@@ -151,7 +153,7 @@ def _ask(client: Any, name: str, *, read_only: bool) -> Facts:
     try:
         _get(client, name)
     except redis.exceptions.NoPermissionError:
-        pass  # the server has answered
+        pass  # an ACL error still proves that the server is reachable
     except (redis.RedisError, OSError) as error:
         facts.error = error_text(client, error)[:200]
         return facts
@@ -161,14 +163,14 @@ def _ask(client: Any, name: str, *, read_only: bool) -> Facts:
     facts.denied = _allowed(lambda: _denied(client, f"{name}-acl", read_only=read_only))
     if facts.info.get("cluster_enabled"):
         facts.cluster = _allowed(lambda: min(_text(each[2][2]) for each in client.execute_command("CLUSTER SLOTS")))
-    # Sentinels talk to each other through the masters that they watch.
+    # Each sentinel subscribes to this channel on the masters that it monitors.
     facts.sentinels = _allowed(lambda: sum(dict(client.pubsub_numsub("__sentinel__:hello")).values()))
     return facts
 
 
 def _get(client: Any, name: str) -> bool:
-    """Make one round trip, with a command that locks need: the user may have no right to PING."""
-    with contextlib.suppress(redis.exceptions.AskError):  # the name belongs to another node of this cluster
+    """Perform one round trip. Uses GET, which locks require, because the user may not be permitted to run PING."""
+    with contextlib.suppress(redis.exceptions.AskError):  # the key belongs to another cluster node
         client.get(name)
     return True
 
@@ -178,10 +180,10 @@ def _text(value: Any) -> str:
 
 
 def _allowed(question: Callable[[], T]) -> T | None:
-    """Return the answer, or ``None`` if the user, the provider or the version does not allow the question."""
+    """Return ``question()``, or ``None`` on any error, such as a command that is denied, disabled or unsupported."""
     try:
         return question()
-    except Exception:  # noqa: BLE001 - redis-py's parsers may fail on an unusual answer
+    except Exception:  # noqa: BLE001 - redis-py's parsers may fail on an unusual reply
         return None
 
 
@@ -199,7 +201,11 @@ def _settings(client: Any) -> Facts:
 
 
 def _denied(client: Any, name: str, *, read_only: bool) -> set[str] | None:
-    """Return the commands that the user may not call. If ACL DRYRUN is not available, send each command."""
+    """Return the commands that the user is not permitted to run.
+
+    Without ACL DRYRUN, each command is actually run on the test key. With ``read_only`` that is not an option, and the
+    result is ``None``.
+    """
     user = _allowed(client.acl_whoami)
     is_dry = _allowed(lambda: client.execute_command("ACL DRYRUN", user, "PING")) is not None
     if read_only and not is_dry:
@@ -207,14 +213,14 @@ def _denied(client: Any, name: str, *, read_only: bool) -> set[str] | None:
     denied, done = set(), set()
     for command in _COMMANDS:
         if command == "zadd" and not is_dry and "set" not in done:
-            continue  # it would create a key that never expires
+            continue  # ZADD would create a key that never expires
         words = command.split("|") + [name if w == "KEY" else w for w in _ARGUMENTS.get(command, "KEY").split()]
         try:
             answer = client.execute_command(*(("ACL DRYRUN", user) if is_dry else ()), *words)
             done.add(command)
             if is_dry and answer not in ("OK", b"OK", True):
                 denied.add(command)
-        except redis.ResponseError as error:  # the server checks the rights before the type and the arguments
+        except redis.ResponseError as error:  # the server checks permissions before key type and arguments
             if isinstance(error, redis.exceptions.NoPermissionError):
                 denied.add(command)
     return denied
@@ -240,10 +246,10 @@ def _timed(question: Callable[[], T]) -> tuple[float | None, T | None]:
 
 
 def _try_lock(manager: Redlock, name: str, ttl: int) -> dict[str, str]:
-    """Acquire, extend and release a lock on one server.
+    """Acquire, extend, inspect and release a test lock on one server.
 
     Returns:
-        The server's error for each step that failed.
+        The server's error message for each failed step, keyed by step name.
     """
     lock = Operation.lock(manager, name, ttl)
     if error := _error_of(manager, lock):

@@ -1,4 +1,4 @@
-"""``redlock lock``, ``unlock`` and ``extend``: commands that change one lock."""
+"""The ``redlock lock``, ``unlock`` and ``extend`` subcommands."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 
 def lock(options: argparse.Namespace) -> int:
-    """Run ``redlock lock``."""
+    """Run ``redlock lock`` and return the exit code."""
     out = Output(options)
     manager = servers.manager(options, retry_delay=options.retry_delay / 1000)
     name, ttl = servers.lock_name(options), timedelta(milliseconds=milliseconds(options.validity))
-    manager._records_holder = False  # scripts expect a key like that of redlock-py's command
+    manager._records_holder = False  # scripts expect a lock value in redlock-py's format
 
     def take(timeout: float | None) -> Lease:
         return acquired(manager.semaphore(name, 1, ttl=ttl, timeout=timeout, renew=False, owner=options.owner))
@@ -43,10 +43,10 @@ def lock(options: argparse.Namespace) -> int:
             out.result({"name": options.name, "key": key, "validity_ms": int(lease.remaining * 1000)}, key)
         except QuorumUnavailable as error:
             return out.outage(options.name, error.servers)
-        except (LockContended, LockLost) as error:  # a very short lock may end before it is handed out
+        except (LockContended, LockLost) as error:  # a very short lease may expire before it is returned
             answers = votes(error.servers if isinstance(error, LockContended) else ())
             return _conflict(out, {"name": options.name, "error": "not acquired", "servers": answers})
-        except BaseException:  # without its key, the lock is of no use to the caller
+        except BaseException:  # the caller never received the lock value, so could not release the lock
             if lease:
                 with suppress(LockLost):
                     lease.release()
@@ -56,19 +56,19 @@ def lock(options: argparse.Namespace) -> int:
 
 
 def acquired(semaphore: Semaphore) -> Lease:
-    """Return a lease. Since the call sets no limit itself, a refusal raises, with the answer of each server."""
+    """Acquire a permit and return the lease. A failed acquisition raises an error that has each server's reply."""
     lease = semaphore.acquire()
     assert lease is not None  # noqa: S101 - for the type checker
     return lease
 
 
 def wait_for(take: Callable[[float | None], Lease], timeout: float | None, on_contended: Callable[[], None]) -> Lease:
-    """Try once, and then wait for the lease. The library warns of an outage meanwhile.
+    """Make one immediate attempt to acquire a lease, then wait. The library logs a warning for an outage in the wait.
 
     Args:
-        take: gets the lease within a timeout.
-        timeout: seconds to wait at most; ``None``: no limit.
-        on_contended: called if the wait begins because others hold the lock.
+        take: acquires the lease within the given timeout, or raises.
+        timeout: the maximum total wait in seconds, or ``None`` to wait indefinitely.
+        on_contended: called before waiting if the first attempt found the lock already held.
     """
     start = now()
     try:
@@ -82,7 +82,7 @@ def wait_for(take: Callable[[float | None], Lease], timeout: float | None, on_co
 
 
 def unlock(options: argparse.Namespace) -> int:
-    """Run ``redlock unlock``."""
+    """Run ``redlock unlock`` and return the exit code."""
     out = Output(options)
     if options.force == (options.key is not None):
         raise ValueError("unlock requires either KEY or --force, but not both")
@@ -102,7 +102,7 @@ def unlock(options: argparse.Namespace) -> int:
 
 
 def _force(out: Output, options: argparse.Namespace) -> int:
-    """Release a lock without its key."""
+    """Release a lock without knowing its value, after asking for confirmation on a terminal."""
     manager, name, encoded = servers.manager(options), options.name, servers.lock_name(options)
     try:
         status = manager.status(encoded)
@@ -137,7 +137,7 @@ def _confirm(question: str) -> bool:
 
 
 def extend(options: argparse.Namespace) -> int:
-    """Run ``redlock extend``."""
+    """Run ``redlock extend`` and return the exit code."""
     out = Output(options)
     manager, name = servers.manager(options), servers.lock_name(options)
     outcome, answers = servers.ask(manager, Operation.extend(manager, name, options.key, options.ttl))

@@ -1,4 +1,4 @@
-"""Writes results to stdout and everything else to stderr, or one JSON object per line."""
+"""CLI output: results on stdout and messages on stderr, or one JSON object per line with ``--json``."""
 
 from __future__ import annotations
 
@@ -21,62 +21,62 @@ _COLORS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1
 
 
 class Output:
-    """The output of one call of the command.
+    """Prints the results and messages of one CLI invocation.
 
     Args:
-        options: the options of the command, with ``quiet`` and ``json``.
+        options: the parsed options, including ``quiet`` and ``json``.
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.quiet: bool = options.quiet
         self.json: bool = options.json
-        # The standard output of `run` belongs to its command.
+        # With `redlock run`, stdout belongs to the child process.
         self._results = sys.stderr if hasattr(options, "command") else sys.stdout
 
     def say(self, text: str) -> None:
-        """Print a line to stderr about something normal, such as a conflict. ``--quiet`` hides it."""
+        """Print a routine message, such as a lock conflict, to stderr. Suppressed by ``--quiet`` and ``--json``."""
         if not self.quiet:
             self.warn(text)
 
     def warn(self, text: str, servers: Iterable[tuple[str, str]] = ()) -> None:
-        """Print a line to stderr that ``--quiet`` does not hide, and below it the answer of each server."""
+        """Print a message and each server's reply to stderr. Suppressed by ``--json``, but not by ``--quiet``."""
         if not self.json:
             write("\n".join([text, *(f"  {server}: {reply}" for server, reply in servers)]), sys.stderr)
 
     def result(self, facts: dict[str, Any], text: str = "") -> None:
-        """Print the result: ``facts`` with ``--json``, otherwise ``text``, unless it is empty."""
+        """Print the result: ``facts`` with ``--json``, otherwise ``text`` if non-empty."""
         if self.json:
             write(json.dumps(facts), self._results)
         elif text:
             write(text, sys.stdout)
 
     def error(self, text: str, servers: Sequence[tuple[str, str]] = (), **facts: Any) -> None:
-        """Print an error and the answer of each server: on stderr, or as JSON with the key ``error``."""
+        """Print an error and each server's reply to stderr, or as a JSON object with an ``error`` key."""
         self.warn(f"error: {text}", servers)
         if self.json:
             self.result({"error": text, **facts, **({"servers": votes(servers)} if servers else {})})
 
     def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
-        """Print that no majority can be used, and the answer of each server. Return the exit code."""
+        """Report that no majority of servers is usable, with each server's reply, and return the exit code."""
         self.error(NO_MAJORITY if len(servers) > 1 else "cannot use the Redis server", servers, name=name)
         return OUTAGE
 
 
 class CannotWriteError(Exception):
-    """The results cannot be written."""
+    """Raised when a result cannot be written to stdout."""
 
 
 def write(text: str, stream: TextIO) -> None:
-    """Print a line. If stderr cannot be written, ignore that: a full disk must not stop a job or change its exit code.
+    """Print a line. Errors on stderr are ignored, because a full disk must not stop a job or change its exit code.
 
     Raises:
-        BrokenPipeError: the reader has closed stdout.
-        CannotWriteError: stdout cannot be written.
+        BrokenPipeError: the reader closed stdout.
+        CannotWriteError: writing to stdout failed for another reason.
     """
     try:
         stream.write(f"{text}\n")
         stream.flush()
-    except UnicodeEncodeError:  # on Windows, pipes and files have an encoding that lacks most letters
+    except UnicodeEncodeError:  # on Windows, pipes and files default to an encoding that lacks most characters
         write(text.encode("ascii", "backslashreplace").decode(), stream)
     except OSError as error:
         if stream is sys.stderr:
@@ -87,28 +87,28 @@ def write(text: str, stream: TextIO) -> None:
 
 
 def as_in_shells(code: int) -> int:
-    """Return an exit code as shells show it: 128 + n instead of -n, which means that signal n has ended the process."""
+    """Convert -n, meaning terminated by signal n, to the shell convention of 128 + n. Other codes are unchanged."""
     return code if code >= 0 else 128 - code
 
 
 def votes(servers: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
-    """Return the servers' answers for JSON."""
+    """Convert ``(server, reply)`` pairs to their JSON representation."""
     return [{"server": server, "said": reply} for server, reply in servers]
 
 
 def use_color(stream: TextIO | None = None) -> bool:
-    """Whether to use colours: only on a terminal that has them, and not with NO_COLOR (https://no-color.org)."""
+    """Return whether ``stream`` (default: stdout) is a color terminal and NO_COLOR (https://no-color.org) is unset."""
     stream = stream or sys.stdout
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def colorize(text: str, color: str, *, on: bool) -> str:
-    """Return ``text`` in a color if ``on`` is set, otherwise unchanged."""
+    """Wrap ``text`` in ANSI color codes if ``on`` is true."""
     return f"\x1b[{_COLORS[color]}m{text}\x1b[0m" if on and text else text
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, color: bool = False) -> str:
-    """Format a table. A heading that begins with ``>`` is for a column of numbers."""
+    """Format a text table. A heading that starts with ``>`` marks a right-aligned column."""
     names = [heading.lstrip(">") for heading in headings]
     body = [list(row) for row in rows]
     widths = [max(map(len, column)) for column in zip(names, *body, strict=True)]

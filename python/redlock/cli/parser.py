@@ -1,4 +1,4 @@
-"""The arguments, help, examples and exit codes of the command ``redlock``."""
+"""Argument parser and help text for the ``redlock`` CLI."""
 
 from __future__ import annotations
 
@@ -37,26 +37,26 @@ exit codes:
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that can leave the arguments after ``--`` unread, as ``options.command``, for another program."""
+    """Argument parser that can pass everything after ``--`` through unparsed, as ``options.command``."""
 
     runs_command = False
-    man_short_description = "distributed locks on Redis"  # what argparse-manpage looks for
+    man_short_description = "distributed locks on Redis"  # read by argparse-manpage
 
     def error(self, message: str) -> NoReturn:
-        """Print an error and exit. If a URL is in the wrong place, the error does not contain its secrets.
+        """Print a usage error and exit, redacting the credentials of any misplaced URL.
 
         Args:
-            message: what is wrong.
+            message: the error message.
         """
-        # A password may contain spaces, so it may continue in the next words.
+        # Redact the rest of the message too: a password that contains spaces spans several arguments.
         super().error(re.sub(r"(?<=://).*|\S+(?=@)", "...", message, flags=re.DOTALL))
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
-        """Parse arguments, as in the base class.
+        """Parse arguments like the base class, but reject unknown ones for every subcommand except ``demo``.
 
         Args:
-            args: the arguments.
-            namespace: the object that gets their values.
+            args: the arguments to parse.
+            namespace: the object that receives the parsed values.
         """
         if not self.runs_command or args is None:
             options, others = super().parse_known_args(args, namespace)
@@ -72,13 +72,13 @@ class Parser(argparse.ArgumentParser):
         return options, others
 
     def _refuse(self, options: Any, others: Sequence[str]) -> None:
-        # The subcommand's parser reports this, since the main parser's usage would not show these arguments.
+        # Report unknown arguments from the subcommand's parser, so that the error shows the relevant usage line.
         if others and options.function != DEMO:
             self.error(f"unrecognized arguments: {' '.join(others)}")
 
 
 def build() -> Parser:
-    """Return the parser of the command. ``options.function`` names the module and the function to call."""
+    """Build the CLI's parser. In the parsed options, ``function`` names the handler as ``module.function``."""
     parser = Parser(
         prog="redlock",
         description="Distributed locks on one Redis server or several independent ones.",
@@ -96,8 +96,8 @@ def build() -> Parser:
 
 
 def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
-    """Add the options that are allowed before and after the subcommand."""
-    default = None if redis == "redis" else argparse.SUPPRESS  # keeps the values from before the subcommand
+    """Add the options that are accepted both before and after the subcommand."""
+    default = None if redis == "redis" else argparse.SUPPRESS  # preserves values given before the subcommand
     parser.add_argument(
         "--redis",
         dest=redis,
@@ -128,14 +128,14 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
 
 
 def _add(commands: Any, name: str, function: str, short: str, text: str = "") -> Parser:
-    """Add a subcommand, and return its parser.
+    """Add a subcommand and return its parser.
 
     Args:
-        commands: argparse's object for subcommands.
-        name: the name of the subcommand.
-        function: ``module.function`` in this package.
-        short: its line in the list of subcommands.
-        text: its help. The part after the first empty line comes after the options.
+        commands: the object returned by ``add_subparsers``.
+        name: the subcommand's name.
+        function: the handler, as ``module.function`` within this package.
+        short: the one-line summary for the list of subcommands.
+        text: the help text. The first paragraph is printed before the options, and the rest after them.
     """
     before, _, after = textwrap.dedent(text).strip().partition("\n\n")
     parser: Parser = commands.add_parser(
@@ -176,7 +176,7 @@ def _add_owner(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--owner", metavar="TEXT", help="label for the holder, shown by `redlock status`")
 
 
-# -- one lock ----------------------------------------------------------------------------------------------------------
+# -- subcommands for one lock ------------------------------------------------------------------------------------------
 
 RUN = """
 Run a command while holding a lock. The lock is renewed while COMMAND runs and released when it exits.
@@ -380,7 +380,7 @@ exit codes:
 
 
 def _no_url(text: str) -> str:
-    """Refuse a server's URL in place of a name. The answer would be that no such lock is held."""
+    """Reject a server URL passed as a lock name, which would otherwise be reported as not held."""
     if re.match(r"(redis|valkey|unix)[+\w]*://", text):
         raise argparse.ArgumentTypeError("expected a lock name, not a URL; pass servers with --redis URL")
     return text
@@ -391,7 +391,7 @@ def _status(commands: Any) -> None:
     parser.add_argument("name", type=_no_url, metavar="NAME", help="lock name")
 
 
-# -- all of them -------------------------------------------------------------------------------------------------------
+# -- other subcommands -------------------------------------------------------------------------------------------------
 
 LIST = """
 List held locks, oldest first.
@@ -463,7 +463,7 @@ def _doctor(commands: Any) -> None:
 
 
 def _demo(commands: Any) -> None:
-    # The demo reads its own arguments, --help among them.
+    # The demo parses its own arguments, including --help.
     demo = commands.add_parser("demo", add_help=False, help="run locks on five local servers while two of them fail")
     demo.set_defaults(function=DEMO)
 
@@ -486,6 +486,6 @@ def _completion(commands: Any) -> None:
 
 
 def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
-    """Return the parsers of the subcommands by name."""
+    """Return the subcommand parsers, keyed by name."""
     (action,) = (each for each in parser._actions if isinstance(each, argparse._SubParsersAction))
     return dict(action.choices)

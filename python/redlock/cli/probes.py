@@ -1,4 +1,4 @@
-"""Clients of redis-py, for questions to the servers that are not about locks."""
+"""redis-py clients for the doctor's diagnostic commands, such as INFO and CONFIG GET."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from redlock.cli.servers import checked
 
 
 def probes(given: list[str], timeout: float) -> list[Any]:
-    """Return redis-py clients of the servers, for questions that are not about locks.
+    """Return one redis-py client per server, configured for diagnostic commands.
 
-    Each command answers or raises within ``timeout`` seconds. The clients do not retry, which would take more than ten
-    seconds for a server that is down. They do not send CLIENT SETINFO, since each refusal would appear in the ACL LOG.
+    Each command returns or raises within ``timeout``. Retries are disabled, because they would take more than ten
+    seconds for a server that is down. So is CLIENT SETINFO, because every denied call would appear in the ACL LOG.
 
     Args:
-        given: their URLs.
-        timeout: in seconds.
+        given: the server URLs.
+        timeout: the maximum connect and read timeout, in seconds.
 
     Raises:
-        ValueError: a URL cannot be used.
+        ValueError: a URL is invalid.
     """
     clients: list[Any] = list(connect(checked(given), client))
     for each in clients:
@@ -36,7 +36,7 @@ def probes(given: list[str], timeout: float) -> list[Any]:
 
 
 def _quiet_settings() -> dict[str, Any]:
-    # Not every version of redis-py has all of them. In newer ones, `driver_info` replaces the two names after it.
+    # These settings vary by redis-py version. In newer ones, `driver_info` replaces `lib_name` and `lib_version`.
     known = parameters_of(AbstractConnection.__init__)
     names = ["driver_info"] if "driver_info" in known else ["lib_name", "lib_version"]
     names += ["maint_notifications_config", "maint_notifications_pool_handler"]

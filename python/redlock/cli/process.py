@@ -1,4 +1,4 @@
-"""The child process of ``redlock run``: its signals, its terminal and its end, even if this process is killed."""
+"""Child process management for ``redlock run``: signals, terminal control, and cleanup if this process is killed."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ if TYPE_CHECKING:
 
 
 def _known(*names: str) -> tuple[signal.Signals, ...]:
-    """Return the signals with these names that this system has."""
+    """Return those of the named signals that exist on this platform."""
     return tuple(number for number in signal.Signals if number.name in names)
 
 
-# Signals that end a program by default. They are passed on to the command, or end the wait for the lock.
+# Signals that terminate a process by default. They are forwarded to the child, or interrupt the wait for the lock.
 _ENDING = _known("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 _OTHERS = _known("SIGCHLD", "SIGWINCH")
-# Signals that Python or this module ignores. The command gets the defaults again.
+# Signals that Python or this module ignores. Their default handling is restored in the child.
 _RESTORED = _known("SIGPIPE", "SIGXFSZ", "SIGTTOU")
-_NO_TERMINAL = _known("SIGTTIN", "SIGTTOU")  # stop a program that uses the terminal in the background
+_NO_TERMINAL = _known("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
 _STOPS = (*_known("SIGTSTP"), *_NO_TERMINAL)
 
-_DISMISSED = "."  # tells the guard that it is not needed any more
+_DISMISSED = "."  # tells the guard to exit
 
-POLL = 0.05  # seconds between two checks of a group whose end causes no signal
+POLL = 0.05  # seconds between checks on a process group whose exit does not raise SIGCHLD
 
 
 class Signals:
-    """Receives signals as a queue within the context. Signals that were ignored before stay ignored."""
+    """Context manager that queues incoming signals for :meth:`wait`. Ignored signals stay ignored, except SIGCHLD."""
 
     def __init__(self) -> None:
         self._reader, self._writer = os.pipe()
@@ -59,11 +59,11 @@ class Signals:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # The handlers stay: a signal that arrives now is too late, and must not change the exit code.
+        # Leave the handlers installed: a signal that arrives from now on must not change the exit code.
         signal.set_wakeup_fd(-1)
 
     def _notice(self, number: int) -> None:
-        # nohup, and shells without job control, make children ignore signals that are not for them.
+        # nohup and shells without job control start children with some signals ignored. Keep those ignored.
         if number == signal.SIGCHLD or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, self._noticed)
 
@@ -72,10 +72,12 @@ class Signals:
             raise KeyboardInterrupt(number)
 
     def interrupting(self, work: Callable[[], T]) -> T:
-        """Do the work, and let signals end it. SIGTSTP stops this process as usual, since there is no command yet.
+        """Call ``work``, letting terminating signals interrupt the call.
+
+        SIGTSTP suspends this process as usual during the call, because there is no child process yet.
 
         Raises:
-            KeyboardInterrupt: with the number of the signal.
+            KeyboardInterrupt: a terminating signal arrived. The argument is the signal number.
         """
         self._raising = True
         try:
@@ -85,12 +87,12 @@ class Signals:
             self._notice(signal.SIGTSTP)
 
     def wake(self) -> None:
-        """End a wait early. Any thread may call this."""
-        with contextlib.suppress(BlockingIOError):  # the pipe is full, so the wait ends in any case
+        """Make :meth:`wait` return early. Safe to call from any thread."""
+        with contextlib.suppress(BlockingIOError):  # the pipe is full, so `wait` returns anyway
             os.write(self._writer, b"\0")
 
     def wait(self, timeout: float | None) -> list[int]:
-        """Wait ``timeout`` seconds at most, or without a limit if it is ``None``. Return the signals that arrived."""
+        """Wait for signals for at most ``timeout`` seconds (``None``: indefinitely) and return their numbers."""
         _is_readable(self._reader, timeout)
         try:
             return [number for number in os.read(self._reader, 512) if number]
@@ -100,10 +102,10 @@ class Signals:
 
 @contextlib.contextmanager
 def ended_late() -> Iterator[None]:
-    """Raise an exception in the block if a signal would end this process. Ignore further signals until its end.
+    """Turn the first terminating signal into an exception, and ignore later ones until the ``with`` block exits.
 
     Raises:
-        KeyboardInterrupt: with the number of the signal.
+        KeyboardInterrupt: a terminating signal arrived. The argument is the signal number.
     """
     ignoring = False
 
@@ -113,7 +115,7 @@ def ended_late() -> Iterator[None]:
             ignoring = True
             raise KeyboardInterrupt(number)
 
-    # Only the main thread can set handlers, and only it gets signals.
+    # Python only lets the main thread install signal handlers, and only runs them there.
     mine = _ENDING if threading.current_thread() is threading.main_thread() else ()
     ending = [number for number in mine if signal.getsignal(number) == signal.SIG_DFL]
     for number in ending:
@@ -127,37 +129,37 @@ def ended_late() -> Iterator[None]:
 
 
 def end_by(number: int) -> None:
-    """End this process by a signal, so that its parent sees the signal and not an exit code.
+    """Terminate this process with a signal, so that the parent sees the signal instead of an exit code.
 
-    This returns if the signal cannot end the process: the first process of a container, or any process on Windows.
+    Returns if the signal cannot terminate the process, which is the case for PID 1 in a container and on Windows.
     """
     if os.name != "posix":
         return
     import resource  # noqa: PLC0415 - Windows has no such module
 
-    finish(1.0)  # completes the releases that are left to the driver, as at the interpreter's end
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump of this process would be of no use
-    with contextlib.suppress(OSError):  # the default of SIGKILL cannot be set
+    finish(1.0)  # lets the driver finish pending releases, as at interpreter shutdown
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump of this process would be useless
+    with contextlib.suppress(OSError):  # the handler for SIGKILL cannot be set
         signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
 
 
 class Terminal:
-    """The terminal. If no other program of the job uses it, the command gets it, and can ask for passwords.
+    """The controlling terminal, which is handed to the child process unless other programs in the job need it.
 
-    In a pipeline or a script, other programs need the terminal. Then the command has its own session, and this process
-    passes Ctrl-C on to it.
+    With the terminal, the child can prompt for passwords. In a pipeline or script, the child instead runs in its own
+    session, and this process forwards Ctrl-C.
 
     Attributes:
-        is_ours: whether the command can get it, now or when `fg` brings the job to the foreground.
-        is_in_use: whether the command must not read from it. What a user types is for the shell then, but in its own
-            session, nothing else would prevent the command from reading it.
+        is_ours: whether the child can be given the terminal, either now or when `fg` brings the job to the foreground.
+        is_in_use: whether the child must not read from the terminal, because typed input is meant for the shell. Job
+            control cannot enforce that for a child in its own session.
     """
 
     def __init__(self) -> None:
         self.is_ours: bool = False
         self.is_in_use: bool = False
-        with contextlib.suppress(OSError):  # it is not the terminal of this session
+        with contextlib.suppress(OSError):  # stdin is not this session's controlling terminal
             if os.isatty(0):
                 in_background = os.tcgetpgrp(0) != os.getpgrp()
                 self.is_ours = os.isatty(1) and os.getpgrp() == os.getpid()
@@ -166,15 +168,15 @@ class Terminal:
             signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # otherwise `take_back` would stop this process
 
     def lend(self, group: int) -> bool:
-        """Give the terminal to a process group, if this process has it.
+        """Make ``group`` the foreground process group, if this process is currently in the foreground.
 
         Returns:
-            Whether the group has it now.
+            Whether ``group`` is now in the foreground.
         """
         return self._hand(os.getpgrp(), group)
 
     def take_back(self, group: int) -> None:
-        """Take the terminal back from a process group."""
+        """Return the terminal to this process, if ``group`` is currently in the foreground."""
         self._hand(group, os.getpgrp())
 
     def _hand(self, giver: int, taker: int) -> bool:
@@ -186,18 +188,18 @@ class Terminal:
 
 
 class Command:
-    """A running program, in its own process group.
+    """The child process, running in its own process group.
 
     Attributes:
-        group: the number of the process group.
-        is_stopped: whether the command was stopped, so that this process must stop as well: call :meth:`pause`, and
-            then :meth:`go_on`.
-        exit_code: the exit code, or -n if signal n has ended the command. ``None`` while it runs.
+        group: the process group ID, which is also the child's PID.
+        is_stopped: set when the child is suspended, and cleared by :meth:`go_on`. This process must then suspend itself
+            too, by calling :meth:`pause` before :meth:`go_on`.
+        exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
 
     Args:
         words: the program and its arguments.
-        environment: its environment.
-        terminal: the terminal that it may use.
+        environment: the child's environment variables.
+        terminal: the terminal that the child may use.
 
     Raises:
         OSError: the program cannot be started.
@@ -212,21 +214,21 @@ class Command:
         except OSError as error:
             if error.errno != errno.ENOEXEC:
                 raise
-            # It may be a script without `#!`. Only shells can run it.
+            # The file may be a script without a `#!` line, which only a shell can run.
             self.group = _spawn(["/bin/sh", "-c", 'exec "$0" "$@"', *words], environment, terminal)
         terminal.lend(self.group)
 
     def send(self, number: int) -> None:
-        """Send a signal to the whole group."""
+        """Send a signal to the child's whole process group."""
         send(self.group, number)
 
     def is_foreign(self) -> bool:
-        """Whether the whole group runs as another user, so that this process cannot end it: with sudo."""
-        for _ in range(2):  # macOS also refuses signals to a group of zombies, so ask again when those are reaped
+        """Return whether the whole group runs as another user, as under sudo, and so cannot be signaled."""
+        for _ in range(2):  # macOS also denies signals to a group of zombies, so retry after reaping
             try:
                 os.killpg(self.group, 0)
             except PermissionError:
-                time.sleep(POLL)  # gives init the time to reap orphans
+                time.sleep(POLL)  # gives init time to reap orphans
                 self.reap()
                 continue
             except ProcessLookupError:
@@ -235,15 +237,15 @@ class Command:
         return True
 
     def pass_on(self, number: int) -> None:
-        """Pass a signal on that this process has received."""
+        """Forward a signal received by this process to the child's process group."""
         if number == signal.SIGTSTP:
-            self.send(signal.SIGSTOP)  # not SIGTSTP, which a session without a terminal ignores
+            self.send(signal.SIGSTOP)  # SIGTSTP has no effect in a session without a terminal
             self.is_stopped = True
         elif number != signal.SIGCHLD:
             self.send(number)
 
     def reap(self) -> None:
-        """Read the status of children that ended or stopped. As the init of a container, reap all orphans."""
+        """Collect the status of exited and stopped children, including orphans when running as a container's init."""
         with contextlib.suppress(ChildProcessError):
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
@@ -256,17 +258,17 @@ class Command:
                     self._terminal.take_back(self.group)
 
     def _has_stopped(self, number: int) -> None:
-        # `fg` gives the terminal to this process, and sends no signal if the job is running. So the command gets the
-        # terminal when it needs it.
+        # `fg` gives the terminal to this process without sending a signal if the job is already running, so hand the
+        # terminal over lazily, when the child is stopped for trying to use it.
         if number in _NO_TERMINAL and self._terminal.lend(self.group):
             self.send(signal.SIGCONT)
         else:
             self.is_stopped |= number in _STOPS
 
     def pause(self) -> None:
-        """Stop this process as well. Return when the shell continues it. The command is still stopped then.
+        """Suspend this process until the shell resumes the job. The child is still stopped on return.
 
-        If there is no shell that could continue it, the kernel ignores the signal, and this returns at once.
+        If there is no shell to resume the job, the kernel ignores the signal and this method returns immediately.
         """
         self._terminal.take_back(self.group)
         handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
@@ -274,21 +276,21 @@ class Command:
         signal.signal(signal.SIGTSTP, handler)
 
     def go_on(self) -> None:
-        """Let the command continue."""
+        """Resume the stopped child."""
         self.is_stopped = False
         self._terminal.lend(self.group)
         self.send(signal.SIGCONT)
 
 
 def _spawn(words: list[str], environment: dict[str, str], terminal: Terminal) -> int:
-    """Start a program in its own process group, and return its number."""
-    # This avoids `fork`, after which Python cannot safely continue if other threads were running.
+    """Start a program in its own process group and return the group ID."""
+    # Avoid `fork`: Python cannot safely continue after a fork if other threads were running.
     if terminal.is_ours:
         return os.posix_spawnp(words[0], words, environment, setsigdef=_RESTORED, setpgroup=0)
-    # `posix_spawn` cannot start a session in a Python that was built for an old glibc, such as conda's.
+    # `posix_spawn` cannot create a session if Python was built against an old glibc, as conda's is.
     stdin = subprocess.DEVNULL if terminal.is_in_use else None
     child = subprocess.Popen(words, env=environment, stdin=stdin, close_fds=False, start_new_session=True)  # noqa: S603
-    child.returncode = 0  # `Command.reap` waits for it, so `Popen` must not
+    child.returncode = 0  # `Command.reap` waits for the child, so `Popen` must not
     return child.pid
 
 
@@ -302,32 +304,32 @@ def send(group: int, number: int) -> bool:
         os.killpg(group, number)
     except ProcessLookupError:
         return False
-    except PermissionError:  # its members exist, but run as another user
+    except PermissionError:  # the group exists but belongs to another user
         return True
     return True
 
 
 def terminate(group: int, grace: float) -> bool:
-    """Send SIGTERM to a process group, even if the group is stopped, unless it gets SIGKILL at once.
+    """Send SIGTERM to a process group, then SIGCONT in case the group is stopped.
 
     Args:
-        group: the process group.
-        grace: seconds until it gets SIGKILL.
+        group: the process group ID.
+        grace: seconds until the caller sends SIGKILL. If 0, no signal is sent.
 
     Returns:
-        Whether the group exists.
+        Whether ``grace`` is positive and the group exists.
     """
     return grace > 0 and send(group, signal.SIGTERM) and send(group, signal.SIGCONT)
 
 
 class Guard:
-    """A process that ends the command if this process cannot: it was killed, or it is stopped while the command runs.
+    """Watchdog process that terminates the child if this process is killed, or is stopped while the child runs.
 
-    Create it before other threads are started. It knows the command only after :meth:`watch`. If this process is killed
-    in the microseconds before that, the command goes on without a lease.
+    Create the guard before starting any threads, because it is forked. The child is only covered once :meth:`watch` has
+    been called: if this process is killed in the microseconds before that, the child keeps running without a lease.
 
     Args:
-        grace: seconds from SIGTERM to SIGKILL.
+        grace: seconds between SIGTERM and SIGKILL.
     """
 
     def __init__(self, grace: float) -> None:
@@ -340,24 +342,24 @@ class Guard:
         os.set_blocking(self._writer, False)
 
     def watch(self, group: int, until: float = inf) -> None:
-        """End this group when this process is gone, or at the time ``until`` unless there is another call before."""
+        """Arm the guard to terminate ``group`` when this process dies or at ``until``. Replaces any earlier call."""
         self._say(f"{group} {until!r}")
 
     def _say(self, line: str) -> None:
-        with contextlib.suppress(OSError):  # the guard was killed, or is stopped itself and reads nothing
+        with contextlib.suppress(OSError):  # the guard was killed, or is stopped and its pipe is full
             os.write(self._writer, f"{line}\n".encode())
 
     def dismiss(self) -> None:
-        """End the guard."""
+        """Tell the guard to exit without terminating the child, and wait until the guard exits."""
         self._say(_DISMISSED)
         os.close(self._writer)
-        with contextlib.suppress(ChildProcessError):  # it was reaped together with orphans
+        with contextlib.suppress(ChildProcessError):  # `Command.reap` already reaped the guard
             os.waitpid(self._pid, 0)
 
 
 @contextlib.contextmanager
 def guarded(grace: float) -> Iterator[Guard]:
-    """Provide a guard within the context."""
+    """Run a :class:`Guard` for the duration of the ``with`` block."""
     guard = Guard(grace)
     try:
         yield guard
@@ -367,7 +369,7 @@ def guarded(grace: float) -> Iterator[Guard]:
 
 def _stand_guard(reader: int, grace: float) -> NoReturn:
     try:
-        os.setsid()  # Ctrl-C in the terminal must not end the guard
+        os.setsid()  # Ctrl-C in the terminal must not kill the guard
         for number in _ENDING:
             signal.signal(number, signal.SIG_IGN)
         if group := _wait_for_end(reader):
@@ -377,17 +379,17 @@ def _stand_guard(reader: int, grace: float) -> NoReturn:
 
 
 def _is_readable(fd: int, timeout: float | None) -> bool:
-    """Wait ``timeout`` seconds at most for a descriptor. `select` would refuse numbers from 1024 on."""
+    """Wait at most ``timeout`` seconds for ``fd`` to be readable. Uses `poll`: `select` rejects descriptors >= 1024."""
     poller = select.poll()
     poller.register(fd, select.POLLIN)
     return bool(poller.poll(None if timeout is None else min(timeout, 3600) * 1000))
 
 
 def _wait_for_end(reader: int) -> int:
-    """Wait until a group must be ended, and return its number; 0 if none must be."""
+    """Block until a process group must be terminated and return its ID, or 0 if there is nothing to terminate."""
     group, until, rest = 0, inf, b""
     while True:
-        # With a deadline, wait for a second at most: the wait stands still while the machine is suspended.
+        # Recheck a deadline at least once a second, because poll timeouts don't advance during system suspend.
         pause = None if until == inf else min(max(until - now(), 0.0), 1.0)
         if _is_readable(reader, pause):
             chunk = os.read(reader, 4096)

@@ -1,4 +1,4 @@
-"""The advice for an installation that redlock-py has overwritten. This must work there, so it imports nothing."""
+"""The fix for an installation overwritten by redlock-py. Has no imports, so that it loads in that broken state."""
 
 REINSTALL = (
     "run `pip uninstall redlock-py redlock redlock-rs`, then reinstall redlock-rs. "

@@ -1,4 +1,4 @@
-"""``redlock run``: runs a command while it holds a lease."""
+"""``redlock run``: runs a child process while holding a lease."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
     from redlock.cli.process import Guard
 
 LOST = 76
-NOT_FOUND, NOT_RUNNABLE = 127, 126  # as in shells
+NOT_FOUND, NOT_RUNNABLE = 127, 126  # the codes that shells use
 
 
 def run(options: argparse.Namespace) -> int:
     """Run ``redlock run``.
 
     Returns:
-        The exit code; -n if signal n has ended the command.
+        The exit code, or -n if signal n terminated the child process.
 
     Raises:
-        SystemExit: the command cannot be started.
-        KeyboardInterrupt: a signal has ended the wait for the lock.
+        SystemExit: the child process cannot be started.
+        KeyboardInterrupt: a signal interrupted the wait for the lock.
     """
     out = Output(options)
     if os.name != "posix":
@@ -50,7 +50,7 @@ def run(options: argparse.Namespace) -> int:
         out.error("--shared cannot be combined with --permits, --fencing or --min-hold")
         return USAGE
     manager = servers.manager(options)
-    # Start the guard first: it is forked, which is safe only while there is one thread.
+    # Start the guard first, because forking is only safe while the process has a single thread.
     with guarded(options.kill_after) as guard, Signals() as signals:
         try:
             lease = signals.interrupting(lambda: _acquire(out, manager, options, signals.wake))
@@ -67,7 +67,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: Callable[[], None]) -> Lease:
-    """Acquire the lease. If others hold it, say why this has to wait."""
+    """Acquire the lease, printing a message before waiting if the lock is already held."""
 
     def take(timeout: float | None) -> Lease:
         name = servers.lock_name(options)
@@ -92,7 +92,11 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
 
 
 def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = False) -> str:
-    """Describe the holder. Only ``by_name`` always reads it, since a slow server would delay the start of a wait."""
+    """Describe the lock's holder.
+
+    Redis is only queried with ``by_name`` or inside another ``redlock run``, because a slow server would delay the
+    start of the wait.
+    """
     around = os.environ.get("REDLOCK_HOLDERS", "").split()
     with suppress(QuorumUnavailable):
         if (around or by_name) and (status := manager.status(servers.lock_name(options))):
@@ -130,15 +134,15 @@ def _run_under(out: Output, lease: Lease, options: argparse.Namespace, signals: 
 def _supervise(
     out: Output, command: Command, lease: Lease, options: argparse.Namespace, signals: Signals, guard: Guard
 ) -> int:
-    """Wait until the command has ended. If the lease is lost, end the command.
+    """Wait for the child process to exit, terminating the child if the lease is lost.
 
     Returns:
-        The exit code of the command.
+        The child's exit code, or -n if signal n terminated the child.
     """
     kill_at = None
     while (code := command.exit_code) is None:
         if command.is_stopped and kill_at is None:
-            guard.watch(command.group)  # without a deadline: the command is stopped for as long as this process
+            guard.watch(command.group)  # no deadline: the child stays stopped as long as this process does
             command.pause()
         if kill_at is None and lease.lost.is_set():
             terminate(command.group, options.kill_after)
@@ -149,7 +153,7 @@ def _supervise(
             guard.watch(command.group, now() + lease.remaining)
         if kill_at is not None and now() >= kill_at:
             command.send(signal.SIGKILL)
-        if command.is_stopped:  # continue it only after the lease was checked
+        if command.is_stopped:  # resume the child only after checking the lease
             command.go_on()
         for number in signals.wait(_pause(lease, kill_at)):
             command.pass_on(number)
@@ -162,14 +166,14 @@ def _supervise(
 
 
 def _pause(lease: Lease, kill_at: float | None) -> float:
-    """Return the seconds until the guard needs a new deadline, or until the command must be killed."""
+    """Return the seconds until the guard needs a new deadline, or until the child must be killed."""
     if kill_at is not None:
         return max(POLL, kill_at - now())
     return max(lease.remaining / 4, 0.01)
 
 
 def _wait_for_rest(command: Command, signals: Signals, kill_at: float) -> None:
-    """Wait for the processes that the command has left behind: they have no lease either."""
+    """Wait until ``kill_at`` at the latest for the rest of the process group, which has also lost the lease."""
     while send(command.group, 0) and now() < kill_at:
         signals.wait(POLL)
         command.reap()
@@ -184,7 +188,7 @@ def _environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     key = lease.key.decode()
     holders = f"{digest(lease.key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": key, "REDLOCK_HOLDERS": holders}
-    environment.pop("REDLOCK_TOKEN", None)  # it may belong to a lock around this one
+    environment.pop("REDLOCK_TOKEN", None)  # may be inherited from an enclosing `redlock run`
     if options.hide_urls:
         environment.pop("REDLOCK_URLS", None)
     return {**environment, "REDLOCK_TOKEN": str(lease.token)} if options.fencing else environment
@@ -195,7 +199,7 @@ def _verdict(out: Output, lease: Lease, options: argparse.Namespace, held_since:
         out.result({"name": options.name, "exit_code": as_in_shells(code), "lost": None})
         return code
     reason: str = lease.lost.reason or "expired"
-    # The lease ends a little before `max_hold` is over, by a third of the TTL at most.
+    # The lease expires slightly before `max_hold` elapses, by at most a third of the TTL.
     longest = inf if options.max_hold is None else options.max_hold
     if reason == "expired" and now() > held_since + longest - min(options.ttl / 1000, longest) / 3:
         reason = "--max-hold elapsed"

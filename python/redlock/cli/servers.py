@@ -1,4 +1,4 @@
-"""Finds out which servers a command uses, and connects to them."""
+"""Resolves and validates the CLI's server URLs, and creates the lock manager."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ _UNREADABLE = (
     "cannot parse the credentials, host or port; percent-encode special characters in credentials "
     "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40)"
 )
-# The beginnings of Python's error messages that quote a part of a URL.
+# Prefixes of the standard library's error messages that quote part of a URL.
 _QUOTING = ("Port ", "Invalid IPv6", "netloc ", "'utf-8'")
 
 
 def urls(options: argparse.Namespace) -> list[str]:
-    """Return the servers' URLs from the arguments, from a file, or from the environment, in this order.
+    """Return the server URLs from the first source given: arguments, ``--urls-file``, or ``REDLOCK_URLS``.
 
     Raises:
-        ValueError: there are none, or the file cannot be read.
+        ValueError: no URLs are configured, or the file cannot be read.
     """
     return [with_hostname_check(url) for url in _given_urls(options)]
 
@@ -58,7 +58,7 @@ def _from_file(path: str) -> list[str]:
     try:
         text = sys.stdin.read() if path == STDIN else Path(path).read_text()
     except OSError as error:
-        raise ValueError(f"--urls-file: {error.strerror}") from None  # without the path: it may be a URL by mistake
+        raise ValueError(f"--urls-file: {error.strerror}") from None  # omit the path, in case a URL was passed
     found = [url for line in text.splitlines() if not line.lstrip().startswith("#") for url in split_urls(line)]
     if not found:
         raise ValueError(f"--urls-file: no URLs in {path}")
@@ -66,28 +66,28 @@ def _from_file(path: str) -> list[str]:
 
 
 def manager(options: argparse.Namespace, retry_count: float | None = None, retry_delay: float | None = None) -> Redlock:
-    """Return a manager of the servers.
+    """Create a lock manager for the configured servers.
 
     Args:
-        options: the options of the command.
-        retry_count: as in :class:`Redlock`.
-        retry_delay: as in :class:`Redlock`.
+        options: the parsed options.
+        retry_count: passed to :class:`Redlock`.
+        retry_delay: passed to :class:`Redlock`.
 
     Raises:
-        Warning: the URLs cannot be used together.
-        ValueError: a URL cannot be used, or :func:`urls` raises it.
+        Warning: the URLs cannot be used together, for example because a server is listed twice.
+        ValueError: a URL is invalid, or :func:`urls` failed.
     """
     guards = {"min_replicas": options.min_replicas, "restart_guard": options.restart_guard}
     return Redlock(checked(urls(options)), retry_count, retry_delay, prefix=os.fsencode(options.prefix), **guards)
 
 
 def checked(given: list[str]) -> list[str]:
-    """Return the URLs if all of them can be used.
+    """Validate the URLs and return them unchanged.
 
-    An error names a URL by its place in the list, since any part of its text may belong to a password.
+    Errors identify a URL by position, because any part of a malformed URL may belong to a password.
 
     Raises:
-        ValueError: a URL cannot be used.
+        ValueError: a URL is invalid.
     """
     for number, url in enumerate(given, 1):
         if what := _mistake(url):
@@ -113,16 +113,16 @@ def _mistake(url: str) -> str | None:
 
 
 def lock_name(options: argparse.Namespace) -> bytes:
-    """Return the name of the lock in the bytes that the user typed, so that it does not depend on the locale."""
+    """Return the lock name as the raw bytes from the command line, so that the name is independent of the locale."""
     return os.fsencode(options.name)
 
 
 def ask(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
-    """Run an operation. Return its outcome and the answer of each server, which the public calls do not tell."""
+    """Run an operation and return the outcome with each server's reply, which the public API does not expose."""
     outcome = manager._route().run(operation)
     return outcome, list(zip(outcome.names, outcome.votes, strict=False))
 
 
 def names(manager: Redlock) -> list[str]:
-    """Return the servers' names: address and database, without secrets."""
+    """Return each server's address and database, without credentials."""
     return [each.name for each in manager.stats().servers]

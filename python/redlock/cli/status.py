@@ -1,4 +1,4 @@
-"""``redlock status`` and ``redlock list``: who holds which lock."""
+"""``redlock status`` and ``redlock list``: show locks and their holders."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
     from redlock import Holder, LockStatus
 
-# Seconds until the progress is first shown, and between its updates.
+# Seconds before progress is first shown, and between updates.
 PROGRESS_DELAY, PROGRESS_INTERVAL = 0.5, 0.1
 _HEADINGS = ("NAME", "HOLDER", ">AGE", ">LEFT", ">WAITING", ">SERVERS")
 
 
 def status(options: argparse.Namespace) -> int:
-    """Run ``redlock status``."""
+    """Run ``redlock status`` and return the exit code."""
     out, manager = Output(options), servers.manager(options)
     try:
         found = manager.status(servers.lock_name(options))
@@ -40,7 +40,7 @@ def status(options: argparse.Namespace) -> int:
 
 
 def list_locks(options: argparse.Namespace) -> int:
-    """Run ``redlock list``."""
+    """Run ``redlock list`` and return the exit code."""
     out, manager = Output(options), servers.manager(options)
     try:
         with _Progress() as progress:
@@ -55,7 +55,7 @@ def list_locks(options: argparse.Namespace) -> int:
 
 
 class _Progress:
-    """One line on a terminal that counts the keys, if the listing takes long. It is erased at the end."""
+    """Terminal progress line that counts scanned keys during a slow listing. Erased on exit."""
 
     def __init__(self) -> None:
         self._due, self._width = time.monotonic() + PROGRESS_DELAY, 0
@@ -79,7 +79,7 @@ class _Progress:
 
 
 def describe(found: LockStatus, count: int) -> str:
-    """Return a status as text. ``count`` is the number of servers."""
+    """Format a lock's status as text. ``count`` is the total number of servers."""
 
     def hold(holder: Holder) -> str:
         left = "never expires" if holder.remaining is None else f"{_duration(holder.remaining)} left"
@@ -96,7 +96,7 @@ def describe(found: LockStatus, count: int) -> str:
 
 
 def describe_holder(holder: Holder) -> str:
-    """Return who holds a lock, and since when."""
+    """Format a holder, with the acquisition time if known."""
     if holder.since is None:
         return f"held by {holder}"
     since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_duration(holder.age)} ago)"
@@ -106,7 +106,7 @@ def describe_holder(holder: Holder) -> str:
 
 
 def as_json(found: LockStatus) -> dict[str, Any]:
-    """Return a status for JSON. Times are seconds, and ``since`` is in ISO 8601."""
+    """Convert a lock's status for JSON output. Durations are in seconds, and ``since`` is an ISO 8601 timestamp."""
 
     def times(holder: Holder) -> dict[str, Any]:
         return {"since": holder.since and holder.since.isoformat(), "age": holder.age}
@@ -116,7 +116,7 @@ def as_json(found: LockStatus) -> dict[str, Any]:
 
 
 def _rows(found: LockStatus, count: int) -> Iterator[tuple[str, ...]]:
-    """Return one row for a lock. A semaphore or a lock with readers has one more for each holder."""
+    """Yield a lock's table row, followed by one row per holder for a semaphore or a read lock."""
 
     def row(name: str, holder: Holder, waiting: str) -> tuple[str, ...]:
         who = f"min_hold of {holder}" if holder.state == "min_hold" else str(holder)
@@ -132,7 +132,7 @@ def _rows(found: LockStatus, count: int) -> Iterator[tuple[str, ...]]:
 
 
 def has_several(found: LockStatus) -> bool:
-    """Whether it can have several holders. With only its first permit, a semaphore is like a mutex."""
+    """Return whether the lock has readers or holds a permit beyond the first, which alone looks like a mutex."""
     return any(each.permit > 1 or each.state == "shared" for each in found.holders)
 
 

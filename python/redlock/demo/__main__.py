@@ -1,4 +1,4 @@
-"""``python -m redlock.demo``."""
+"""Entry point for ``python -m redlock.demo``."""
 
 import sys
 

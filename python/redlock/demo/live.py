@@ -1,4 +1,4 @@
-"""The live table of the demo. Only this module needs rich."""
+"""The demo's live table. This is the only module that requires rich."""
 
 from collections.abc import Sequence
 
@@ -28,15 +28,15 @@ class LiveView:
     """Shows servers, locks and phases in a table that is redrawn in place.
 
     Args:
-        score: the score to show.
-        servers: the servers to show.
-        seconds: how long the whole demo takes.
+        score: the results to display.
+        servers: the servers to display.
+        seconds: the demo's total run time.
     """
 
     def __init__(self, score: Score, servers: Sequence[Server], seconds: float) -> None:
         self._score, self._servers, self._seconds = score, servers, seconds
         self._text = ""
-        # rich needs no thread for this, since the table changes only in `update`.
+        # No refresh thread is needed, because the table only changes in `update`.
         self._live = Live(auto_refresh=False, redirect_stdout=False, redirect_stderr=False)
 
     def __enter__(self) -> Self:
@@ -45,11 +45,11 @@ class LiveView:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """End the display. The last table stays in the terminal."""
+        """Stop the display, leaving the last frame in the terminal."""
         self._live.stop()
 
     def begin(self, elapsed: float, step: Step) -> None:
-        """Show the step that begins."""
+        """Show a new step in the headline."""
         self._text = step.text
         self.update(elapsed)
 
@@ -106,7 +106,7 @@ def _marked(phase: Phase, *, on: bool) -> str:
 
 
 def _table(*headings: str) -> Table:
-    """Return a table without lines between rows. A heading that begins with ``>`` is for a column of numbers."""
+    """Create a table without row separators. A heading that starts with ``>`` marks a right-aligned column."""
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, header_style="bright_black")
     for heading in headings:
         table.add_column(heading.lstrip(">"), justify="right" if heading.startswith(">") else "left", no_wrap=True)

@@ -1,4 +1,4 @@
-"""The steps of the demo, its score, and the output as plain lines."""
+"""The demo's steps, results and plain-text output."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -12,15 +12,15 @@ from redlock.demo.workers import Section
 
 
 class Step(NamedTuple):
-    """A change to the servers, and the phase that begins with it."""
+    """A fault or recovery that starts a new phase: ``text`` announces the step, and ``title`` names the phase."""
 
     text: str
     title: str
     action: Callable[[Sequence[Server]], None]
 
 
-# The second server stays down for two steps, which is longer than any ttl. If it came back without its data while locks
-# that it had granted are still held, it could grant them again. This applies to every implementation of Redlock.
+# Server 2 stays down for two steps, which is longer than the lock TTL. If it restarted without its data while locks
+# that it granted were still held, it could grant them again. This applies to every Redlock implementation.
 STEPS = (
     Step("all five servers are up", "all five up", lambda _: None),
     Step("server 2 is killed (SIGKILL) and loses its locks", "one killed", lambda servers: servers[1].kill()),
@@ -32,7 +32,7 @@ STEPS = (
 
 @dataclass
 class Phase:
-    """A part of the demo in which the same servers are up."""
+    """Measurements for one phase of the demo, during which the same servers are up."""
 
     title: str
     sections: int = 0
@@ -40,7 +40,7 @@ class Phase:
     hand_overs_ms: list[float] = field(default_factory=list)
 
     def row(self) -> tuple[str, str, str, str]:
-        """Return the number of sections, and in milliseconds lock+unlock p50 and p99, and hand-over p50."""
+        """Return the section count, lock+unlock p50 and p99, and handoff p50, as text. Times are in milliseconds."""
         pairs, hand_overs = self.pairs_ms, self.hand_overs_ms
         return str(self.sections), _format(pairs, 50), _format(pairs, 99), _format(hand_overs, 50)
 
@@ -52,7 +52,7 @@ def _format(sample: Sequence[float], percent: int) -> str:
 
 @dataclass
 class Score:
-    """Everything that the workers have reported. ``phase`` is the current phase."""
+    """Totals of the workers' reports. ``phase`` is the current phase."""
 
     phases: list[Phase]
     phase: Phase
@@ -62,29 +62,29 @@ class Score:
     overlaps: int = 0
 
     def add(self, section: Section) -> None:
-        """Count one section."""
+        """Record one completed critical section."""
         previous = self.last.get(section.lock)
         self.phase.sections += 1
         self.phase.pairs_ms.append(section.pair_ms)
         self.sections[section.lock] += 1
         self.overlaps += not section.clean
-        # The reports of two workers may arrive in the wrong order. Then nothing is known about the hand-over.
+        # Reports from two workers can arrive out of order, in which case the handoff cannot be measured.
         if previous is not None and previous.worker != section.worker and section.entered > previous.left:
             self.hand_overs[section.lock] += 1
             self.phase.hand_overs_ms.append((section.entered - previous.left) * 1000)
         self.last[section.lock] = section
 
     def close(self, counted: int) -> None:
-        """Compare with the counts in the files. A count that another worker has overwritten is an overlap, too."""
+        """Reconcile the reports with ``counted``, the total in the files. Each lost update counts as an overlap."""
         self.overlaps += abs(self.sections.total() - counted)
 
     @property
     def failed(self) -> bool:
-        """Whether two workers held a lock at once, or no work was done in some phase."""
+        """Whether a lock ever had two holders, or some phase made no progress."""
         return bool(self.overlaps) or not all(phase.sections for phase in self.phases)
 
     def verdict(self) -> str:
-        """Return the result in one sentence."""
+        """Return a one-line summary of the results."""
         idle = [phase.title for phase in self.phases if not phase.sections]
         sections, hand_overs = self.sections.total(), self.hand_overs.total()
         text = f"{sections} critical sections, {hand_overs} handoffs, {self.overlaps} overlaps"
@@ -92,40 +92,40 @@ class Score:
 
 
 class View(Protocol):
-    """Shows the demo. It is a context manager around all steps."""
+    """A display for the demo, used as a context manager around all steps."""
 
     def __enter__(self) -> Self: ...
     def __exit__(self, *error: object) -> None: ...
     def begin(self, elapsed: float, step: Step) -> None:
-        """Show the step that begins."""
+        """Announce a step that starts ``elapsed`` seconds into the demo."""
 
     def update(self, elapsed: float) -> None:
-        """Show changes of the score and of the servers' readings."""
+        """Show the latest score and server readings."""
 
 
 class PlainView:
-    """Prints each step when it begins, and its results when it is over."""
+    """Prints one line when a step starts, and another with the results when its phase ends."""
 
     def __init__(self, score: Score) -> None:
         self._score = score
         self._shown: Phase | None = None
 
     def __enter__(self) -> Self:
-        """Do nothing."""
+        """Return the view, which needs no setup."""
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Print the results of the last step."""
+        """Print the results of the last phase."""
         self._conclude()
 
     def begin(self, elapsed: float, step: Step) -> None:
-        """Print the step that begins."""
+        """Print the results of the previous phase, then announce the new step."""
         self._conclude()
         print(f"{elapsed:5.1f} s  {step.text}", flush=True)
         self._shown = self._score.phase
 
     def update(self, elapsed: float) -> None:
-        """Do nothing: a printed line cannot be changed."""
+        """Do nothing, because printed lines cannot be updated."""
 
     def _conclude(self) -> None:
         if self._shown is not None:

@@ -1,4 +1,4 @@
-"""The worker processes of the demo, and their reports."""
+"""The demo's worker processes and the reports that they send."""
 
 import contextlib
 import logging
@@ -18,13 +18,16 @@ from redlock.demo.servers import START_TIMEOUT, Server
 
 LOCKS = ("ledger", "stock", "invoices")
 TTL = 1_000  # ms
-HOLD = (0.005, 0.025)  # seconds that a worker stays in a critical section
+HOLD = (0.005, 0.025)  # range of seconds spent in a critical section
 FREE = "free"
 READY = "ready"
 
 
 class Section(NamedTuple):
-    """The report on one critical section. Times are in seconds on the monotonic clock, which all processes share."""
+    """A worker's report on one critical section.
+
+    ``entered`` and ``left`` are in seconds on the monotonic clock, which all processes share.
+    """
 
     worker: int
     lock: str
@@ -32,15 +35,15 @@ class Section(NamedTuple):
     left: float
     clean: bool
     pair_ms: float
-    """How long it took to lock and unlock without contention just before: the cost of the majority alone."""
+    """Time for an uncontended lock and unlock just before this section, which isolates the cost of a majority."""
 
 
 def _work(worker: int, urls: list[str], directory: str, pipe: Connection) -> None:
-    """Enter critical sections until the demo says stop, with the interface of redlock-py."""
-    # Do not log which servers are down: the demo shows it.
+    """Run critical sections through the redlock-py API until the demo sends a stop message."""
+    # Silence warnings about unreachable servers, because the demo already shows their state.
     logging.getLogger("redlock").addHandler(logging.NullHandler())
     dlm = Redlock(urls, retry_count=20, retry_delay=0.05)
-    rng = random.Random(worker)  # noqa: S311 - which lock, and how long: not secret
+    rng = random.Random(worker)  # noqa: S311 - picks locks and hold times, which are not secret
     _pair_ms(dlm, f"demo:own:{worker}")
     pipe.send(READY)
     while not pipe.poll():
@@ -66,10 +69,10 @@ def _pair_ms(dlm: Redlock, name: str) -> float:
 
 
 def _critical_section(path: Path, me: str, hold: float) -> bool:
-    """Add one to the count in a file. Meanwhile the file contains our name for ``hold`` seconds.
+    """Increment the counter in a file, marking the file with this worker's name for ``hold`` seconds.
 
     Returns:
-        Whether no other worker wrote into the file.
+        Whether no other worker was using the file at the same time.
     """
     before = path.read_text().split()
     count = before[0] if before else "0"
@@ -81,7 +84,7 @@ def _critical_section(path: Path, me: str, hold: float) -> bool:
 
 
 class Workers:
-    """The worker processes."""
+    """Starts ``count`` worker processes and collects their reports."""
 
     def __init__(self, count: int, servers: Sequence[Server], directory: Path) -> None:
         self._directory = directory
@@ -90,7 +93,7 @@ class Workers:
         for name in LOCKS:
             (directory / name).write_text(f"0 {FREE}")
         urls = [server.url for server in servers]
-        # Each worker is a new process, not a fork. It ignores Ctrl-C from the start, since the demo tells it to stop.
+        # Spawn workers instead of forking. They ignore Ctrl-C from the start, because the demo stops them itself.
         context = multiprocessing.get_context("spawn")
         with handling(signal.SIG_IGN, signal.SIGINT):
             for worker in range(1, count + 1):
@@ -102,11 +105,11 @@ class Workers:
                 self._processes.append(process)
 
     def wait_ready(self) -> None:
-        """Wait until every worker has locked once, so that no step includes the start of an interpreter.
+        """Wait until every worker has made one lock attempt, so that no phase includes interpreter startup.
 
         Raises:
-            TimeoutError: not all workers have done so within ``START_TIMEOUT``.
-            EOFError: a worker has died. Its traceback is on standard error.
+            TimeoutError: a worker was not ready within ``START_TIMEOUT``.
+            EOFError: a worker died; see stderr for the traceback.
         """
         deadline = time.monotonic() + START_TIMEOUT
         for pipe in self._pipes:
@@ -115,7 +118,7 @@ class Workers:
             pipe.recv()
 
     def reports(self, timeout: float) -> Iterator[Section]:
-        """Yield the sections that are reported within ``timeout`` seconds."""
+        """Yield the reports that arrive within ``timeout`` seconds."""
         deadline = time.monotonic() + timeout
         while self._pipes and (remaining := deadline - time.monotonic()) > 0:
             ready = connection.wait(self._pipes, remaining)
@@ -139,12 +142,12 @@ class Workers:
             process.join()
 
     def counted(self) -> int:
-        """Return the number of sections in the files. It is too small if two holders wrote into a file at once."""
+        """Return the sum of the counters in the files. Overlapping holders lose updates, making the sum too low."""
         return sum(int((self._directory / name).read_text().split()[0]) for name in LOCKS)
 
 
 def _receive(pipe: Connection) -> Section | None:
-    """Return a worker's next report, or ``None`` if the worker has ended."""
+    """Return a worker's next report, or ``None`` if the worker has exited."""
     with contextlib.suppress(EOFError, OSError):
         section: Section = pipe.recv()
         return section
@@ -153,7 +156,7 @@ def _receive(pipe: Connection) -> Section | None:
 
 @contextlib.contextmanager
 def handling(handler: Callable[[int, FrameType | None], object] | signal.Handlers, *signums: int) -> Iterator[None]:
-    """Use another handler for these signals within the context."""
+    """Install ``handler`` for the given signals for the duration of the ``with`` block."""
     previous = [(signum, signal.signal(signum, handler)) for signum in signums]
     try:
         yield
