@@ -80,7 +80,10 @@ impl Sentinels {
             let answer = self.subscribe(sentinel).await.map_err(|error| said_by(sentinel, error))?;
             let master = Endpoint { address: answer.master.clone(), ..endpoint.clone() };
             let connection = connect_to(&master, &self.handle, health).await;
-            let connection = connection.inspect_err(|error| *lock(master_error) = Some(error.clone()))?;
+            if let Err(error) = &connection {
+                *lock(master_error) = Some(error.clone());
+            }
+            let connection = connection?;
             *lock(&self.last) = Some(answer);
             Ok(connection)
         };
