@@ -1,22 +1,25 @@
-//! What can go wrong between the engine and one master.
+//! Errors from a single master, and their classification.
+//!
+//! Only text from a server, a proxy or a client library is matched against keywords. This library's own messages have
+//! separate variants, so rewording them cannot change behavior.
 
 use std::sync::Arc;
 
 use redis::RedisError;
 
-/// How many characters of a server's error are logged.
+/// The maximum number of characters of a server's error message to log.
 const MAX_TEXT_CHARS: usize = 300;
 
-/// The codes of errors that will pass: the server loads its data, a script keeps it busy, its cluster changes, too few
-/// replicas follow it, its disk is full.
+/// The codes of transient errors: the server is loading its data, a script is blocking it, the cluster is being
+/// reconfigured, too few replicas are connected, or the disk is full.
 pub(crate) const TRANSIENT: [&str; 10] =
     ["LOADING", "BUSY", "MASTERDOWN", "MOVED", "ASK", "CLUSTERDOWN", "TRYAGAIN", "READONLY", "NOREPLICAS", "MISCONF"];
 
-/// The codes of errors with which a server denies a client access.
+/// The codes of authentication and authorization errors.
 pub(crate) const DENIALS: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "DENIED"];
 
-/// The words by which proxies say that they have lost the connection to their server. Such errors have no code of their
-/// own. twemproxy sends the text of `errno`, and Envoy and managed services speak of an upstream or a backend.
+/// Keywords with which proxies report a lost connection to their server. These errors have no dedicated code: twemproxy
+/// sends the `errno` text, while Envoy and managed services mention an upstream or a backend.
 const PROXY_FAILURES: [&str; 12] = [
     "connection",
     "timed out",
@@ -32,56 +35,59 @@ const PROXY_FAILURES: [&str; 12] = [
     "temporar",
 ];
 
-/// The words by which a proxy says that it has no connection to its server, and so has not sent the command.
+/// Keywords with which a proxy reports that it could not connect to its server, and therefore did not forward the
+/// command.
 const PROXY_REFUSALS: [&str; 2] = ["refused", "no upstream"];
 
-/// Why a master gave no vote. All callers that wait for one connection get a clone of its error.
+/// The reason a master did not vote. All callers waiting for the same connection receive a clone of the same error.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Error {
-    /// The master did not answer in time. Its connection is closed.
+    /// The master did not respond in time, so the connection was closed. The command may still have run.
     #[error("no answer")]
     Timeout,
-    /// The connection was idle and gave no answer, but a new one could be made at once: a NAT on the way had forgotten
-    /// it. Or the sentinels no longer name its server.
+    /// An idle connection stopped responding although a new one could be opened immediately, typically because a NAT
+    /// dropped it. Also used when the sentinels no longer report the connection's server as the master.
     #[error("stale connection")]
     StaleConnection,
-    /// The round was decided before there was a connection to the master.
+    /// The round was decided before a connection to the master was available, so the command was not sent.
     #[error("not asked")]
     NotSent,
-    /// The round was decided before the master answered.
+    /// The round was decided before the master replied.
     #[error("not awaited")]
     NotAwaited,
-    /// The master has the lock, but a release of it is still on its way there.
+    /// The master has the lock, but a release of that lock is still in flight.
     #[error("a release is in flight")]
     Withdrawn,
-    /// The connection ended before the answer came.
+    /// The connection closed before the reply arrived.
     #[error("connection closed")]
     Closed,
-    /// No connection could be made. The name could not be resolved, nothing listens there, or TLS failed.
+    /// The connection could not be opened: name resolution failed, nothing is listening, or TLS failed.
     #[error("cannot connect: {0}")]
     Connect(Arc<str>),
-    /// The server cannot be used for now: it is a replica, it has too many clients, or no sentinel knows it.
+    /// The server is temporarily unusable: it is a replica, has too many clients, or is unknown to the sentinels.
     #[error("{0}")]
     Setup(Arc<str>),
-    /// The server cannot be used with these settings: a wrong password, missing rights, a refused certificate. Another
-    /// try does not help.
+    /// The server is unusable with these settings, for example because of a wrong password, missing ACL permissions or
+    /// a rejected certificate. Retrying does not help.
     #[error("{0}")]
     Denied(Arc<str>),
-    /// rustls does not support the form or the algorithm of a certificate or a key. The operation has to be repeated with
-    /// a delegate, so that Python's `ssl` decides.
+    /// rustls does not support the format or algorithm of a certificate or key. The operation must be retried through a
+    /// delegate, so that Python's `ssl` module decides.
     #[error("{0}")]
     UnsupportedTls(Arc<str>),
-    /// The vote of the master does not count for now.
+    /// The master may have lost locks, so its vote temporarily does not count.
     #[error("quarantined by restart_guard: {0}")]
     Quarantined(QuarantineReason),
-    /// The master runs no fencing scripts: it does not support scripts, or the user has no right to them. Another try
-    /// does not help.
+    /// The master cannot run the fencing scripts, because scripting is unsupported or denied by the ACL. Retrying does
+    /// not help.
     #[error("fencing unavailable: {0}")]
     Unfenced(Arc<str>),
-    /// The master was sent the hash of a script, and needs its text. The exchange is repeated, so no caller sees this.
+    /// The master does not have a script that was sent by hash. The exchange is retried with the full script, so
+    /// callers never see this error.
     #[error("the script is not cached")]
     NoScript,
-    /// The master answered with this error.
+    /// The master replied with this error. The text is classified by its code and keywords, so use
+    /// [`Error::UnusableReply`] for messages written by this library.
     #[error("{0}")]
     Reply(Arc<str>),
     /// The master replied, but the reply has the wrong type or does not confirm replication. The message is written by
@@ -90,28 +96,28 @@ pub enum Error {
     UnusableReply(Arc<str>),
 }
 
-/// Why the vote of a master does not count for now.
+/// The reason a master's vote temporarily does not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum QuarantineReason {
-    /// The server restarted, and does not write everything to disk.
+    /// The server restarted and does not persist every write.
     #[error("the server restarted and may have lost locks")]
     Restarted,
-    /// There was a failover. What was not replicated is lost.
+    /// A failover occurred, and any writes that were not replicated are lost.
     #[error("the server was replaced by one that may be missing locks")]
     Replaced,
-    /// The server was a replica for a while, and has the data of its master since.
+    /// The server was temporarily a replica, so its data was replaced by that of its master.
     #[error("the server was demoted to a replica and may have lost locks")]
     Demoted,
 }
 
 impl Error {
-    /// Whether another try would have to wait for the master: it did not answer.
+    /// Returns whether the master timed out, in which case a retry would probably have to wait too.
     #[must_use]
     pub const fn is_slow(&self) -> bool {
         matches!(self, Self::Timeout)
     }
 
-    /// Whether the master failed: it was asked for its vote, and the round waited for it.
+    /// Returns whether the master actually failed, as opposed to being skipped or not awaited by the round.
     #[must_use]
     pub const fn is_failure(&self) -> bool {
         !matches!(self, Self::NotSent | Self::NotAwaited)
@@ -123,14 +129,14 @@ impl Error {
         matches!(self, Self::Reply(_) | Self::UnusableReply(_))
     }
 
-    /// Whether the master answered with an error that will pass by itself.
+    /// Returns whether the master or a proxy replied with a transient error.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         self.is_proxy_failure() || self.has_code_in(&TRANSIENT)
     }
 
-    /// Whether the command may have been executed although this error was the reply. A proxy may answer in place of its
-    /// server, in any words. So only the known refusals rule that out.
+    /// Returns whether the command may have run despite this error reply. A proxy can reply on behalf of its server
+    /// with arbitrary text, so only known rejections rule out execution.
     #[must_use]
     pub fn may_be_executed(&self) -> bool {
         let is_refusal = self.is_denial() || self.has_code_in(&TRANSIENT) || self.has_code_in(&["OOM"]);
@@ -138,30 +144,30 @@ impl Error {
     }
 
     fn is_proxy_failure(&self) -> bool {
-        // twemproxy says "unknown" if the server has closed the connection.
+        // twemproxy replies "unknown" when the server closes the connection.
         let is_failure = |text: &str| text == "ERR unknown" || mentions(text, &PROXY_FAILURES);
         matches!(self, Self::Reply(text) if is_failure(text)) && !self.has_code_in(&TRANSIENT) && !self.is_denial()
     }
 
-    /// Whether the name is in use for something that is no string. Redisson's locks are hashes, for example.
+    /// Returns whether the Redis key holds a non-string value. For example, Redisson stores its locks as hashes.
     #[must_use]
     pub fn is_wrong_type(&self) -> bool {
         matches!(self, Self::Reply(text) if mentions(text, &["wrongtype"]))
     }
 
-    /// Whether the server has refused to write because it is a replica.
+    /// Returns whether the server rejected a write because it is a replica.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.has_code_in(&["READONLY"])
     }
 
-    /// Whether a node of a cluster has named another one, and a delegate has not followed.
+    /// Returns whether this is a `MOVED` redirection from a cluster node, which a delegate did not follow.
     #[must_use]
     pub fn is_moved(&self) -> bool {
         self.has_code_in(&["MOVED"])
     }
 
-    /// Whether a delegate may succeed where the engine's own connection has failed.
+    /// Returns whether a delegate may succeed where the native connection failed.
     #[must_use]
     pub const fn needs_delegate(&self) -> bool {
         matches!(self, Self::UnsupportedTls(_))
@@ -171,19 +177,19 @@ impl Error {
         matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| codes.contains(&code)))
     }
 
-    /// Whether the master will give no vote until its configuration or that of this client changes.
+    /// Returns whether the master cannot vote until the server's or this client's configuration changes.
     #[must_use]
     pub fn is_denial(&self) -> bool {
         matches!(self, Self::Denied(_)) || self.has_code_in(&DENIALS)
     }
 
-    /// An error of [`Error::Connect`] with the text of `error`.
+    /// Creates an [`Error::Connect`] with the text of `error`, shortened to one log line.
     #[must_use]
     pub fn connect(error: &dyn std::fmt::Display) -> Self {
         Self::Connect(one_line(&error.to_string()).into())
     }
 
-    /// An error of [`Error::Reply`] with the text of `error`.
+    /// Creates an [`Error::Reply`] from an `error` reported by a server or a client library, shortened to one log line.
     #[must_use]
     pub fn reply(error: &dyn std::fmt::Display) -> Self {
         Self::Reply(one_line(&error.to_string()).into())
@@ -196,28 +202,28 @@ impl Error {
     }
 }
 
-/// Whether the message of an error has one of these `words`, which are in lower case. What follows a quotation mark
-/// does not count: servers quote the arguments of the command, and the name of a lock may be any word.
+/// Returns whether `message` contains any of the lowercase `words`, ignoring case. Text after the first quotation mark
+/// is ignored, because servers quote the command's arguments and a lock name can be any word.
 pub(crate) fn mentions(message: &str, words: &[&str]) -> bool {
     let own = message.split(['\'', '`', '"']).next().unwrap_or_default().to_lowercase();
     words.iter().any(|word| own.contains(word))
 }
 
-/// Whether a node of a cluster has not carried out a command, but another node or a later try may do so.
+/// Returns whether a cluster node declined a command that another node, or a later attempt, may run.
 pub(crate) fn is_redirection(error: &redis::ServerError) -> bool {
     matches!(error.code(), "MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN")
 }
 
-/// Whether a cluster, or a proxy in front of one, refuses a command because its keys are in different slots.
+/// Returns whether a cluster, or a proxy in front of one, rejected a command because its keys are in different slots.
 pub(crate) fn is_cross_slot(error: &redis::ServerError) -> bool {
     let details = error.details().unwrap_or_default().to_lowercase();
     error.code() == "CROSSSLOT"
         || details.contains("slot") && ["same", "cross"].iter().any(|word| details.contains(word))
 }
 
-/// Whether one side has refused the certificate of the other. In TLS 1.3, a server does so only after the handshake.
+/// Returns whether either peer rejected the other's certificate. In TLS 1.3, a server does so only after the handshake.
 pub(crate) fn is_certificate_refusal(error: &RedisError) -> bool {
-    // redis-rs keeps only the text of an error of rustls.
+    // redis-rs preserves only the text of a rustls error.
     error.is_io_error() && mentions(&error.to_string(), &["certificate", "unknownca"])
 }
 
@@ -238,8 +244,8 @@ impl From<redis::ServerError> for Error {
     }
 }
 
-/// The error as the server sent it, `CODE detail`. What redis-rs adds is left out, and so are the arguments that some
-/// errors quote: the keys of locks are among them.
+/// Returns the error as the server sent it, in the form `CODE detail`. Omits the text that redis-rs adds, and the
+/// command arguments that some errors quote, because those include lock values.
 pub(crate) fn server_text(error: &RedisError) -> String {
     let detail = error.detail().map(|detail| detail.split(", with args beginning with").next().unwrap_or_default());
     one_line(&match (error.code(), detail) {
@@ -249,19 +255,19 @@ pub(crate) fn server_text(error: &RedisError) -> String {
     })
 }
 
-/// The error of a command inside a script. Redis before 7.0 wraps it into another error: `ERR Error running script
-/// (call to f_…): @user_script:1: @user_script: 1: -READONLY You can't write …`.
+/// Extracts the error of a command that failed inside a script. Before 7.0, Redis wraps that error in another one: `ERR
+/// Error running script (call to f_…): @user_script:1: @user_script: 1: -READONLY You can't write …`.
 fn met_by_script(detail: &str) -> Option<&str> {
     detail.strip_prefix("Error running script")?.split_once("@user_script")?.1.split_once(": -").map(|(_, error)| error)
 }
 
-/// Makes `text` fit into one line of a log. A bulk error may have several lines, and be very long.
+/// Flattens and truncates `text` to one log line. A bulk error can span several lines and be very long.
 pub(crate) fn one_line(text: &str) -> String {
     let plain = |c: char| if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') { ' ' } else { c };
     text.chars().map(plain).take(MAX_TEXT_CHARS).collect()
 }
 
-/// The error that a server sends in this line.
+/// Parses `line`, without the leading `-`, as a RESP error reply.
 #[cfg(test)]
 pub(crate) fn server_error(line: &str) -> redis::ServerError {
     match redis::parse_redis_value(format!("-{line}\r\n").as_bytes()) {

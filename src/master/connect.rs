@@ -1,4 +1,4 @@
-//! Making a connection that is ready for commands: connect, TLS, log in, and find out what the server can do.
+//! Connection setup: connecting, TLS, authentication and capability detection.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -22,34 +22,34 @@ use crate::net::tls::{self, HandshakeError};
 use crate::runtime::{Handle, Stream, on_heap};
 use crate::wire::script::{CompareAndDelete, refuses, unexpected};
 
-/// How many commands can be queued on one connection. There must be room for the releases of all locks when it is
-/// given up.
+/// The maximum number of commands queued on one connection. The queue must have room to release every lock when the
+/// connection is aborted.
 const MAX_QUEUED: usize = 1 << 20;
 
-/// The words by which a server says that it takes no more clients.
+/// Keywords with which a server reports that its client limit is reached.
 const SERVER_FULL: [&str; 2] = ["number of clients", "connections"];
 
-/// What a server is asked during the login. Some servers can do all that a lock needs, but answer other commands with
-/// an error or close the connection.
+/// The commands to send during connection setup. Some servers support everything a lock needs, but respond to other
+/// commands with an error or by closing the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Handshake {
-    /// Everything, in RESP3.
+    /// The full handshake, over RESP3.
     Resp3,
-    /// Everything, in RESP2.
+    /// The full handshake, over RESP2.
     Resp2,
-    /// Only the login, in RESP2. The user is assumed to have all rights.
+    /// Only authentication, `SELECT` and `PING`, over RESP2. The user is assumed to have all ACL permissions.
     Bare,
 }
 
-/// Why a login has failed.
+/// The reason a handshake failed, which determines what to try next.
 enum LoginError {
-    /// No other handshake would succeed.
+    /// No other handshake would succeed either.
     Final(Error),
-    /// The server has not accepted the password.
+    /// The server rejected the password.
     Password(Arc<str>),
-    /// The server does not speak RESP3. Servers have several errors for that.
+    /// The server does not support RESP3. Servers report this with various errors.
     Resp3,
-    /// The server has closed the connection.
+    /// The server closed the connection.
     HungUp(Error),
 }
 
@@ -62,10 +62,10 @@ impl From<Error> for LoginError {
     }
 }
 
-/// Connects to the address of the endpoint, and logs in.
+/// Connects to the endpoint's address and completes the handshake.
 ///
-/// If the server closes the connection, this tries the same handshake once more, since there may have been another
-/// reason. After that, it tries the login alone, unless a guard needs the other answers.
+/// If the server closes the connection, the same handshake is retried once, since the cause may be unrelated. The next
+/// attempt uses [`Handshake::Bare`], unless a guard needs the replies of the full handshake.
 pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<Connection, Error> {
     let mut handshake = if endpoint.resp2 { Handshake::Resp2 } else { Handshake::Resp3 };
     let mut hung_up = None;
@@ -77,7 +77,7 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
             Err(LoginError::Final(error)) => return Err(error),
             Err(LoginError::Password(why)) => match endpoint.with_changed_login(handle).await {
                 Some(endpoint) => changed = Some(endpoint),
-                // A login that has worked before is probably being rotated, so callers go on waiting.
+                // Credentials that worked before are probably being rotated, so callers keep waiting.
                 None if health.is_identified() => return Err(Error::Setup(why)),
                 None => return Err(Error::Denied(why)),
             },
@@ -123,10 +123,10 @@ async fn connect_over(
     Ok(connection)
 }
 
-/// Opens a byte stream to the address of the endpoint, with TLS if that is set.
+/// Opens a byte stream to the endpoint's address, with TLS if configured.
 async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
     let opened = match open_once(endpoint, handle).await? {
-        // A server sends this alert if it shares no algorithm with rustls, but also during a passing fault.
+        // A server sends this alert if it has no algorithm in common with rustls, but also on a transient fault.
         Err(error) if matches!(HandshakeError::of(&error), Some(HandshakeError::Alert(_))) => {
             open_once(endpoint, handle).await?
         }
@@ -142,7 +142,7 @@ async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
     })
 }
 
-/// Makes one attempt for [`open`]. The outer error comes from connecting, and the inner one from the TLS handshake.
+/// Runs one attempt for [`open`]. The outer error comes from connecting, and the inner one from the TLS handshake.
 async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<io::Result<Stream>, Error> {
     let stream = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
     let stream = stream.map_err(|error| setup_error(&error.into()))?;
@@ -150,7 +150,8 @@ async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<io::Result<St
     Ok(tls::connect(tls, host, stream).await.map(|stream| Box::new(stream) as Stream))
 }
 
-/// Logs in to a server of any kind, in RESP3 if it speaks that. Returns the connection and its protocol.
+/// Connects and authenticates to any kind of server, including a sentinel, preferring RESP3. Returns the connection and
+/// the negotiated protocol.
 pub(super) async fn log_in(endpoint: &Endpoint, handle: &Handle) -> Result<(Connection, ProtocolVersion), Error> {
     let mut protocol = ProtocolVersion::RESP3;
     loop {
@@ -177,7 +178,7 @@ async fn log_in_over(
         Some(_) if endpoint.password.is_some() || endpoint.credentials.is_some() => auth_error(error),
         _ => LoginError::Final(setup_error(&error)),
     };
-    // The engine applies its own deadlines. Without timeouts of its own, redis-rs needs no runtime.
+    // The engine enforces the deadlines. With its timeouts disabled, redis-rs does not need a runtime.
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     let mut config = config.set_pipeline_buffer_size(MAX_QUEUED);
     let invalidations = is_resp3.then(Arc::<Invalidations>::default);
@@ -208,15 +209,15 @@ async fn log_in_over(
     Ok(connection)
 }
 
-/// Sends `AUTH`, if there is a password. redis-rs could send it, but it reports any error of `AUTH` as a wrong password,
-/// even that the server has too many clients.
+/// Sends `AUTH` if a password is configured. redis-rs could do this, but reports every `AUTH` error as a wrong
+/// password, even when the server has too many clients.
 async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<(), LoginError> {
     let Some(password) = &endpoint.password else { return Ok(()) };
     let mut username = endpoint.username.as_deref();
     loop {
         match connection.call_without_timeout(cmd("AUTH").arg(username).arg(password)).await? {
             Value::Okay => return Ok(()),
-            // Redis before 6 has no users.
+            // Redis does not support usernames before version 6.
             Value::ServerError(error) if username.is_some() && says(&error, &["wrong number of arguments"]) => {
                 username = None;
             }
@@ -226,8 +227,10 @@ async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<()
     }
 }
 
-/// Selects a database other than 0. Each service refuses one in its own words. So an error of unknown meaning is a denial
-/// if the server answers a `PING` and then repeats the error. Otherwise the server is failing, which may pass.
+/// Selects `db`, unless it is 0.
+///
+/// Each service rejects `SELECT` with different text, so an unrecognized error counts as a denial only if the server
+/// responds to a `PING` and then repeats the error. Otherwise the server is failing, which may be transient.
 async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> {
     let select = cmd("SELECT").arg(db).take();
     let refusal = async || match connection.call_without_timeout(&select).await? {
@@ -244,8 +247,8 @@ async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> 
     refusal().await?.map_or(Ok(()), |error| Err(Error::Denied(login_refusal(&error))))
 }
 
-/// Why a login has failed. The password counts as wrong unless the server says that the error will pass. The server's
-/// text is not repeated, since it may contain the password.
+/// Classifies an authentication error. The password is considered wrong unless the server reports a transient error.
+/// The server's text is omitted because it may contain the password.
 fn auth_error(error: RedisError) -> LoginError {
     let wrong = |reason: &str| LoginError::Password(format!("authentication failed: {reason}").into());
     let transient = |reason: &str| Error::Setup(format!("connection setup failed: {reason}").into()).into();
@@ -262,8 +265,7 @@ fn says(error: &ServerError, words: &[&str]) -> bool {
     error.details().is_some_and(|details| mentions(details, words))
 }
 
-/// Asks which server it is, whether it is a master, and whether the user may release locks there. This takes one round
-/// trip.
+/// Checks the server's identity and role, and whether the user may release locks, all in one round trip.
 async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<(), Error> {
     let named = name_connection(connection, endpoint);
     let (named, hello, may_eval, identified) =
@@ -284,7 +286,7 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
     Ok(())
 }
 
-/// Asks only whether the server is there. It is not asked for more later, either.
+/// Checks only that the server responds, and marks the connection so that optional commands are skipped later too.
 async fn greet_minimally(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     connection.learn(|server| server.is_minimal = true);
     if !health.is_identified() {
@@ -305,7 +307,7 @@ async fn name_connection(connection: &Connection, endpoint: &Endpoint) -> Result
     Ok(())
 }
 
-/// What a server says about itself in reply to `HELLO`. Every user may send it.
+/// The fields of a server's reply to `HELLO`, a command that needs no ACL permission.
 struct Hello(HashMap<String, String>);
 
 impl Hello {
@@ -317,7 +319,7 @@ impl Hello {
 async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
     let reply = connection.call(&cmd("HELLO"), None).await?;
     if let Value::ServerError(error) = &reply {
-        // Redis before 6 does not know `HELLO`, and neither do some compatible servers.
+        // Redis before version 6 does not support `HELLO`, and neither do some compatible servers.
         let is_final = is_final(error.code(), error.details());
         return if is_final { Err(refused(&RedisError::from(error.clone()))) } else { Ok(Hello(HashMap::new())) };
     }
@@ -330,13 +332,13 @@ async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
     ))
 }
 
-/// Asks whether a server that was a master at the login has become a replica.
+/// Returns whether a server that was a master during the handshake has since become a replica.
 pub(super) async fn is_replica(connection: &Connection) -> Result<bool, Error> {
     Ok(check_role(&ask_hello(connection).await?).is_err())
 }
 
-/// A replica answers a release with 0, without an error, and a sentinel does not know `SET`. In a cluster, a replica
-/// redirects both commands to the master of the key.
+/// Rejects replicas and sentinels. A replica replies to a release with 0 instead of an error, and a sentinel does not
+/// support `SET`. Cluster replicas are accepted because they redirect both commands to the key's master.
 fn check_role(hello: &Hello) -> Result<(), Error> {
     match (hello.text("role"), hello.text("mode")) {
         (_, "sentinel") => {
@@ -349,8 +351,9 @@ fn check_role(hello: &Hello) -> Result<(), Error> {
     }
 }
 
-/// Only a script can extend a lock, and on most servers only a script can release one. So the right to `EVAL` is checked
-/// before the first lock. So is the right to `EVALSHA`, since the process may end before it reads the refusal of a release.
+/// Checks before the first lock that the user may run `EVAL`: extending a lock requires a script, and on most servers
+/// so does releasing one. Also checks `EVALSHA`, because the process may exit before learning that a release was
+/// denied.
 async fn ask_eval(connection: &Connection) -> Result<(), Error> {
     let in_full = cmd("EVAL").arg("return 1").arg(0).take();
     let by_hash = cmd("EVALSHA").arg(redis::Script::new("return 1").get_hash()).arg(0).take();
@@ -368,7 +371,7 @@ async fn ask_eval(connection: &Connection) -> Result<(), Error> {
     }
 }
 
-/// Why the login failed: there is no connection, or the server refuses it.
+/// Classifies a handshake error as a connection failure or a rejection by the server.
 fn setup_error(error: &RedisError) -> Error {
     if is_certificate_refusal(error) {
         error.clone().into()
@@ -379,8 +382,8 @@ fn setup_error(error: &RedisError) -> Error {
     }
 }
 
-/// Whether an error refuses this user, or comes from the state of the server. Any other error only says that the server
-/// does not know the command.
+/// Returns whether an error denies this user or reflects the server's state. Any other error only means that the server
+/// does not support the command.
 fn is_final(code: &str, details: Option<&str>) -> bool {
     match code {
         code if DENIALS.contains(&code) || TRANSIENT.contains(&code) => true,

@@ -1,4 +1,4 @@
-//! The caller's own code, which takes part in one operation: test doubles, and overridden methods of a manager.
+//! The interface to caller-supplied code that takes part in an operation, such as mocks and overridden manager methods.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -8,17 +8,19 @@ use redis::{Cmd, Value};
 
 use crate::error::Error;
 
-/// Carries out the commands for masters to which the engine has no connection. The engine decides as for any other
-/// master. Only the caller's thread or event loop runs a delegate, so an operation with one polls instead of waiting in
-/// the queue, and the driver repairs nothing on these masters.
+/// Runs commands for masters to which the engine has no native connection.
+///
+/// The engine counts their votes like those of any other master. A delegate runs only on the caller's thread or event
+/// loop, so an operation with a delegate polls instead of joining the wait queue, and the driver does not repair these
+/// masters.
 pub trait Delegate: Debug + Send + Sync {
-    /// Sends `command` to the master with this index. Commands about one name must be carried out in order.
-    /// Returns `None` if the delegate does not know the command.
+    /// Sends `command` to the master at index `master`. Commands for the same lock name must run in order. Returns
+    /// `None` if the delegate does not support the command.
     fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>>;
 
-    /// Makes the key of the next round. `None` leaves that to the engine.
+    /// Generates the lock value for the next round, or returns `None` to let the engine generate one.
     fn key(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>>;
 
-    /// Offers to skip a pause of `least` to `most`, for masters with a virtual clock. Returns the time that was skipped.
+    /// Lets masters with a virtual clock skip a delay of between `least` and `most`. Returns the duration skipped.
     fn skip(&self, least: Duration, most: Duration) -> BoxFuture<'static, Duration>;
 }

@@ -1,4 +1,4 @@
-//! Where a master is, and how to log in there.
+//! A master's address, credentials and connection settings.
 
 use std::fmt;
 use std::io;
@@ -13,10 +13,10 @@ use crate::net::tls::TlsSettings;
 use crate::runtime::Handle;
 use crate::timing::DEFAULT_TIMEOUT;
 
-/// How long making a connection may take, if the caller does not set a timeout. It may take longer than a round.
+/// The connect timeout if the caller does not set one. Connecting may take longer than a round.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The user who logs in, and the password.
+/// A username and password.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Login {
     /// The ACL user; `None` is the default user.
@@ -25,57 +25,57 @@ pub struct Login {
     pub password: Option<String>,
 }
 
-/// Provides a login for each connection: a password may be a token that expires.
+/// Provides credentials for each new connection, since a password may be an expiring token.
 pub trait Credentials: Send + Sync {
-    /// Asks for a login. The error is logged, so it must not contain a secret.
+    /// Fetches the current credentials. Errors are logged, so they must not contain secrets.
     fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>>;
 
-    /// Identifies the caller's provider. Two that exist at the same time have different numbers.
+    /// Returns an ID for the caller's provider, unique among the providers that currently exist.
     fn id(&self) -> usize;
 }
 
-/// One Redis master. Immutable; its `Debug` shows no secret.
+/// The immutable connection settings of one Redis master. The `Debug` output does not contain secrets.
 #[derive(Clone)]
 pub struct Endpoint {
-    /// Where the master listens.
+    /// The master's address.
     pub address: Address,
-    /// Host and port of further nodes of its cluster, which are asked if that one fails.
+    /// The host and port of additional cluster nodes, which are tried if `address` fails.
     pub seeds: Vec<(String, u16)>,
-    /// How many connections a process may have to the server, or to each node of a cluster. It is at least 1.
+    /// The maximum number of connections from one process to the server, or to each cluster node. At least 1.
     pub max_connections: usize,
-    /// The database.
+    /// The database number.
     pub db: i64,
     /// The ACL user; `None` is the default user.
     pub username: Option<String>,
     /// The password, if any.
     pub password: Option<String>,
-    /// Provides user and password instead, whenever a connection is made.
+    /// If set, provides the username and password for each new connection, overriding the fields above.
     pub credentials: Option<Arc<dyn Credentials>>,
-    /// Provides them if the server has refused the password. The caller may have changed its settings, or `credentials`
-    /// may have repeated an expired token because the new one was late.
+    /// Provides fresh credentials after the server rejects the password. The caller may have changed the settings, or
+    /// `credentials` may have returned an expired token again because the new one was late.
     pub current_login: Option<Arc<dyn Credentials>>,
-    /// The user at the sentinels. They do not get the login of the master.
+    /// The username for the sentinels, which never receive the master's credentials.
     pub sentinel_username: Option<String>,
-    /// The password at the sentinels.
+    /// The password for the sentinels.
     pub sentinel_password: Option<String>,
-    /// Shown in `CLIENT LIST`.
+    /// The connection name shown in `CLIENT LIST`.
     pub client_name: Option<String>,
     /// Whether to use RESP2 only. Otherwise RESP3 is tried first.
     pub resp2: bool,
-    /// How long one answer is waited for, in place of the engine's 500 ms.
+    /// The timeout for a single reply. Defaults to 500 ms.
     pub socket_timeout: Option<Duration>,
-    /// How long making a connection may take, with its handshake, in place of the engine's 5 s.
+    /// The timeout for opening a connection, including the handshake. Defaults to 5 s.
     pub connect_timeout: Option<Duration>,
-    /// TCP keep-alive.
+    /// The TCP keepalive settings.
     pub keepalive: Keepalive,
-    /// A connection that has been idle for longer is asked `PING` before it is used.
+    /// A connection that has been idle for longer than this is checked with `PING` before use.
     pub health_check_interval: Option<Duration>,
-    /// The TLS settings. `None` is a connection without TLS.
+    /// The TLS settings, or `None` for a plaintext connection.
     pub tls: Option<Arc<TlsSettings>>,
 }
 
 impl Endpoint {
-    /// A master without login, TLS or timeouts, with database 0.
+    /// Creates an endpoint for database 0, with default timeouts and without credentials or TLS.
     #[must_use]
     pub fn new(address: Address) -> Self {
         Self {
@@ -99,8 +99,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether both are the same server, with the same user and the same settings, so that they may share connections.
-    /// Two providers of credentials are the same only if they are one object.
+    /// Returns whether both endpoints have the same server, user and settings, and can therefore share connections.
+    /// Credential providers are compared by identity.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let Self {
@@ -135,20 +135,20 @@ impl Endpoint {
             && (health_check_interval, tls, seeds) == (&other.health_check_interval, &other.tls, &other.seeds)
     }
 
-    /// The same settings for a server at another address.
+    /// Returns a copy of these settings for a server at another address, without the seeds.
     #[must_use]
     pub fn at(&self, host: String, port: u16) -> Self {
         Self { address: Address::Tcp { host, port }, seeds: Vec::new(), ..self.clone() }
     }
 
-    /// Its own address, and then these further nodes of its cluster.
+    /// Returns this endpoint's address, followed by the other cluster `nodes`.
     #[must_use]
     pub fn seeds_with(&self, nodes: &[(String, u16)]) -> Vec<Address> {
         let others = nodes.iter().map(|(host, port)| Address::Tcp { host: host.clone(), port: *port });
         std::iter::once(self.address.clone()).chain(others.filter(|other| *other != self.address)).collect()
     }
 
-    /// The endpoint of one of its sentinels.
+    /// Returns the endpoint for one of this master's sentinels.
     #[must_use]
     pub fn sentinel(&self, host: String, port: u16) -> Self {
         Self {
@@ -160,26 +160,27 @@ impl Endpoint {
         }
     }
 
-    /// How long the answer to one command is waited for.
+    /// Returns the timeout for the reply to one command.
     #[must_use]
     pub fn answer_timeout(&self) -> Duration {
         self.socket_timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 
-    /// How long making a connection may take, from resolving the name to the end of the handshake. A call that waits
-    /// for it may end earlier.
+    /// Returns the timeout for opening a connection, from name resolution to the end of the handshake. A call that is
+    /// waiting for the connection may give up sooner.
     #[must_use]
     pub fn connection_timeout(&self) -> Duration {
         self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT)
     }
 
-    /// How long one command waits for a connection. After that, the connection is still made, for the next command.
+    /// Returns how long one command waits for a connection. After that, connecting continues in the background for the
+    /// next command.
     #[must_use]
     pub fn connection_wait(&self) -> Duration {
         self.connection_timeout().min(self.answer_timeout().max(DEFAULT_TIMEOUT))
     }
 
-    /// The same endpoint with the login for one connection, which the credentials provide, if there are any.
+    /// Returns a copy for one connection, with the username and password from the credential provider, if there is one.
     pub async fn with_login(&self, handle: &Handle) -> io::Result<Self> {
         let mut endpoint = self.clone();
         if let Some(credentials) = endpoint.credentials.take() {
@@ -188,21 +189,21 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// The same endpoint with the login that `current_login` provides, unless that is the endpoint's own.
+    /// Returns a copy with the credentials from `current_login`, or `None` if those are unavailable or unchanged.
     pub async fn with_changed_login(&self, handle: &Handle) -> Option<Self> {
         let Login { username, password } = self.current_login.as_ref()?.ask(handle).await.ok()?;
         let has_changed = password.is_some() && (&username, &password) != (&self.username, &self.password);
         has_changed.then(|| Self { username, password, credentials: None, current_login: None, ..self.clone() })
     }
 
-    /// Whether it stands for a client that the engine cannot replace.
+    /// Returns whether this endpoint represents a custom client, which native connections cannot replace.
     #[must_use]
     pub const fn is_client(&self) -> bool {
         matches!(self.address, Address::Client(_))
     }
 
-    /// The settings of redis-rs's handshake in RESP3. `CLIENT SETINFO` is skipped: users with few rights may not run
-    /// it, and each refusal would fill the server's ACL log.
+    /// Returns the settings for the redis-rs RESP3 handshake. `CLIENT SETINFO` is skipped because restricted users may
+    /// not run it, and every denial would add to the server's ACL log.
     #[must_use]
     pub fn resp3_login(&self) -> RedisConnectionInfo {
         let mut info = RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
@@ -216,7 +217,7 @@ impl Endpoint {
     }
 }
 
-/// `host:port/db`, `path/db` or `sentinel(service)@host:port,host:port/db`, as in the log.
+/// Formats the endpoint for logs, as `host:port/db`, `path/db` or `sentinel(service)@host:port,host:port/db`.
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.address {

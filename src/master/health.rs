@@ -1,8 +1,8 @@
-//! What all sessions know about a master: whether it answers, and what there is to log about it.
+//! The health of a master, shared by all sessions, and the log events that report changes.
 //!
-//! A master that did not answer is suspect. Calls do not wait for it if the other masters are a quorum. Only one call
-//! from time to time does, to find out whether it answers again. If the others are not a quorum, each call waits for
-//! all masters until its deadline. If many calls wait for the same missing answer, this counts as one failure.
+//! A master that failed to respond is suspect. As long as the other masters form a quorum, calls do not wait for a
+//! suspect, apart from one periodic probe that detects recovery. Without such a quorum, every call waits for all
+//! masters until its deadline. Calls that wait for the same missing reply count as one failure.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,43 +21,44 @@ use crate::master::quarantine::{Guards, MasterHistory, Quarantine, ServerIdentit
 use crate::master::topology::Topology;
 use crate::runtime::{Handle, lock};
 
-/// How long calls do not wait for a master after it has failed. The time doubles with each further failure.
+/// How long calls avoid waiting for a master after its first failure. Doubles with each consecutive failure, up to
+/// [`MAX_BACKOFF`].
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long after a refusal a [`Feature`] is tried again.
+/// How long to wait before retrying a [`Feature`] that the server rejected.
 const FEATURE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Something that waiters use if the server and its ACL allow it.
+/// An optional feature that waiters use if the server and its ACL allow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
-    /// The script of the wait queue.
+    /// The wait queue script.
     Queue,
     /// Client tracking, which notifies waiters so that they need not poll.
     Tracking,
 }
 
-/// The log level of an event. The values are those of Python's `logging`.
+/// The log level of an event. The values match Python's `logging` levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
-    /// A master answers again.
+    /// A master recovered, or an optional feature is unavailable.
     Info = 20,
-    /// A master gives no votes now.
+    /// A master temporarily cannot vote, or something else needs attention.
     Warning = 30,
-    /// A master will give no votes until its configuration changes.
+    /// A master cannot vote until a configuration changes.
     Error = 40,
 }
 
-/// What an event is about. Log handlers find this in the attribute `redlock_event` of a record.
+/// The category of an event, exposed to log handlers as the record's `redlock_event` attribute.
 pub type Topic = &'static str;
 
-/// The events about the masters of one manager that are not logged yet, and which servers the masters are.
+/// One manager's pending log events, and the server identities used to detect duplicate masters.
 #[derive(Debug, Default)]
 pub struct EventLog {
     any: AtomicBool,
     events: Mutex<Vec<(Level, Topic, String)>>,
     servers: Mutex<HashMap<String, Vec<String>>>,
-    /// For the ID of each node of a cluster, the master that has found it first.
+    /// Maps each cluster node ID to the name of the master that discovered the node first.
     nodes: Mutex<HashMap<String, String>>,
 }
 
@@ -71,12 +72,13 @@ impl EventLog {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Records which server a master is. Two masters that are one server do not make a lock safer, so that is logged.
+    /// Records the `run_id` of the master called `name`. Warns if two masters are the same server, because listing a
+    /// server twice does not make locks safer.
     fn register(&self, run_id: String, name: &str) {
         let mut servers = lock(&self.servers);
         let names = servers.entry(run_id).or_default();
         if names.iter().any(|known| known == name) {
-            return; // another connection has already recorded it
+            return; // already recorded by another connection
         }
         names.push(name.to_owned());
         if let [first, _, ..] = names.as_slice() {
@@ -86,13 +88,13 @@ impl EventLog {
         }
     }
 
-    /// Whether there are events to log.
+    /// Returns whether any events are waiting to be logged.
     #[must_use]
     pub fn has_events(&self) -> bool {
         self.any.load(Ordering::Acquire)
     }
 
-    /// Takes the events since the last call. If there are none, it costs one atomic operation.
+    /// Removes and returns the pending events. Costs one atomic operation if there are none.
     #[must_use]
     pub fn take(&self) -> Vec<(Level, Topic, String)> {
         if !self.any.swap(false, Ordering::AcqRel) {
@@ -102,7 +104,7 @@ impl EventLog {
     }
 }
 
-/// The health of one master. All sessions of a manager share it.
+/// The health of one master, shared by all sessions of a manager.
 #[derive(Debug)]
 pub struct Health {
     name: String,
@@ -111,13 +113,13 @@ pub struct Health {
     record: Mutex<Record>,
     is_new: AtomicBool,
     needs_delegate: AtomicBool,
-    /// Held by the task that tries the engine's own handshake again while `needs_delegate` is set.
+    /// Held by the task that retries the native handshake while `needs_delegate` is set.
     pub(crate) handshake_retries: AsyncMutex<()>,
     history: Mutex<MasterHistory>,
     topology: Mutex<Topology>,
-    /// The connections of all sessions, the newest last. Those that have ended are removed when one is added.
+    /// The connections of all sessions, newest last. Closed connections are removed whenever one is added.
     open: Mutex<Vec<WeakConnection>>,
-    /// The connections that `max_connections` allows.
+    /// One permit for each connection that `max_connections` allows.
     connections: Arc<Semaphore>,
     _driver_reservation: Option<OwnedSemaphorePermit>,
 }
@@ -131,25 +133,25 @@ struct Record {
     reported: Option<Error>,
     identified: bool,
     is_overdue: bool,
-    /// For each [`Feature`], when to try it again. Set by its first refusal, and never cleared.
+    /// For each [`Feature`], when to retry it. Set on every rejection and never cleared.
     unsupported_until: [Option<Instant>; 2],
     errors: u64,
     timeouts: u64,
 }
 
-/// How often a master has failed since its manager was made.
+/// A master's current error, and its failure counts since the manager was created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
-    /// The last error, or `None` if the master has answered since.
+    /// The most recently reported error, or `None` if the master has since recovered.
     pub failure: Option<Error>,
-    /// How often it answered with an error or could not be reached.
+    /// The number of error replies and connection failures.
     pub errors: u64,
-    /// How often it did not answer in time.
+    /// The number of timeouts.
     pub timeouts: u64,
 }
 
 impl Health {
-    /// A master that was not asked yet. It is assumed to be healthy.
+    /// Creates the state for a master that has not been contacted yet and is assumed to be healthy.
     #[must_use]
     pub fn new(name: String, event_log: Arc<EventLog>, guards: Arc<Guards>) -> Self {
         Self {
@@ -168,40 +170,40 @@ impl Health {
         }
     }
 
-    /// The same with a limit on its connections, which other pools may share. One of them is kept for the driver.
+    /// Applies a connection limit, which other pools may share, and reserves one connection for the driver.
     #[must_use]
     pub fn with_limit(self, connections: Arc<Semaphore>) -> Self {
         Self { _driver_reservation: Arc::clone(&connections).try_acquire_owned().ok(), connections, ..self }
     }
 
-    /// Reserves one connection until the result is dropped, if that leaves room for `spare` more.
+    /// Reserves one connection until the permit is dropped. Returns `None` unless that leaves room for `spare` more.
     #[must_use]
     pub fn reserve_connection(&self, spare: u32) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.connections).try_acquire_many_owned(1 + spare).ok()?.split(1)
     }
 
-    /// Lets other sessions share a new connection.
+    /// Registers a new connection so that other sessions can share it.
     pub(super) fn record_connection(&self, connection: &Connection, handle: &Handle) {
         let mut open = lock(&self.open);
         open.retain(|other| other.upgrade(handle).is_some());
         open.push(connection.downgrade());
     }
 
-    /// The open connections of all sessions, for the session of `handle`. The one that has answered last comes first.
+    /// Returns the open connections of all sessions, bound to the session of `handle`, most recent reply first.
     pub(super) fn open_connections(&self, handle: &Handle) -> Vec<Connection> {
         let mut open: Vec<_> = lock(&self.open).iter().filter_map(|connection| connection.upgrade(handle)).collect();
-        // Other threads change these times meanwhile, and a sort panics if its keys change.
+        // Cache the keys: other threads update these times concurrently, and a sort can panic if its keys change.
         open.sort_by_cached_key(|connection| std::cmp::Reverse(connection.last_reply_at()));
         open
     }
 
-    /// What is known about its cluster.
+    /// Locks and returns this master's cluster topology.
     pub fn topology(&self) -> MutexGuard<'_, Topology> {
         lock(&self.topology)
     }
 
-    /// Records that the nodes with these IDs are its cluster. `Err` if they are that of another master: each key is on
-    /// one node, so only one of the two could grant a lock.
+    /// Records that the nodes with these IDs form this master's cluster. Fails if they already belong to another
+    /// master: each key lives on one node, so only one of the two masters could grant a lock.
     pub(super) fn claim_nodes<'a>(&self, ids: impl Iterator<Item = &'a str> + Clone) -> Result<(), Error> {
         let mut nodes = lock(&self.event_log.nodes);
         if let Some(other) = ids.clone().find_map(|id| nodes.get(id).filter(|&other| *other != self.name)) {
@@ -213,32 +215,32 @@ impl Health {
         Ok(())
     }
 
-    /// Whether this process has not yet taken or extended a lock, with or without this master.
+    /// Returns whether this process has yet to acquire or extend a lock, with or without this master's vote.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Relaxed)
     }
 
-    /// Records that it has.
+    /// Clears `is_new` once this process has acquired or extended a lock.
     pub fn mark_used(&self) {
         self.is_new.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the engine has left it to a delegate, because of [`Error::UnsupportedTls`].
+    /// Returns whether this master uses the redis-py fallback, because of an [`Error::UnsupportedTls`].
     #[must_use]
     pub fn needs_delegate(&self) -> bool {
         self.needs_delegate.load(Ordering::Relaxed)
     }
 
-    /// Leaves it to a delegate if the `error` of a connection asks for that, and if the delegate can serve. Returns the
-    /// error for the caller.
+    /// Switches this master to the redis-py fallback if the connection `error` calls for that and the fallback is
+    /// usable. Returns the error to report to the caller.
     pub(super) fn delegate_after(&self, error: Error, endpoint: &Endpoint) -> Error {
         if !error.needs_delegate() {
             return error;
         }
         if let Some(obstacle) = self.obstacle_to_fallback(endpoint) {
             let why = format!("{error}; cannot fall back to redis-py: {obstacle}").into();
-            // A handshake that has worked before will probably work again, so callers go on waiting.
+            // A handshake that succeeded before will probably succeed again, so callers keep waiting.
             return if self.is_identified() { Error::Setup(why) } else { Error::Denied(why) };
         }
         if !self.needs_delegate.swap(true, Ordering::Relaxed) {
@@ -249,6 +251,7 @@ impl Health {
         error
     }
 
+    /// Returns the reason the redis-py fallback cannot be used, if any.
     fn obstacle_to_fallback(&self, endpoint: &Endpoint) -> Option<&'static str> {
         if self.guards.are_on() {
             Some("restart_guard and min_replicas require native connections")
@@ -261,28 +264,29 @@ impl Health {
         }
     }
 
-    /// Takes it back from the delegate.
+    /// Switches this master from the redis-py fallback back to native connections.
     pub(super) fn end_fallback(&self) {
         if self.needs_delegate.swap(false, Ordering::Relaxed) {
             self.event_log.push(Level::Info, format!("switched back to native connections for {}", self.name));
         }
     }
 
-    /// The guards of the manager.
+    /// Returns the manager's `restart_guard` and `min_replicas` settings.
     #[must_use]
     pub fn guards(&self) -> &Guards {
         &self.guards
     }
 
-    /// Whether it answered the last time, as far as known. A master that did not is suspect.
+    /// Returns whether this master responded to the most recent request, as far as is known. If not, the master is
+    /// suspect.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         lock(&self.record).failures == 0
     }
 
-    /// Whether to wait for it although there is a quorum without it: it is healthy, or it is time to try it again. Only
-    /// one caller tries a suspect master again, and the others wait for their turn, unless that caller [gives its turn
-    /// back](Self::yield_probe).
+    /// Returns whether to wait for this master even if the others form a quorum: either the master is healthy, or a
+    /// probe is due. Only one caller gets each probe. The others wait for the next one, unless that caller [yields the
+    /// probe](Self::yield_probe).
     pub fn claim_probe(&self, now: Instant, random: &mut impl Rng) -> bool {
         let mut record = lock(&self.record);
         let has_turn = record.failures > 0 && now >= record.retry_at;
@@ -292,32 +296,32 @@ impl Health {
         has_turn || record.failures == 0
     }
 
-    /// Gives the turn to the next caller, since nothing was sent to the master.
+    /// Passes the probe on to the next caller, because nothing was sent to the master.
     pub fn yield_probe(&self, now: Instant) {
         let mut record = lock(&self.record);
         record.retry_at = record.retry_at.min(now);
     }
 
-    /// Whether it did not answer in time when it was last asked.
+    /// Returns whether the most recent request to this master timed out.
     #[must_use]
     pub fn is_hung(&self) -> bool {
         let record = lock(&self.record);
         record.failures > 0 && record.slow
     }
 
-    /// Whether it is hung, or a caller has waited for it long enough to warn of that.
+    /// Returns whether this master is hung, or has kept a caller waiting long enough to log a warning.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.is_hung() || lock(&self.record).is_overdue
     }
 
-    /// Records that a caller has warned of its silence.
+    /// Records that a caller warned about this master being unresponsive. Cleared by [`Self::answered`].
     pub fn record_silence(&self) {
         lock(&self.record).is_overdue = true;
     }
 
-    /// Records that it has answered. If it answered a `SET` with an error before, that error stays until it votes
-    /// again.
+    /// Records a successful reply. An earlier error reply, for example to a `SET`, stays recorded until the master
+    /// votes again.
     pub fn answered(&self) {
         let mut record = lock(&self.record);
         record.failures = 0;
@@ -327,7 +331,7 @@ impl Health {
         }
     }
 
-    /// Records that it has granted or refused a lock, so that no error is left.
+    /// Clears any recorded error after this master grants or refuses a lock.
     pub fn record_vote(&self) {
         let mut record = lock(&self.record);
         if record.reported.take().is_some() {
@@ -335,7 +339,7 @@ impl Health {
         }
     }
 
-    /// Records that it has answered with an error. That is no vote, but no caller has to wait for this master.
+    /// Records an error reply. This is not a vote, but the master is responsive and does not keep callers waiting.
     pub fn answered_with(&self, error: &Error) {
         let mut record = lock(&self.record);
         record.failures = 0;
@@ -343,11 +347,11 @@ impl Health {
         self.report(&mut record, error);
     }
 
-    /// Records that it did not answer a question from `since`, or that there was no connection. This is logged once,
-    /// and not for each call.
+    /// Records that a request sent at `since` got no reply, or that connecting failed. The failure is logged once, not
+    /// for every call.
     ///
-    /// Calls that have waited for the same answer count as one failure: a question that was sent before the last
-    /// failure was known says nothing new.
+    /// Calls that waited for the same reply count as one failure, because a request sent before the previous failure
+    /// was detected adds no information.
     pub fn failed(&self, error: &Error, since: Instant, now: Instant, random: &mut impl Rng) {
         let mut record = lock(&self.record);
         record.slow = error.is_slow();
@@ -360,6 +364,7 @@ impl Health {
         self.report(&mut record, error);
     }
 
+    /// Logs `error`, unless an error of the same kind is already recorded.
     fn report(&self, record: &mut Record, error: &Error) {
         let same = |reported: &Error| {
             std::mem::discriminant(reported) == std::mem::discriminant(error) || reported.is_reply() && error.is_reply()
@@ -371,7 +376,7 @@ impl Health {
         }
     }
 
-    /// Says in a sentence that this master has failed, and why.
+    /// Returns a log message that names this master and explains `error`.
     #[must_use]
     pub fn describe(&self, error: &Error) -> String {
         match error {
@@ -381,20 +386,20 @@ impl Health {
         }
     }
 
-    /// Logs that a call goes on waiting.
+    /// Logs a warning that a call is still waiting.
     pub fn warn_of_wait(&self, message: String) {
         self.event_log.push_about("waiting", Level::Warning, message);
     }
 
-    /// Logs that a caller still waits for it, and for what. This is logged once until it answers, since thousands of
-    /// leases may wait for it.
+    /// Warns that a caller is still waiting for this master, and for what `purpose`. Logs only once until the master
+    /// responds, because thousands of leases may be waiting.
     pub fn warn_of_silence(&self, error: &Error, purpose: std::fmt::Arguments<'_>) {
         if !std::mem::replace(&mut lock(&self.record).is_overdue, true) {
             self.warn_of_wait(format!("{}; still waiting {purpose}", self.describe(error)));
         }
     }
 
-    /// Records that the master refused `feature`. Only the first refusal is logged.
+    /// Records that the master rejected `feature`. Only the first rejection is logged.
     pub fn record_refusal(&self, feature: Feature, why: &Error, now: Instant) {
         // A key of the wrong type affects only one lock.
         let until = if why.is_wrong_type() { now } else { now.after(FEATURE_RETRY_DELAY) };
@@ -408,27 +413,27 @@ impl Health {
         }
     }
 
-    /// Whether `feature` is available, as far as is known.
+    /// Returns whether `feature` is available, as far as is known.
     #[must_use]
     pub fn supports(&self, feature: Feature, now: Instant) -> bool {
         lock(&self.record).unsupported_until[feature as usize].is_none_or(|until| now >= until)
     }
 
-    /// How often it has failed so far.
+    /// Returns the current error and the failure counts.
     #[must_use]
     pub fn summary(&self) -> Summary {
         let record = lock(&self.record);
         Summary { failure: record.reported.clone(), errors: record.errors, timeouts: record.timeouts }
     }
 
-    /// Whether it is known which server this is, so that it need not be asked again.
+    /// Returns whether [`Self::identify`] has been called, so that the server's identity need not be queried again.
     #[must_use]
     pub fn is_identified(&self) -> bool {
         lock(&self.record).identified
     }
 
-    /// Records which server this is; `None` if the user may not ask. If another master is the same server, that is
-    /// logged.
+    /// Records the server's identity, which is `None` if the query is not permitted. Warns if another master is the
+    /// same server, and starts a quarantine if the server may have lost locks.
     pub fn identify(&self, server: Option<&ServerIdentity>, now: Instant) {
         lock(&self.record).identified = true;
         let Some(server) = server else { return };
@@ -437,13 +442,13 @@ impl Health {
         self.publish(quarantine, now);
     }
 
-    /// Records a reason not to count its vote.
+    /// Starts a quarantine now. With the restart guard on, the master's vote does not count until the quarantine ends.
     pub fn start_quarantine(&self, reason: QuarantineReason, now: Instant) {
         let quarantine = lock(&self.history).start_quarantine(reason, Duration::ZERO, now);
         self.publish(Some(quarantine), now);
     }
 
-    /// Why its vote does not count now. `None` if it counts.
+    /// Returns the reason this master's vote currently does not count, or `None` if the vote counts.
     #[must_use]
     pub fn quarantine(&self, now: impl FnOnce() -> Instant) -> Option<Error> {
         if !self.guards.are_on() {

@@ -1,5 +1,5 @@
-//! The questions to a server when a connection is made: which server it is, when it started, and what it writes to
-//! disk. The restart guard asks the first of them again with each lock.
+//! Queries for a server's identity, uptime and persistence settings, sent when a connection is opened. The restart
+//! guard rechecks the identity with every acquisition.
 
 use std::collections::HashMap;
 use std::future::{poll_fn, ready};
@@ -21,25 +21,25 @@ use crate::master::topology::{SlotRange, parse_slots};
 use crate::runtime::{Handle, lock};
 use crate::wire::script::{Reply, with_bulk_strings};
 
-/// The fields of replies to `INFO`.
+/// The `name:value` fields of one or more `INFO` replies.
 type Info = HashMap<String, String>;
 
-/// The key that tells new processes how long ago a failover was. Its value is the replication ID of the promoted
-/// server, and its age is what is missing from its TTL.
+/// The key from which new processes learn how long ago a failover occurred. The value is the promoted server's
+/// replication ID, and the age is [`MARKER_TTL_MS`] minus the remaining TTL.
 const MARKER: &str = "redlock::failover";
 const MARKER_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
-/// Why the restart guard refuses a cluster.
+/// The error message for using the restart guard with a cluster.
 const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node can lose its locks and then hand their \
     slot to a node that did not restart; use min_replicas and fencing tokens instead";
 
-/// The room for a reply to `CLUSTER SLOTS`, in kibibytes. That is enough even if no two slots form a range.
+/// The size limit for a `CLUSTER SLOTS` reply, in KiB. This is enough even if every slot is a separate range.
 const SLOT_MAP_KIB: usize = 8192;
 
-/// Asks which server this is. Two masters with the same `run_id` are one server.
+/// Queries and records the server's identity. Two masters with the same `run_id` are the same server.
 ///
-/// Without the restart guard this is asked only once: a user without the right to `INFO` would fill the ACL log. With
-/// the guard, it is an error if the server may not be asked.
+/// Without the restart guard, the query is sent only once, because a user without permission for `INFO` would fill the
+/// ACL log. With the guard, a denied query is an error.
 pub(super) async fn identify(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     if health.guards().restart {
         return Box::pin(ask_in_full(ask_ids(connection), connection, health, handle)).await;
@@ -51,10 +51,10 @@ pub(super) async fn identify(connection: &Connection, health: &Health, handle: &
     Ok(())
 }
 
-/// Runs an `exchange` that takes a lock, and finds out which server has answered it. An open connection proves nothing:
-/// a proxy may keep it through a failover, and a server keeps it when its role changes.
+/// Runs an acquiring `exchange` and checks which server replied. An open connection is no proof of identity: a proxy
+/// can keep a connection open across a failover, and a server keeps connections open when its role changes.
 ///
-/// The question follows each command in the same round trip. If it has no answer, the reply does not count.
+/// The identity query follows each command in the same round trip. If the query fails, the reply does not count.
 pub(super) async fn identify_after<T>(
     exchange: impl Future<Output = Result<Reply<T>, Error>>,
     connection: &Connection,
@@ -83,7 +83,7 @@ pub(super) async fn identify_after<T>(
     }
 }
 
-/// Asks the server for all that the restart guard needs, if it is another one than before.
+/// Compares the server's IDs with those last seen on this connection, and runs [`ask_in_full`] if they differ.
 async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     let info = ask_ids(connection).await?;
     if *lock(connection.server_ids()) == ids(&info) {
@@ -97,13 +97,13 @@ async fn ask_ids(connection: &Connection) -> Result<Info, Error> {
     Ok(server?.into_iter().chain(replication?).collect())
 }
 
-/// One of these changes with each restart and each promotion.
+/// Returns the run ID and the replication ID. At least one of them changes on every restart and every promotion.
 fn ids(info: &Info) -> [Option<String>; 2] {
     ["run_id", "master_replid"].map(|field| info.get(field).cloned())
 }
 
 fn identity(info: &Info) -> Option<ServerIdentity> {
-    // The server subtracts two times in whole seconds, so it reports up to a second too much.
+    // The server subtracts two whole-second timestamps, so the uptime can be up to a second too high.
     let uptime = info
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
@@ -115,7 +115,8 @@ fn is_cluster(info: &Info) -> bool {
     info.get("redis_mode").or_else(|| info.get("server_mode")).is_some_and(|mode| mode == "cluster")
 }
 
-/// Asks all that the restart guard needs beside the `info` of [`ask_ids`], and starts a quarantine if one is due.
+/// Queries everything the restart guard needs in addition to the `info` from [`ask_ids`], and starts a quarantine if
+/// necessary.
 async fn ask_in_full(
     info: impl Future<Output = Result<Info, Error>>,
     connection: &Connection,
@@ -132,7 +133,7 @@ async fn ask_in_full(
     let server = identity(&info)
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
     let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
-    // If the user may not ask, the server is assumed not to write everything to disk.
+    // If `CONFIG GET` is denied, assume that the server does not persist every write.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
     let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
     let promotion = ask_promotion(connection, &info).await;
@@ -141,8 +142,11 @@ async fn ask_in_full(
     Ok(())
 }
 
-/// A master that was a replica has a second replication ID, but does not say since when. So the first client that sees
-/// it writes the marker. If clients race, or may not use the key, the promotion only seems more recent than it is.
+/// Returns the server's promotion, if the server is a former replica.
+///
+/// A promoted master has a second replication ID but does not report when it was promoted, so the first client to
+/// notice writes [`MARKER`]. If clients race or cannot access the key, the promotion merely appears more recent than it
+/// was.
 ///
 /// Source: "Replication ID explained" in the Redis documentation.
 async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Promotion> {
@@ -166,14 +170,14 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
 }
 
-/// Asks a node of a cluster for the owners of all slots. The inner error is its refusal.
+/// Queries a cluster node for the owners of all slots. The inner error is the node's error reply.
 pub(super) async fn ask_slots(connection: &Connection) -> Result<Result<Vec<SlotRange>, Error>, Error> {
     let _room = connection.expect_values(SLOT_MAP_KIB);
     let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?.extract_error();
     Ok(reply.map(|reply| parse_slots(reply, connection.address())).map_err(Error::from))
 }
 
-/// Refreshes the map of the slots. It is an error if another master is the same cluster.
+/// Refreshes the slot map. Fails if another master belongs to the same cluster.
 pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
     match ask_slots(connection).await? {
         Ok(ranges) => {
@@ -186,7 +190,7 @@ pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: 
     Ok(())
 }
 
-/// Asks for the `name:value` lines of one section of `INFO`.
+/// Queries one section of `INFO` and parses the `name:value` lines.
 async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error> {
     let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),

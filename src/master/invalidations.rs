@@ -1,8 +1,8 @@
-//! Notifications of changed keys. redis-rs passes on what a server pushes, and the tasks that wait for the key are
-//! woken.
+//! Key invalidation messages. redis-rs forwards the server's push messages here, which wakes the tasks waiting for the
+//! key.
 //!
-//! Source: "Server-assisted client side caching" in the Redis documentation. A server that tracks a connection notifies
-//! it once when a key that was read there is deleted, expires or changes.
+//! Source: "Server-assisted client side caching" in the Redis documentation. With tracking on, the server sends one
+//! notification when a key read on that connection is modified, is deleted or expires.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,16 +15,16 @@ use crate::net::bounded::Expected;
 use crate::runtime::lock;
 use crate::wire::script::with_bulk_strings;
 
-/// The keys whose changes are waited for on one connection. They are sorted, so that a simulated run can be repeated:
-/// when the connection ends, the tasks are woken in this order.
+/// The keys being watched on one connection. The map is ordered to keep simulation runs reproducible: when the
+/// connection closes, tasks are woken in key order.
 #[derive(Debug, Default)]
 pub struct Invalidations {
     keys: Mutex<BTreeMap<Vec<u8>, Vec<oneshot::Sender<()>>>>,
-    /// How many messages have come on subscribed channels. Each invalidates the last answer of a sentinel.
+    /// The number of messages received on subscribed channels. Each message invalidates a sentinel's last reply.
     pub(super) messages: AtomicUsize,
 }
 
-/// A notification that a key has changed since it was last read.
+/// A pending notification that a key has changed since the last read. Dropping this value cancels the watch.
 #[derive(Debug)]
 pub struct KeyInvalidated {
     notified: oneshot::Receiver<()>,
@@ -34,7 +34,8 @@ pub struct KeyInvalidated {
 }
 
 impl Invalidations {
-    /// Registers for a change of `key`. The server sends it once, after the key was read on this connection.
+    /// Registers for the next change to `key`. The server sends one notification after each tracked read of the key on
+    /// this connection.
     #[must_use]
     pub(super) fn watch_key(self: &Arc<Self>, key: &[u8], expected: Expected) -> KeyInvalidated {
         let (sender, notified) = oneshot::channel();
@@ -42,12 +43,12 @@ impl Invalidations {
         KeyInvalidated { notified, key: key.to_vec(), invalidations: Arc::clone(self), _expected: expected }
     }
 
-    /// Handles what the server has pushed. Other kinds of pushes are ignored.
+    /// Handles an invalidation, a channel message or a disconnection. Other push messages are ignored.
     pub fn take(&self, push: &PushInfo) {
         match (&push.kind, push.data.first()) {
             (PushKind::Disconnection, _) => lock(&self.keys).clear(),
             (PushKind::Invalidate, Some(Value::Array(keys))) => keys.iter().for_each(|key| self.changed(key)),
-            // All keys were deleted.
+            // The database was flushed.
             (PushKind::Invalidate, _) => std::mem::take(&mut *lock(&self.keys)).into_values().flatten().for_each(wake),
             (PushKind::Message, _) => _ = self.messages.fetch_add(1, Ordering::Relaxed),
             _ => {}
@@ -62,12 +63,12 @@ impl Invalidations {
 }
 
 fn wake(waiting: oneshot::Sender<()>) {
-    // A task that does not wait any more has dropped its receiver.
+    // Sending fails if the task stopped waiting and dropped its receiver.
     _ = waiting.send(());
 }
 
 impl KeyInvalidated {
-    /// Waits for the change. `Err` if the connection was closed, so that no notification can come.
+    /// Waits for the key to change. Returns an error if the connection closed, since no notification can arrive.
     pub async fn notified(&mut self) -> Result<(), oneshot::error::RecvError> {
         (&mut self.notified).await
     }

@@ -1,10 +1,10 @@
-//! The quarantine of a master. One that has lost its data may grant a lock that is still held.
+//! Quarantine for masters that may have lost data, and could therefore grant a lock that is still held.
 //!
-//! Source: "Performance, crash recovery and fsync" in the Redis documentation. A master that has restarted must give no
-//! votes for longer than the longest TTL in use.
+//! Source: "Performance, crash recovery and fsync" in the Redis documentation. After a restart, a master must abstain
+//! from voting for longer than the longest TTL in use.
 //!
-//! The restart guard refuses a cluster. It judges the server that grants a lock. In a cluster, the node that has lost
-//! the lock can give its slot to another node and leave, and then no node shows what has happened.
+//! The restart guard rejects clusters, because the guard inspects only the server that grants a lock. In a cluster, the
+//! node that lost a lock can hand the slot to another node and leave, after which no node shows any sign of the loss.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,99 +12,100 @@ use std::time::Duration;
 use crate::clock::Instant;
 use crate::error::QuarantineReason;
 
-/// How far two clocks may drift apart, as a share of the time: redlock-py's `clock_drift_factor`.
+/// The allowed drift between two clocks, as a fraction of the elapsed time: redlock-py's `clock_drift_factor`.
 const DRIFT: f64 = 0.01;
 
-/// The precision of the times of servers and our own.
+/// The allowance for the limited precision of server and client clocks.
 const PRECISION: Duration = Duration::from_millis(2);
 
-/// Which guards a manager has for its masters.
+/// A manager's `restart_guard` and `min_replicas` settings.
 #[derive(Debug, Default)]
 pub struct Guards {
-    /// The vote of a master that may have lost its data does not count for as long as a lock may be held.
+    /// Whether to ignore the votes of a master that may have lost data, for as long as a lost lock may still be held.
     pub restart: bool,
-    /// A grant or an extension counts only when this many replicas have it.
+    /// The number of replicas that must acknowledge a grant or an extension for the vote to count.
     pub min_replicas: u32,
-    /// The longest TTL that other programs use, in milliseconds, as the caller says.
+    /// The longest TTL that other programs use, in milliseconds, as configured by the caller.
     others_ttl_ms: u64,
-    /// The longest TTL known, in milliseconds: that of other programs, or one that was used here.
+    /// The longest known TTL in milliseconds: `others_ttl_ms` at first, then raised by [`Self::record_ttl`].
     longest_ttl_ms: AtomicU64,
 }
 
-/// The least that is assumed for the longest TTL. A process that only releases locks does not know their TTL.
+/// The lower bound for [`Guards::longest_ttl`]. A process that only releases locks does not know their TTLs.
 const MIN_ASSUMED_TTL: Duration = Duration::from_secs(10);
 
 impl Guards {
-    /// Guards as the caller chose them. `ttl_ms` is the longest TTL that other programs use.
+    /// Creates guards with `min_replicas` off. `ttl_ms` is the longest TTL that other programs use.
     #[must_use]
     pub const fn new(restart: bool, ttl_ms: u64) -> Self {
         Self { restart, min_replicas: 0, others_ttl_ms: ttl_ms, longest_ttl_ms: AtomicU64::new(ttl_ms) }
     }
 
-    /// Whether there is any guard.
+    /// Returns whether any guard is enabled.
     #[must_use]
     pub const fn are_on(&self) -> bool {
         self.restart || self.min_replicas > 0
     }
 
-    /// Whether the caller chose the same guards.
+    /// Returns whether `other` was configured with the same settings.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
         (self.restart, self.others_ttl_ms, self.min_replicas)
             == (other.restart, other.others_ttl_ms, other.min_replicas)
     }
 
-    /// Records the TTL of a lock that is about to be taken.
+    /// Records the TTL of a lock that is about to be acquired.
     pub fn record_ttl(&self, ttl_ms: u64) {
         if ttl_ms > self.longest_ttl_ms.load(Ordering::Relaxed) {
             self.longest_ttl_ms.fetch_max(ttl_ms, Ordering::Relaxed);
         }
     }
 
-    /// The longest TTL of any lock, as far as known.
+    /// Returns the longest known TTL of any lock, but at least 10 seconds.
     #[must_use]
     pub fn longest_ttl(&self) -> Duration {
         Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed)).max(MIN_ASSUMED_TTL)
     }
 
-    /// How long a lock that a master has lost may still be held.
+    /// Returns how long a lock may still be held after a master loses the key.
     fn memory(&self) -> Duration {
         let ttl = Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed));
         ttl.saturating_add(ttl.mul_f64(DRIFT)).saturating_add(PRECISION)
     }
 }
 
-/// What a server says about itself when a connection to it is made.
+/// What a server reports about itself during the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerIdentity {
-    /// The server has a new one after each start.
+    /// A random ID that changes every time the server starts.
     pub run_id: String,
-    /// The server was started at least this long ago.
+    /// A lower bound on the server's uptime.
     pub uptime: Duration,
-    /// Whether each lock is on disk before it is granted: AOF with `appendfsync always`.
+    /// Whether every lock is written to disk before being granted: AOF with `appendfsync always`.
     pub is_durable: bool,
-    /// How it became a master, if it was a replica before.
+    /// The server's promotion to master, if the server is a former replica.
     pub promotion: Option<Promotion>,
 }
 
-/// The change of a replica into a master.
+/// The promotion of a replica to master.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promotion {
-    /// The replication ID. The server has a new one after each promotion.
+    /// The replication ID, which changes on every promotion.
     pub id: String,
-    /// It was at least this long ago.
+    /// A lower bound on the time since the promotion.
     pub age: Duration,
 }
 
-/// A reason not to count the vote of a master, and its time. All locks that were granted after that time are known to
-/// the master.
+/// An event in which a master may have lost locks, and when the event occurred. The master has all locks granted since
+/// then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quarantine {
-    /// The reason.
+    /// The kind of event.
     pub reason: QuarantineReason,
-    /// When it was found, and how long ago it had happened then. That may be before the zero of the clock, if this
-    /// machine has just been started.
+    /// When the event was detected.
     found_at: Instant,
+    /// The age of the event at `found_at`. Stored separately because the event may predate the clock's zero if this
+    /// machine booted recently.
     age: Duration,
 }
 
@@ -113,37 +114,38 @@ impl Quarantine {
         self.age.saturating_add(now.since(self.found_at))
     }
 
-    /// Whether the vote does not count now: the guard is on, and a lock from before that time may still be held.
+    /// Returns whether the master's vote must be ignored: the restart guard is on, and a lock from before the event may
+    /// still be held.
     #[must_use]
     pub fn is_active(&self, guards: &Guards, now: Instant) -> bool {
         guards.restart && self.age(now) < guards.memory()
     }
 }
 
-/// What is known about the history of one master.
+/// The known restarts and failovers of one master.
 #[derive(Debug, Default)]
 pub struct MasterHistory {
-    /// The last server that was seen, and when.
+    /// The most recently seen server, and the time of that check.
     seen: Option<(ServerIdentity, Instant)>,
-    /// The quarantine that ends last. It stays here after its end.
+    /// The quarantine that ends last. Not cleared on expiry.
     latest: Option<Quarantine>,
 }
 
 impl MasterHistory {
-    /// The quarantine that is active now, if there is one.
+    /// Returns the currently active quarantine, if any.
     #[must_use]
     pub fn quarantine(&self, guards: &Guards, now: Instant) -> Option<Quarantine> {
         self.latest.filter(|quarantine| quarantine.is_active(guards, now))
     }
 
-    /// Starts a quarantine for what has happened `age` ago, unless there is one that ends later. Returns the one that
-    /// holds.
+    /// Starts a quarantine for an event that occurred `age` ago, unless an existing quarantine ends later. Returns
+    /// whichever applies.
     pub fn start_quarantine(&mut self, reason: QuarantineReason, age: Duration, now: Instant) -> Quarantine {
         let quarantine = Quarantine { reason, found_at: now, age };
         *self.latest.insert(self.latest.filter(|latest| latest.age(now) < age).unwrap_or(quarantine))
     }
 
-    /// Compares a server with the one that was there before. Returns a quarantine if the master may have lost its data.
+    /// Compares `server` with the previously seen one. Returns a quarantine if the master may have lost data.
     pub fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
         let before = self.seen.replace((server.clone(), now));
         let restarted = self.check_run_id(server, before.as_ref(), now);
@@ -208,7 +210,7 @@ mod tests {
         let quarantine = history.check_server(&server("b", 2, false), at(1010)).unwrap();
         assert_eq!(quarantine.reason, QuarantineReason::Restarted);
         assert!(quarantine.is_active(&guards(10_000), at(1010)));
-        assert!(quarantine.is_active(&guards(10_000), at(1018)), "10 s and the drift after 1008");
+        assert!(quarantine.is_active(&guards(10_000), at(1018)), "quarantined for 10 s plus drift from 1008");
         assert!(!quarantine.is_active(&guards(10_000), at(1019)));
         assert!(!quarantine.is_active(&Guards::default(), at(1010)), "the guard is off");
     }

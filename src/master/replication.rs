@@ -1,7 +1,7 @@
-//! `min_replicas`: a vote counts only when enough replicas have the write behind it.
+//! The `min_replicas` guard: a vote counts only after enough replicas acknowledge the corresponding write.
 //!
-//! Source: `WAIT` in the Redis documentation. Since Redis 7 it covers only what its own connection has written. So each
-//! command that gives a vote must write, even if the master already has what it asks for.
+//! Source: `WAIT` in the Redis documentation. Since Redis 7, `WAIT` covers only writes made on the same connection.
+//! Every command that produces a vote must therefore write, even if the master already has the requested state.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,11 +15,11 @@ use crate::master::health::Health;
 use crate::runtime::lock;
 use crate::wire::script::unexpected;
 
-/// The replication of one vote. Without `min_replicas`, it sends nothing and is always confirmed.
+/// Tracks the replication of one vote. Without `min_replicas`, nothing is sent and every vote is confirmed.
 #[derive(Debug)]
 pub struct Replication<'a> {
     health: &'a Health,
-    /// The `WAIT` behind the last command.
+    /// The `WAIT` that follows the most recent command. Set by [`Self::track`] and taken by [`Self::confirmed`].
     wait: Mutex<Option<WaitReply>>,
 }
 
@@ -28,14 +28,14 @@ impl<'a> Replication<'a> {
         Self { health, wait: Mutex::new(None) }
     }
 
-    /// Whether votes need replicas.
+    /// Returns whether votes must be acknowledged by replicas.
     #[must_use]
     pub fn is_required(&self) -> bool {
         self.health.guards().min_replicas > 0
     }
 
-    /// Runs `exchange`. A `WAIT` follows each command that it sends, in the same round trip: it may send several, and
-    /// only a reply shows which is the last.
+    /// Runs `exchange`, following each of its commands with a `WAIT` in the same round trip. An exchange can send
+    /// several commands, and only a reply reveals which one is the last.
     pub async fn track<F: Future>(&self, connection: Connection, exchange: impl FnOnce(Connection) -> F) -> F::Output {
         let mut exchange = pin!(exchange(connection.clone()));
         poll_fn(|cx| {
@@ -49,8 +49,8 @@ impl<'a> Replication<'a> {
         .await
     }
 
-    /// Waits until enough replicas have what was tracked. `Err` if they do not confirm it in time, or if the server
-    /// refuses `WAIT`.
+    /// Waits until enough replicas acknowledge the tracked writes. Returns an error if they do not do so in time, or if
+    /// the server rejects `WAIT`.
     pub async fn confirmed(&self) -> Result<(), Error> {
         let Some(wait) = lock(&self.wait).take() else { return Ok(()) };
         let required = self.health.guards().min_replicas;

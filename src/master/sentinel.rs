@@ -1,5 +1,5 @@
-//! A master that sentinels name. After a failover, the old master takes writes for ten more seconds or longer, and only
-//! the sentinels know that it was replaced.
+//! Master discovery through Redis Sentinel. After a failover, the old master keeps accepting writes for ten seconds or
+//! more, and only the sentinels know that it was replaced.
 //!
 //! Source: "Sentinel client spec" in the Redis documentation.
 
@@ -20,33 +20,34 @@ use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
 use crate::runtime::{Handle, lock, race};
 
-/// How long one sentinel is asked alone before the next is asked as well. One that hangs must not use up the deadline.
+/// How long to wait for one sentinel before also querying the next, so that a hung sentinel cannot use up the deadline.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// How long the answer of a sentinel is used if it announces nothing. Its connection may be dead without a sign.
+/// How long a sentinel's reply stays valid if no failover is announced. The subscription may have died silently.
 const MAX_AGE: Duration = Duration::from_millis(250);
 
-/// The announcements of a failover. The sentinel that leads it sends `+switch-master` only when all replicas follow.
+/// The channels that announce a failover. The leading sentinel publishes `+switch-master` only after all replicas are
+/// reconfigured.
 const CHANNELS: [&str; 2] = ["+switch-master", "+promoted-slave"];
 
-/// The sentinels of one master, and the last answer of one of them.
+/// The sentinels of one master, with the most recently reported master address.
 #[derive(Debug)]
 pub(super) struct Sentinels {
     service: String,
     endpoints: Vec<Endpoint>,
     handle: Handle,
     last: Mutex<Option<Answer>>,
-    /// Held while they are asked again, so that many commands share one question.
+    /// Held during a refresh, so that concurrent commands share one query.
     refreshing: AsyncMutex<()>,
 }
 
-/// Where a sentinel has said that the master is.
+/// The master's address as reported by one sentinel.
 #[derive(Debug, Clone)]
 struct Answer {
     master: Address,
     sentinel: Connection,
     asked_at: Instant,
-    /// How many announcements had come before.
+    /// The number of announcements received before the query. Any later announcement invalidates this reply.
     messages: usize,
     is_subscribed: bool,
 }
@@ -60,7 +61,7 @@ impl Answer {
 }
 
 impl Sentinels {
-    /// The sentinels of `endpoint`, if it has any.
+    /// Returns the sentinels of `endpoint`, or `None` if the endpoint does not use Sentinel.
     pub(super) fn of(endpoint: &Endpoint, handle: &Handle) -> Option<Self> {
         let Address::Sentinel { service, sentinels } = &endpoint.address else { return None };
         Some(Self {
@@ -72,8 +73,8 @@ impl Sentinels {
         })
     }
 
-    /// Connects to the first server that a sentinel names and that is a master. A sentinel that has missed a failover
-    /// names a replica. If all attempts fail, the error of a server that was named says more than that of a sentinel.
+    /// Connects to the first reported server that really is a master; a sentinel that missed a failover reports a
+    /// replica. If all attempts fail, prefers a reported server's error to a sentinel's, as the more informative one.
     pub(super) async fn connect(&self, endpoint: &Endpoint, health: &Health) -> Result<Connection, Error> {
         let master_error = &Mutex::new(None);
         let through = |sentinel| async move {
@@ -92,7 +93,7 @@ impl Sentinels {
         connection.map_err(|error| lock(master_error).take().unwrap_or(error))
     }
 
-    /// Where the master is now. `None` if no sentinel says so within `timeout`.
+    /// Returns the current master's address, or `None` if no sentinel reports one within `timeout`.
     pub(super) async fn master(&self, timeout: Duration) -> Option<Address> {
         let now = self.handle.now();
         let refresh = pin!(async {
@@ -110,8 +111,8 @@ impl Sentinels {
         self.handle.within(timeout, refresh).await?
     }
 
-    /// Connects to a sentinel, subscribes to failovers if it allows that, and then asks it. Only in RESP3 can one
-    /// connection do both.
+    /// Connects to a sentinel, subscribes to failover announcements if permitted, and queries the master's address.
+    /// Only RESP3 allows both on one connection, so the subscription is skipped over RESP2.
     async fn subscribe(&self, sentinel: &Endpoint) -> Result<Answer, Error> {
         let (connection, protocol) = log_in(sentinel, &self.handle).await?;
         if protocol == ProtocolVersion::RESP2 {
@@ -137,7 +138,7 @@ impl Sentinels {
     }
 }
 
-/// Adds the address of the sentinel to an error.
+/// Prefixes the message of `error` with the sentinel's address.
 fn said_by(sentinel: &Endpoint, error: Error) -> Error {
     let address = &sentinel.address;
     match error {

@@ -1,5 +1,5 @@
-//! The nodes of a cluster, and the owner of each slot. All sessions of a pool share this, so that a new one knows the
-//! cluster as it is now, and not as it was when the manager was made.
+//! A cluster's nodes and slot owners. All sessions of a pool share the topology, so a new session starts with the
+//! cluster's current layout instead of the layout when the manager was created.
 //!
 //! Source: "Client connections and redirection handling" in the Redis cluster specification.
 
@@ -13,32 +13,33 @@ use redis::{FromRedisValue, Value};
 use crate::address::Address;
 use crate::clock::Instant;
 
-/// How many nodes are remembered: a server could invent any number of redirections. The cluster specification
-/// recommends no more nodes.
+/// The maximum number of nodes to remember, since a server could send any number of bogus redirections. The cluster
+/// specification recommends at most this many nodes.
 const MAX_NODES: usize = 1000;
 
-/// How long a map is used, and how long after a sign that it is wrong. A process whose slots stay where they are must
-/// still learn of new nodes, before all that it knows are replaced.
+/// How long a slot map is used before a refresh. Even a process whose slots never move must discover new nodes before
+/// all the known ones are replaced.
 const MAX_AGE: Duration = Duration::from_secs(5);
+/// Replaces [`MAX_AGE`] after a sign that the slot map is stale.
 const MAX_STALE_AGE: Duration = Duration::from_millis(250);
 
-/// What is known about the cluster behind one master. Any other master is a cluster of its one seed.
+/// The known layout of the cluster behind one master. Any other master is treated as a cluster with a single seed.
 #[derive(Debug, Default)]
 pub struct Topology {
-    /// The addresses that the caller has named. They are never forgotten, since a name may lead to new nodes.
+    /// The addresses that the caller configured. Never pruned, because a hostname may resolve to new nodes.
     seeds: Vec<Address>,
-    /// The nodes that the cluster has named: first the owners of slots, and then their replicas.
+    /// The nodes that the cluster reported: slot owners first, then their replicas.
     nodes: Vec<Address>,
     owners: HashMap<Slot, Arc<Address>>,
-    /// The addresses that have failed, the most recent one last.
+    /// The addresses that failed, most recent last.
     failed: Vec<Address>,
-    /// Until a node redirects, all commands go to the seed. The cluster may have one shard, and announce an address
-    /// that this client cannot reach.
+    /// Set by the first redirection, and never cleared. Until then, all commands go to the seed, because a single-shard
+    /// cluster may announce an address that this client cannot reach.
     has_redirected: bool,
     refresh: Refresh,
-    /// The last map, unless something else was learned since.
+    /// The most recent slot map. Cleared when a redirection or a failure shows that the map is stale.
     ranges: Vec<SlotRange>,
-    /// Changes whenever a command may take another route.
+    /// Incremented whenever commands may be routed differently.
     version: u64,
 }
 
@@ -46,9 +47,9 @@ pub struct Topology {
 enum Refresh {
     #[default]
     Never,
-    /// The map was last asked for at this instant, and may be used for this long.
+    /// The map was last requested at this instant, and is valid for this duration.
     At(Instant, Duration),
-    /// The user may not ask for it, so only redirections show the routes.
+    /// The server rejected `CLUSTER SLOTS`, so routes are learned only from redirections.
     Refused,
 }
 
@@ -57,9 +58,9 @@ enum Refresh {
 pub(super) struct SlotRange {
     first: u16,
     last: u16,
-    /// The owner, and then its replicas.
+    /// The owner, followed by the replicas.
     nodes: Vec<Address>,
-    /// The ID of the owner.
+    /// The owner's node ID.
     pub(super) owner_id: Option<String>,
 }
 
@@ -70,7 +71,7 @@ impl SlotRange {
 }
 
 impl Topology {
-    /// Whether it is known to have, or to have had, more than one address.
+    /// Returns whether the master has several seeds, or has ever reported a cluster node.
     pub(super) const fn is_cluster(&self) -> bool {
         self.seeds.len() > 1 || !self.nodes.is_empty()
     }
@@ -83,25 +84,26 @@ impl Topology {
         !self.seeds.is_empty()
     }
 
-    /// Replaces the seeds. The caller's own cluster client may know of nodes that are new.
+    /// Replaces the seeds, for example because the caller's cluster client has discovered new nodes.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         self.seeds = seeds;
     }
 
-    /// Where a command about `key` goes.
+    /// Returns the address to which commands for `key` are sent.
     pub(super) fn route(&self, key: &[u8]) -> Option<&Address> {
         let owner = self.owners.get(&Slot::for_key(key)).filter(|_| self.has_redirected);
         owner.map(|owner| &**owner).or_else(|| self.any_except(&[]))
     }
 
-    /// The node to ask if the owner of a slot is not known: one that has not failed, or has failed longest ago.
+    /// Returns the node to try when a slot's owner is unknown: one outside `except` that has not failed, or else the
+    /// one that failed longest ago.
     pub(super) fn any_except(&self, except: &[Address]) -> Option<&Address> {
         let (first, second) = if self.has_redirected { (&self.nodes, &self.seeds) } else { (&self.seeds, &self.nodes) };
         let all = first.iter().chain(second).filter(|address| !except.contains(address));
         all.min_by_key(|&address| self.failed.iter().position(|failed| failed == address))
     }
 
-    /// Whether commands are sent to this address. Otherwise a connection to it is no longer needed.
+    /// Returns whether commands are routed to `address`. If not, connections to that address are no longer needed.
     pub(super) fn is_in_use(&self, address: &Address) -> bool {
         self.has_redirected && self.nodes.contains(address) || self.any_except(&[]) == Some(address)
     }
@@ -119,17 +121,17 @@ impl Topology {
         }
     }
 
-    /// Records that a node has named another one.
+    /// Records that a node sent a redirection, which enables routing by slot.
     pub(super) fn record_redirection(&mut self) {
         self.version += u64::from(!std::mem::replace(&mut self.has_redirected, true));
     }
 
-    /// Whether a node has shown that it belongs to a cluster.
+    /// Returns whether any node has shown signs of belonging to a cluster.
     pub(super) fn may_redirect(&self) -> bool {
         self.has_redirected || !self.is_unknown()
     }
 
-    /// Records that a node has failed, or has left the cluster. Another node is asked for its slots.
+    /// Records that a node failed or left the cluster, so that commands for its slots go to another node.
     pub(super) fn record_failure(&mut self, address: &Address) {
         if !self.is_cluster() {
             return;
@@ -148,12 +150,12 @@ impl Topology {
         }
     }
 
-    /// Whether the cluster has not yet answered a question for its map.
+    /// Returns whether no slot map has been received, rejected or scheduled for refresh yet.
     pub(super) fn is_unknown(&self) -> bool {
         self.refresh == Refresh::Never
     }
 
-    /// Whether it is time to ask for the map again. Only one caller gets `true` each time.
+    /// Returns whether the slot map is due for a refresh. Only one caller gets `true` for each refresh.
     pub(super) fn begin_refresh(&mut self, now: Instant) -> bool {
         let is_due = match self.refresh {
             Refresh::Never => true,
@@ -166,13 +168,14 @@ impl Topology {
         is_due
     }
 
-    /// Records that the user may not ask for the map.
+    /// Records that the server rejected `CLUSTER SLOTS`, which disables refreshes.
     pub(super) const fn record_refusal(&mut self) {
         self.refresh = Refresh::Refused;
     }
 
-    /// Takes over a map that was asked for at `asked_at`, and forgets the nodes that have left. An empty one comes from
-    /// a node that has left itself. An old one may have waited in the session of a thread.
+    /// Adopts a slot map that was requested at `asked_at`, and drops the nodes that have left. Ignores an empty map,
+    /// which comes from a node that has itself left, and an outdated one, which may have sat unread in a thread's
+    /// session.
     pub(super) fn record_map(&mut self, ranges: Vec<SlotRange>, asked_at: Instant) {
         match self.refresh {
             _ if ranges.is_empty() || ranges == self.ranges => return,
@@ -197,10 +200,10 @@ impl Topology {
     }
 }
 
-/// The address of a node that the server at `asked` has named. A node without a host is on the host of that server.
+/// Returns the address of a node reported by the server at `asked`. An empty `host` means that server's own host.
 pub(super) fn address_of(host: &str, port: u16, asked: &Address) -> Option<Address> {
     let host = match asked {
-        _ if host == "?" => return None, // the node has no host name, although the cluster is set to announce those
+        _ if host == "?" => return None, // the cluster announces hostnames, but this node has none
         Address::Tcp { host: own, .. } if host.is_empty() => own,
         _ if host.is_empty() => return None,
         _ => host,
@@ -208,7 +211,7 @@ pub(super) fn address_of(host: &str, port: u16, asked: &Address) -> Option<Addre
     Some(Address::Tcp { host: host.to_owned(), port })
 }
 
-/// Reads the reply to `CLUSTER SLOTS` of the server at `asked`. redis-rs does not export its own parser.
+/// Parses the `CLUSTER SLOTS` reply from the server at `asked`. The parser in redis-rs is private.
 pub(super) fn parse_slots(reply: Value, asked: &Address) -> Vec<SlotRange> {
     fn next<T: FromRedisValue>(values: &mut impl Iterator<Item = Value>) -> Option<T> {
         redis::from_redis_value(values.next()?).ok()
@@ -227,7 +230,7 @@ pub(super) fn parse_slots(reply: Value, asked: &Address) -> Vec<SlotRange> {
         Some(SlotRange { first, last, nodes: std::iter::once(owner).chain(replicas).collect(), owner_id })
     };
     let mut ranges: Vec<_> = reply.into_sequence().unwrap_or_default().into_iter().filter_map(range).collect();
-    // Ranges that overlap could make the work on a short reply take very long.
+    // Drop overlapping ranges, which could make even a short reply very slow to process.
     ranges.sort_by_key(|range| range.first);
     ranges.dedup_by(|range, before| range.first <= before.last);
     ranges
@@ -243,7 +246,7 @@ mod tests {
         Address::Tcp { host: "h".into(), port }
     }
 
-    /// One shard with these nodes.
+    /// Returns the slot map of a single shard whose nodes have these ports.
     fn shard(ports: &[u16]) -> Vec<SlotRange> {
         vec![SlotRange { first: 0, last: 16_383, nodes: ports.iter().copied().map(node).collect(), owner_id: None }]
     }
