@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
+from redlock._clients.delegation import Delegation
 from redlock._core.checks import NO_GUARDS, Guards
 from redlock._core.types import Item, Snapshot, UrlWithOptions, world_of
 from redlock._redlock import Counters, Endpoint, Engine
@@ -104,9 +105,11 @@ class Servers:
     snapshot: Snapshot
     world: Any
 
-    def __init__(self, found: Sequence[Endpoint | str], clients: Any, counters: Counters, guards: Guards) -> None:
+    def __init__(
+        self, found: Sequence[Endpoint | Delegation], clients: Any, counters: Counters, guards: Guards
+    ) -> None:
         self.counters = counters
-        self.delegated = [index for index, each in enumerate(found) if isinstance(each, str)]
+        self.delegated = [index for index, each in enumerate(found) if isinstance(each, Delegation)]
         self.world = world_of(clients or ())
         self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart
         if self.delegated and self._guards != NO_GUARDS:
@@ -115,7 +118,7 @@ class Servers:
                 "without overridden or patched methods"
             )
         endpoints = [
-            redis_py().delegated_endpoint(client) if isinstance(each, str) else each
+            redis_py().delegated_endpoint(client) if isinstance(each, Delegation) else each
             for each, client in zip(found, clients or found, strict=True)
         ]
         self.names = [endpoint.address for endpoint in endpoints]
@@ -139,9 +142,10 @@ class Servers:
         servers = cls(found, clients, counters, guards)
         for index in () if servers.world else servers.delegated:
             # It is a warning for plain clients and in a mixed list, where callers may not expect it.
-            is_expected = len(servers.delegated) == len(found) and not found[index].startswith("its ")
+            is_expected = len(servers.delegated) == len(found) and not found[index].is_setting
             text = "the engine does not support a setting of %s, so its own methods and timeouts are used: %s"
-            logger.log(logging.INFO if is_expected else logging.WARNING, text, servers.names[index], found[index])
+            level = logging.INFO if is_expected else logging.WARNING
+            logger.log(level, text, servers.names[index], found[index].reason)
         return servers
 
     @classmethod
@@ -201,5 +205,5 @@ class Servers:
         if len(self.delegated) == len(clients):
             return self
         if not self._all_delegated:
-            self._all_delegated = Servers(["patched"] * len(clients), clients, self.counters, self._guards)
+            self._all_delegated = Servers([Delegation("patched")] * len(clients), clients, self.counters, self._guards)
         return self._all_delegated

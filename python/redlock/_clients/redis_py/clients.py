@@ -24,6 +24,7 @@ import redis.asyncio
 import redis.connection
 import redis.sentinel
 
+from redlock._clients.delegation import Delegation
 from redlock._clients.redis_py.logins import SharedProvider
 from redlock._core.checks import SuspendingKind, is_pipeline, parameters_of, suspending_kind
 from redlock._core.types import InMemory, Item, SupportsSetEval, UrlWithOptions
@@ -75,6 +76,10 @@ _sentinel: Any = redis.sentinel.Sentinel
 
 class NotNativeError(Exception):
     """The engine cannot replace a client. The text says why, without the values of settings."""
+
+    def __init__(self, reason: str, *, is_setting: bool = False) -> None:
+        super().__init__(reason)
+        self.delegation = Delegation(reason, is_setting)
 
 
 def redis_module() -> Any:
@@ -338,7 +343,7 @@ _KNOWN_FLAGS = ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERI
 _TLS_VERSIONS = {ssl.TLSVersion.TLSv1_2: "1.2", ssl.TLSVersion.TLSv1_3: "1.3"}
 
 
-def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endpoint | str:
+def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endpoint | Delegation:
     """Return the endpoint of one redis-py client, or why the engine cannot replace the client.
 
     ``async_item`` is the item of an asyncio manager from which the client was made.
@@ -351,7 +356,7 @@ def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endp
         read = functools.partial(_read, server, has_fallback=async_item is None or _has_async_client(async_item))
         return _or_warning(read, connection, _secrets_of(vars(connection)))
     except NotNativeError as error:
-        return str(error)
+        return error.delegation
 
 
 def delegated_endpoint(server: object) -> Endpoint:
@@ -387,7 +392,7 @@ def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
     """
     if nodes := getattr(server, "nodes_manager", None):  # a cluster
         if nodes.address_remap or getattr(server, "user_on_connect_func", None):
-            raise NotNativeError("its setting address_remap or redis_connect_func")
+            raise NotNativeError("its setting address_remap or redis_connect_func", is_setting=True)
         if _is_async(server):
             settings = dict(server.connection_kwargs)
             kind = settings.pop("connection_class")
@@ -419,7 +424,7 @@ def _connection(server: Any) -> Connection:
     connection = _or_warning(lambda kind: kind(**settings), kind, _secrets_of(settings))
     for option, value in settings.items():
         if not (value in _ONLY_AS[option] if option in _ONLY_AS else option in _HONOURED or not value):
-            raise NotNativeError(f"its setting {option}")
+            raise NotNativeError(f"its setting {option}", is_setting=True)
     if not is_async:
         return connection
     twin = getattr(sys.modules[kind.__module__.replace(".asyncio", "")], kind.__name__)
@@ -518,7 +523,7 @@ def _text(value: object) -> str | None:
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         value = repr(value)
     if not isinstance(value, (str, type(None))):
-        raise NotNativeError(f"its login has a part that is a {type(value).__qualname__}")
+        raise NotNativeError(f"its login has a part that is a {type(value).__qualname__}", is_setting=True)
     return value or None
 
 
@@ -527,7 +532,7 @@ def _place(server: Any, connection: Connection) -> dict[str, Any]:
         return {"path": connection.path}
     options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
     if not all(name in _TCP_OPTIONS and isinstance(value, int) for name, value in options.items()):
-        raise NotNativeError("its setting socket_keepalive_options")
+        raise NotNativeError("its setting socket_keepalive_options", is_setting=True)
     where = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
     if nodes := getattr(server, "nodes_manager", None):
         known = (nodes.startup_nodes | nodes.nodes_cache).values()
@@ -548,12 +553,12 @@ def _service(pool: Any, master: Connection) -> dict[str, Any]:
     if not (pool.is_master and _is_library(type(manager)) and is_redis_py(manager.discover_master)):
         raise NotNativeError("it has its own way to find its server")
     if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
-        raise NotNativeError("its setting min_other_sentinels or force_master_ip")
+        raise NotNativeError("its setting min_other_sentinels or force_master_ip", is_setting=True)
     sentinels = [_connection(each) for each in manager.sentinels]
     logins = {(_text(each.username), _text(each.password)) for each in sentinels}
     # The engine has one login for all sentinels, and uses the master's TLS settings for them.
     if len(logins) != 1 or any(each.credential_provider or _tls(each) != _tls(master) for each in sentinels):
-        raise NotNativeError("its setting sentinel_kwargs")
+        raise NotNativeError("its setting sentinel_kwargs", is_setting=True)
     username, password = logins.pop()
     return {
         "service": pool.service_name,
@@ -605,7 +610,7 @@ def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
     for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
         flags &= ~flag
     if flags & ~_KNOWN_FLAGS:
-        raise NotNativeError("its setting ssl_include_verify_flags")
+        raise NotNativeError("its setting ssl_include_verify_flags", is_setting=True)
     return flags
 
 
@@ -615,4 +620,4 @@ def _min_version(version: int | None) -> str | None:
     try:
         return _TLS_VERSIONS[ssl.TLSVersion(version)]
     except (KeyError, ValueError):
-        raise NotNativeError("its setting ssl_min_version") from None
+        raise NotNativeError("its setting ssl_min_version", is_setting=True) from None
