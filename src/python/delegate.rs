@@ -195,7 +195,9 @@ impl ClientCall {
     }
 
     fn end(&mut self) {
-        std::mem::take(&mut self.outbox).upgrade().inspect(|outbox| outbox.unblock(&self.place()));
+        if let Some(outbox) = std::mem::take(&mut self.outbox).upgrade() {
+            outbox.unblock(&self.place());
+        }
     }
 }
 
