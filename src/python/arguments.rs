@@ -1,4 +1,4 @@
-//! Checks and converts the arguments of callers, and the attributes of their managers, before anything is sent.
+//! Validates and converts call arguments and manager attributes before anything is sent to Redis.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -14,14 +14,15 @@ use crate::wire::script::{UNLOCK, UnlockScript};
 
 pub(super) type Object<'a, 'py> = &'a Bound<'py, PyAny>;
 
-/// Redis accepts half a gigabyte, and then closes the connection. A name of this length is a mistake already.
+/// The maximum length of a lock name or value. Redis accepts up to 512 MiB and closes the connection beyond that, but a
+/// 64 MiB name is already a bug.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
-/// A server adds the TTL to its time, and the sum must fit into 64 bits.
+/// The maximum TTL. Redis adds the TTL to the current time, and the sum must fit in 64 bits.
 const MAX_TTL_MS: u64 = 1 << 62;
-/// 31 years. A longer wait is a mistake.
+/// The maximum duration, about 31 years. Anything longer is a bug.
 const MAX_SECONDS: f64 = 1e9;
 
-/// The beginning of the `repr` of a value, for errors.
+/// Returns the first 80 characters of the `repr` of `value`, for error messages.
 pub(super) fn shown(value: Object<'_, '_>) -> String {
     format!("{value:?}").chars().take(80).collect()
 }
@@ -31,7 +32,9 @@ pub(super) fn wrong_type(name: &str, expected: &str, value: Object<'_, '_>) -> P
     PyTypeError::new_err(format!("{name} must be {expected}, not {kind}: {}", shown(value)))
 }
 
-/// The bytes that redis-py sends for `value`: text as utf-8, numbers as their repr.
+/// Returns the bytes that redis-py would send for `value`: UTF-8 for a string, the `repr` for a number.
+///
+/// Raises `TypeError` or `ValueError`, with `name` as the argument's name in the message.
 #[pyfunction]
 pub(super) fn encode(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     let bytes = if let Ok(text) = value.cast::<PyString>() {
@@ -57,8 +60,9 @@ pub(super) fn encode(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> 
     Ok(bytes)
 }
 
-/// Validates a lock name and returns it in a type that redis-py can send: a UUID becomes its text. `lock()` does not
-/// use this, because it accepts the same names as redlock-py.
+/// Validates a lock name and returns it as a type that redis-py can send. A UUID is converted to a string.
+///
+/// `lock()` skips this validation, because `lock()` must accept the same names as redlock-py.
 #[pyfunction]
 pub(super) fn lock_name<'py>(name: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     static UUID: PyOnceLock<Py<PyType>> = PyOnceLock::new();
@@ -72,7 +76,9 @@ pub(super) fn lock_name<'py>(name: &Bound<'py, PyAny>) -> PyResult<Bound<'py, Py
     }
 }
 
-/// A TTL in milliseconds. A negative one is 0: callers of redlock-py test with these, and get `False`.
+/// Converts a TTL (an `int` in milliseconds, or a `timedelta`) to milliseconds.
+///
+/// A negative TTL becomes 0, because redlock-py users pass negative TTLs in tests and expect `False`.
 #[pyfunction]
 pub(super) fn milliseconds(ttl: &Bound<'_, PyAny>) -> PyResult<u64> {
     if ttl.is_instance_of::<PyInt>() {
@@ -84,13 +90,13 @@ pub(super) fn milliseconds(ttl: &Bound<'_, PyAny>) -> PyResult<u64> {
     } else if ttl.is_instance_of::<PyDelta>() {
         milliseconds(&ttl.floor_div(Duration::from_millis(1))?)
     } else if ttl.mul(1.0).is_ok() {
-        Err(PyValueError::new_err(format!("ttl {ttl} is not an integer"))) // redlock-py's text
+        Err(PyValueError::new_err(format!("ttl {ttl} is not an integer"))) // redlock-py's message
     } else {
         Err(wrong_type("ttl", "an int, in milliseconds", ttl))
     }
 }
 
-/// A time in seconds.
+/// Converts a number or a `timedelta` to seconds. Raises `TypeError` or `ValueError` for the argument `name`.
 #[pyfunction]
 pub(super) fn seconds(name: &str, value: &Bound<'_, PyAny>) -> PyResult<f64> {
     let seconds = match value.extract() {
@@ -111,20 +117,23 @@ pub(super) fn duration(name: &str, value: Object<'_, '_>) -> PyResult<Duration> 
     seconds(name, value).map(Duration::from_secs_f64)
 }
 
-/// A time in the servers' unit, to the nearest millisecond.
+/// Rounds a duration to the nearest millisecond, the unit that Redis uses.
 pub(super) fn whole_ms(time: Duration) -> u64 {
     u64::try_from((time.as_micros() + 500) / 1000).unwrap_or(u64::MAX)
 }
 
-/// How often to try. Like redlock-py, this rounds a fraction up, and takes negative numbers for zero.
+/// Converts `retry_count` to a number of attempts. Like redlock-py, rounds fractions up and treats negative numbers as
+/// zero.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 pub(super) fn tries(count: Object<'_, '_>) -> PyResult<u64> {
     let count: f64 = count.extract().map_err(|_| wrong_type("retry_count", "a number", count))?;
     Ok(count.ceil() as u64)
 }
 
-/// Whether attributes and items still have the values of a snapshot. Each call asks this, to find patched methods. In
-/// Python, that took a tenth of the time of a lock.
+/// Returns whether every attribute and dict item in `snapshot` still has the recorded value.
+///
+/// Every manager call runs this check to detect patched methods. In Python, the check took a tenth of a lock call's
+/// time.
 #[pyfunction]
 pub(super) fn is_unchanged(snapshot: &Bound<'_, PyTuple>) -> PyResult<bool> {
     for entry in snapshot.iter_borrowed() {
@@ -144,7 +153,7 @@ pub(super) fn is_unchanged(snapshot: &Bound<'_, PyTuple>) -> PyResult<bool> {
     Ok(true)
 }
 
-/// A manager. Callers may change its attributes at any time, so each operation reads them.
+/// A view of a manager's attributes. Callers may change the attributes at any time, so every operation rereads them.
 pub(super) struct Settings<'a, 'py>(pub(super) Object<'a, 'py>);
 
 impl Settings<'_, '_> {
@@ -152,8 +161,8 @@ impl Settings<'_, '_> {
         self.0.getattr(intern!(self.0.py(), "quorum"))?.extract()
     }
 
-    /// A TTL with its drift, as redlock-py computes it. Two milliseconds are added: one for the precision with which
-    /// Redis expires keys, and one as the least drift.
+    /// Returns a TTL with the clock drift allowance, computed as in redlock-py. The allowance includes two extra
+    /// milliseconds: one for the precision of Redis key expiry, and one as the minimum drift.
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
@@ -171,7 +180,7 @@ impl Settings<'_, '_> {
         Ok(Ttl { ms, drift_ms: ((ms as f64 * factor) as u64).saturating_add(2) })
     }
 
-    /// The same for the argument `name`, which must leave some validity.
+    /// Like [`Self::ttl`], but raises `ValueError` for the argument `name` if the drift allowance leaves no validity.
     pub(super) fn usable_ttl(&self, name: &str, ms: u64) -> PyResult<Ttl> {
         let ttl = self.ttl(ms)?;
         if ttl.ms <= ttl.drift_ms {
@@ -188,7 +197,8 @@ impl Settings<'_, '_> {
         Ok(if text == UNLOCK { Arc::clone(&STANDARD) } else { Arc::new(UnlockScript::new(text)) })
     }
 
-    /// A resource or a key. The manager decides about other types: overridden methods may accept them.
+    /// Encodes a resource name or lock value. Falls back to the manager's `_encode` for other types, which overridden
+    /// methods may accept.
     pub(super) fn encode(&self, name: &str, value: Object<'_, '_>) -> PyResult<Vec<u8>> {
         encode(name, value).or_else(|_| self.0.call_method1("_encode", (name, value))?.extract())
     }
@@ -198,7 +208,7 @@ impl Settings<'_, '_> {
         if prefix.is_truthy()? { encode("prefix", &prefix) } else { Ok(Vec::new()) }
     }
 
-    /// The names of resources in Redis.
+    /// Returns the Redis keys for `resources`, including the manager's prefix.
     pub(super) fn names(&self, resources: &[Py<PyAny>]) -> PyResult<Vec<Vec<u8>>> {
         let py = self.0.py();
         let prefix = self.prefix()?;

@@ -1,9 +1,12 @@
-//! `_redlock.ExitMethod` and `_redlock.Exit`: the end of a `with` block.
+//! `_redlock.ExitMethod` and `_redlock.Exit`: the exit from a `with` block.
 //!
-//! A signal handler may raise before the first line of any Python function. So, as with `threading.Lock`, native code
-//! ends the hold. The release that follows may run hooks and the caller's clients, and those must not run below a Rust
-//! frame: at exit, Python ends a daemon thread by unwinding its stack. So `__exit__` calls a class, whose native
-//! `__new__` ends the hold, and whose `__init__` in Python then sends the release.
+//! `__exit__` calls a class whose native `__new__` ends the hold, and whose Python `__init__` then sends the release.
+//! Two constraints force this split:
+//!
+//! - A signal handler can raise before the first line of any Python function, so native code must end the hold, as with
+//!   `threading.Lock`.
+//! - The release may run hooks and custom clients, which must not run below a Rust frame: at shutdown, Python
+//!   terminates a daemon thread by unwinding its stack.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -17,15 +20,16 @@ use crate::python::hold::{Hold, Slot};
 use crate::python::operation::Operation;
 
 thread_local! {
-    /// The hold of this thread's last lookup of an `__exit__`, and the address of the object or class that it was on.
+    /// The hold created by this thread's latest `__exit__` lookup, and the address of the object or class that was
+    /// looked up. Set by `ExitMethod::__get__`, and cleared by [`entering`] or [`newest_hold`].
     static LOOKED_UP: Cell<Option<(Py<PyWeakrefReference>, usize)>> = const { Cell::new(None) };
 }
 
-/// An `__exit__` that knows its own hold.
+/// An `__exit__` descriptor that binds each `with` block to its own hold.
 ///
-/// A `with` statement looks `__exit__` up before it calls `__enter__`, and `ExitStack` does the same on the class. Each
-/// lookup makes a hold, which [`entering`] passes to that call. So a block ends its own permit of a shared semaphore,
-/// even in another thread, as in `FastAPI`'s dependencies.
+/// A `with` statement looks up `__exit__` before calling `__enter__`, and `ExitStack` does the same on the class. Each
+/// lookup creates a hold, which [`entering`] hands to the following `__enter__` call. A block therefore releases the
+/// right permit of a shared semaphore even when exiting in another thread, as `FastAPI` dependencies do.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct ExitMethod {
     exit_class: Py<PyAny>,
@@ -51,7 +55,7 @@ impl ExitMethod {
     }
 }
 
-/// Returns the hold for which `owner.__enter__` is called now. If that is called directly, no exit knows the hold.
+/// Returns the hold for the current `owner.__enter__` call. A manual call gets a hold that no `__exit__` is bound to.
 #[pyfunction]
 pub(super) fn entering<'py>(owner: &Bound<'py, PyAny>) -> PyResult<Bound<'py, Hold>> {
     let addresses = [owner.as_ptr().addr(), owner.get_type().as_ptr().addr()];
@@ -64,7 +68,7 @@ pub(super) fn entering<'py>(owner: &Bound<'py, PyAny>) -> PyResult<Bound<'py, Ho
     Bound::new(owner.py(), Hold::new(true))
 }
 
-/// A block whose hold has ended. `_redlock.pyi` documents the attributes.
+/// The exit from a `with` block. The constructor ends the block's hold. See `_redlock.pyi` for the attributes.
 #[pyclass(frozen, subclass, get_all, module = "redlock._redlock")]
 pub(super) struct Exit {
     lease: Py<PyAny>,
@@ -95,16 +99,17 @@ impl Exit {
         Ok(Self { lease, release, reason, duration: state.get().age() })
     }
 
-    /// As the result of `__exit__`, it suppresses no exception.
+    /// Returns `False`, so that returning this object from `__exit__` does not suppress exceptions.
     #[expect(clippy::unused_self, reason = "Python calls it on the instance")]
     const fn __bool__(&self) -> bool {
         false
     }
 }
 
-/// The hold that an exit ends if it is called directly: the newest one of a lease, or of the lease in the slot of a lock.
+/// Returns the hold that a manual `__exit__` call ends: the newest hold on `owner` if `owner` is a lease, or else on
+/// the lease in `owner`'s slot.
 fn newest_hold(owner: &Bound<'_, PyAny>) -> PyResult<Option<Hold>> {
-    LOOKED_UP.take(); // another greenlet must not take this lookup for its own
+    LOOKED_UP.take(); // so that another greenlet cannot claim this lookup
     let lease = match owner.getattr_opt(intern!(owner.py(), "_slot"))? {
         Some(slot) => slot.cast::<Slot>()?.get().lease_to_exit(owner.py())?,
         None => Some(owner.clone().unbind()),

@@ -1,4 +1,4 @@
-//! `_redlock.Counters`: what one manager has done. They have no mutex, since a fork could leave it locked.
+//! `_redlock.Counters`: per-manager statistics. Uses atomics, because a fork could leave a mutex locked.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ impl Counter {
     }
 }
 
-/// `redlock.Stats` documents the fields.
+/// The counters of one manager. See `redlock.Stats` for the meaning of each field.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) acquired: Counter,
@@ -31,6 +31,7 @@ pub(super) struct Counts {
     pub(super) unanswered_releases: Counter,
 }
 
+/// The statistics of one manager. A forked child starts from the parent's counts.
 #[pyclass(frozen, weakref, module = "redlock._redlock")]
 #[derive(Default)]
 pub(super) struct Counters(pub(super) Arc<Counts>);

@@ -1,4 +1,4 @@
-//! Credentials from a provider in Python, which runs in a thread of its own.
+//! Fetches credentials from a Python credential provider, which runs in a separate thread.
 
 use std::sync::{Arc, Mutex};
 use std::{io, mem, thread};
@@ -16,28 +16,29 @@ use crate::runtime::{Handle, SocketWaker, lock, socket_waker};
 
 type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 
-/// A Python function that gets a callback, and calls it with a username, a password and an error.
+/// Wraps a Python function that takes a callback and passes the callback a username, a password and an error message.
 ///
-/// The provider may take seconds, wait for locks, and raise exceptions. In the thread of the caller it would delay the
-/// other masters or an event loop, and catch the exceptions of signal handlers. So it runs in a Python thread, and the
-/// caller waits for a socket pair, as for any other descriptor. If gevent or eventlet have patched threads, it runs in
-/// a greenlet.
+/// A provider may take seconds, wait for locks, or raise. In the caller's thread, the provider would delay the other
+/// masters or an event loop, and could swallow exceptions from signal handlers. The provider therefore runs in a new
+/// Python thread (a greenlet, if gevent or eventlet has patched threads), and the caller waits on a socket pair like on
+/// any other descriptor.
 ///
-/// The thread that asks may be the driver's, or hold a mutex. So it must not wait for the interpreter, and leaves it to
-/// another thread to start the Python thread.
+/// The requesting thread may be the driver or may hold a mutex, and so must not wait for the GIL. A helper thread
+/// starts the Python thread instead.
 pub(super) struct CredentialProvider {
     ask: Arc<Py<PyAny>>,
     id: usize,
 }
 
-/// A provider that is to be asked, and the place for its answer.
+/// A pending call to a credential provider, and the slot for the result.
 struct CredentialRequest {
     ask: Arc<Py<PyAny>>,
     answer: LoginSlot,
     done: Arc<SocketWaker>,
 }
 
-/// The questions for the next thread that can run greenlets.
+/// Requests waiting for a thread that can run greenlets. Filled only while threads are monkey-patched, and drained by
+/// [`start_greenlets`].
 static REQUESTS: PerProcess<Mutex<Vec<CredentialRequest>>> = PerProcess::new();
 
 impl Credentials for CredentialProvider {
@@ -71,7 +72,7 @@ impl CredentialProvider {
     }
 }
 
-/// Asks the providers, in greenlets of this thread.
+/// Starts a greenlet in the current thread for each pending credential request.
 pub(super) fn start_greenlets() {
     if greenlets::are_threads_patched() {
         let requests = mem::take(&mut *lock(REQUESTS.current()));
@@ -81,7 +82,7 @@ pub(super) fn start_greenlets() {
 
 impl CredentialRequest {
     fn put(self) {
-        // When the interpreter ends, no thread can attach to it.
+        // Attaching fails once the interpreter is shutting down.
         let why = match Python::try_attach(|py| self.start_thread(py)) {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
@@ -95,7 +96,7 @@ impl CredentialRequest {
     fn start_thread(&self, py: Python<'_>) -> PyResult<()> {
         let answer = Arc::clone(&self.answer);
         let done = Arc::clone(&self.done);
-        // This runs no bytecode in this thread, and so no signal handler.
+        // Creating a native closure runs no bytecode, so no signal handler can run in this thread.
         let callback = PyCFunction::new_closure(py, None, None, move |arguments, _| -> PyResult<()> {
             let (username, password, failure): (_, _, Option<String>) = arguments.extract()?;
             *lock(&answer) = match failure {

@@ -1,6 +1,6 @@
-//! Passes the engine's debug records, and its events about the masters, to Python's logger `redlock`.
+//! Forwards the engine's debug records and server events to the `redlock` Python logger.
 //!
-//! The driver never takes the GIL, so records wait in a bounded buffer until a Python thread writes them.
+//! The driver never takes the GIL, so records stay in a bounded buffer until a Python thread writes them.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,33 +22,35 @@ use crate::runtime::lock;
 /// `logging.DEBUG`.
 const DEBUG: u8 = 10;
 
-/// How many records wait for Python, at most. The oldest are dropped first.
+/// The maximum number of buffered records. The oldest are dropped first.
 const CAPACITY: usize = 10_000;
 
-/// How old a record is when a call that still waits writes it. So log handlers do not slow down an ordinary round.
+/// The age at which a call that is still waiting flushes a buffered record. The delay keeps log handlers from slowing
+/// down an ordinary round.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// How long the end of a process waits for a log handler in another thread.
+/// How long process exit waits for a log handler that is running in another thread.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 static LOGGER: OnceLock<Py<PyAny>> = OnceLock::new();
-/// The thread that ends the process.
+/// The thread that is shutting down the process. Set by [`close`].
 static CLOSER: OnceLock<ThreadId> = OnceLock::new();
 static BUFFER: PerProcess<Buffer> = PerProcess::new();
 
 #[derive(Default)]
 struct Buffer {
-    /// The records, and how many were dropped before them.
+    /// The buffered records, and the number of older records dropped since the last flush.
     records: Mutex<(VecDeque<(Instant, String)>, usize)>,
-    /// Keeps the order between threads, and stops the recursion of a log handler that takes a lock.
+    /// Set during [`flush`]. Keeps records in order across threads, and prevents recursion when a log handler acquires
+    /// a lock.
     is_flushing: AtomicBool,
-    /// How many calls of [`run_handlers`] are in progress.
+    /// The number of [`run_handlers`] calls in progress.
     writers: AtomicUsize,
 }
 
 impl Log for PerProcess<Buffer> {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.target().starts_with("redlock") // a dependency might log what it sends
+        metadata.target().starts_with("redlock") // a dependency might log raw commands
     }
 
     fn log(&self, record: &Record<'_>) {
@@ -72,8 +74,10 @@ pub(super) fn install(py: Python<'_>) -> PyResult<()> {
     py.import("atexit")?.call_method1("register", (wrap_pyfunction!(close, py)?,)).map(drop)
 }
 
-/// Writes the last records. Later, Python ends daemon threads by unwinding their stacks, which would abort the process
-/// if a log handler ran below a Rust frame.
+/// Flushes the remaining records at exit, and stops other threads from running log handlers.
+///
+/// Later in shutdown, Python terminates daemon threads by unwinding their stacks, which would abort the process if a
+/// log handler were running below a Rust frame.
 #[pyfunction]
 fn close(py: Python<'_>) -> PyResult<()> {
     let result = flush(py);
@@ -86,7 +90,7 @@ fn close(py: Python<'_>) -> PyResult<()> {
     result
 }
 
-/// Calls a function that runs log handlers, unless another thread has called [`close`].
+/// Calls `write`, which runs log handlers, unless another thread has called [`close`].
 fn run_handlers(write: impl FnOnce() -> PyResult<()>) -> PyResult<()> {
     let writers = &BUFFER.current().writers;
     writers.fetch_add(1, Ordering::AcqRel);
@@ -95,8 +99,8 @@ fn run_handlers(write: impl FnOnce() -> PyResult<()>) -> PyResult<()> {
     result
 }
 
-/// `logger.isEnabledFor(DEBUG)`. Each call of a manager asks this, so it runs no Python code if the logger has cached
-/// the answer.
+/// Returns `logger.isEnabledFor(DEBUG)`. Every manager call checks this, so the logger's cached result is read directly
+/// when available, without running Python code.
 fn is_wanted(logger: &Bound<'_, PyAny>) -> PyResult<bool> {
     let py = logger.py();
     if CLOSER.get().is_some() {
@@ -115,12 +119,12 @@ fn is_enabled() -> bool {
     log::max_level() != LevelFilter::Off
 }
 
-/// Whether a record has waited for this long.
+/// Returns whether the oldest record has been buffered for at least `time`.
 pub(super) fn has_waited(time: Duration) -> bool {
     is_enabled() && lock(&BUFFER.current().records).0.front().is_some_and(|(at, _)| BootClock.now().since(*at) >= time)
 }
 
-/// Follows the level of the logger, and writes the records that wait.
+/// Enables or disables engine debug logging to match the `redlock` logger's level, and flushes buffered records.
 #[pyfunction]
 #[pyo3(name = "sync_debug_log")]
 pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
@@ -133,7 +137,8 @@ pub(super) fn sync(py: Python<'_>) -> PyResult<()> {
     flush(py)
 }
 
-/// Writes the records that wait. An error of a log handler is raised only if it is to end the program.
+/// Writes the buffered records. An `Exception` from a log handler is reported as unraisable; only other exceptions,
+/// such as `KeyboardInterrupt`, propagate.
 fn flush(py: Python<'_>) -> PyResult<()> {
     let Some(logger) = LOGGER.get().filter(|_| is_enabled()) else { return Ok(()) };
     let buffer = BUFFER.current();
@@ -154,8 +159,10 @@ fn flush(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
-/// Does [`flush`], and logs the events. An error in a log handler must not cost a caller its lock, so it is not raised.
-/// An exception that is to end the program is raised after everything is logged.
+/// Calls [`flush`], then logs the events in `event_log`.
+///
+/// A failing log handler must not cost the caller a lock, so an `Exception` is reported as unraisable. Other
+/// exceptions, such as `KeyboardInterrupt`, propagate after all events are logged.
 pub(super) fn write_all(py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
     let Some(logger) = LOGGER.get().map(|logger| logger.bind(py)) else { return Ok(()) };
     let mut result = flush(py);
@@ -169,12 +176,12 @@ pub(super) fn write_all(py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
     result
 }
 
-/// Does [`write_all`] for a call that still waits.
+/// Calls [`write_all`] during a wait, if there are events or a record has been buffered for [`MAX_DELAY`].
 pub(super) fn write_overdue(py: Python<'_>, event_log: &EventLog) -> PyResult<()> {
     if event_log.has_events() || has_waited(MAX_DELAY) { write_all(py, event_log) } else { Ok(()) }
 }
 
-/// Logs a message with the time of its event.
+/// Logs a debug message, backdated to the time `at` when the engine recorded it.
 fn write(logger: &Bound<'_, PyAny>, at: Instant, message: &str) -> PyResult<()> {
     if !is_wanted(logger)? {
         return Ok(());

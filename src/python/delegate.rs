@@ -1,8 +1,8 @@
-//! Passes the engine's requests to `redlock._clients.delegate.Delegate`, and its replies back.
+//! Passes the engine's requests to `redlock._clients.delegate.Delegate`, and the replies back to the engine.
 //!
-//! The engine says which command goes to which master, and `_clients/delegate.py` calls the client and returns the
-//! reply. So Python counts no vote and chooses no pause. A thread makes these calls between two turns of the engine.
-//! An event loop makes each in a task. The binding holds a release back until its `set` has returned.
+//! The engine decides which command goes to which master; `_clients/delegate.py` only calls the client and returns the
+//! reply. Python never counts votes or chooses retry delays. A thread makes the calls between engine turns, and an
+//! event loop runs each call in a task. The binding holds back a release until the matching `set` has returned.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -26,22 +26,22 @@ use crate::wire::fence::{ACQUIRE, BUMP};
 use crate::wire::script::EXTEND;
 use crate::wire::shared;
 
-/// The master of the requests that are for the delegate itself.
+/// The master index for requests addressed to the delegate itself rather than to a server.
 const NO_MASTER: usize = usize::MAX;
 
-/// A master, a name and a key.
+/// Identifies one lock on one master: the master index, the lock name and the lock value.
 type Place = (usize, Vec<u8>, Vec<u8>);
 
-/// The requests that Python has not got yet. The host takes them after each turn.
+/// Requests that have not been handed to Python yet. The host collects them after each turn.
 ///
-/// A client uses any of its connections, so its calls may overtake each other. Therefore a call about a lock is held
-/// back while an earlier take or release of that lock has no reply. Then no release overtakes its `SET`.
+/// A client may use any pooled connection, so calls can be reordered. To keep a release from overtaking the matching
+/// `SET`, a call is held back while an earlier acquire or release of the same lock is still awaiting a reply.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     ready: Mutex<Vec<ClientCall>>,
-    /// For each take or release without a reply, the calls that wait for it.
+    /// The calls queued behind each acquire or release in flight. An entry is removed when that call ends.
     held_back: Mutex<HashMap<Place, Vec<ClientCall>>>,
-    /// Wakes the host, if the requests come from the driver.
+    /// Wakes the host when a request comes from the driver thread.
     host: AtomicWaker,
 }
 
@@ -67,7 +67,7 @@ impl Outbox {
         self.host.wake();
     }
 
-    /// Ends each wait of the host that runs this task when a request comes. It never ends.
+    /// Wakes the host that runs this task whenever a request arrives. Never completes.
     pub(super) async fn wake_host(self: Arc<Self>) {
         poll_fn::<(), _>(|cx| {
             self.host.register(cx.waker());
@@ -76,7 +76,8 @@ impl Outbox {
         .await;
     }
 
-    /// Lets the calls begin that have waited for one. Only releases are made after the engine has given up on them.
+    /// Resubmits the calls that were held back at `place`. Drops those the engine no longer awaits, except for
+    /// releases.
     fn unblock(self: &Arc<Self>, place: &Place) {
         let waiting = lock(&self.held_back).remove(place).unwrap_or_default();
         let is_wanted =
@@ -85,7 +86,7 @@ impl Outbox {
     }
 }
 
-/// One request to a delegate. `_redlock.pyi` documents the attributes.
+/// One request from the engine to a delegate. See `_redlock.pyi` for the attributes.
 #[pyclass(module = "redlock._redlock")]
 #[derive(Debug, Default)]
 pub(super) struct ClientCall {
@@ -107,7 +108,8 @@ pub(super) struct ClientCall {
     #[pyo3(get)]
     numbers: Vec<u64>,
     reply: Option<oneshot::Sender<Result<Value, Error>>>,
-    /// Where other calls may wait for this one.
+    /// The outbox in which later calls may be queued behind this one. Set when an acquire or release is handed out, and
+    /// cleared when the call ends.
     outbox: Weak<Outbox>,
 }
 
@@ -123,7 +125,7 @@ impl ClientCall {
         self.end();
     }
 
-    /// Ends the call without a reply, so that the engine stops waiting for one.
+    /// Ends the call without a reply, so that the engine stops waiting. Does nothing after `reply`.
     fn skip(&mut self) {
         self.reply = None;
         self.end();
@@ -140,7 +142,7 @@ impl ClientCall {
         call
     }
 
-    /// The call for one of the commands that the engine sends to a delegated master.
+    /// Converts a Redis command to a client call. Returns `None` for commands that delegates do not support.
     fn of(command: &Cmd) -> Option<Self> {
         let words: Vec<&[u8]> = command
             .args_iter()
@@ -207,7 +209,7 @@ impl Drop for ClientCall {
     }
 }
 
-/// Converts a client's reply. An exception is the failure of the master.
+/// Converts a client's return value to a Redis reply. An exception object becomes that master's error.
 fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
     let kind = || reply.get_type().name().map(|name| name.to_string()).unwrap_or_default();
     if reply.is_none() {
@@ -223,7 +225,7 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
     } else if reply.is_instance_of::<PyBaseException>() {
         let text = Some(reply.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(kind);
         let error = Error::reply(&text);
-        // redis-py takes the code off these errors, and makes it their class.
+        // redis-py strips the error code from these messages and raises a specific exception class instead.
         Err(match &*kind() {
             "AuthenticationError" | "NoPermissionError" => Error::Denied(error.to_string().into()),
             _ if text.contains("CERTIFICATE") => Error::Denied(error.to_string().into()),
@@ -237,7 +239,7 @@ fn value(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
     }
 }
 
-/// The delegate of one operation.
+/// The engine's handle to the Python delegate of one operation.
 #[derive(Debug)]
 pub(super) struct PyDelegate {
     object: Arc<Py<PyAny>>,

@@ -1,4 +1,4 @@
-//! `_redlock.Endpoint`: the settings of one connection, checked. They have the names and meanings of redis-py.
+//! `_redlock.Endpoint`: validated connection settings, with the same names and meanings as in redis-py.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::master::endpoint::{self, Address, Keepalive};
 use crate::net::tls::TlsSettings;
 use crate::python::credentials::CredentialProvider;
 
-/// Where one Redis master is and how to log in to it.
+/// The address, credentials and connection settings of one Redis server. See `_redlock.pyi` for the arguments.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Endpoint(pub(super) Arc<endpoint::Endpoint>);
 
@@ -79,7 +79,7 @@ impl Endpoint {
 
     #[staticmethod]
     fn delegated(name: String, socket_timeout: &Bound<'_, PyAny>) -> Self {
-        // A test double may have anything in the place of a timeout.
+        // A mock's `socket_timeout` can be any object.
         let socket_timeout = seconds("socket_timeout", socket_timeout.extract().ok()).unwrap_or_default();
         Self(Arc::new(endpoint::Endpoint { socket_timeout, ..endpoint::Endpoint::new(Address::Client(name)) }))
     }
@@ -146,7 +146,8 @@ fn seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
     }
 }
 
-/// The options come by name, since each system has its own numbers for them. `TCP_KEEPALIVE` is Apple's name.
+/// Parses the TCP keepalive options. Options are passed by name because their numbers differ between platforms.
+/// `TCP_KEEPALIVE` is Apple's name for `TCP_KEEPIDLE`.
 fn keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive> {
     let mut keepalive = Keepalive { enabled, ..Keepalive::default() };
     for (option, value) in options {
@@ -194,7 +195,7 @@ fn tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
     Ok(tls)
 }
 
-/// Text is PEM, bytes are DER.
+/// Extracts CA certificates from a `str` (PEM) or from `bytes` (DER).
 fn ca_data(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     match value.extract::<String>() {
         Ok(text) => Ok(text.into_bytes()),
@@ -202,7 +203,8 @@ fn ca_data(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     }
 }
 
-/// A TLS server always sends a certificate, so a client of Python's verifies it under `CERT_OPTIONAL` as well.
+/// Returns whether `cert_reqs` requires verification. A TLS server always sends a certificate, so Python's `ssl`
+/// clients verify under `CERT_OPTIONAL` too.
 fn is_verified(cert_reqs: &str) -> PyResult<bool> {
     match cert_reqs {
         "required" | "optional" => Ok(true),

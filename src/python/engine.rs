@@ -1,4 +1,4 @@
-//! `_redlock.Engine`: the operations, for blocking callers.
+//! `_redlock.Engine`: runs operations for blocking callers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +24,13 @@ use crate::python::waiting::{self, Caller};
 use crate::runtime::{HostWaker, Source};
 use crate::timing::DEFAULT_TIMEOUT;
 
-/// Sessions to N masters, and the operations over them.
+/// The connections to a manager's servers. Engines with the same settings share connections, unless a server is
+/// delegated.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Engine {
     pub(super) pool: SharedPool,
-    /// The process in which this was made, and how often the masters had failed by then: other managers may have used
-    /// them.
+    /// The process that created this engine, and each master's failure counts at that time. `health` subtracts these
+    /// counts, because other managers may already have used the shared pool.
     before: (Pid, Vec<Summary>),
     names: Arc<[String]>,
     counts: Arc<Counts>,
@@ -57,12 +58,13 @@ impl Engine {
         Ok(Self { pool, before, names, counts: Arc::clone(&counters.0) })
     }
 
-    /// Performs an operation in this thread, and logs what was noticed about the masters.
+    /// Runs an operation in the current thread, releasing the GIL while waiting, and then logs any server events.
     fn perform(&self, py: Python<'_>, operation: &Operation) -> PyResult<()> {
         let pool = self.pool.current();
         let native = &operation.native;
         let caller = Caller::current(py, pool)?;
-        // A signal handler may raise in the logger. That must not prevent a release.
+        // A signal handler may raise inside the logger. The exception aborts an acquisition, but must not prevent a
+        // release.
         let mut error = debug_log::sync(py).err();
         if let Some(error) = error.take_if(|_| native.request().is_some()) {
             return Err(error);
@@ -70,8 +72,8 @@ impl Engine {
         native.begin(pool);
         let ended = match greenlets::cooperative_select(py)? {
             None => py.detach(|| run(pool, native, DEFAULT_TIMEOUT, blocking::host_waker, caller.detached())),
-            // Do not wait for another thread's session: other greenlets, and threads that want the interpreter, would
-            // wait, too.
+            // Don't wait for another thread's session, which would also block other greenlets and any thread that needs
+            // the GIL.
             Some(select) => {
                 let wait = waiting::chained(|sources, timeout| caller.through(&select, sources, timeout));
                 run(pool, native, Duration::ZERO, || None, wait)
@@ -89,7 +91,8 @@ impl Engine {
         operation.native.outcome(&self.names, &self.counts)
     }
 
-    /// For each master: the last failure, unless it has answered since, and the numbers of errors and of timeouts.
+    /// Returns `(last_failure, errors, timeouts)` for each server. `last_failure` is `None` if the server has responded
+    /// since, or has never failed.
     fn health(&self) -> Vec<(Option<String>, u64, u64)> {
         let (pid, before) = &self.before;
         let before = if *pid == getpid() { before.as_slice() } else { &[] };
@@ -116,18 +119,18 @@ impl Engine {
         self.pool.current().set_seeds(server, &nodes);
     }
 
-    /// Keeps no idle connections from now on, unless another engine shares them. Operations still work.
+    /// Stops keeping idle connections, unless another engine shares them. Operations still work afterwards.
     fn close(&self) {
         self.pool.close();
     }
 
-    /// Identifies the masters. Engines of the same process that share sessions have the same number.
+    /// The connection pool's ID. Engines in one process that share sessions have the same ID.
     #[getter]
     fn pool_id(&self) -> u64 {
         self.pool.current().id().0
     }
 
-    /// Makes a lease of the grant of an operation, and gives it its first hold.
+    /// Creates a lease from a successful acquisition, with `hold` as the first hold.
     fn lease(&self, py: Python<'_>, operation: &Operation, hold: &Hold) -> PyResult<Py<LeaseState>> {
         let lease = LeaseState::of(py, operation, hold.id, Arc::clone(self.pool.current()), Arc::clone(&self.counts))?;
         let lease = Py::new(py, lease)?;
@@ -135,13 +138,14 @@ impl Engine {
         Ok(lease)
     }
 
-    /// Logs what was noticed about the masters since the last call.
+    /// Logs the server events recorded since the last call.
     fn write_log(&self, py: Python<'_>) -> PyResult<()> {
         debug_log::write_all(py, self.pool.current().event_log())
     }
 }
 
-/// Runs an operation in this thread, or in the driver while it waits for a lock. See [`ProcessPool::perform`].
+/// Runs an operation in the current thread, or on the driver if the operation is waiting for a lock. See
+/// [`ProcessPool::perform`].
 fn run(
     pool: &Arc<ProcessPool>,
     native: &Arc<NativeOperation>,
@@ -158,15 +162,15 @@ fn run(
     }
 }
 
-/// Drops what belongs to the parent process, in a child that was just forked.
+/// Discards the state inherited from the parent process. Call this in the child right after a fork.
 #[pyfunction]
 pub(super) fn forget_parents() {
     pool_cache::forget_parents();
     driver::forget_parents();
 }
 
-/// Closes the connections to masters that no engine uses any more. With `used_too`, later engines share nothing with
-/// the present ones.
+/// Closes the cached connections that no engine uses. With `used_too`, engines created later also share nothing with
+/// existing engines.
 #[pyfunction]
 #[pyo3(signature = (*, used_too = false))]
 pub(super) fn close_unused(py: Python<'_>, used_too: bool) {

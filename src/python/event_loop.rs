@@ -1,5 +1,5 @@
-//! `_redlock.LoopSession`: the part of the asyncio host that is in Rust. The other part is in `_asyncio/loop_host.py`: it has the
-//! event loop watch one descriptor and one deadline.
+//! `_redlock.LoopSession`: the Rust half of the asyncio host. The Python half, `_asyncio/loop_host.py`, registers one
+//! descriptor and one timer with the event loop.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -24,10 +24,10 @@ use crate::python::engine::Engine;
 use crate::python::operation::{NativeOperation, Operation};
 use crate::runtime::{Source, lock};
 
-/// If a turn is late by more than this, the event loop was busy with something else.
+/// A turn that is later than this counts as an event loop stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// One session of one event loop, and the operations in progress on it.
+/// An event loop's session: one connection to each server, and the operations in progress on those connections.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct LoopSession {
     pool: Arc<ProcessPool>,
@@ -38,20 +38,20 @@ pub(super) struct LoopSession {
 struct State {
     session: Session,
     finished: Arc<Mutex<Finished>>,
-    /// The operations in progress, and what cancels each of them.
+    /// The operations in progress by ID, each with a cancellation sender. The sender is taken on cancellation.
     running: HashMap<u64, (Arc<NativeOperation>, Option<oneshot::Sender<()>>)>,
     last_operation: u64,
     last_turn: Instant,
     due: Option<Instant>,
-    /// It is made with the first connection, if there are descriptors left.
+    /// Created with the first connection. Stays `None` while the process is out of file descriptors.
     poller: Option<Poller>,
 }
 
-/// The operations that have ended, and whether they have panicked.
+/// The ID of each finished operation, and whether the operation panicked.
 type Finished = Vec<(u64, bool)>;
 
-/// The operations that have ended and whether they have panicked, the calls for delegates, the descriptor that the loop
-/// is to watch, the seconds until the next turn, and whether there is something to log.
+/// The result of a turn: the finished operations, the calls for delegates, the descriptor to watch, the seconds until
+/// the next turn, and whether there is anything to log.
 type Report = (Finished, Vec<ClientCall>, Option<RawFd>, Option<f64>, bool);
 
 #[pymethods]
@@ -72,7 +72,7 @@ impl LoopSession {
         let new = State { last_operation: state.last_operation, ..State::new(&self.pool, &self.outbox) };
         let old = std::mem::replace(&mut *state, new);
         drop(state);
-        drop(old); // without the mutex: this may call Python
+        drop(old); // outside the mutex, because dropping may call into Python
     }
 
     fn start(&self, py: Python<'_>, operation: &Operation, delegate: Option<Py<PyAny>>) -> PyResult<u64> {
@@ -111,15 +111,16 @@ impl LoopSession {
 }
 
 impl LoopSession {
-    /// Whether this is a forked child. It must not send anything on the connections of its parent. If it leaves the
-    /// parent's loop by an exception, the loop runs once more, to end its tasks.
+    /// Returns whether this session was inherited across a fork. The child must not send anything on the parent's
+    /// connections, but can still get here: when an exception unwinds the inherited event loop, the loop runs once more
+    /// to cancel the remaining tasks.
     fn is_inherited(&self) -> bool {
         !self.pool.is_current()
     }
 }
 
-/// The event loop was closed. The operations in progress are cancelled, and the releases are sent, but their answers
-/// are not waited for. The driver sends the locks that masters still have to get.
+/// Runs when the event loop is closed. Cancels the operations in progress and sends their releases without waiting for
+/// replies. Pending backfills are handed to the driver.
 impl Drop for LoopSession {
     fn drop(&mut self) {
         if !self.is_inherited() {
@@ -171,15 +172,15 @@ impl State {
         number
     }
 
-    /// Cancels an operation, unless it has ended.
+    /// Cancels an operation. Does nothing if the operation has finished.
     fn cancel(&mut self, operation: u64) {
         if let Some(cancel) = self.running.get_mut(&operation).and_then(|(_, cancel)| cancel.take()) {
             _ = cancel.send(());
         }
     }
 
-    /// Answers that have arrived are read first. When the loop was busy for long, deadlines have passed, too, but an
-    /// answer that is there comes before its deadline.
+    /// Runs the session until all tasks are blocked. Replies are read before deadlines are checked, so a reply that
+    /// arrived during an event loop stall does not count as a timeout.
     fn turn(&mut self) -> (Finished, Option<RawFd>, Option<f64>) {
         self.session.handle().end_wait();
         let anything = self.poller.as_mut().is_some_and(Poller::read_events);
@@ -201,7 +202,7 @@ impl State {
 
     fn watch(&mut self, sources: &[Arc<Source>]) -> Option<RawFd> {
         if self.poller.is_none() && !sources.is_empty() {
-            // If it cannot be made, the next turn tries again.
+            // On failure, the next turn retries.
             self.poller = Poller::new().ok();
         }
         let poller = self.poller.as_mut()?;
@@ -210,7 +211,7 @@ impl State {
     }
 
     fn abandon(&mut self) {
-        // Each operation is cancelled when its sender is dropped.
+        // Dropping the senders cancels the operations.
         let operations: Vec<_> = self.running.drain().map(|(_, (native, _))| native).collect();
         self.session.handle().deferrals().clear();
         self.session.turn();

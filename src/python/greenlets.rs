@@ -1,9 +1,9 @@
-//! Decides whether a wait must yield to other greenlets, from the monkey patches that gevent or eventlet applied.
+//! Decides whether a wait must yield to other greenlets, based on the monkey patches applied by gevent or eventlet.
 //!
 //! Any patch counts: a program that patches only `socket` still has greenlets that hold locks while others wait. The
 //! wait uses the library's own `select` module, which is cooperative whether or not the standard one is patched.
 //!
-//! Nothing here runs Python bytecode once that module is imported, so no signal handler can raise before a release.
+//! Once that module is imported, nothing here runs Python bytecode, so no signal handler can raise before a release.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,15 +16,15 @@ use crate::python::owner;
 /// Whether Python threads were greenlets at the last call to [`cooperative_select`].
 static ARE_THREADS_PATCHED: AtomicBool = AtomicBool::new(false);
 
-/// Whether a new Python thread would be a greenlet, which only runs in the native thread that starts it.
+/// Returns whether a new Python thread would be a greenlet, and so could run only in the starting native thread.
 pub(super) fn are_threads_patched() -> bool {
     ARE_THREADS_PATCHED.load(Ordering::Relaxed)
 }
 
 /// Returns the `select` module to wait with, or `None` if the wait may block the current native thread.
 ///
-/// A native thread without a hub has no other greenlets, so it blocks unless it may have to run patched threads.
-/// Starting a hub there would be unsafe: at exit, Python unwinds a daemon thread that wakes up, Rust frames included.
+/// A native thread without a hub has no other greenlets and may block, unless threads are patched. Starting a hub in
+/// such a thread would be unsafe: at exit, Python unwinds any daemon thread that wakes up, Rust frames included.
 pub(super) fn cooperative_select<'py>(py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
     let modules = owner::globals(py)?.modules.bind(py);
     let attribute = |module: &Bound<'py, PyString>, name| match modules.get_item(module)? {
@@ -33,7 +33,7 @@ pub(super) fn cooperative_select<'py>(py: Python<'py>) -> PyResult<Option<Bound<
     };
     let patches = |module, name| PyResult::Ok(attribute(module, name)?.filter(|all| all.len().is_ok_and(|n| n > 0)));
 
-    // If a library no longer has the private name that reveals its hub, assume that there is one.
+    // Hub detection relies on private names. If a library no longer has the name, assume that there is a hub.
     let (select, are_threads_patched, has_hub) =
         if let Some(patches) = patches(intern!(py, "gevent.monkey"), intern!(py, "saved"))? {
             let get_hub = attribute(intern!(py, "gevent.hub"), intern!(py, "_get_hub"))?;

@@ -1,17 +1,18 @@
-//! `_redlock.Hold` and `_redlock.Slot`: who holds a lease, and which lease a mutex has.
+//! `_redlock.Hold` and `_redlock.Slot`: track who holds a lease, and which lease belongs to a mutex.
 //!
-//! Each `with` block and each call of `acquire` has one hold on a lease. A lease has several holds only if a reentrant
-//! mutex is entered again, and it is released with its last hold. Each method changes the state in one step, so no
-//! signal handler and no other thread sees half of a change.
+//! Each `with` block and each `acquire()` call has one hold on a lease. A lease has several holds only when a reentrant
+//! mutex is reentered, and is released when the last hold ends. Every method changes state atomically, so signal
+//! handlers and other threads never see a partial update.
 //!
-//! - Callers that share a mutex wait in the engine like any others. If one acquires the lock while the mutex still has
-//!   a lease, that lease is lost. If only `with` blocks hold the lost lease, the caller becomes their *successor*,
-//!   because each block ends its own hold. `release()` and a manual `__exit__` cannot name a hold, so after `acquire()`
-//!   or a manual `__enter__`, the caller releases its lock again and waits until the lost hold ends.
-//! - Code that runs for a lost block never sees a successor's lease: see [`Slot::lease`].
-//! - Letting go is one step in Rust. For a block, it happens before any Python code in which a signal handler could
-//!   raise. If the holder has not sent the release 200 ms later, the driver does. A block also ends if its event loop
-//!   is closed.
+//! - Callers that share a mutex wait in the engine like any other callers. If one acquires the lock while the mutex
+//!   still has a lease, that older lease is lost. If only `with` blocks hold the lost lease, the caller becomes their
+//!   *successor*, which is safe because each block ends only its own hold. `release()` and a manual `__exit__`
+//!   cannot identify a hold, so if the lost lease came from `acquire()` or a manual `__enter__`, the caller releases
+//!   the new lock and waits for the lost hold to end.
+//! - Code running on behalf of a lost block never sees a successor's lease: see [`Slot::lease`].
+//! - Ending a hold is a single native step. For a block, that step precedes any Python code in which a signal handler
+//!   could raise. If the holder has not sent the release within 200 ms, the driver does. A block's
+//!   hold also ends when its event loop is closed.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,14 +26,16 @@ use crate::python::operation::Operation;
 use crate::python::owner::{ContextToken, Record, Runner};
 use crate::runtime::lock;
 
-/// The hold of one block or of one call of `acquire`. It exists before its lease, so an exception can always undo it.
+/// The hold of one `with` block or `acquire()` call on a lease. Created before the lease, so that exception handlers
+/// can always undo the acquisition.
 #[pyclass(frozen, weakref, module = "redlock._redlock")]
 pub(super) struct Hold {
     pub(super) id: HoldId,
+    /// The lease being held. Set on acquisition or reentry, and cleared when the hold ends.
     state: Mutex<Option<Py<LeaseState>>>,
-    /// The `Lease` or `AsyncLease` of that state. It lives as long as the block.
+    /// The `Lease` or `AsyncLease` that wraps `state`. Set by `keep`, to keep the object alive for the whole block.
     lease: Mutex<Option<Py<PyAny>>>,
-    /// The address of the lock or lease whose `__exit__` knows this hold, or 0.
+    /// The address of the lock or lease whose `__exit__` is bound to this hold. Set on entry, and reset to 0 on exit.
     paired_with: AtomicUsize,
 }
 
@@ -45,7 +48,7 @@ impl Hold {
         Self { id, state: Mutex::default(), lease: Mutex::default(), paired_with: AtomicUsize::new(0) }
     }
 
-    /// The newest hold of a lease.
+    /// Returns the newest hold on `lease`, or `None` if there is none.
     #[staticmethod]
     pub(super) fn last_of(lease: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         let state: Py<LeaseState> = lease.getattr(intern!(lease.py(), "_state"))?.extract()?;
@@ -68,7 +71,7 @@ impl Hold {
         let _old = lock(&self.lease).replace(lease);
     }
 
-    /// Takes the place of the last hold of a call of `acquire`. Returns `false` if there is none.
+    /// Replaces the lease's newest `acquire()` hold with this hold. Returns `false` if there is no such hold.
     fn take_over(&self, state: Py<LeaseState>) -> bool {
         let replace = |holds: &mut Vec<HoldId>| holds.iter_mut().rfind(|id| !id.is_block).map(|id| *id = self.id);
         let is_taken = state.get().with_holds(replace).flatten().is_some();
@@ -76,13 +79,13 @@ impl Hold {
         is_taken
     }
 
-    /// Ends this hold. Returns the release of its lease, if no hold is left and no release has ended.
+    /// Ends this hold. Returns the lease's release operation if no holds remain and no earlier release has finished.
     pub(super) fn end(&self, py: Python<'_>) -> Option<Operation> {
         let state = lock(&self.state).take()?;
         state.get().end_holds(py, |id| *id == self.id)
     }
 
-    /// Ends a hold that its caller did not get, so `min_hold` does not apply. It can then be used again.
+    /// Ends a hold whose acquisition never reached the caller, ignoring `min_hold`. The hold can then be reused.
     fn undo(&self, py: Python<'_>) -> Option<Operation> {
         let state = lock(&self.state).as_ref()?.clone_ref(py);
         if state.get().with_holds(|holds| *holds == [self.id])? {
@@ -101,7 +104,7 @@ impl Hold {
         *lock(&self.state) = Some(state);
     }
 
-    /// Its lease and the state of that, while its block runs.
+    /// Returns the lease object and the lease state, or `None` unless the block is open.
     pub(super) fn held(&self, py: Python<'_>) -> Option<(Py<PyAny>, Py<LeaseState>)> {
         Some((lock(&self.lease).as_ref()?.clone_ref(py), lock(&self.state).as_ref()?.clone_ref(py)))
     }
@@ -110,22 +113,23 @@ impl Hold {
         self.paired_with.store(owner.as_ptr().addr(), Ordering::Relaxed);
     }
 
-    /// Returns whether `owner` was entered for this hold, once.
+    /// Clears the pairing, and returns whether this hold was paired with `owner`.
     pub(super) fn unpair_from(&self, owner: &Bound<'_, PyAny>) -> bool {
         self.paired_with.swap(0, Ordering::Relaxed) == owner.as_ptr().addr()
     }
 }
 
-/// The leases of a mutex that have a hold. All but the newest are lost, and only blocks hold them.
+/// The leases of one mutex that still have a hold. All but the newest are lost, and are held only by `with` blocks.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Slot {
     is_reentrant: bool,
-    /// The oldest first. Those without a hold are removed when one is added.
+    /// Oldest first. `claim` adds entries, and removes those that no longer have a hold.
     occupants: Mutex<Vec<Py<Occupant>>>,
     /// Identifies this mutex in the [`Record`] of a context.
     id: Arc<()>,
 }
 
+/// One lease in a [`Slot`].
 #[pyclass(frozen, module = "redlock._redlock")]
 struct Occupant {
     /// The `Lease` or `AsyncLease`.
@@ -133,7 +137,7 @@ struct Occupant {
     state: Py<LeaseState>,
     /// Whether a manual call to `__enter__` acquired the lease.
     is_manual: bool,
-    /// The context that has acquired the lease, if the mutex is reentrant.
+    /// The context that acquired the lease. `None` unless the mutex is reentrant.
     context: Option<ContextToken>,
 }
 
@@ -150,15 +154,16 @@ impl Occupant {
         self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
     }
 
-    /// Whether the lease has ended, and only `with` blocks hold it.
+    /// Returns whether a successor may claim the slot: the lease has ended, and only `with` blocks still hold the
+    /// lease.
     fn makes_way(&self) -> bool {
         let state = self.state.get();
         let has_only_blocks = || state.with_holds(|holds| holds.iter().all(|id| id.is_block)) != Some(false);
         !self.is_manual && state.end_reason().is_some() && has_only_blocks()
     }
 
-    /// Whether the caller may enter again. Several callers can share a thread, as the requests of a web server do in a
-    /// pool of threads, and tasks can share a context. So both must be the same.
+    /// Returns whether the caller may reenter. Both the runner and the context must match, because callers can share a
+    /// thread (as requests do in a web server's thread pool) and tasks can share a context.
     fn is_owned_by_caller(&self, py: Python<'_>) -> PyResult<bool> {
         let Some(context) = &self.context else { return Ok(false) };
         Ok(self.state.get().owner.runner == Runner::current(py)? && context.is_current(py)?)
@@ -173,7 +178,8 @@ impl Slot {
     }
 
     /// The lease that the caller entered or inherited; `None` if that was a lost block that has exited. Any other
-    /// caller sees the oldest lease that has a hold, because a plain thread may be working for an open lost block.
+    /// caller sees the oldest lease with a hold, because a plain thread may be working for a lost block that is still
+    /// open.
     #[getter]
     fn lease(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let occupants = self.held(py);
@@ -188,7 +194,8 @@ impl Slot {
         Ok(occupants.first().map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
-    /// The lease that keeps the caller out. The caller's own lost block does, since both would have the same context.
+    /// The lease that keeps the caller out, or `None`. The caller's own lost block counts, because the old and new
+    /// leases would share a context.
     #[getter]
     fn occupant(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let found =
@@ -196,7 +203,8 @@ impl Slot {
         Ok(found.map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
-    /// Puts a lease that was just granted here. Returns `false` if another one does not make way.
+    /// Adds a newly acquired lease. Returns `false` if an existing lease is still valid or is held outside a `with`
+    /// block.
     fn claim(&self, py: Python<'_>, lease: Py<PyAny>, state: Py<LeaseState>, hold: &Hold) -> PyResult<bool> {
         _ = state.get().owner.slot.set(Arc::downgrade(&self.id));
         let context = self.is_reentrant.then(|| ContextToken::current(py)).transpose()?;
@@ -205,12 +213,12 @@ impl Slot {
         let ended: Vec<_> = occupants.extract_if(.., |other| !other.get().is_held()).collect();
         let is_free = occupants.iter().all(|other| other.get().makes_way());
         occupants.extend(is_free.then(|| occupant.clone_ref(py)));
-        drop(occupants); // first, since the end of a lease may run Python code
+        drop(occupants); // unlock first, because dropping a lease may run Python code
         drop(ended);
         Ok(is_free)
     }
 
-    /// Adds a hold to the lease and returns that, if the caller may enter again.
+    /// Adds `hold` to the caller's lease and returns the lease, or returns `None` if the caller may not reenter.
     fn reenter(&self, py: Python<'_>, hold: &Hold) -> PyResult<Option<Py<PyAny>>> {
         let Some(occupant) = self.find(py, |occupant| occupant.is_owned_by_caller(py))? else { return Ok(None) };
         let occupant = occupant.get();
@@ -222,7 +230,8 @@ impl Slot {
         Ok(Some(occupant.lease.clone_ref(py)))
     }
 
-    /// Ends the hold of the last call of `acquire`. Returns its lease, and the result of [`Hold::end`].
+    /// Ends the hold of the latest `acquire()` call. Returns the lease and, as [`Hold::end`] does, the release
+    /// operation. Raises `RuntimeError` if the caller has no such hold to release.
     fn prepare_release(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
         let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
         let occupant = self.own_or_newest(py)?.ok_or_else(|| refusal("it is not held"))?;
@@ -247,23 +256,23 @@ impl Slot {
 }
 
 impl Slot {
-    /// The lease that a manual call to `__exit__` releases.
+    /// Returns the lease that a manual `__exit__` call releases.
     pub(super) fn lease_to_exit(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         Ok(self.own_or_newest(py)?.map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
-    /// The occupant that the caller acquired, or else the only one that another caller can release.
+    /// Returns the occupant that the caller acquired, or else the newest, the only one that another caller can release.
     fn own_or_newest(&self, py: Python<'_>) -> PyResult<Option<Py<Occupant>>> {
         let own = self.find(py, |occupant| occupant.state.get().owner.is_current(py))?;
         Ok(own.or_else(|| self.held(py).pop()))
     }
 
-    /// The occupants that have a hold, the oldest first.
+    /// Returns the occupants that have a hold, oldest first.
     fn held(&self, py: Python<'_>) -> Vec<Py<Occupant>> {
         lock(&self.occupants).iter().filter(|each| each.get().is_held()).map(|each| each.clone_ref(py)).collect()
     }
 
-    /// The oldest occupant that has a hold, and that `is_wanted`.
+    /// Returns the oldest occupant that has a hold and satisfies `is_wanted`.
     fn find(&self, py: Python<'_>, is_wanted: impl Fn(&Occupant) -> PyResult<bool>) -> PyResult<Option<Py<Occupant>>> {
         for occupant in self.held(py) {
             if is_wanted(occupant.get())? {

@@ -1,4 +1,4 @@
-//! `_redlock.Latch`: a one-time event for threads and greenlets.
+//! `_redlock.Latch`: a one-shot event for threads and greenlets.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use tokio::sync::SetOnce;
 use crate::host::pool::Pool;
 use crate::python::waiting;
 
-/// A pool without masters, whose sessions only wait.
+/// A pool with no masters, whose sessions are used only for waiting.
 static POOL: LazyLock<Pool> = LazyLock::new(Pool::default);
 
-/// An event that is set once. Unlike with `threading.Event`, a signal handler may set it at any time, and a greenlet
-/// that waits for it yields even if `threading` is not monkey-patched.
+/// A one-shot event. Unlike `threading.Event`, a latch is safe to open from a signal handler, and a waiting greenlet
+/// yields even if `threading` is not monkey-patched.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Latch(Arc<SetOnce<()>>);
 

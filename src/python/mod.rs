@@ -1,4 +1,4 @@
-//! The Python binding. It converts arguments and results, and detaches from the interpreter while a host waits.
+//! The Python binding. Converts arguments and results, and releases the GIL while a host waits.
 
 mod arguments;
 mod block;
@@ -25,7 +25,7 @@ use crate::clock::{BootClock, Clock};
 use crate::wire::script;
 use pyo3::prelude::*;
 
-/// The Rust engine of `redlock`. It is private: the public names are in the package.
+/// The Rust engine behind `redlock`. This module is private: import the public API from `redlock`.
 #[pymodule(gil_used = false)]
 mod _redlock {
     #[pymodule_export]
@@ -55,25 +55,26 @@ mod _redlock {
         steps::Steps,
     };
 
-    /// The time now in seconds, on the clock of the deadlines.
+    /// Returns the time in seconds on the monotonic clock used for deadlines, which keeps running during system
+    /// suspend.
     #[pyfunction]
     fn now() -> f64 {
         BootClock.now().since_zero().as_secs_f64()
     }
 
-    /// How many of `masters` must agree.
+    /// Returns the size of a majority of `masters` servers: `masters // 2 + 1`.
     #[pyfunction]
     const fn majority(masters: usize) -> usize {
         crate::quorum::majority(masters)
     }
 
-    /// Whether this error of a server or a proxy passes by itself.
+    /// Returns whether an error message from a server or proxy describes a transient error.
     #[pyfunction]
     fn is_transient(error: &str) -> bool {
         crate::error::Error::reply(&error).is_transient()
     }
 
-    /// A new random key, which proves who holds a lock.
+    /// Returns a new random lock value, which identifies the holder of a lock.
     #[pyfunction]
     fn random_key() -> crate::key::Key {
         crate::key::generate(|bytes| crate::runtime::Effects::fill_random(&crate::host::System::default(), bytes))

@@ -1,4 +1,4 @@
-//! `_redlock.Options`: the options of a mutex or a semaphore. They check themselves when they are made.
+//! `_redlock.Options`: the options of a mutex or semaphore, validated on construction.
 
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ const NAMES: &str = "ttl, timeout, renew, min_hold, max_hold, fencing, owner, on
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
-/// A renewed lease has no use for a TTL this long. So a plain number from here on was meant as milliseconds.
+/// A renewed lease never needs a TTL this long, so a plain number this large was probably meant as milliseconds.
 const SUSPICIOUS_TTL: Duration = Duration::from_secs(1000);
 
-/// In bytes. An owner is a label, such as a host and a process, and each server keeps it.
+/// The maximum length of `owner` in bytes. The owner is a short label, such as a host and process, stored on every
+/// server.
 const MAX_OWNER: usize = 256;
 
-/// `redlock.Redlock.mutex` documents the fields.
+/// Validated lock options. See `redlock.Redlock.mutex` for their meanings.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct Options {
     pub(super) ttl: Duration,
@@ -31,7 +32,7 @@ pub(super) struct Options {
     pub(super) max_hold: Option<Duration>,
     #[pyo3(get)]
     pub(super) fencing: bool,
-    /// Empty if there is none.
+    /// The UTF-8 owner label. Empty if the caller gave none.
     pub(super) owner: Vec<u8>,
     #[pyo3(get)]
     on_lost: Option<Py<PyAny>>,
@@ -87,7 +88,7 @@ impl Options {
         this.check_together().map(|()| this)
     }
 
-    /// Whether the engine has to change the TTL of a lock after its grant.
+    /// Whether the engine must change the lock's TTL after acquisition, for renewal or for `min_hold`.
     #[getter]
     const fn changes_ttl(&self) -> bool {
         self.renew || self.min_hold.is_some()

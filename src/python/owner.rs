@@ -1,8 +1,8 @@
 //! Records which caller acquired a lease: a thread, task or greenlet, and a `contextvars` context.
 //!
-//! Each context has a [`Record`] of the leases it acquired. A copy of the context, such as a child task's, inherits
-//! the record. The acquiring context forgets a lease with its last hold. A copy remembers a lost block for as long as
-//! the mutex exists, so code that outlives the block never sees a later lease.
+//! Each context has a [`Record`] of the leases acquired there. A copy of the context, such as a child task's, inherits
+//! the record. The acquiring context drops a lease from the record when the last hold ends. A copy keeps the entry of a
+//! lost block for as long as the mutex exists, so code that outlives the block never sees a later lease.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -69,13 +69,13 @@ impl Record {
     }
 }
 
-/// What runs the caller's code.
+/// The thread, task or greenlet that runs the caller's code.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Runner {
     Thread(ThreadId),
-    /// An asyncio task, by its address.
+    /// An asyncio task, identified by address.
     Task(usize),
-    /// A greenlet, by its address.
+    /// A greenlet, identified by address.
     Greenlet(usize),
 }
 
@@ -100,7 +100,7 @@ impl Runner {
     }
 }
 
-/// The caller that acquired a lease. Does not keep the lease or its mutex alive.
+/// The caller that acquired a lease. Does not keep the lease or the mutex alive.
 pub(super) struct Owner {
     pub(super) runner: Runner,
     thread: ThreadId,
@@ -138,27 +138,29 @@ impl Owner {
         self.may_be_lost.load(Relaxed)
     }
 
-    /// Whether this is the current caller. The requests of a web server share threads, but not contexts.
+    /// Returns whether this owner is the current caller. Checks the context too, because web requests share threads but
+    /// not contexts.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
         let is_recorded = Record::get(py)?.iter().any(|owner| std::ptr::eq(&raw const **owner, self));
         Ok(is_recorded && self.runner == Runner::current(py)?)
     }
 
-    /// Whether this caller seems unable to go on while the current one waits. `blocks` says whether that wait blocks
-    /// the thread. This only decides about a warning.
+    /// Returns whether this owner appears unable to make progress while the current caller waits. `blocks` is whether
+    /// that wait blocks the thread. Used only to decide whether to warn.
     pub(super) fn is_held_up(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {
         let is_same_thread = self.thread == thread::current().id();
         Ok(match (self.runner, Runner::current(py)?) {
-            // It is the current caller, or has called it in a copy of its context.
+            // The owner is the current caller, or invoked the current caller in a copied context.
             (own, current) if own == current => self.is_current(py)?,
-            (Runner::Thread(_), Runner::Task(_)) => is_same_thread, // it runs the event loop
+            (Runner::Thread(_), Runner::Task(_)) => is_same_thread, // the owner runs the event loop
             (Runner::Task(_), _) => is_same_thread && blocks,
             _ => false,
         })
     }
 }
 
-/// Identifies a context, and not its copies. Python accepts a `contextvars.Token` only in the context that made it.
+/// Identifies one context, as distinct from any copies. Relies on Python accepting a `contextvars.Token` only in the
+/// context that created the token.
 pub(super) struct ContextToken(Mutex<Py<PyAny>>);
 
 impl ContextToken {
@@ -166,7 +168,8 @@ impl ContextToken {
         Ok(Self(Mutex::new(globals(py)?.context.call_method1(py, intern!(py, "set"), (true,))?)))
     }
 
-    /// Only the runner that created this token may call this, because each call replaces the token.
+    /// Returns whether the token belongs to the current context. Only the runner that created the token may call this
+    /// method, because each call replaces the token.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
         let (variable, token) = (&globals(py)?.context, lock(&self.0).clone_ref(py));
         match variable.call_method1(py, intern!(py, "reset"), (&token,)) {

@@ -1,4 +1,4 @@
-//! `_redlock.LockSpec`: the names and the options of a lock object, checked once for all its acquisitions.
+//! `_redlock.LockSpec`: the names and options of a lock object, validated once and reused for every acquisition.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,16 +15,19 @@ use crate::python::arguments::{Object, Settings, encode, lock_name, shown, whole
 use crate::python::operation::{LeaseTerms, Operation, request};
 use crate::python::options::Options;
 
-/// The longest pause of a reader that polls, whatever its `retry_delay` is. Its gate stops all writers meanwhile.
+/// The maximum retry delay of a polling reader, regardless of `retry_delay`. The reader's gate blocks all writers in
+/// the meantime.
 const MAX_READER_PAUSE: Duration = Duration::from_millis(200);
 
+/// The validated names and options of a lock object.
 #[pyclass(frozen, module = "redlock._redlock")]
 pub(super) struct LockSpec {
-    /// The caller's own objects for the names, and for the permits of a semaphore that has several.
+    /// The lock names as the caller passed them.
     #[pyo3(get)]
     resources: Vec<Py<PyAny>>,
+    /// The permit names of a semaphore with several permits; otherwise empty.
     permits: Vec<Py<PyAny>>,
-    /// The permits, or else the names, without the manager's prefix.
+    /// The encoded permit names, or else the encoded lock names, without the manager's prefix.
     encoded: Vec<Vec<u8>>,
     role: Option<Role>,
     grant_ttl: Ttl,
@@ -67,7 +70,7 @@ impl LockSpec {
         Ok(Self { resources, permits, encoded, role, grant_ttl: ttl, terms, fencing: options.fencing, owner })
     }
 
-    /// The operation that takes the lock. `open_reads` are the names of the read blocks around the caller.
+    /// Returns an operation that acquires the lock. `open_reads` has the names of the read blocks enclosing the caller.
     #[expect(clippy::needless_pass_by_value, reason = "PyO3 extracts a Vec")]
     fn acquisition(&self, manager: Object<'_, '_>, timeout: f64, open_reads: Vec<Vec<u8>>) -> PyResult<Operation> {
         let py = manager.py();
@@ -96,7 +99,8 @@ impl LockSpec {
     }
 }
 
-/// The names of a mutex, which has one name or a list. A tuple looks like one name in several parts, and is refused.
+/// Validates the `name` argument of a mutex: one name, or a list of names. Rejects a tuple, which could be mistaken for
+/// a single compound name.
 fn resources_of(name: Object<'_, '_>) -> PyResult<Vec<Py<PyAny>>> {
     let mistake = if let Ok(names) = name.cast::<PyList>() {
         return names.iter().map(|each| lock_name(&each).map(Bound::unbind)).collect();

@@ -1,6 +1,6 @@
-//! `_redlock.Steps`: an operation with a delegate, in a thread. Python makes the calls between two steps.
+//! `_redlock.Steps`: runs a delegated operation in a thread, returning to Python between steps for the client calls.
 //!
-//! The caller's code must not run below a Rust frame: at exit, Python ends a daemon thread by unwinding its stack.
+//! User code must not run below a Rust frame: at shutdown, Python terminates a daemon thread by unwinding its stack.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,10 +20,11 @@ use crate::python::operation::Operation;
 use crate::python::waiting::Caller;
 use crate::runtime::lock;
 
-/// An operation in progress, and the session that it has borrowed.
+/// A delegated operation in progress, whose client calls are made by the current thread.
 #[pyclass(module = "redlock._redlock")]
 pub(super) struct Steps {
     pool: Arc<ProcessPool>,
+    /// The session borrowed from the pool. Taken when the operation finishes.
     session: Mutex<Option<Session>>,
     outbox: Arc<Outbox>,
     cancel: Option<oneshot::Sender<()>>,
@@ -85,7 +86,7 @@ impl Steps {
     }
 
     fn cancel(&mut self) -> bool {
-        // In a forked child, or after a panic, the operation cannot be continued.
+        // The operation cannot continue in a forked child or after a panic.
         let goes_on = self.pool.is_current() && !self.session.is_poisoned();
         self.cancel.take_if(|_| goes_on).map(|cancel| cancel.send(()));
         goes_on

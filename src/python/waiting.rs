@@ -1,4 +1,4 @@
-//! How a Python thread waits: with `poll(2)`, or through the `select` module of gevent or eventlet.
+//! Blocking waits for Python threads, using `poll(2)` or the `select` module of gevent or eventlet.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -22,28 +22,28 @@ use crate::os::getpid;
 use crate::python::{credentials, debug_log, greenlets};
 use crate::runtime::{Descriptor, Source};
 
-/// The longest wait of the thread that runs signal handlers, on Windows. There, Ctrl-C only makes a note for the
-/// interpreter, and ends no wait.
+/// On Windows, the longest uninterrupted wait in the thread that runs signal handlers. Ctrl-C there only sets a flag in
+/// the interpreter, and does not interrupt a wait.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The thread that has imported this module. It is nearly always the one that runs signal handlers.
+/// The thread that imported this module, which is nearly always the thread that runs signal handlers.
 static IMPORTER: OnceLock<ThreadId> = OnceLock::new();
 
-/// The caller of an operation, and whether exceptions may interrupt it.
+/// The caller of an operation, and whether exceptions may interrupt the caller's waits.
 #[derive(Clone, Copy)]
 pub(super) struct Caller<'a> {
-    /// The pool of the process that called.
+    /// The pool of the calling process.
     pub(super) pool: &'a Arc<ProcessPool>,
-    /// Whether signal handlers and exceptions are looked for. They are not while the interpreter shuts down and runs
-    /// destructors: nothing else could raise an exception then, and it is impossible to return to an interpreter that
-    /// is about to end.
+    /// Whether waits check for signals and asynchronous exceptions. `false` for destructors that run during interpreter
+    /// shutdown: nothing can raise an exception then, and reattaching to a finalizing interpreter is impossible.
     is_interruptible: bool,
 }
 
-/// A function that does nothing, and `sys.is_finalizing`. They are looked up while the interpreter can still do that.
+/// A no-op Python function, and `sys.is_finalizing`. Set by [`prepare`] at import, because lookups fail during
+/// shutdown.
 static TOOLS: PyOnceLock<(Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
 
-/// Looks up what is needed from the interpreter later.
+/// Records the importing thread, and caches the Python objects that later waits need.
 pub(super) fn prepare(py: Python<'_>) -> PyResult<()> {
     IMPORTER.get_or_init(|| thread::current().id());
     let make = || -> PyResult<_> {
@@ -63,8 +63,8 @@ impl<'a> Caller<'a> {
         Ok(Self { pool, is_interruptible: !is_finalizing })
     }
 
-    /// Runs signal handlers, and raises what they raise. Also raises an exception that another thread has set for this
-    /// one: the interpreter does that when it runs a function. Fails in a forked child, too.
+    /// Runs pending signal handlers and propagates their exceptions. Also raises any asynchronous exception set by
+    /// another thread, which the interpreter delivers when running a Python function. Fails in a forked child.
     fn check(self, py: Python<'_>) -> PyResult<()> {
         if self.is_interruptible {
             debug_log::write_overdue(py, self.pool.event_log())?;
@@ -83,12 +83,12 @@ impl<'a> Caller<'a> {
         Err(PyRuntimeError::new_err("forked in the middle of a call, which goes on in the parent process alone"))
     }
 
-    /// Does the same as [`Self::check`], for a thread that is detached from the interpreter.
+    /// Like [`Self::check`], for a thread that has released the GIL.
     fn check_detached(self) -> PyResult<()> {
         if !self.is_interruptible {
             return Ok(());
         }
-        // If there is no interpreter, the process is about to end, and nothing in Python may be touched any more.
+        // If attaching fails, the process is exiting and no Python object may be touched, so park forever.
         Python::try_attach(|py| self.check(py)).unwrap_or_else(|| {
             loop {
                 thread::park();
@@ -103,12 +103,12 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Waits while detached from the interpreter. A signal interrupts the wait, and its handlers run at once. See
-    /// [`blocking::attentive`] for those that arrive just before the wait.
+    /// Returns a wait function for a thread that has released the GIL. A signal interrupts the wait, and the handlers
+    /// run immediately. See [`blocking::attentive`] for signals that arrive just before the wait.
     pub(super) fn detached(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
         let needs_checks = cfg!(windows) && IMPORTER.get() == Some(&thread::current().id());
         let longest = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
-        // An operation that ends after a long wait returns to the interpreter, which must still exist.
+        // After a long wait, check that the interpreter still exists before returning to Python.
         chained(blocking::attentive(
             longest,
             move |sources, timeout| self.wait(sources, timeout),
@@ -116,8 +116,8 @@ impl<'a> Caller<'a> {
         ))
     }
 
-    /// Waits through `select`, attached to the interpreter. Greenlets share one thread, and would mix up what the
-    /// binding keeps for each attached thread.
+    /// Waits using a cooperative `select` module, without detaching from the interpreter. Greenlets share one native
+    /// thread, so detaching would corrupt the binding's per-thread attachment state.
     pub(super) fn through(self, select: &Bound<'_, PyAny>, sources: &[Arc<Source>], timeout: Duration) -> PyResult<()> {
         debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
@@ -126,8 +126,8 @@ impl<'a> Caller<'a> {
             Some(any) => (vec![any.as_raw_fd()], vec![]),
             None => (numbers(sources, Source::wants_read), numbers(sources, Source::wants_write)),
         };
-        // gevent's `select` refuses descriptors from 1024 on, so use its `poll`. eventlet has no such limit, and no
-        // `poll`.
+        // gevent's `select` rejects descriptors of 1024 and above, so use gevent's `poll`. eventlet has no such limit,
+        // and no `poll`.
         if let Some(poll) = select.getattr_opt("poll")?.filter(|poll| !poll.is_instance_of::<PyCFunction>()) {
             let poller = poll.call0()?;
             for fd in reading.iter().chain(&writing) {
@@ -145,7 +145,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// Does the same as `wait`. Each exception has the one before it as its context, since only the last one is raised.
+/// Wraps `wait` so that each exception has the previous one as `__context__`, because only the last one is raised.
 pub(super) fn chained(
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
@@ -159,7 +159,7 @@ pub(super) fn chained(
     }
 }
 
-/// Returns the exception to raise if there may be two: the second. As in Python, it has the first one as its context.
+/// Returns the exception to raise: `second` if present, with `first` as `__context__` as in Python, or else `first`.
 pub(super) fn last(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) -> Option<PyErr> {
     let Some(second) = second else { return first };
     if let Some(first) = first {
@@ -197,11 +197,11 @@ fn numbers(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<Raw
     sources.iter().filter(|source| wanted(source)).map(|source| source.socket().as_raw_fd()).collect()
 }
 
-/// Returns one descriptor that is readable when any source is ready. `None` if the system has no such descriptors, or
-/// none is left.
+/// Returns a single descriptor that is readable when any source is ready. Returns `None` if the platform lacks epoll or
+/// the process is out of descriptors.
 ///
-/// eventlet's `select` switches to its caller once for each descriptor that is ready. At the second switch, the caller
-/// may already wait for something else.
+/// eventlet's `select` switches to the calling greenlet once per ready descriptor. By the second switch, that greenlet
+/// may already be waiting for something else.
 #[cfg(target_os = "linux")]
 fn one_for_all(sources: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
     use rustix::event::epoll::{CreateFlags, EventData, EventFlags, add, create};
