@@ -1,1 +1,1 @@
-"""From a connection list to the engine, and the calls of clients that the engine cannot replace."""
+"""Turns a connection list into an engine, and calls the clients that the engine cannot replace."""

@@ -1,4 +1,4 @@
-"""From a connection list to the engine. Plain URLs and dicts are read here, and everything else by redis-py."""
+"""Builds an engine from a connection list. Plain URLs and dicts are parsed here; redis-py parses everything else."""
 
 import copy
 import functools
@@ -23,31 +23,31 @@ _PLAIN_URL = re.compile(
     re.ASCII,
 )
 _PLAIN_TYPES = {"host": (str,), "port": (int, str), "db": (int, str, type(None)), "password": (str, type(None))}
-# The defaults of redis-py 8.
+# redis-py 8's defaults.
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 _MAX_CONNECTIONS = 100
 
 
 @functools.cache
 def redis_py() -> Any:
-    """Return the package :mod:`redlock._clients.redis_py`, which imports redis-py."""
+    """Import and return :mod:`redlock._clients.redis_py`, which in turn imports redis-py."""
     return import_module("redlock._clients.redis_py")
 
 
 def split_urls(text: str) -> list[str]:
-    """Return the URLs in a text. A comma separates only before a scheme, since a Sentinel URL has commas itself."""
+    """Split ``text`` into URLs. A comma is a separator only before a scheme, because Sentinel URLs contain commas."""
     return [url for each in re.split(r"\s|,(?=[\w+]+://)", text) if (url := each.strip(","))]
 
 
 def with_hostname_check(url: str) -> str:
-    """Have the name in the certificate checked, unless the URL says otherwise. redis-py 5 does not do so by default."""
+    """Enable TLS hostname verification unless the URL opts out. redis-py 5 does not verify hostnames by default."""
     if not re.match("(redis|valkey)s[:+]", url) or re.search("[?&](ssl_check_hostname=|ssl_cert_reqs=none)", url):
         return url
     return f"{url}{'&' if '?' in url else '?'}ssl_check_hostname=true"
 
 
 def _plain_endpoint(item: object) -> Endpoint | None:
-    """Return the endpoint of an item with only an address and a login, or ``None`` if redis-py must read it."""
+    """Return the endpoint for an item with only an address and credentials, or ``None`` if redis-py is needed."""
     settings: Mapping[str, Any]
     if isinstance(item, str) and not isinstance(item, UrlWithOptions) and (url := _PLAIN_URL.fullmatch(item)):
         settings = {name: value for name, value in url.groupdict().items() if value}
@@ -71,26 +71,26 @@ def _plain_endpoint(item: object) -> Endpoint | None:
 
 
 class Servers:
-    """The servers of a manager, for as long as its clients stay the same.
+    """A manager's servers and engine. Replaced when the manager's clients change.
 
     Args:
-        found: for each server its endpoint, or why the engine cannot connect to it.
-        clients: their clients; ``None`` for plain items whose clients were not needed yet.
-        counters: the manager's.
+        found: each server's endpoint, or the reason why the engine cannot connect natively.
+        clients: each server's client, or ``None`` if all items are plain and no clients have been needed yet.
+        counters: the manager's statistics.
         guards: the result of :func:`~redlock._core.checks.guards`.
 
     Attributes:
-        engine: decides for all servers.
-        names: their names in logs.
-        clusters: the node managers of redis-py's cluster clients, by the index of their server.
-        delegated: the indexes of the servers whose clients have methods or settings of their own.
-        logins: the users and passwords in the clients' settings, to notice a change.
+        engine: the engine that runs operations on all servers, native or delegated.
+        names: the server names used in logs.
+        clusters: the node managers of redis-py cluster clients, by server index.
+        delegated: the indexes of the servers with a custom client or an unsupported setting.
+        logins: a snapshot of the usernames and passwords in the clients' settings, used to detect changes.
         providers: the credential providers.
-        scope: equal for all managers of this process whose locks are known to exclude each other.
-        world: what they share if they are in memory; otherwise ``None``.
+        scope: a value that compares equal for all managers in this process known to honor each other's locks.
+        world: the shared state of in-memory servers, or ``None`` for other servers.
 
     Raises:
-        Warning: guards for servers whose clients must be called.
+        Warning: a guard is enabled, but a server is delegated.
     """
 
     clients: Any
@@ -111,7 +111,7 @@ class Servers:
         self.counters = counters
         self.delegated = [index for index, each in enumerate(found) if isinstance(each, Delegation)]
         self.world = world_of(clients or ())
-        self._guards = NO_GUARDS if self.world else guards  # servers in memory never restart
+        self._guards = NO_GUARDS if self.world else guards  # in-memory servers never restart
         if self.delegated and self._guards != NO_GUARDS:
             raise Warning(
                 "restart_guard and min_replicas need servers given as URLs, dicts or plain clients, "
@@ -133,15 +133,15 @@ class Servers:
     def of_clients(
         cls, clients: Collection[Any], counters: Counters, guards: Guards, async_items: Sequence[Item] = ()
     ) -> "Servers":
-        """Return the servers of these clients. An asyncio manager also passes its connection list.
+        """Create the servers for ``clients``. An asyncio manager also passes the connection list as ``async_items``.
 
         Raises:
-            Warning: with these settings, no server can be reached.
+            Warning: a client's settings are invalid.
         """
         found = [redis_py().endpoint_of(*each) for each in itertools.zip_longest(clients, async_items)]
         servers = cls(found, clients, counters, guards)
         for index in () if servers.world else servers.delegated:
-            # It is a warning for plain clients and in a mixed list, where callers may not expect it.
+            # Warn about an unsupported setting or a mixed list, where the caller may not expect delegation.
             is_expected = len(servers.delegated) == len(found) and not found[index].is_setting
             text = "the engine does not support a setting of %s, so its own methods and timeouts are used: %s"
             level = logging.INFO if is_expected else logging.WARNING
@@ -150,10 +150,10 @@ class Servers:
 
     @classmethod
     def of_items(cls, items: Sequence[Item], counters: Counters, guards: Guards, *, is_async: bool) -> "Servers":
-        """Return the servers of a connection list.
+        """Create the servers for a connection list.
 
         Raises:
-            Warning: an item cannot be used, or two are the same database, which would have two votes.
+            Warning: an item is invalid, or two items refer to the same database, which would then vote twice.
         """
         plain = [endpoint for endpoint in map(_plain_endpoint, items) if endpoint]
         may_be_patched = "redis" in sys.modules or "redis" in vars(sys.modules["redlock"])
@@ -172,13 +172,13 @@ class Servers:
         return servers
 
     def reopened(self) -> "Servers":
-        """Return the same servers with a new engine, which keeps its connections again."""
+        """Return a copy with a new engine, which keeps idle connections open again after ``close``."""
         twin = copy.copy(self)
         twin.engine = Engine(self._endpoints, self.counters, self._guards)
         return twin
 
     def update_seeds(self) -> None:
-        """Tell the engine which nodes the cluster clients know. All others may have left since its last call."""
+        """Pass the cluster clients' current nodes to the engine, whose known nodes may all have left the cluster."""
         for index, nodes in self.clusters.items():
             known = (nodes.startup_nodes | nodes.nodes_cache).values()
             self.engine.set_seeds(index, [(node.host, int(node.port)) for node in known])
@@ -187,7 +187,7 @@ class Servers:
         return [each for index, each in enumerate(values) if index not in self.delegated]
 
     def adopt(self, clients: Collection[Any] | None) -> None:
-        """Note the clients and their logins. For plain items, they are made late."""
+        """Store the clients and snapshot their credentials. Clients for plain items are created lazily."""
         self.clients, self.snapshot = copy.copy(clients), _NO_REDIS_PY
         settings = [redis_py().live_settings(each) for each in self._native(clients or ())]
         self.logins = tuple((each, name, each.get(name)) for each in settings for name in ("username", "password"))
@@ -195,13 +195,13 @@ class Servers:
         self.providers = [redis_py().SharedProvider.of(each) for each in providers]
 
     def is_patched(self) -> bool:
-        """Whether a method of redis-py is replaced now. None is, for as long as ``snapshot`` is unchanged."""
+        """Return whether a redis-py method is patched. A ``False`` result holds while ``snapshot`` is unchanged."""
         snapshot = redis_py().method_snapshot(self._native(self.clients or ()))
         self.snapshot = snapshot or self.snapshot
         return not snapshot
 
     def all_delegated(self, clients: Collection[Any]) -> "Servers":
-        """Return the same servers, of which all are asked through these clients."""
+        """Return a variant of these servers in which every server is delegated to ``clients``."""
         if len(self.delegated) == len(clients):
             return self
         if not self._all_delegated:

@@ -1,7 +1,7 @@
-"""Everything that needs redis-py: how it reads a connection list, and whether a test has patched it.
+"""Everything that depends on redis-py: parsing a connection list, and detecting patches applied by tests.
 
-Only :mod:`redlock._clients.servers` and the command import this, and only if they have to: redis-py takes long to
-import.
+redis-py is slow to import, so only :mod:`redlock._clients.servers` and the CLI import this package, and only when
+needed.
 """
 
 from redlock._clients.redis_py.clients import (

@@ -1,10 +1,10 @@
-"""Reads a connection list: each item becomes a redis-py client, and its settings become an endpoint of the engine.
+"""Parses a connection list: each item becomes a redis-py client, whose settings become an engine endpoint.
 
-redis-py itself reads URLs and mappings, so callers can use its options, and replace its classes in their tests.
+URLs and mappings are parsed by redis-py, so callers can use any redis-py option and patch redis-py classes in tests.
 
-redis-py has no URLs for Sentinel. This package accepts
-``redis+sentinel://[user:password@]host:port,host:port/service[/db][?options]``, with redis-py's options. The login and
-the options are for the master; ``sentinel_username`` and ``sentinel_password`` are for the sentinels.
+redis-py has no URL format for Sentinel. This package accepts
+``redis+sentinel://[user:password@]host:port,host:port/service[/db][?options]``, with redis-py's options. The
+credentials and options apply to the master; ``sentinel_username`` and ``sentinel_password`` apply to the sentinels.
 ``rediss+sentinel://`` uses TLS for both.
 """
 
@@ -34,20 +34,20 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 _LIBRARIES = frozenset({"redis", "valkey"})
-# The methods that tests replace, in one client or in a class.
+# The methods that tests patch, on a client instance or on a class.
 PATCHABLE = ("set", "eval", "execute_command")
-# What a lock's commands go through. The engine replaces a subclass only if it overrides none of these.
+# The attributes involved in sending lock commands. The engine replaces a subclass only if none is overridden.
 _CALLED = frozenset({
     *PATCHABLE, "get", "pttl", "_eval", "_execute_command", "_send_command_parse_response", "parse_response",
     "on_connect", "connection_pool", "__getattribute__",
 })  # fmt: skip
 
-# Packages that trace calls by wrappers around redis-py's methods. A wrapper that is made with `wrapt` looks like the
-# method itself, so its package does not matter.
+# Tracing packages that wrap redis-py's methods. Wrappers built with `wrapt` look like the original method, so their
+# packages need not be listed.
 _TRACERS = frozenset({"ddtrace", "elasticapm", "newrelic", "opentelemetry", "sentry_sdk"})
 
-# Settings of redis-py that change nothing that a server receives, so the engine ignores them. (Text that utf-8 cannot
-# encode is refused before it is sent.)
+# redis-py settings that do not affect what the server receives, and that the engine therefore ignores. (Strings that
+# cannot be encoded as UTF-8 are rejected before sending.)
 _LOCAL_SETTINGS = frozenset({
     "encoding_errors",
     "retry", "retry_on_timeout", "retry_on_error", "socket_read_size", "parser_class",
@@ -63,19 +63,19 @@ _SENTINEL_URL = re.compile(
     r"(?P<scheme>rediss?)[+]sentinel://(?:(?P<login>[^/?#]*)@)?(?P<hosts>[^/?#@]+)/(?P<service>[^/?#]+)"
     r"(?:/(?P<db>[0-9]*))?(?P<query>[?].*)?"
 )
-# A separator before another scheme, between hosts, or after the database. redis-py would ignore the rest.
+# Matches a separator before another scheme, between hosts, or after the database. redis-py would ignore the rest.
 _SEVERAL_URLS = re.compile(
     r"\S[\s,;|]+(redis|valkey|unix)[+\w]*://|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*)?[\s,;|]+[^\s,;|?#@][^@]*$"
 )
 _QUOTED = re.compile(r"""(?<!\w)(['"])(.*)\1(?!\w)""", re.DOTALL)
 _OPTIONS = frozenset(redis.connection.URL_QUERY_ARGUMENT_PARSERS)
-# redis-py has no type annotations for this.
+# These have no type annotations in redis-py.
 _parse_url: Any = redis.connection.parse_url
 _sentinel: Any = redis.sentinel.Sentinel
 
 
 class NotNativeError(Exception):
-    """The engine cannot replace a client. The text says why, without the values of settings."""
+    """The engine cannot replace a client. The message gives the reason, but never the value of a setting."""
 
     def __init__(self, reason: str, *, is_setting: bool = False) -> None:
         super().__init__(reason)
@@ -83,7 +83,7 @@ class NotNativeError(Exception):
 
 
 def redis_module() -> Any:
-    """Return redis-py, or the module that a test has set as `redlock.redis`."""
+    """Return the redis-py module, or the replacement that a test has assigned to ``redlock.redis``."""
     return vars(sys.modules["redlock"]).get("redis", redis)
 
 
@@ -96,10 +96,10 @@ def connect(items: Iterable[S], make: Callable[[S], SupportsSetEval]) -> list[Su
     Args:
         items: URLs (str or bytes), mappings of ``redis.StrictRedis`` arguments, or clients, which are returned
             unchanged.
-        make: makes the client for one item.
+        make: the function that creates the client for one item.
 
     Raises:
-        Warning: an item cannot be used. The text is redis-py's, without passwords.
+        Warning: an item is invalid. The message is redis-py's, with passwords masked.
         TypeError: ``items`` is not iterable.
     """
     return [_or_warning(make, item, _secrets_of(item)) for item in items]
@@ -110,12 +110,12 @@ def client(item: Item, kind: Any = None, from_url: Callable[..., Any] | None = N
 
     Args:
         item: an item of a connection list.
-        kind: the class for mappings; ``None``: ``redis.StrictRedis``.
-        from_url: the function for URLs; ``None``: ``redis.StrictRedis.from_url``.
+        kind: the client class for mappings. Defaults to ``redis.StrictRedis``.
+        from_url: the client factory for URLs. Defaults to ``redis.StrictRedis.from_url``.
 
     Raises:
-        TypeError: the item is neither a URL nor a mapping nor a client.
-        Exception: any error of redis-py.
+        TypeError: the item is not a URL, a mapping or a client.
+        Exception: any error raised by redis-py.
     """
     if isinstance(item, bytes):
         item = item.decode()
@@ -143,12 +143,12 @@ def _mapping_client(settings: Mapping[str, Any], kind: Any) -> SupportsSetEval:
     if settings.get("connection_pool") or not _is_library(type(made)):
         return made
     if settings.get("protocol"):
-        live_settings(made)["protocol"] = str(settings["protocol"])  # a string, as from a URL, is never the default
+        live_settings(made)["protocol"] = str(settings["protocol"])  # as from a URL: a string never equals the default
     return _with_own_pool(made)
 
 
 def _with_own_pool(made: SupportsSetEval) -> SupportsSetEval:
-    """Note that no other client uses this client's pool, so that ``close`` disconnects it. redis-py 5.0.0 does not."""
+    """Mark the client as owning its pool, so that ``close`` disconnects the pool. redis-py 5.0.0 omits this flag."""
     if _is_library(type(made)):
         vars(made).setdefault("auto_close_connection_pool", True)
     return made
@@ -166,7 +166,7 @@ def _with_shared_provider(settings: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _redis_py_url(url: str) -> str:
-    """Return the URL with the scheme that redis-py knows."""
+    """Rewrite the scheme of ``url`` to one that redis-py accepts."""
     return re.sub("^redis[+]unix://", "unix://", re.sub("^valkey", "redis", url))
 
 
@@ -174,7 +174,7 @@ def _redis_py_url(url: str) -> str:
 
 
 def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
-    """Return ``make(source)``. Like redlock-py, raise a Warning for every error, but without secrets in its text."""
+    """Return ``make(source)``. Like redlock-py, convert any error to a ``Warning``, but with secrets masked."""
     try:
         return make(source)
     except NotNativeError:
@@ -182,14 +182,14 @@ def _or_warning(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
         text = str(error)
         if type(error) is ValueError and isinstance(source, (str, bytes)):
-            # Any part of a URL that cannot be read may be a password. Only the name of an option may be quoted.
+            # Any part of a malformed URL may be a password, so mask all quoted text except option names.
             text = _QUOTED.sub(lambda found: found[0] if found[2] in _OPTIONS else "***", text)
-    # Raise outside the `except` block. The error may quote a password, and would be the Warning's context.
+    # Raise outside the `except` block, so that the original error, which may quote a password, is not chained.
     raise Warning(_masked(text, secrets))
 
 
 def error_text(server: Any, error: Exception) -> str:
-    """Return the text of a client's error without its password, which a server may echo in its reply to the login."""
+    """Return a client error's message without the password, which a server may echo in reply to ``AUTH``."""
     if type(error).__name__ == "AuthenticationError":
         return "authentication failed: the password was not accepted"
     return _masked(str(error).partition(", with args beginning with")[0], _secrets_of(live_settings(server)))
@@ -202,7 +202,7 @@ def _masked(text: str, secrets: set[str]) -> str:
 
 
 def _secrets_of(item: object) -> set[str]:
-    """Return the texts that no error may contain: passwords, and the parts of a URL's login, which urllib may quote."""
+    """Return the strings to mask in errors: passwords, and the parts of a URL's userinfo, which urllib may quote."""
     if isinstance(item, bytes):
         item = item.decode(errors="replace")
     if isinstance(item, str):
@@ -213,9 +213,9 @@ def _secrets_of(item: object) -> set[str]:
         )  # as urllib sees it
         return {piece for text in pieces for piece in (text, unquote(text)) if piece}
     if isinstance(item, Mapping):
-        # After a question mark in a password, redis-py takes the rest of the login for an option.
+        # If a password contains a question mark, redis-py parses the rest of the userinfo as an option.
         misread = {str(name) for name, value in item.items() if isinstance(value, str) and "@" in value} - _HONOURED
-        # After a wrong separator, the option `password` is a part of another option.
+        # After a mistyped separator, the `password` option ends up inside another option.
         texts = [text for pair in item.items() for text in pair if isinstance(text, str)]
         misread |= {text for text in texts if re.search(r"password\W", text)}
         return misread | {str(value) for name, value in item.items() if value and "password" in str(name)}
@@ -230,10 +230,10 @@ def _is_sentinel_url(text: str) -> bool:
 
 
 def _sentinel_client(url: str, given: Mapping[str, Any]) -> SupportsSetEval:
-    """Return redis-py's client for a master behind Sentinel.
+    """Return a redis-py client for a master behind Sentinel.
 
     Raises:
-        ValueError: the URL has another form. The text does not quote it, since it may contain a password.
+        ValueError: the URL is malformed. The message omits the URL, which may contain a password.
     """
     found = _SENTINEL_URL.fullmatch(url)
     if not found:
@@ -249,7 +249,7 @@ def _sentinel_client(url: str, given: Mapping[str, Any]) -> SupportsSetEval:
     places = [urlsplit(f"//{host}") for host in hosts.split(",")]
     if not all(place.hostname for place in places):
         raise ValueError("a sentinel URL names a host before each comma")
-    # The sentinels have the master's options for sockets and TLS, but a login of their own.
+    # The sentinels share the master's socket and TLS options, but have separate credentials.
     theirs = {name: value for name, value in options.items() if name.startswith(("socket_", "ssl"))}
     theirs |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
     sentinel = _sentinel([(place.hostname, place.port or _SENTINEL_PORT) for place in places], sentinel_kwargs=theirs)
@@ -261,12 +261,12 @@ def _sentinel_client(url: str, given: Mapping[str, Any]) -> SupportsSetEval:
 
 
 def readable_client(item: Any) -> Any:
-    """Return a client for one item of an asyncio manager, from which the engine can read the settings."""
+    """Return a client from which the engine can read the settings, for one item of an asyncio manager."""
     return item if _is_async(item) and not is_pipeline(item) else client(item)
 
 
 def async_client(item: Item) -> Any:
-    """Return the asyncio client for one item, whose methods will be called.
+    """Return the asyncio client for one item of a delegated server.
 
     Raises:
         TypeError: the item is a synchronous client or a Sentinel URL.
@@ -299,16 +299,16 @@ def _is_async(item: object) -> bool:
 
 
 def is_redis_py(method: object, depth: int = 4) -> bool:
-    """Whether a method is redis-py's or valkey-py's own, or the wrapper of a tracing library around it.
+    """Return whether ``method`` is an original redis-py or valkey-py method, or a tracing wrapper around one.
 
-    Such a wrapper changes nothing that the servers receive, so the engine may ignore it.
+    Tracing wrappers do not affect what the servers receive, so the engine may bypass them.
     """
     package = str(getattr(method, "__globals__", {}).get("__name__", "")).partition(".")[0]
     if package not in _TRACERS:
         return package in _LIBRARIES
     inner = [getattr(method, "__wrapped__", None)]
     for cell in getattr(method, "__closure__", None) or ():
-        with contextlib.suppress(ValueError):  # it is empty
+        with contextlib.suppress(ValueError):  # the cell is empty
             inner.append(cell.cell_contents)
     return depth > 0 and any(callable(each) and is_redis_py(each, depth - 1) for each in inner)
 
@@ -316,16 +316,16 @@ def is_redis_py(method: object, depth: int = 4) -> bool:
 # -- from clients to endpoints -----------------------------------------------------------------------------------------
 
 
-Connection: TypeAlias = Any  # redis-py's attributes differ from version to version
+Connection: TypeAlias = Any  # redis-py's attributes vary between versions
 
-# The settings of redis-py connections that endpoints support.
+# The redis-py connection settings that endpoints support.
 _HONOURED = frozenset({
     "host", "port", "path", "db", "username", "password", "credential_provider", "client_name", "protocol",
     "socket_timeout", "socket_connect_timeout", "socket_keepalive", "socket_keepalive_options", "health_check_interval",
     "ssl_keyfile", "ssl_certfile", "ssl_cert_reqs", "ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_check_hostname",
     "ssl_min_version", "ssl_include_verify_flags", "ssl_exclude_verify_flags", "connection_pool",
 })  # fmt: skip
-# For these settings, the engine supports only these values.
+# Settings for which the engine supports only the listed values.
 _ONLY_AS = {"encoding": ("utf-8", "utf8", "UTF-8")}
 _TCP_OPTIONS = {
     getattr(socket, option): option
@@ -335,7 +335,7 @@ _TCP_OPTIONS = {
 _DEFAULTS = parameters_of(redis.connection.AbstractConnection.__init__)
 
 _CERT_REQS = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
-# The flags that `ssl.create_default_context` sets, which redis-py calls, and the flags that the engine supports.
+# The flags set by `ssl.create_default_context`, which redis-py calls, and the flags that the engine supports.
 _VERIFY_FLAGS = (
     ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN if sys.version_info >= (3, 13) else ssl.VerifyFlags(0)
 )
@@ -344,12 +344,12 @@ _TLS_VERSIONS = {ssl.TLSVersion.TLSv1_2: "1.2", ssl.TLSVersion.TLSv1_3: "1.3"}
 
 
 def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endpoint | Delegation:
-    """Return the endpoint of one redis-py client, or why the engine cannot replace the client.
+    """Return the endpoint for a redis-py client, or the reason why the engine cannot replace the client.
 
-    ``async_item`` is the item of an asyncio manager from which the client was made.
+    For an asyncio manager, ``async_item`` is the connection list item from which the client was created.
 
     Raises:
-        Warning: with these settings, no server can be reached.
+        Warning: the client's settings are invalid.
     """
     try:
         connection = _connection(server)
@@ -360,13 +360,13 @@ def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endp
 
 
 def delegated_endpoint(server: object) -> Endpoint:
-    """Return the endpoint of a client whose methods are called."""
-    settings: object = live_settings(server)  # a test double may have anything there
+    """Return the endpoint for a delegated client."""
+    settings: object = live_settings(server)  # on a mock, this can be any object
     return Endpoint.delegated(name_of(server), settings.get("socket_timeout") if isinstance(settings, dict) else None)
 
 
 def name_of(server: object) -> str:
-    """Return a server's name for logs: its address and database if they are known, and never a login."""
+    """Return a server's name for logs: the address and database if known, and never any credentials."""
     if isinstance(server, InMemory):
         return server.name
     pool: Any = getattr(server, "connection_pool", None)
@@ -380,15 +380,15 @@ def name_of(server: object) -> str:
 
 
 def _is_library(kind: object) -> bool:
-    """Whether this is a class of redis-py or valkey-py."""
+    """Return whether ``kind`` is a class defined by redis-py or valkey-py."""
     return isinstance(kind, type) and kind.__module__.partition(".")[0] in _LIBRARIES
 
 
 def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
-    """Return the class of a client's connections, and their arguments.
+    """Return a client's connection class and connection arguments.
 
     Raises:
-        NotNativeError: the caller's code takes part in making connections.
+        NotNativeError: opening a connection would run user code.
     """
     if nodes := getattr(server, "nodes_manager", None):  # a cluster
         if nodes.address_remap or getattr(server, "user_on_connect_func", None):
@@ -406,20 +406,20 @@ def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
 
 
 def _connection(server: Any) -> Connection:
-    """Return a synchronous connection with a client's settings and its library's defaults. It never connects.
+    """Return an unopened synchronous connection with the client's settings and the client library's defaults.
 
     Raises:
-        NotNativeError: a command would run the caller's code, or the engine does not support a setting.
+        NotNativeError: a command would run user code, or the engine does not support a setting.
     """
     own, is_async = type(server), _is_async(server)
     overridden = {name for base in own.__mro__[:-1] if not _is_library(base) for name in vars(base)} & _CALLED
     if overridden or not any(map(_is_library, own.__mro__)):
         raise NotNativeError(f"it is a {own.__module__}.{own.__qualname__}")
     kind, settings = connection_settings(server)
-    # For synchronous clients, `Redlock` checks this before each call.
+    # For synchronous clients, `Redlock` checks for patches before each call instead.
     if is_async and not all(map(is_redis_py, (kind.connect, *(getattr(server, name) for name in PATCHABLE)))):
         raise NotNativeError("a method is patched")
-    # Leave out the local settings, since redis-py warns of some of them.
+    # Omit the local settings, because redis-py warns about some of them.
     settings = {option: value for option, value in settings.items() if option not in _LOCAL_SETTINGS}
     connection = _or_warning(lambda kind: kind(**settings), kind, _secrets_of(settings))
     for option, value in settings.items():
@@ -440,13 +440,13 @@ def _read(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoin
         **_place(server, connection),
         db=int(connection.db or 0),
         username=username,
-        password=password or ("" if username else None),  # redis-py logs in with an empty password then
+        password=password or ("" if username else None),  # redis-py sends an empty password in this case
         credentials=functools.partial(_ask_for_login, provider.get_credentials) if provider else None,
         current_login=functools.partial(_ask_for_login, current_login),
         credentials_id=id(provider),
         client_name=_text(connection.client_name),
         protocol=connection.protocol if _has_chosen_protocol(server, connection) else None,
-        # For redis-py, 0 means no timeout either.
+        # A timeout of 0 counts as unset.
         socket_timeout=_chosen("socket_timeout", connection) or None,
         socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
         health_check_interval=connection.health_check_interval or None,
@@ -472,7 +472,7 @@ def _default_protocol(client_class: Any) -> object:
 
 
 def _max_connections(server: Any) -> int | None:
-    """Return the limit of a client's pool. A cluster client has such a limit for each node."""
+    """Return the size limit of a client's connection pool. For a cluster client, the limit is per node."""
     if nodes := getattr(server, "nodes_manager", None):
         limit = server.connection_kwargs.get("max_connections") if _is_async(server) else None
         return limit or _max_connections(_node_client(nodes))
@@ -480,20 +480,20 @@ def _max_connections(server: Any) -> int | None:
 
 
 def _node_client(nodes: Any) -> Any:
-    """Return the client that a synchronous cluster client has for one of its nodes."""
+    """Return the per-node client of a synchronous cluster client's default node."""
     return getattr(nodes.default_node, "redis_connection", None) or getattr(
         nodes.default_node, "valkey_connection", None
     )
 
 
 def _chosen(name: str, connection: Connection) -> float | None:
-    """Return a timeout if the caller chose it. redis-py 8 has a default of five seconds, which counts as not chosen."""
+    """Return a timeout if the caller set one. redis-py 8's default of five seconds counts as unset."""
     value: float | None = getattr(connection, name)
     return None if value == _DEFAULTS[name].default else value
 
 
 def live_settings(server: Any) -> dict[str, Any]:
-    """Return the dict from which a client makes its connections. Applications write a new password into it."""
+    """Return the mutable dict from which a client opens connections. Applications rotate passwords by updating it."""
     settings: dict[str, Any] = getattr(getattr(server, "connection_pool", server), "connection_kwargs", {})
     return settings
 
@@ -503,21 +503,21 @@ def _login_in(settings: Mapping[str, Any]) -> tuple[object, object]:
 
 
 def _ask_for_login(get_login: Callable[[], Any], answer: Callable[[str | None, str | None, str | None], None]) -> None:
-    """Get the login for a new connection, and pass it to ``answer``.
+    """Fetch the credentials for a new connection, and pass them to the ``answer`` callback.
 
-    If the provider raises, only the type of the error is passed on, since its text may contain secrets.
+    If the provider raises, only the exception type is reported, because the message may contain secrets.
     """
     try:
         login = get_login()
         username, password = map(_text, (None, *login) if len(login) == 1 else login)
-    except BaseException as error:  # noqa: BLE001 - this is a thread of its own
+    except BaseException as error:  # noqa: BLE001 - nothing else in this thread would handle it
         answer(None, None, f"the credential provider raised {type(error).__qualname__}")
     else:
         answer(username, password, None)
 
 
 def _text(value: object) -> str | None:
-    """Return a part of a login as text, as redis-py sends it: it may be a number or bytes."""
+    """Convert a username, password or client name, which may be a number or bytes, to the text redis-py would send."""
     if isinstance(value, bytes):
         value = value.decode()
     if isinstance(value, (int, float)) and not isinstance(value, bool):
@@ -548,7 +548,7 @@ def _place(server: Any, connection: Connection) -> dict[str, Any]:
 
 
 def _service(pool: Any, master: Connection) -> dict[str, Any]:
-    """Return the arguments of an endpoint for a master behind Sentinel."""
+    """Return the endpoint arguments for a master behind Sentinel."""
     manager = pool.sentinel_manager
     if not (pool.is_master and _is_library(type(manager)) and is_redis_py(manager.discover_master)):
         raise NotNativeError("it has its own way to find its server")
@@ -556,7 +556,7 @@ def _service(pool: Any, master: Connection) -> dict[str, Any]:
         raise NotNativeError("its setting min_other_sentinels or force_master_ip", is_setting=True)
     sentinels = [_connection(each) for each in manager.sentinels]
     logins = {(_text(each.username), _text(each.password)) for each in sentinels}
-    # The engine has one login for all sentinels, and uses the master's TLS settings for them.
+    # The engine uses one set of credentials for all sentinels, and the master's TLS settings.
     if len(logins) != 1 or any(each.credential_provider or _tls(each) != _tls(master) for each in sentinels):
         raise NotNativeError("its setting sentinel_kwargs", is_setting=True)
     username, password = logins.pop()
@@ -586,7 +586,7 @@ def _tls(connection: Connection) -> dict[str, object] | None:
 
 
 def _default_trust() -> dict[str, object]:
-    """Return what ``SSLContext.load_default_certs`` loads. The files need not exist yet."""
+    """Return the trust store that ``SSLContext.load_default_certs`` would load. The files need not exist yet."""
     paths = ssl.get_default_verify_paths()
     stored: list[Any] = []
     for store in ("CA", "ROOT"):
@@ -605,7 +605,7 @@ def _default_trust() -> dict[str, object]:
 
 def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
     flags = _VERIFY_FLAGS
-    for flag in getattr(connection, "ssl_include_verify_flags", None) or ():  # older versions of redis-py have none
+    for flag in getattr(connection, "ssl_include_verify_flags", None) or ():  # missing in older redis-py versions
         flags |= flag
     for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
         flags &= ~flag

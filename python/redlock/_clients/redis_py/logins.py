@@ -1,4 +1,4 @@
-"""Gets the login for a new connection from a credential provider, without disturbing the application's own clients."""
+"""Fetches credentials for new connections from a credential provider, without disturbing the application's clients."""
 
 import asyncio
 import concurrent.futures
@@ -9,35 +9,35 @@ from weakref import WeakValueDictionary
 
 from redis.credentials import CredentialProvider
 
-# Seconds after which the last login is tried again if the event loop gives no new one. A renewal may be waiting for it.
+# Seconds to wait for new credentials from the event loop before reusing the last ones. A renewal may be waiting.
 LOOP_TIMEOUT = 0.25
 
 
 class SharedProvider(CredentialProvider):
-    """Stands in for the application's provider.
+    """A non-streaming proxy for the application's credential provider.
 
-    A streaming provider has one listener, which each new client of redis-py replaces. So the clients that this package
-    makes get this object, which does not stream.
+    A streaming provider has a single listener, which each new redis-py client replaces. Clients created by this package
+    get this proxy instead, so that the application's listener stays in place.
 
     Attributes:
-        loop: the event loop that has last used a manager with this provider.
+        loop: the event loop that most recently used a manager with this provider.
     """
 
     loop: asyncio.AbstractEventLoop | None = None
     _last: Any = None
-    _answer: concurrent.futures.Future[Any] | None = None  # to the latest question in the event loop
+    _answer: concurrent.futures.Future[Any] | None = None  # result of the latest request to the event loop
 
     def __init__(self, provider: Any) -> None:
         self._provider = provider
 
     @staticmethod
     def of(provider: Any) -> "SharedProvider":
-        """Return the one stand-in for this provider, so that its managers share their connections."""
+        """Return the unique proxy for ``provider``, so that managers with the same provider share connections."""
         is_shared = isinstance(provider, SharedProvider)
         return provider if is_shared else _SHARED.setdefault(id(provider), SharedProvider(provider))
 
     def get_credentials(self) -> Any:
-        """Ask the provider in this thread. If it has only an async method, run that in the event loop."""
+        """Call the provider in the current thread, or in the event loop if the provider is async-only."""
         provider = self._without_refresher()
         with contextlib.suppress(NotImplementedError):
             if hasattr(provider, "get_credentials"):
@@ -51,19 +51,22 @@ class SharedProvider(CredentialProvider):
             return self._last
 
     def late_credentials(self) -> Any:
-        """Wait for the event loop's answer, if it was asked: a server has refused what may be the previous login."""
+        """Wait for the result of the latest request to the event loop, or return ``(None, None)`` if there was none.
+
+        Called after a server rejects credentials that may have been stale.
+        """
         return self._answer.result() if self._answer else (None, None)
 
     async def get_credentials_async(self) -> Any:
-        """Ask the provider in the running event loop."""
+        """Call the provider in the running event loop."""
         self._last = await self._without_refresher().get_credentials_async()
         return self._last
 
     def _without_refresher(self) -> Any:
-        """Return the provider in a form that leaves it to the application's client to start refreshing tokens.
+        """Return the provider, or a copy that leaves starting the token refresher to the application's client.
 
-        redis-entraid starts its refresher at the first call, either for threads or for asyncio, and has no public way
-        to get a token without that.
+        redis-entraid starts a refresher, either for threads or for asyncio, on the first call, and has no public API
+        for getting a token without doing so.
         """
         if getattr(self._provider, "_is_streaming", None) is not False:
             return self._provider

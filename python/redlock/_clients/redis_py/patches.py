@@ -1,4 +1,4 @@
-"""Finds the parts of redis-py that a test has replaced. As in redlock-py, the replacements must be used."""
+"""Detects the parts of redis-py that a test has patched. As in redlock-py, such patches must take effect."""
 
 import operator
 from collections.abc import Collection
@@ -10,7 +10,7 @@ import redis.connection
 from redlock._clients.redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
 from redlock._core.types import Item, Snapshot, SupportsSetEval
 
-# The functions that read a URL or a dict.
+# The redis-py functions involved in parsing a URL or a dict.
 _READERS = operator.attrgetter(
     "client.Redis.__init__",
     "client.Redis.from_url",
@@ -22,20 +22,20 @@ _READERS = operator.attrgetter(
 
 
 def is_pristine() -> bool:
-    """Whether redis-py would read a URL or a dict with its own functions."""
+    """Return whether redis-py's functions for parsing a URL or a dict are all unpatched."""
     return redis_module().StrictRedis is redis.client.Redis and all(map(is_redis_py, _READERS(redis)))
 
 
 def pristine_client(item: Item) -> Any:
-    """Return the client for an item that was read before a test has replaced ``redis.StrictRedis``."""
+    """Create a real client for an item that was parsed before a test patched ``redis.StrictRedis``."""
     kind, pools = redis.client.Redis, redis.connection.ConnectionPool
     made: Any = client(item, kind, lambda url: kind(connection_pool=pools.from_url(url)))
-    made.auto_close_connection_pool = True  # as after `from_url`
+    made.auto_close_connection_pool = True  # as `from_url` does
     return made
 
 
 def method_snapshot(servers: Collection[SupportsSetEval]) -> Snapshot | None:
-    """Return the methods that a test may replace, in these clients or in their classes. ``None`` if it has done so."""
+    """Return a snapshot of the patchable methods on these clients and their classes, or ``None`` if any is patched."""
     clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
     connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
     shared = [(kind, name, getattr(kind, name)) for kind in clients for name in PATCHABLE]
