@@ -1,6 +1,6 @@
-"""Draw the figures of the documentation as SVG, into docs/img or into the directory that is given as an argument.
+"""Generate the documentation's SVG figures in docs/img, or in the directory given as an argument.
 
-This needs only the standard library. Its output is always the same, since a test compares it with the files.
+Only the standard library is needed. The output is deterministic, because a test compares it with the checked-in files.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import sys
 from html import escape
 from pathlib import Path
 
-# For light and for dark pages. Browsers apply the reader's choice inside images as well.
+# Each color has a light and a dark variant. Browsers apply the reader's color scheme inside images too.
 COLOURS = {
     "ink": ("#2b2b2b", "#e4e4e4"),
     "faint": ("#767676", "#a0a0a0"),
@@ -28,12 +28,12 @@ def _style() -> str:
 
 
 class Figure:
-    """A drawing. Coordinates have the units of its `width` and `height`.
+    """An SVG drawing. Coordinates are in the same units as `width` and `height`.
 
     Args:
         width: the width of the drawing.
         height: the height of the drawing.
-        title: a description for readers who cannot see it.
+        title: a description for screen readers.
     """
 
     def __init__(self, width: int, height: int, title: str) -> None:
@@ -45,7 +45,7 @@ class Figure:
         ]
 
     def text(self, x: float, y: float, words: str, color: str = INK, anchor: str = "start", size: int = 14) -> None:
-        """Draw text. Its base line begins, is centred or ends at the given point."""
+        """Draw text whose baseline is anchored at the given point."""
         self._parts.append(
             f'<text x="{x:g}" y="{y:g}" fill="{color}" text-anchor="{anchor}" font-size="{size}">{escape(words)}</text>'
         )
@@ -60,7 +60,7 @@ class Figure:
         )
 
     def arrow(self, x1: float, y1: float, x2: float, y2: float, color: str = INK) -> None:
-        """Draw a line with a head at its second point."""
+        """Draw an arrow from the first point to the second."""
         self.line(x1, y1, x2, y2, color)
         length = ((x2 - x1) ** 2 + (y2 - y1) ** 2) ** 0.5
         along, across = (x2 - x1) / length * 8, (y2 - y1) / length * 8
@@ -80,7 +80,7 @@ class Figure:
 
 def one_round() -> Figure:
     """Draw one round at five servers, one of which hangs."""
-    figure = Figure(760, 380, "One round: all servers are asked at once, three of five decide, one hangs")
+    figure = Figure(760, 380, "One round: five servers are contacted in parallel, three form a majority, one hangs")
     start, decided, end, client = 150, 340, 720, 60
     figure.text(20, client + 5, "client")
     figure.line(start - 20, client, end, client, INK)
@@ -95,11 +95,11 @@ def one_round() -> Figure:
             figure.arrow(back - 30, y, back, client, GOOD if back <= decided else FAINT)
             figure.text(back - 24, y - 5, reply, GOOD if back <= decided else FAINT, size=12)
         else:
-            figure.text(reached + 16, y - 5, "no answer", BAD, size=12)
+            figure.text(reached + 16, y - 5, "no reply", BAD, size=12)
     figure.line(start, 34, start, 340, dash="5 4")
     figure.line(decided, 34, decided, 340, GOOD, 2)
-    figure.text(20, 26, "read the clock, then send SET … NX PX ttl to all", size=13)
-    figure.text(decided + 6, 26, "a majority: the lock is held", GOOD, size=13)
+    figure.text(20, 26, "read the clock, then send SET … NX PX to all", size=13)
+    figure.text(decided + 6, 26, "majority reached: lock acquired", GOOD, size=13)
     bar = 318
     figure.box(start, bar, decided - start, 22, NOTE)
     figure.box(decided, bar, 320, 22, HELD)
@@ -120,19 +120,21 @@ def majorities() -> Figure:
         shared = name == "c"
         figure.box(x - 38, 72, 76, 46, HELD if index < 3 else NOTE, BAD if shared else FAINT)
         figure.text(x, 92, f"server {name}", anchor="middle", size=13)
-        figure.text(x, 110, "key of A" if index < 3 else "key of B", GOOD if index < 3 else INK, "middle", 12)
+        figure.text(x, 110, "held by A" if index < 3 else "held by B", GOOD if index < 3 else INK, "middle", 12)
     figure.line(112, 52, 418, 52, GOOD, 3)
-    figure.text(265, 42, "client A has 3 of 5, and holds the lock", GOOD, "middle")
+    figure.text(265, 42, "client A has 3 of 5 and holds the lock", GOOD, "middle")
     figure.line(342, 140, 648, 140, BAD, 3, "6 4")
-    figure.text(495, 164, "client B needs 3, but server c has refused", BAD, "middle")
+    figure.text(495, 164, "client B needs 3, but server c is held by A", BAD, "middle")
     return figure
 
 
 def lease() -> Figure:
-    """Draw a lease that is renewed, and lost in the end."""
-    figure = Figure(760, 280, "A lease is renewed at each third of its TTL, and given up before its validity ends")
+    """Draw a lease that is renewed twice and then lost."""
+    figure = Figure(
+        760, 280, "A lease is renewed after each third of its TTL, and reported lost before its validity ends"
+    )
     left, third, top = 60, 110, 60
-    figure.text(left, 30, "one renewal at each third of the TTL", INK)
+    figure.text(left, 30, "renewed after each third of the TTL", INK)
     for row in range(3):
         x, y = left + row * third, top + row * 34
         figure.box(x, y, 3 * third - 10, 20, HELD)
@@ -144,36 +146,36 @@ def lease() -> Figure:
     for tried in range(4):
         x = last + third + tried * 30
         figure.text(x, 190, "×", BAD, "middle", 18)
-    figure.text(last + third - 8, 170, "no majority answers", BAD, size=12)
+    figure.text(last + third - 8, 170, "renewals fail", BAD, size=12)
     figure.line(lost, 120, lost, 224, BAD, 2)
     figure.line(expires, 120, expires, 224, INK, 2)
     figure.text(lost - 6, 242, "lost is set, on_lost is called", BAD, "end", 13)
-    figure.text(expires, 262, "the validity ends", INK, "middle", 13)
+    figure.text(expires, 262, "validity ends", INK, "middle", 13)
     figure.line(left, 220, 720, 220, INK)
     figure.text(720, 212, "time", FAINT, "end", 12)
     return figure
 
 
 def pause() -> Figure:
-    """Draw a late write, which only a fencing token can prevent."""
-    figure = Figure(760, 260, "A holder that was paused past its validity writes late, and is refused by its token")
+    """Draw a stale write, which only a fencing token can prevent."""
+    figure = Figure(760, 260, "A holder is paused past its validity, and its stale write is rejected by token")
     rows = {"client A": 60, "client B": 120, "resource": 190}
     for name, y in rows.items():
         figure.text(20, y + 5, name)
         figure.line(110, y, 720, y)
     figure.box(130, 50, 190, 20, HELD)
-    figure.text(138, 64, "holds, token 41", GOOD, size=12)
+    figure.text(138, 64, "holds the lock, token 41", GOOD, size=12)
     figure.box(240, 40, 280, 10, BAD)
-    figure.text(380, 34, "paused: it cannot read its clock", BAD, "middle", 12)
+    figure.text(380, 34, "process paused", BAD, "middle", 12)
     figure.box(340, 110, 200, 20, HELD)
-    figure.text(348, 124, "holds, token 42", GOOD, size=12)
+    figure.text(348, 124, "holds the lock, token 42", GOOD, size=12)
     figure.arrow(430, 130, 440, 186, GOOD)
     figure.text(446, 164, "write, 42: accepted", GOOD, size=12)
     figure.arrow(530, 60, 600, 186, BAD)
     figure.text(606, 164, "write, 41", BAD, size=12)
-    figure.text(600, 216, "refused, because 42 came before", BAD, "middle", 13)
+    figure.text(600, 216, "rejected: 42 was already seen", BAD, "middle", 13)
     figure.line(320, 46, 320, 226, FAINT, 1, "4 4")
-    figure.text(320, 242, "A's validity ends", INK, "middle", 12)
+    figure.text(320, 242, "A's lease expires", INK, "middle", 12)
     return figure
 
 
@@ -204,18 +206,18 @@ def choosing() -> Figure:
 
 def layers() -> Figure:
     """Draw the architecture."""
-    figure = Figure(760, 570, "The layers of the code, with arrows that point down")
+    figure = Figure(760, 570, "The layers of the code. Each layer depends only on the layers below it")
     rows = [
-        ("python/redlock", "the interface: names, types, exceptions, logging, the command", NOTE),
-        ("src/python", "the binding: converts arguments, results and errors", NOTE),
-        ("src/host", "waits: with poll(2), or in an event loop. No other layer waits", HELD),
+        ("python/redlock", "the public API: managers, leases, exceptions, logging, the CLI", NOTE),
+        ("src/python", "the PyO3 bindings: convert arguments, results and errors", NOTE),
+        ("src/host", "drives the engine with poll(2) or an event loop; the only layer that waits", HELD),
         ("src/engine", "acquire, extend, release and inspect on N servers, as async functions", HELD),
-        ("src/master", "one server: connection, login, health; redis-rs for the protocol", HELD),
-        ("src/wire", "the commands, what their replies mean, and where a lock was sent", PURE),
+        ("src/master", "one server: connection, authentication, health; redis-rs for the protocol", HELD),
+        ("src/wire", "Redis commands, reply parsing, and which servers a lock was sent to", PURE),
         ("src/net", "byte streams: sockets and TLS", HELD),
-        ("src/runtime", "the executor: runs until it must wait, and says what for", HELD),
-        ("backoff clock error key lease quorum timing", "the rules, tested with exact values", PURE),
-        ("os sync", "what differs between Linux, macOS and Windows, and what threads share", HELD),
+        ("src/runtime", "the executor: polls all tasks, and reports what they are waiting for", HELD),
+        ("backoff clock error key lease quorum timing", "pure logic, without I/O or threads", PURE),
+        ("os sync", "platform differences, and synchronization primitives", HELD),
     ]
     for row, (name, what, fill) in enumerate(rows):
         y = 16 + row * 54
