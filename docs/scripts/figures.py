@@ -179,31 +179,6 @@ def pause() -> Figure:
     return figure
 
 
-def choosing() -> Figure:
-    """Draw the questions that lead to a lock."""
-    figure = Figure(
-        760, 264, "Which lock: that of PostgreSQL, etcd or ZooKeeper, one on a single server, or redlock-rs"
-    )
-    questions = [
-        ("Is the data that you protect in PostgreSQL?", "PostgreSQL's own locks"),
-        ("Do you already run etcd or ZooKeeper?", "the lock of etcd or ZooKeeper"),
-        ("May work stop while your Redis server is down?", "any lock on one Redis server"),
-    ]
-    for row, (question, lock) in enumerate(questions):
-        y = 16 + row * 62
-        figure.box(20, y, 380, 38, NOTE)
-        figure.text(34, y + 24, question)
-        figure.arrow(400, y + 19, 470, y + 19)
-        figure.text(430, y + 13, "yes", GOOD, "middle", 12)
-        figure.box(472, y, 268, 38, PURE)
-        figure.text(486, y + 24, lock)
-        figure.arrow(210, y + 38, 210, y + 61)
-        figure.text(218, y + 54, "no", BAD, size=12)
-    figure.box(20, 202, 380, 38, HELD)
-    figure.text(34, 226, "redlock-rs, on three or five servers", GOOD)
-    return figure
-
-
 def layers() -> Figure:
     """Draw the architecture."""
     figure = Figure(760, 570, "The layers of the code. Each layer depends only on the layers below it")
@@ -232,7 +207,7 @@ def layers() -> Figure:
     return figure
 
 
-FIGURES = {f"{draw.__name__}.svg": draw for draw in (one_round, majorities, lease, pause, choosing, layers)}
+FIGURES = {f"{draw.__name__}.svg": draw for draw in (one_round, majorities, lease, pause, layers)}
 
 
 def main() -> None:
