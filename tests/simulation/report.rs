@@ -21,15 +21,15 @@ pub fn replay(seed: u64) {
     assert!(outcome.violations.is_empty(), "SEED={seed}: {:#?}", outcome.violations);
 }
 
-/// Every assumption that can be broken, with its name in the table.
+/// Every assumption that can be violated, with its label in the table.
 const BROKEN: [(Option<Broken>, &str); 7] = [
-    (None, "none: masters that crash keep their data, clocks differ by less than 1 %"),
-    (Some(Broken::Forgets), "a master that crashes keeps its data: it comes back at once without"),
-    (Some(Broken::ForgetsLong), "the same, but it stays away for the longest TTL: the remedy"),
-    (Some(Broken::ForgetsGuarded), "the same as the first, but clients have `restart_guard`: the other remedy"),
-    (Some(Broken::ClockJumps), "a master's clock does not jump: one is set forward by an hour"),
-    (Some(Broken::ClockCrawls), "clocks differ by less than the drift: a client's is 5 % slow"),
-    (Some(Broken::ActsBlindly), "a holder looks at its validity when it acts: one is stopped in between"),
+    (None, "None: crashed masters keep their data, and clock drift is under 1%"),
+    (Some(Broken::Forgets), "A crashed master restarts immediately without its data"),
+    (Some(Broken::ForgetsLong), "The same, but the restart is delayed by the longest TTL (mitigation)"),
+    (Some(Broken::ForgetsGuarded), "An immediate restart, but clients use `restart_guard` (mitigation)"),
+    (Some(Broken::ClockJumps), "A master's clock jumps forward by an hour"),
+    (Some(Broken::ClockCrawls), "A client's clock runs 5% slow"),
+    (Some(Broken::ActsBlindly), "A holder is paused between checking its validity and acting"),
 ];
 
 fn broken_from_environment() -> Option<Broken> {
@@ -49,7 +49,7 @@ pub fn broken(seeds: Seeds) -> Vec<(Option<Broken>, Run)> {
 
 pub fn broken_table(rows: &[(Option<Broken>, Run)]) -> String {
     let mut table =
-        "| assumption | seeds | with two holders | with tokens out of order |\n|---|---|---|---|\n".to_owned();
+        "| Violation | Seeds | With two holders | With tokens out of order |\n|---|---|---|---|\n".to_owned();
     for ((_, name), (_, run)) in BROKEN.iter().zip(rows) {
         let (two, tokens) = (run.two_holders(), run.count(Rule::TokenOrder));
         writeln!(table, "| {name} | {} | {two} | {tokens} |", run.seeds).unwrap();
@@ -96,7 +96,7 @@ mod mutants {
     }
 
     pub fn mutant_table(rows: &[Row]) -> String {
-        let mut table = "| mutant | seeds | found in | two holders | found by |\n|---|---|---|---|---|\n".to_owned();
+        let mut table = "| Mutant | Seeds | Found in | Two holders | Found by |\n|---|---|---|---|---|\n".to_owned();
         for row in rows {
             let (seeds, two) = (row.with.seeds, row.with.two_holders());
             writeln!(table, "| {:?} | {seeds} | {} | {two} | {} |", row.bug, row.found(), rules(&row.with)).unwrap();
