@@ -39,7 +39,7 @@ pub(super) fn wrong_type(name: &str, expected: &str, value: Object<'_, '_>) -> P
 pub(super) fn encode(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     let bytes = if let Ok(text) = value.cast::<PyString>() {
         let explain = |error: &PyErr| {
-            let reason = format!("surrogates not allowed: {name} must be text that utf-8 can hold");
+            let reason = format!("surrogates not allowed: {name} must be encodable as UTF-8");
             _ = error.value(value.py()).setattr("reason", reason);
         };
         text.to_str().inspect_err(explain)?.into()
@@ -54,7 +54,7 @@ pub(super) fn encode(name: &str, value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> 
         return Err(wrong_type(name, "str, bytes, memoryview, int or float", value));
     };
     if bytes.len() > MAX_BYTES {
-        let message = format!("{name} must not be longer than {MAX_BYTES} bytes, this one is {}", bytes.len());
+        let message = format!("{name} must be at most {MAX_BYTES} bytes long, not {}", bytes.len());
         return Err(PyValueError::new_err(message));
     }
     Ok(bytes)
@@ -106,7 +106,7 @@ pub(super) fn seconds(name: &str, value: &Bound<'_, PyAny>) -> PyResult<f64> {
     };
     if !(0.0..=MAX_SECONDS).contains(&seconds) {
         return Err(PyValueError::new_err(format!(
-            "{name} must be seconds from 0 to {MAX_SECONDS}, not {}",
+            "{name} must be between 0 and {MAX_SECONDS} seconds, not {}",
             shown(value)
         )));
     }
@@ -174,7 +174,7 @@ impl Settings<'_, '_> {
         let factor: f64 = given.extract()?;
         if !(0.0..f64::INFINITY).contains(&factor) {
             return Err(PyValueError::new_err(format!(
-                "clock_drift_factor must be a fraction of the ttl, not {given:?}"
+                "clock_drift_factor must be a fraction of the TTL (finite and at least 0), not {given:?}"
             )));
         }
         Ok(Ttl { ms, drift_ms: ((ms as f64 * factor) as u64).saturating_add(2) })
@@ -184,8 +184,8 @@ impl Settings<'_, '_> {
     pub(super) fn usable_ttl(&self, name: &str, ms: u64) -> PyResult<Ttl> {
         let ttl = self.ttl(ms)?;
         if ttl.ms <= ttl.drift_ms {
-            let why = format!("it is {ms} ms, and {} ms are for the clocks' drift", ttl.drift_ms);
-            return Err(PyValueError::new_err(format!("{name} must leave some validity; {why}")));
+            let why = format!("the clock drift allowance of {} ms", ttl.drift_ms);
+            return Err(PyValueError::new_err(format!("{name} leaves no validity: {ms} ms does not exceed {why}")));
         }
         Ok(ttl)
     }

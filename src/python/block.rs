@@ -91,7 +91,7 @@ impl Exit {
             newest.as_ref()
         };
         let Some((hold, (lease, state))) = hold.and_then(|hold| Some((hold, hold.held(py)?))) else {
-            return Err(PyRuntimeError::new_err("cannot leave the block of a lock that was not entered"));
+            return Err(PyRuntimeError::new_err("cannot exit a lock that was not entered"));
         };
         let reason = state.get().end_reason();
         state.get().owner.may_be_lost.store(true, Ordering::Relaxed);

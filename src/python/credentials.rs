@@ -86,9 +86,9 @@ impl CredentialRequest {
         let why = match Python::try_attach(|py| self.start_thread(py)) {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
-            None => "the interpreter is ending".to_owned(),
+            None => "the interpreter is shutting down".to_owned(),
         };
-        let why = format!("can't start a thread for the credential provider: {why}");
+        let why = format!("cannot start a thread for the credential provider: {why}");
         *lock(&self.answer) = Err(io::Error::other(why));
         self.done.wake();
     }
@@ -111,7 +111,7 @@ impl CredentialRequest {
 }
 
 fn unanswered() -> io::Result<Login> {
-    Err(io::Error::other("the credential provider gave no answer"))
+    Err(io::Error::other("the credential provider did not return credentials"))
 }
 
 fn threads(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {

@@ -21,8 +21,9 @@ pub(super) struct Endpoint(pub(super) Arc<endpoint::Endpoint>);
 impl Endpoint {
     #[new]
     #[pyo3(signature = (*, host = "localhost", port = 6379, path = None, db = 0, username = None, password = None,
-        credentials = None, current_login = None, client_name = None, protocol = None, socket_timeout = None, socket_connect_timeout = None, socket_keepalive = false,
-        socket_keepalive_options = None, health_check_interval = None, tls = None, service = None, sentinels = None, sentinel_username = None,
+        credentials = None, current_login = None, client_name = None, protocol = None, socket_timeout = None,
+        socket_connect_timeout = None, socket_keepalive = false, socket_keepalive_options = None,
+        health_check_interval = None, tls = None, service = None, sentinels = None, sentinel_username = None,
         sentinel_password = None, seeds = None, max_connections = None, credentials_id = None))]
     #[expect(clippy::too_many_arguments, reason = "redis-py's own keyword arguments")]
     fn new(
@@ -96,10 +97,12 @@ impl Endpoint {
 
 fn host_name(host: &str) -> PyResult<String> {
     if host.contains(['@', '=']) {
-        return Err(PyValueError::new_err("host: expected a name or an IP address, not a URL with a login or options"));
+        return Err(PyValueError::new_err(
+            "host: expected a hostname or IP address, not a URL with credentials or options",
+        ));
     }
     if host.is_empty() || host.contains(['\0', ',', ';', ' ']) {
-        return Err(PyValueError::new_err(format!("host {host:?}: expected a name or an IP address")));
+        return Err(PyValueError::new_err(format!("host {host:?}: expected a hostname or IP address")));
     }
     Ok(host.to_owned())
 }
@@ -113,7 +116,7 @@ fn port_number(port: i64) -> PyResult<u16> {
 
 fn sentinel(service: String, sentinels: Vec<(String, i64)>) -> PyResult<Address> {
     if service.is_empty() || sentinels.is_empty() {
-        let message = format!("service {service:?}: expected the name of a master and at least one sentinel");
+        let message = format!("service {service:?}: expected a service name and at least one sentinel");
         return Err(PyValueError::new_err(message));
     }
     let checked = |(host, port): (String, i64)| Ok((host_name(&host)?, port_number(port)?));
@@ -162,8 +165,8 @@ fn keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive
             "TCP_USER_TIMEOUT" if cfg!(target_os = "linux") => keepalive.user_timeout = Some(value),
             _ => {
                 return Err(PyValueError::new_err(format!(
-                    "socket_keepalive_options {option}: expected TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT or, on Linux, \
-                     TCP_USER_TIMEOUT"
+                    "socket_keepalive_options {option}: expected TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT or, \
+                     on Linux, TCP_USER_TIMEOUT"
                 )));
             }
         }
@@ -189,7 +192,7 @@ fn tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
             "keyfile" => tls.key_file = value.extract()?,
             "has_fallback" => tls.has_fallback = value.extract()?,
             "min_version" => tls.tls13_only = is_tls13(value.extract::<Option<String>>()?.as_deref())?,
-            other => return Err(PyTypeError::new_err(format!("tls has no setting {other:?}"))),
+            other => return Err(PyTypeError::new_err(format!("unknown tls setting {other:?}"))),
         }
     }
     Ok(tls)

@@ -233,20 +233,20 @@ impl Slot {
     /// Ends the hold of the latest `acquire()` call. Returns the lease and, as [`Hold::end`] does, the release
     /// operation. Raises `RuntimeError` if the caller has no such hold to release.
     fn prepare_release(&self, py: Python<'_>) -> PyResult<(Py<PyAny>, Option<Operation>)> {
-        let refusal = |why| PyRuntimeError::new_err(format!("cannot release the mutex: {why}"));
-        let occupant = self.own_or_newest(py)?.ok_or_else(|| refusal("it is not held"))?;
+        let refusal = |why| PyRuntimeError::new_err(format!("cannot release {why}"));
+        let occupant = self.own_or_newest(py)?.ok_or_else(|| refusal("a mutex that is not held"))?;
         let occupant = occupant.get();
         let state = occupant.state.get();
         if self.is_reentrant && !occupant.is_owned_by_caller(py)? {
             return Err(refusal(
-                "it is reentrant, and another thread, task or context holds it; a with block may end anywhere",
+                "a reentrant mutex held by another thread, task or context; only a with block can exit elsewhere",
             ));
         }
         let remove = |holds: &mut Vec<HoldId>| holds.iter().rposition(|id| !id.is_block).map(|last| holds.remove(last));
         state
             .with_holds(remove)
             .flatten()
-            .ok_or_else(|| refusal("a with block holds it, and releases it at its end"))?;
+            .ok_or_else(|| refusal("a mutex held by a with block; the block releases the mutex on exit"))?;
         Ok((occupant.lease.clone_ref(py), state.end_holds(py, |_| false)))
     }
 

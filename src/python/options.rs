@@ -77,12 +77,12 @@ impl Options {
                 "owner" => this.owner = owner_label(value)?,
                 "on_lost" if value.is_callable() => this.on_lost = Some(value.clone().unbind()),
                 "on_lost" => return Err(wrong_type(name, "callable", value)),
-                _ => return Err(PyTypeError::new_err(format!("a lock has no option '{name}': expected {NAMES}"))),
+                _ => return Err(PyTypeError::new_err(format!("unknown lock option '{name}': expected {NAMES}"))),
             }
         }
         if let Some(ttl) = plain_ttl.filter(|_| this.renew && this.ttl >= SUSPICIOUS_TTL) {
-            let why = "the unit is seconds, and a lock that is renewed needs no long ttl";
-            let remedy = format!("pass timedelta(seconds={ttl}) if you mean it");
+            let why = "the unit is seconds, and a renewed lock does not need a long TTL";
+            let remedy = format!("pass timedelta(seconds={ttl}) if this is intended");
             return Err(PyValueError::new_err(format!("ttl={ttl} looks like milliseconds: {why}; {remedy}")));
         }
         this.check_together().map(|()| this)
@@ -111,7 +111,7 @@ impl Options {
                 format!("min_hold must be at most max_hold ({most:?}), not {least:?}")
             }
             (_, most) if !self.renew && (most.is_some() || self.on_lost.is_some()) => {
-                "max_hold and on_lost are for locks that are renewed: leave out renew=False".to_owned()
+                "max_hold and on_lost require automatic renewal; remove renew=False".to_owned()
             }
             _ => return Ok(()),
         };

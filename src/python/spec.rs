@@ -51,7 +51,7 @@ impl LockSpec {
         let encoded = names.iter().map(|each| encode("name", each.bind(name.py()))).collect::<PyResult<Vec<_>>>()?;
         if encoded.is_empty() || encoded.iter().collect::<HashSet<_>>().len() < encoded.len() {
             return Err(PyValueError::new_err(format!(
-                "name: expected at least one name, and none twice, not {}",
+                "name: expected at least one name and no duplicates, not {}",
                 shown(name)
             )));
         }
@@ -107,7 +107,7 @@ fn resources_of(name: Object<'_, '_>) -> PyResult<Vec<Py<PyAny>>> {
     } else if name.is_instance_of::<PyTuple>() {
         format!("name must not be a tuple: {}; use a string, or a list for several locks", shown(name))
     } else if name.is_callable() {
-        format!("name must be the name of the lock, not {}: write @dlm.mutex(\"name\") or the like", shown(name))
+        format!("name must be a lock name, not {}; as a decorator, write @dlm.mutex(\"name\")", shown(name))
     } else {
         return Ok(vec![lock_name(name)?.unbind()]);
     };

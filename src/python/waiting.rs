@@ -80,7 +80,7 @@ impl<'a> Caller<'a> {
         if self.pool.is_current() {
             return Ok(());
         }
-        Err(PyRuntimeError::new_err("forked in the middle of a call, which goes on in the parent process alone"))
+        Err(PyRuntimeError::new_err("the process forked during this call, which continues only in the parent"))
     }
 
     /// Like [`Self::check`], for a thread that has released the GIL.

@@ -310,7 +310,7 @@ sys.exit(codes[0])
         (["--redis", "redis://h", "lock", "r", str(10**20)], "error: ttl must be at most"),
         (
             ["--redis", "redis://h", "lock", "r", "1000", "--retry-delay=-5"],
-            "error: retry_delay must be seconds from 0",
+            "error: retry_delay must be between 0",
         ),
     ],
 )

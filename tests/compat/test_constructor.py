@@ -153,7 +153,7 @@ def test_nan_as_retry_count_means_no_tries(scripted):
 
 
 @pytest.mark.parametrize(
-    "guard, text", [(0, ": expected a ttl of at least 0.001 seconds"), (-5, " must be seconds from 0 to 1000000000")]
+    "guard, text", [(0, ": expected a TTL of at least 0.001 seconds"), (-5, " must be between 0 and 1000000000")]
 )
 def test_restart_guard_that_is_not_positive_raises_value_error(guard, text):
     with pytest.raises(ValueError, match=f"restart_guard{text}, not {guard}"):
@@ -174,7 +174,7 @@ def test_retry_settings_given_as_text_raise_type_error(scripted, name, expected)
 @pytest.mark.parametrize("delay", [-1, -0.1, float("nan"), float("inf"), 1e10])
 def test_invalid_retry_delay_raises_value_error(scripted, delay):
     server = scripted()
-    with pytest.raises(ValueError, match="retry_delay must be seconds from 0 to"):
+    with pytest.raises(ValueError, match="retry_delay must be between 0 and"):
         Redlock([server.url], 3, delay).lock("r", TTL)
     assert server.commands == []
 
@@ -324,8 +324,8 @@ def test_client_object_is_kept_in_servers():
         ({"host": "h", "db": -1}, "db"),
         ({"host": "h", "ssl": True, "ssl_cert_reqs": "perhaps"}, "perhaps"),
         (b"\xff", "can't decode"),
-        (None, "a server is a URL, a dict or a client with set and eval, not NoneType"),
-        (6379, "a server is a URL, a dict or a client with set and eval, not int"),
+        (None, "a server must be a URL, a dict or a client with set and eval, not NoneType"),
+        (6379, "a server must be a URL, a dict or a client with set and eval, not int"),
         (["redis://h"], "not list"),
         (object(), "not object"),
     ],
@@ -580,8 +580,8 @@ def test_one_unsupported_client_turns_the_engine_off_for_all_masters(caplog):
         assert not is_native(dlm)
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
-    assert record.getMessage().startswith("the engine does not support a setting of b:6379/0, so")
-    assert record.getMessage().endswith(": its setting encoding")
+    assert record.getMessage().startswith("cannot connect natively to b:6379/0; using")
+    assert record.getMessage().endswith(": unsupported setting encoding")
 
 
 UNSUPPORTED_TLS = {
@@ -598,7 +598,7 @@ def test_client_with_an_unsupported_tls_setting_is_called_directly_and_the_log_n
     assert not is_native(Redlock([redis.Redis(ssl=True, **{name: UNSUPPORTED_TLS[name]})]))
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
-    assert record.getMessage().endswith(f": its setting {name}")
+    assert record.getMessage().endswith(f": unsupported setting {name}")
 
 
 def test_fakeredis_client_logs_no_warning(caplog):

@@ -203,9 +203,9 @@ def test_invalid_resource_raises_type_error_at_once_unlike_in_redlock_py(scripte
 
 def test_lone_surrogate_raises_value_error(scripted):
     server = scripted()
-    with pytest.raises(ValueError, match="resource must be text that utf-8 can hold"):
+    with pytest.raises(ValueError, match="resource must be encodable as UTF-8"):
         Redlock([server.url]).lock("\ud800", TTL)
-    with pytest.raises(ValueError, match="key must be text that utf-8 can hold"):
+    with pytest.raises(ValueError, match="key must be encodable as UTF-8"):
         Redlock([server.url]).unlock(Lock(0, "r", "\ud800"))
     assert server.commands == []
 
@@ -216,7 +216,7 @@ def test_resource_of_1_mib_is_accepted_and_of_65_mib_is_rejected(masters):
     lock = dlm.lock("r" * 2**20, TTL)
     dlm.unlock(lock)
     assert lock
-    with pytest.raises(ValueError, match="resource must not be longer than 67108864 bytes, this one is 68157440"):
+    with pytest.raises(ValueError, match="resource must be at most 67108864 bytes long, not 68157440"):
         dlm.lock("r" * (65 * 2**20), TTL)
     assert server.keys() == set()
 

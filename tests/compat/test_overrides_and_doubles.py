@@ -315,7 +315,7 @@ def test_autospec_of_a_client_is_synchronous_if_its_class_is():
     dlm = Redlock([client])
     dlm.unlock(dlm.lock("r", TTL))
     assert (client.set.call_count, client.eval.call_count) == (1, 1)
-    with pytest.raises(Warning, match="asyncio clients are for AsyncRedlock"):
+    with pytest.raises(Warning, match="use AsyncRedlock for asyncio clients"):
         Redlock([mock.create_autospec(redis.asyncio.Redis, instance=True)])
 
 

@@ -210,9 +210,9 @@ def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):
 @pytest.mark.parametrize(
     "wrong, error",
     [
-        ({"restart_guard": "yes"}, "restart_guard: expected a bool or a ttl in seconds, not str"),
-        ({"restart_guard": [1.5]}, "restart_guard: expected a bool or a ttl in seconds, not list"),
-        ({"restart_guard": None}, "restart_guard: expected a bool or a ttl in seconds, not NoneType"),
+        ({"restart_guard": "yes"}, "restart_guard: expected a bool or a TTL in seconds, not str"),
+        ({"restart_guard": [1.5]}, "restart_guard: expected a bool or a TTL in seconds, not list"),
+        ({"restart_guard": None}, "restart_guard: expected a bool or a TTL in seconds, not NoneType"),
         ({"min_replicas": True}, "min_replicas: expected an int, not bool: True"),
     ],
 )
@@ -230,5 +230,5 @@ def test_guards_with_custom_clients_give_a_warning(guard):
         def eval(self, *_):
             return 1
 
-    with pytest.raises(Warning, match="restart_guard and min_replicas need servers given as URLs"):
+    with pytest.raises(Warning, match="restart_guard and min_replicas require servers given as URLs"):
         Redlock([Custom()], **guard)

@@ -240,13 +240,13 @@ async def coroutine():
     ],
 )
 def test_several_servers_in_one_url_are_refused(make, url):
-    with pytest.raises(Warning, match="one item for each server") as caught:
+    with pytest.raises(Warning, match="one item per server") as caught:
         make([url])
     assert "secret" not in str(caught.value)
 
 
 def test_several_hosts_in_one_dict_are_refused():
-    with pytest.raises(Warning, match="expected a name or an IP address"):
+    with pytest.raises(Warning, match="expected a hostname or IP address"):
         Redlock([{"host": "a,b"}])
 
 
@@ -270,7 +270,7 @@ def test_reply_that_is_only_true_is_no_grant(servers, reply):
     overridden = manager(servers)
     overridden.lock_instance = lambda *_: reply()
     for dlm in (Redlock([Client()]), overridden):
-        with pytest.raises(TypeError, match="no answer of a server"):
+        with pytest.raises(TypeError, match="instead of a server reply"):
             dlm.lock("r", TTL)
 
 

@@ -314,5 +314,5 @@ def test_max_hold_caps_an_extension(setting):
 
 
 def test_max_hold_must_leave_some_validity(servers, interface):
-    with pytest.raises(ValueError, match="max_hold must leave some validity; it is 0 ms"):
+    with pytest.raises(ValueError, match="max_hold leaves no validity: 0 ms does not exceed"):
         interface.manager(servers).mutex("r", ttl=TTL_SECONDS, max_hold=0)

@@ -229,7 +229,7 @@ def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail
 @pytest.mark.timing
 @pytest.mark.parametrize(
     "harm, reason, text, left",
-    [(occupy, "taken over", "another client", b"another"), (flush, "expired", "no longer have it", None)],
+    [(occupy, "taken over", "another client", b"another"), (flush, "expired", "the key is gone", None)],
     ids=["taken over", "deleted"],
 )
 def test_lease_that_the_servers_no_longer_have_is_lost_at_once(servers, dlm, harm, reason, text, left):
@@ -599,5 +599,5 @@ except RuntimeError as error:
 """,
         server.url,
     )
-    assert said.startswith("can't start the thread that renews leases")
+    assert said.startswith("cannot start the lease renewal thread")
     nothing_left([server])

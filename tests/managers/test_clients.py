@@ -71,7 +71,7 @@ def test_client_needs_only_set_and_eval_but_cannot_inspect_then(interface):
     client.set.assert_called_once_with("r", lock.key, nx=True, px=TTL)
     client.eval.assert_called_once_with(dlm.unlock_script, 1, "r", lock.key)
     for call in (dlm.status, dlm.locks, dlm.locked, dlm.force_release):
-        with pytest.raises(NotImplementedError, match="SimpleNamespace has no get"):
+        with pytest.raises(NotImplementedError, match="SimpleNamespace must implement get"):
             call("r")
 
 

@@ -117,7 +117,7 @@ def test_a_lost_call_sees_and_releases_nothing_of_its_successor(masters, reentra
             assert first.token < second.token < current.token
             assert (in_first(lambda: mutex.lease), in_second(lambda: mutex.lease)) == (first, second)
             assert (in_first(mutex.owned), in_second(mutex.owned), mutex.owned()) == (False, False, True)
-            with pytest.raises(RuntimeError, match="a with block holds it"):
+            with pytest.raises(RuntimeError, match="held by a with block"):
                 in_first(mutex.release)
             with pytest.raises(LockLost if reentrant else LockContended):
                 in_first(mutex.acquire)

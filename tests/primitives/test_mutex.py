@@ -79,7 +79,7 @@ def test_only_its_end_releases_a_block(servers):
     mutex = manager(servers).mutex("r")
     for release in (mutex.release, lambda: in_thread(mutex.release)):
         with mutex as lease:
-            with pytest.raises(RuntimeError, match="a with block holds it"):
+            with pytest.raises(RuntimeError, match="held by a with block"):
                 release()
             assert lease.remaining
     with contextlib.ExitStack() as stack:

@@ -252,7 +252,7 @@ def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     with client().rwlock("r", ttl=1.5).read:
         writer = waiting_writer(pool, client)
         time.sleep(2)  # longer than the gate's TTL
-        with pytest.raises(LockContended, match="'r' has a writer that"):
+        with pytest.raises(LockContended, match="'r' has (a|an active or) waiting writer"):
             pool.submit(client().rwlock("r", timeout=0).read.acquire).result()
     writer.result()
     assert can_read(client())
@@ -473,7 +473,7 @@ def test_a_read_outside_a_block_waits_behind_the_writer_and_says_why(client, poo
     writer = waiting_writer(pool, client)
     assert not outlives_block.run(read.acquire, blocking=False)
     assert not read.acquire(timeout=0.05)
-    assert "acquire() opens none" in caplog.text
+    assert "not after a bare acquire()" in caplog.text
     bare.release()
     writer.result()
 
@@ -515,7 +515,7 @@ def test_a_reader_cannot_write(servers):
     """Redisson 4796 blocks for ever, and Symfony deletes the read lock."""
     dlm = manager(servers)
     with dlm.rwlock("r").read:
-        with pytest.raises(RuntimeError, match="cannot write 'r': this thread or task holds a read lock"):
+        with pytest.raises(RuntimeError, match="cannot acquire write lock 'r': this thread or task holds a read lock"):
             dlm.rwlock("r").write.acquire()
         assert not any(held(servers, GATE))
         with dlm.rwlock("another").write:
@@ -536,7 +536,7 @@ def test_a_caller_may_write_after_it_has_handed_its_read_to_a_worker(servers, ca
     threading.Thread(target=work, args=[rw.read.acquire()]).start()
     assert has_entered.wait(PROMPT)
     with rw.write:
-        assert "holds it itself" not in caplog.text
+        assert "already holds the lock" not in caplog.text
 
 
 def test_a_task_that_a_reader_starts_may_wait_to_write(client):
@@ -561,7 +561,7 @@ def test_a_reader_that_takes_the_mutex_is_told_although_another_read_has_ended(c
     dlm = client()
     with dlm.rwlock("r").read:
         assert pool.submit(can_read, dlm).result()
-        with pytest.raises(LockContended, match="holds it itself"):
+        with pytest.raises(LockContended, match="already holds the lock"):
             dlm.mutex("r", timeout=0).acquire()
 
 
@@ -593,7 +593,7 @@ def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
 def test_a_read_that_is_dropped_expires(servers, caplog):
     manager(servers).rwlock("r", ttl=0.5).read.acquire()
     gc.collect()
-    assert "dropped without a release" in caplog.text
+    assert "garbage-collected without being released" in caplog.text
     nothing_left(servers)
 
 
@@ -726,7 +726,7 @@ def test_a_right_to_a_prefix_is_enough(masters, pool):
 
 def test_clients_with_their_own_methods_are_refused(masters):
     (server,) = masters(1)
-    with pytest.raises(NotImplementedError, match="no read-write lock for 'r': the own methods of the client"):
+    with pytest.raises(NotImplementedError, match="cannot create read-write lock 'r': custom clients are not"):
         Redlock([Own(port=server.port)]).rwlock("r")
 
 
@@ -734,7 +734,7 @@ def test_no_writer_can_have_the_key_of_readers(servers):
     """Symfony 65721."""
     dlm = manager(servers)
     dlm.get_unique_id = lambda: SHARED_MARKER
-    with pytest.raises(ValueError, match="must not return a key that ends with"):
+    with pytest.raises(ValueError, match="must not return a value ending in"):
         dlm.lock("r", TTL)
     with manager(servers).rwlock("r", owner=SHARED_MARKER.decode()).write:
         assert not can_read(manager(servers))

@@ -141,7 +141,7 @@ def test_a_bad_number_is_refused(permits, error):
 
 
 def test_a_client_that_cannot_read_the_permits_is_refused():
-    with pytest.raises(NotImplementedError, match="cannot choose a permit: a Double has no pttl"):
+    with pytest.raises(NotImplementedError, match="cannot choose a permit: Double must implement pttl"):
         Redlock([type("Double", (), {"set": print, "eval": print})()]).semaphore("r", 2).acquire()
 
 

@@ -114,7 +114,7 @@ class Servers:
         self._guards = NO_GUARDS if self.world else guards  # in-memory servers never restart
         if self.delegated and self._guards != NO_GUARDS:
             raise Warning(
-                "restart_guard and min_replicas need servers given as URLs, dicts or plain clients, "
+                "restart_guard and min_replicas require servers given as URLs, dicts or plain clients, "
                 "without overridden or patched methods"
             )
         endpoints = [
@@ -143,7 +143,7 @@ class Servers:
         for index in () if servers.world else servers.delegated:
             # Warn about an unsupported setting or a mixed list, where the caller may not expect delegation.
             is_expected = len(servers.delegated) == len(found) and not found[index].is_setting
-            text = "the engine does not support a setting of %s, so its own methods and timeouts are used: %s"
+            text = "cannot connect natively to %s; using the client's own methods and timeouts instead: %s"
             level = logging.INFO if is_expected else logging.WARNING
             logger.log(level, text, servers.names[index], found[index].reason)
         return servers
@@ -164,10 +164,10 @@ class Servers:
             servers = cls.of_clients(clients, counters, guards, items if is_async else ())
         known = servers._native(servers.names)
         if twice := sorted({address for address in known if known.count(address) > 1}):
-            raise Warning(f"listed twice: {', '.join(twice)}; each server has one vote")
+            raise Warning(f"server listed twice: {', '.join(twice)}; each server gets only one vote")
         hosts = [address.rpartition("/")[0] for address in known]
         for host in sorted({host for host in hosts if hosts.count(host) > 1}):
-            text = "%s is listed with several databases: those fail together"
+            text = "%s is listed with several databases, which are not independent and will fail together"
             logger.warning(text, host, extra={"redlock_event": "duplicate_server"})
         return servers
 

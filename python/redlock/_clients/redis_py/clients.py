@@ -122,7 +122,7 @@ def client(item: Item, kind: Any = None, from_url: Callable[..., Any] | None = N
     if isinstance(item, str):
         item, options = _redis_py_url(item), _options_of(item)
         if _SEVERAL_URLS.search(item):
-            raise ValueError("a URL names several servers: use from_url, or pass a list with one item for each server")
+            raise ValueError("URL contains several servers; use from_url, or pass a list with one item per server")
         if _is_sentinel_url(item):
             return _with_own_pool(_sentinel_client(item, options))
         return _with_own_pool((from_url or redis_module().StrictRedis.from_url)(item, **options))
@@ -130,11 +130,11 @@ def client(item: Item, kind: Any = None, from_url: Callable[..., Any] | None = N
         return _mapping_client(item, kind or redis_module().StrictRedis)
     own = type(item)
     if is_pipeline(item):
-        raise TypeError(f"a manager cannot use a {own.__qualname__}, which sends nothing at once: pass its client")
+        raise TypeError(f"cannot use a {own.__qualname__}, which buffers commands; pass the underlying client")
     if _is_async(item):
-        raise TypeError(f"Redlock cannot use {own.__module__}.{own.__qualname__}: asyncio clients are for AsyncRedlock")
+        raise TypeError(f"Redlock cannot use {own.__module__}.{own.__qualname__}; use AsyncRedlock for asyncio clients")
     if not (callable(getattr(item, "set", None)) and callable(getattr(item, "eval", None))):
-        raise TypeError(f"a server is a URL, a dict or a client with set and eval, not {own.__qualname__}")
+        raise TypeError(f"a server must be a URL, a dict or a client with set and eval, not {own.__qualname__}")
     return item
 
 
@@ -238,7 +238,7 @@ def _sentinel_client(url: str, given: Mapping[str, Any]) -> SupportsSetEval:
     found = _SENTINEL_URL.fullmatch(url)
     if not found:
         raise ValueError(
-            "a sentinel URL is redis+sentinel://[user:password@]host:port,host:port/service[/db][?options]"
+            "invalid Sentinel URL: expected redis+sentinel://[user:password@]host:port,host:port/service[/db][?options]"
         )
     scheme, login, hosts, service, db, query = found.groups(default="")
     options = dict(given) | _parse_url(f"{scheme}://{login}@localhost/{db}{query}")
@@ -248,7 +248,7 @@ def _sentinel_client(url: str, given: Mapping[str, Any]) -> SupportsSetEval:
         options["ssl"] = True
     places = [urlsplit(f"//{host}") for host in hosts.split(",")]
     if not all(place.hostname for place in places):
-        raise ValueError("a sentinel URL names a host before each comma")
+        raise ValueError("invalid Sentinel URL: empty host in the list of sentinels")
     # The sentinels share the master's socket and TLS options, but have separate credentials.
     theirs = {name: value for name, value in options.items() if name.startswith(("socket_", "ssl"))}
     theirs |= {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
@@ -280,7 +280,9 @@ def async_client(item: Item) -> Any:
     if isinstance(item, Mapping):
         return redis.asyncio.Redis(**_with_shared_provider(item))
     what = "redis+sentinel URL" if isinstance(item, str) else type(item).__qualname__
-    raise TypeError(f"AsyncRedlock cannot use this {what}: with unusual settings or methods, it must be asynchronous")
+    raise TypeError(
+        f"AsyncRedlock cannot use this {what}: unsupported settings or custom methods require an asyncio client"
+    )
 
 
 def _has_async_client(item: Item) -> bool:
@@ -392,7 +394,7 @@ def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
     """
     if nodes := getattr(server, "nodes_manager", None):  # a cluster
         if nodes.address_remap or getattr(server, "user_on_connect_func", None):
-            raise NotNativeError("its setting address_remap or redis_connect_func", is_setting=True)
+            raise NotNativeError("unsupported setting address_remap or redis_connect_func", is_setting=True)
         if _is_async(server):
             settings = dict(server.connection_kwargs)
             kind = settings.pop("connection_class")
@@ -401,7 +403,7 @@ def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
         return kind, {name: value for name, value in settings.items() if not name.endswith("_connect_func")}
     pool: Any = getattr(server, "connection_pool", None)
     if not (_is_library(type(pool)) and _is_library(pool.connection_class)):
-        raise NotNativeError(f"it is a {type(server).__qualname__} with its own kind of pool or connection")
+        raise NotNativeError(f"{type(server).__qualname__} with a custom pool or connection class")
     return pool.connection_class, pool.connection_kwargs
 
 
@@ -414,17 +416,17 @@ def _connection(server: Any) -> Connection:
     own, is_async = type(server), _is_async(server)
     overridden = {name for base in own.__mro__[:-1] if not _is_library(base) for name in vars(base)} & _CALLED
     if overridden or not any(map(_is_library, own.__mro__)):
-        raise NotNativeError(f"it is a {own.__module__}.{own.__qualname__}")
+        raise NotNativeError(f"custom client class {own.__module__}.{own.__qualname__}")
     kind, settings = connection_settings(server)
     # For synchronous clients, `Redlock` checks for patches before each call instead.
     if is_async and not all(map(is_redis_py, (kind.connect, *(getattr(server, name) for name in PATCHABLE)))):
-        raise NotNativeError("a method is patched")
+        raise NotNativeError("patched client method")
     # Omit the local settings, because redis-py warns about some of them.
     settings = {option: value for option, value in settings.items() if option not in _LOCAL_SETTINGS}
     connection = _or_warning(lambda kind: kind(**settings), kind, _secrets_of(settings))
     for option, value in settings.items():
         if not (value in _ONLY_AS[option] if option in _ONLY_AS else option in _HONOURED or not value):
-            raise NotNativeError(f"its setting {option}", is_setting=True)
+            raise NotNativeError(f"unsupported setting {option}", is_setting=True)
     if not is_async:
         return connection
     twin = getattr(sys.modules[kind.__module__.replace(".asyncio", "")], kind.__name__)
@@ -523,7 +525,7 @@ def _text(value: object) -> str | None:
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         value = repr(value)
     if not isinstance(value, (str, type(None))):
-        raise NotNativeError(f"its login has a part that is a {type(value).__qualname__}", is_setting=True)
+        raise NotNativeError(f"unsupported credential type {type(value).__qualname__}", is_setting=True)
     return value or None
 
 
@@ -532,7 +534,7 @@ def _place(server: Any, connection: Connection) -> dict[str, Any]:
         return {"path": connection.path}
     options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
     if not all(name in _TCP_OPTIONS and isinstance(value, int) for name, value in options.items()):
-        raise NotNativeError("its setting socket_keepalive_options", is_setting=True)
+        raise NotNativeError("unsupported setting socket_keepalive_options", is_setting=True)
     where = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
     if nodes := getattr(server, "nodes_manager", None):
         known = (nodes.startup_nodes | nodes.nodes_cache).values()
@@ -551,14 +553,14 @@ def _service(pool: Any, master: Connection) -> dict[str, Any]:
     """Return the endpoint arguments for a master behind Sentinel."""
     manager = pool.sentinel_manager
     if not (pool.is_master and _is_library(type(manager)) and is_redis_py(manager.discover_master)):
-        raise NotNativeError("it has its own way to find its server")
+        raise NotNativeError("custom Sentinel discovery")
     if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
-        raise NotNativeError("its setting min_other_sentinels or force_master_ip", is_setting=True)
+        raise NotNativeError("unsupported setting min_other_sentinels or force_master_ip", is_setting=True)
     sentinels = [_connection(each) for each in manager.sentinels]
     logins = {(_text(each.username), _text(each.password)) for each in sentinels}
     # The engine uses one set of credentials for all sentinels, and the master's TLS settings.
     if len(logins) != 1 or any(each.credential_provider or _tls(each) != _tls(master) for each in sentinels):
-        raise NotNativeError("its setting sentinel_kwargs", is_setting=True)
+        raise NotNativeError("unsupported setting sentinel_kwargs", is_setting=True)
     username, password = logins.pop()
     return {
         "service": pool.service_name,
@@ -610,7 +612,7 @@ def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
     for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
         flags &= ~flag
     if flags & ~_KNOWN_FLAGS:
-        raise NotNativeError("its setting ssl_include_verify_flags", is_setting=True)
+        raise NotNativeError("unsupported setting ssl_include_verify_flags", is_setting=True)
     return flags
 
 
@@ -620,4 +622,4 @@ def _min_version(version: int | None) -> str | None:
     try:
         return _TLS_VERSIONS[ssl.TLSVersion(version)]
     except (KeyError, ValueError):
-        raise NotNativeError("its setting ssl_min_version", is_setting=True) from None
+        raise NotNativeError("unsupported setting ssl_min_version", is_setting=True) from None
