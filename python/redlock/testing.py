@@ -172,7 +172,7 @@ class MemoryServer(InMemory):
             return int(self.get(keys_and_args[0]) == encode("key", keys_and_args[1]))
         words = script.split()  # a copy of a script may be indented in another way
         if words not in (_RELEASE, _EXTEND, _SHORTEN):
-            raise NotImplementedError(f"servers in memory run only the scripts of redlock, not {script!r:.200}")
+            raise NotImplementedError(f"in-memory servers only run redlock's own scripts, not {script!r:.200}")
         (name,), (key, *ttl) = keys_and_args[:numkeys], keys_and_args[numkeys:]
         with self._world.mutex:
             found = self._find(name)

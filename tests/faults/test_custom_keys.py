@@ -79,7 +79,7 @@ def test_a_key_that_repeats_is_reported_once(masters, caplog):
     for key in "abbbcc":
         dlm.get_unique_id = lambda key=key: key
         dlm.unlock(dlm.lock("r", TTL))
-        reports.append(caplog.text.count("has returned the same key twice"))
+        reports.append(caplog.text.count("returned the same lock value twice"))
     assert reports == [0, 0, 1, 1, 1, 1]
 
 

@@ -298,7 +298,7 @@ def test_fencing_is_unavailable_with_custom_client_objects(servers):
         def eval(self, *args):
             return self._client.eval(*args)
 
-    with pytest.raises(FencingUnavailable, match="own methods"):
+    with pytest.raises(FencingUnavailable, match="custom clients are not supported"):
         take(
             redlock.Redlock([OwnClient(server) for server in servers]), "r", ttl=TTL_SECONDS, renew=False, fencing=True
         )

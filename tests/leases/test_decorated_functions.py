@@ -39,7 +39,7 @@ def test_decorated_function_holds_a_lease_while_it_runs(servers, make):
 
 
 def test_async_decorator_rejects_a_plain_function(servers):
-    with pytest.raises(TypeError, match="use a lock of Redlock"):
+    with pytest.raises(TypeError, match="use Redlock instead of AsyncRedlock"):
         amanager(servers).mutex("r")(lambda: None)
 
 
@@ -73,7 +73,7 @@ def test_decorator_rejects_generators_and_async_functions(servers):
     def generator():
         yield
 
-    for function, hint in ((asynchronous, "AsyncRedlock"), (coroutine, "AsyncRedlock"), (generator, "in its body")):
+    for function, hint in ((asynchronous, "AsyncRedlock"), (coroutine, "AsyncRedlock"), (generator, "function body")):
         called = type("Called", (), {"__call__": function})()
         for each in (function, functools.partial(function), called):
             with pytest.raises(TypeError, match=hint):
@@ -131,6 +131,6 @@ def test_decorator_refuses_a_result_that_runs_after_the_release(servers, functio
         return function()
 
     for call in (hidden, lambda: asyncio.run(awaited())):
-        with pytest.raises(TypeError, match="after the release"):
+        with pytest.raises(TypeError, match="after the lock is released"):
             call()
     nothing_left(servers)

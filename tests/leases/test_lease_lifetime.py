@@ -24,8 +24,8 @@ LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive 
 def test_dropped_lease_expires_with_a_warning(interface, servers, caplog, renew):
     dlm = interface.manager(servers)
     end = time.monotonic() + take(dlm, "r", ttl=1.5, renew=renew).remaining - 0.3
-    wait_until(lambda: gc.collect() is None or "was dropped" in caplog.text)
-    assert [record.levelno for record in caplog.records if "was dropped" in record.message] == [logging.WARNING]
+    wait_until(lambda: gc.collect() is None or "garbage-collected" in caplog.text)
+    assert [record.levelno for record in caplog.records if "garbage-collected" in record.message] == [logging.WARNING]
     with manager(servers).mutex("r", ttl=10, renew=False, timeout=5):
         assert time.monotonic() > end
     assert (dlm.stats().held, dlm.stats().lost, dlm.stats().released) == (0, 1, 0)

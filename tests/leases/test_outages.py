@@ -25,7 +25,7 @@ LOCKS = {
     "read": lambda dlm: dlm.rwlock("r").read,
     "write": lambda dlm: dlm.rwlock("r").write,
 }
-WARNING = "is not confirmed"
+WARNING = "could not confirm release"
 # Seconds for the end of a block on a busy machine. The simulation checks the exact bound.
 BOUND = 2.5
 
@@ -287,4 +287,4 @@ def test_the_warning_says_that_a_repeat_through_an_asyncio_client_ends_with_its_
     server = spawn()
     with interface.manager([server], delegates=True).mutex("r"):
         server.kill()
-    assert f"for as long as this {'event loop' if interface.is_async else 'process'} runs" in caplog.text
+    assert f"while this {'event loop' if interface.is_async else 'process'} is running" in caplog.text

@@ -127,7 +127,7 @@ def test_leftovers_that_block_a_name_are_shown_although_none_has_a_majority(serv
         server.admin.set("r", letter * 22, px=TTL)
     dlm = manager(servers)
     assert [dlm.status("r").servers, dlm.locks()[0].servers, dlm.locked("r")] == [1, 1, False]
-    assert "others held it, or were ahead" in str(refusal(dlm, timeout=0.05))
+    assert "it was held, or other waiters were ahead" in str(refusal(dlm, timeout=0.05))
 
 
 def test_the_remaining_time_is_that_of_a_majority(servers):
@@ -371,4 +371,4 @@ def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(interface, 
         error = pool.submit(refusal, dlm, timeout=0.9)
         wait_until(lambda: manager([server]).status("r").waiting)
         proxy.mode = Mode.SWALLOW
-        assert "others held it, or were ahead" in str(error.result(timeout=10))
+        assert "it was held, or other waiters were ahead" in str(error.result(timeout=10))

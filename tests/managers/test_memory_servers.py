@@ -284,7 +284,7 @@ def test_settings_for_real_masters_are_accepted(redlock_servers, manager, result
 
 
 def test_memory_server_refuses_unknown_scripts(redlock_servers):
-    with pytest.raises(NotImplementedError, match="only the scripts of redlock"):
+    with pytest.raises(NotImplementedError, match="only run redlock's own scripts"):
         redlock_servers[0].eval("return 1", 0)
 
 

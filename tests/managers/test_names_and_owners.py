@@ -248,7 +248,7 @@ def test_a_forced_release_of_a_lease_is_repeated_and_warns_if_it_has_no_effect(m
 
     assert Unreliable([server.url]).force_release("r")
     assert server.get("r") == (lease.key if is_left else None)
-    assert ("still has the same key" in caplog.text) == is_left
+    assert ("still has the same lock value" in caplog.text) == is_left
 
 
 @also_through_delegates

@@ -117,7 +117,7 @@ def test_mutex_reports_a_majority_that_grants_too_late(interface, scripted):
     server = scripted(lambda command: Late(0.2, b"+OK\r\n") if command.name == "SET" else None)
 
     dlm = interface.manager([server], delegates=True)
-    with pytest.raises(CannotObtainLock, match="the grants came after the ttl was over"):
+    with pytest.raises(CannotObtainLock, match="the TTL elapsed before a majority replied"):
         dlm.mutex("r", ttl=0.1, renew=False, timeout=0).acquire()
 
 

@@ -115,7 +115,7 @@ def test_a_caller_warns_if_it_blocks_the_thread_of_the_holder(servers, caplog):
     asyncio.run(callback_waits())
     with manager(servers).mutex("r"):
         asyncio.run(task_waits())
-    assert caplog.text.count("holds it itself") == 3
+    assert caplog.text.count("already holds the lock") == 3
 
 
 def test_a_dead_minority_is_no_reason_to_warn_of_a_wait(interface, servers, caplog):
@@ -583,7 +583,7 @@ def test_a_release_through_the_callers_code_does_not_hide_a_loss(masters, overri
     mutex = own_code(server, *overrides, script=script).mutex("r", renew=False)
     with mutex:
         time.sleep(0.3)
-    with pytest.raises(LockLost, match="no longer have it"), mutex:
+    with pytest.raises(LockLost, match="the key is gone"), mutex:
         manager([server]).force_release("r")
         if key:
             server.admin.set("r", key, px=60_000)

@@ -88,7 +88,7 @@ def test_async_exit_stacks_that_close_in_any_order_release_their_own_permits():
 def test_a_semaphore_refuses_a_second_block_whose_exit_would_have_to_guess(interface):
     semaphore = interface.redlock(MemoryServers()).semaphore("r", 3)
     lease = semaphore.__enter__()
-    with pytest.raises(RuntimeError, match="keep the lease that acquire returns"):
+    with pytest.raises(RuntimeError, match=r"keep the lease that acquire\(\) returns"):
         semaphore.__enter__()
     other = semaphore.acquire()
     semaphore.__exit__(None, None, None)
@@ -186,10 +186,10 @@ def test_neither_a_copy_of_the_context_nor_a_thread_in_the_same_context_enters_a
 def test_a_thread_that_waits_for_itself_is_told(servers, caplog, reentrant, name):
     with manager(servers).mutex("a", reentrant=reentrant):
         start = time.time()
-        with pytest.raises(LockContended, match="holds it itself"):
+        with pytest.raises(LockContended, match="already holds the lock"):
             manager(servers).mutex(name, reentrant=reentrant, timeout=1.2).acquire()
     (record,) = caplog.records
-    assert (record.levelno, "holds it itself" in record.message) == (logging.WARNING, True)
+    assert (record.levelno, "already holds the lock" in record.message) == (logging.WARNING, True)
     assert record.created < start + 1
 
 
@@ -200,11 +200,11 @@ def test_a_task_that_waits_for_itself_is_told_and_other_tasks_are_not(servers, c
         async with dlm.semaphore("r", 2), dlm.semaphore("r", 2):
             assert not await asyncio.create_task(dlm.semaphore("r", 2).acquire(timeout=0.05))
             assert not caplog.records
-            with pytest.raises(LockContended, match="holds it itself"):
+            with pytest.raises(LockContended, match="already holds the lock"):
                 await dlm.semaphore("r", 2, timeout=0.05).acquire()
 
     run(main())
-    assert "holds it itself" in caplog.text
+    assert "already holds the lock" in caplog.text
 
 
 @pytest.mark.slow

@@ -241,7 +241,7 @@ def test_redlock_error_catches_contention_and_loss(interface, masters):
     dlm = interface.manager([server])
     with pytest.raises(redlock.RedlockError, match="not held"), dlm.mutex("r"):
         server.admin.set("r", "another")
-    with pytest.raises(redlock.RedlockError, match="is held"):
+    with pytest.raises(redlock.RedlockError, match="is already held"):
         take(dlm, timeout=0)
 
 

@@ -13,7 +13,7 @@ from support.locks import occupy, take
 
 def test_calls_in_the_style_of_other_libraries_are_explained(interface):
     dlm = interface.redlock(MemoryServers())
-    with pytest.raises(TypeError, match="leave out the parentheses"):
+    with pytest.raises(TypeError, match="omit the parentheses"):
         getattr(dlm, "_own", dlm).rwlock("r").read()
     for options in ({}, {"timeout": 10}):
         with pytest.raises(TypeError, match=r"use mutex\(name"):

@@ -62,10 +62,10 @@ def test_a_template_is_refused_but_a_hash_tag_is_not(dlm, make):
 
 def test_such_a_lock_is_only_a_decorator(dlm):
     lock = dlm.mutex("order", per=str)
-    with pytest.raises(TypeError, match="only a decorator"), lock:
+    with pytest.raises(TypeError, match="only be used as a decorator"), lock:
         pass
     for call in (lock.acquire, lock.__aenter__):
-        with pytest.raises(TypeError, match="only a decorator"):
+        with pytest.raises(TypeError, match="only be used as a decorator"):
             call()
     for name, options in ((["a", "b"], {}), ("a", {"reentrant": True}), ("a", {"per": "order_id"})):
         with pytest.raises(TypeError, match="per"):

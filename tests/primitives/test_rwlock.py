@@ -252,7 +252,7 @@ def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     with client().rwlock("r", ttl=1.5).read:
         writer = waiting_writer(pool, client)
         time.sleep(2)  # longer than the gate's TTL
-        with pytest.raises(LockContended, match="'r' has (a|an active or) waiting writer"):
+        with pytest.raises(LockContended, match=r"'r' has (a|an active or) waiting writer"):
             pool.submit(client().rwlock("r", timeout=0).read.acquire).result()
     writer.result()
     assert can_read(client())
@@ -585,7 +585,7 @@ def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
     lock = client().rwlock("r", timeout=0.1)
     with lock.read, lock.read:
         assert not caplog.records
-    with lock.write, pytest.raises(LockContended, match=r"holds it itself \(a writer cannot"), lock.read:
+    with lock.write, pytest.raises(LockContended, match=r"already holds the lock \(a writer cannot"), lock.read:
         pass
 
 

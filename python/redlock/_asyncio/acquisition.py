@@ -33,4 +33,4 @@ class Acquisition(CoroutineWrapper[T]):
 
     def __bool__(self) -> NoReturn:
         self.close()
-        raise TypeError("acquire() holds no lock yet: await it")
+        raise TypeError("acquire() returned a coroutine, so the lock is not held yet; await it")

@@ -210,7 +210,9 @@ class AsyncLease(BaseLease):
 
     def _check_holder(self) -> None:
         if (scope := self._scope) and scope.task.get_loop().is_closed() and not scope.task.done():
-            logger.warning("releasing lock %.80r, since the event loop of its block was closed", self.name)
+            logger.warning(
+                "releasing lock %.80r because the event loop running its async with block was closed", self.name
+            )
             while hold := Hold.last_of(self):
                 if release := hold.end():
                     self._release_unattended(release)
@@ -268,4 +270,4 @@ class AsyncLease(BaseLease):
             if inspect.isawaitable(result):
                 await result
         except Exception:  # no task waits for this
-            logger.exception("Error in what is called when %r is lost", self)
+            logger.exception("on_lost callback for %r raised an exception", self)

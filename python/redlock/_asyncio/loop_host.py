@@ -187,7 +187,7 @@ class LoopHost:
         if pause is not None:
             self._wake_in(pause)
         for number, has_panicked in finished:
-            error = RuntimeError("the engine has panicked; standard error says why") if has_panicked else None
+            error = RuntimeError("the engine panicked; see stderr for details") if has_panicked else None
             self._calls.pop(number).finish(error)
         if not self._calls:
             self.close_if_idle()

@@ -50,7 +50,9 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             ValueError: braces in the name hold a parameter of the function. Use ``per`` for a lock for each argument.
         """
         if function is None:
-            raise TypeError(f"{self!r} is not called: leave out the parentheses, as in `async with rw.read:`")
+            raise TypeError(
+                f"{self!r} was called without a function to decorate; omit the parentheses, as in `async with rw.read:`"
+            )
         return AsyncDecorator(lambda _: self, self.name)(function)
 
     async def _acquire(self, blocking: bool, timeout: Seconds | None) -> AsyncLease | None:  # noqa: FBT001

@@ -37,8 +37,10 @@ class SuspendingKind(Enum):
 
 def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
     """Refuse a call of ``lock`` that is written for redis-py's method of that name."""
-    mistake = f"got an unexpected keyword argument {min(unknown)!r}" if unknown else "is missing its argument 'ttl'"
-    raise TypeError(f"lock(resource, ttl) {mistake}: for a with block, use mutex(name, ttl=..., timeout=...)")
+    mistake = (
+        f"got an unexpected keyword argument {min(unknown)!r}" if unknown else "is missing the required argument 'ttl'"
+    )
+    raise TypeError(f"lock(resource, ttl) {mistake}: for a with statement, use mutex(name, ttl=..., timeout=...)")
 
 
 def with_public_signature(lock: F) -> F:
@@ -85,8 +87,8 @@ def _check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> No
     """Reject an ``on_lost`` callback that would otherwise fail only when the lock is lost, with a ``TypeError``."""
     kind = suspending_kind(callback)
     if kind and not (allows_async and kind is SuspendingKind.COROUTINE):
-        what = "async" if kind is SuspendingKind.COROUTINE else "a generator"
-        raise TypeError(f"on_lost: {callback!r:.80} is {what}, so a call would not run it")
+        what = "a coroutine function" if kind is SuspendingKind.COROUTINE else "a generator function"
+        raise TypeError(f"on_lost: {callback!r:.80} is {what}, so calling it would not run its body")
     try:
         signature = signature_of(callback, follow_wrapped=False)  # a decorator may supply arguments of its own
     except (TypeError, ValueError):  # some built-in functions and mocks have no signature
@@ -102,13 +104,15 @@ def _check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> No
 def check_plain_function(function: Callable[..., Any]) -> None:
     """Refuse a function that a lock of :class:`redlock.Redlock` cannot decorate, with a ``TypeError``."""
     if not callable(function):
-        raise TypeError(f"a lock decorates a function, not {function!r:.80}")
+        raise TypeError(f"a lock can only decorate a callable, not {function!r:.80}")
     if (kind := suspending_kind(function)) is SuspendingKind.COROUTINE:
-        raise TypeError(f"{function!r} is async: use a lock of AsyncRedlock, since Redlock would block the event loop")
+        raise TypeError(
+            f"{function!r} is a coroutine function; use AsyncRedlock, since Redlock would block the event loop"
+        )
     if kind:
         is_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
-        remedy = "take the lock in its body" + (", with AsyncRedlock" if is_async else "")
-        raise TypeError(f"{function!r} is a generator: it would run after the release; {remedy}")
+        remedy = "acquire the lock in the function body" + (", using AsyncRedlock" if is_async else "")
+        raise TypeError(f"{function!r} is a generator function, which would run after the lock is released; {remedy}")
 
 
 def check_async_function(function: Callable[..., Any]) -> None:
@@ -116,9 +120,10 @@ def check_async_function(function: Callable[..., Any]) -> None:
     # A decorator may hide that the function is async, or may have made a plain function async.
     kind = suspending_kind(inspect.unwrap(function, stop=lambda each: suspending_kind(each) is not None))
     if kind is SuspendingKind.GENERATOR:
-        raise TypeError(f"{function!r} is a generator: it would run after the release; take the lock in its body")
+        remedy = "acquire the lock in the function body"
+        raise TypeError(f"{function!r} is a generator function, which would run after the lock is released; {remedy}")
     if not kind:
-        raise TypeError(f"{function!r} is no async function: use a lock of Redlock for a synchronous one")
+        raise TypeError(f"{function!r} is not a coroutine function; use Redlock instead of AsyncRedlock")
 
 
 def check_finished(function: object, result: T) -> T:
@@ -128,11 +133,13 @@ def check_finished(function: object, result: T) -> T:
         TypeError: it is a coroutine, a generator, a future or the like.
     """
     if is_deferred(result):
-        what = f"a {type(result).__name__}, which would run after the release"
+        what = f"a {type(result).__name__}, which would run after the lock is released"
         remedy = (
-            "await it under a lock of AsyncRedlock" if isinstance(result, Awaitable) else "take the lock in its body"
+            "await it while holding an AsyncRedlock lock"
+            if isinstance(result, Awaitable)
+            else "acquire the lock in the function body"
         )
-        raise TypeError(f"{function!r} returned {what}: {remedy}")
+        raise TypeError(f"{function!r} returned {what}; {remedy}")
     return result
 
 
@@ -157,13 +164,13 @@ def guards(restart_guard: object, min_replicas: object) -> Guards:
         ValueError: a TTL that is not positive, or an impossible number of replicas.
     """
     if not isinstance(restart_guard, (int, float, timedelta)):
-        raise TypeError(f"restart_guard: expected a bool or a ttl in seconds, not {type(restart_guard).__qualname__}")
+        raise TypeError(f"restart_guard: expected a bool or a TTL in seconds, not {type(restart_guard).__qualname__}")
     if isinstance(min_replicas, bool) or not isinstance(min_replicas, int):
         raise TypeError(f"min_replicas: expected an int, not {type(min_replicas).__qualname__}: {min_replicas!r:.80}")
     if not 0 <= min_replicas <= MAX_REPLICAS:
         raise ValueError(f"min_replicas: expected a number from 0 to {MAX_REPLICAS}, not {min_replicas}")
     if not isinstance(restart_guard, bool):
         if (ttl_ms := round(seconds("restart_guard", restart_guard) * 1000)) < 1:
-            raise ValueError(f"restart_guard: expected a ttl of at least 0.001 seconds, not {restart_guard}")
+            raise ValueError(f"restart_guard: expected a TTL of at least 0.001 seconds, not {restart_guard}")
         return ttl_ms, min_replicas
     return 0 if restart_guard else None, min_replicas

@@ -30,10 +30,11 @@ class BaseDecorator(Generic[L]):
         self._make, self._name, self._per, self._skips = make, name, per, skips
         self._lock = make(name)  # this checks the name and the options
         if per is not None and not callable(per):
-            raise TypeError(f"per must be a function of the call's arguments, not {per!r:.80}")
+            raise TypeError(f"per must be a callable that takes the decorated function's arguments, not {per!r:.80}")
         if per and (isinstance(name, list) or getattr(self._lock, "_is_reentrant", False)):
             raise TypeError(
-                f"per= takes a new lock with one name for each call: no list and no reentrant=True ({name!r:.80})"
+                f"per= creates a single-name lock for each call, so it cannot be combined with a list of names "
+                f"or reentrant=True ({name!r:.80})"
             )
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
@@ -44,7 +45,7 @@ class BaseDecorator(Generic[L]):
         else:
             what = f"lock {self._name!r:.80} with per="
             advice = f"omit per= and pass the full name, {name!r:.80}"
-        raise TypeError(f"{what} is only a decorator: for a with statement, {advice}")
+        raise TypeError(f"{what} can only be used as a decorator; for a with statement, {advice}")
 
     if not TYPE_CHECKING:  # so type checkers refuse these calls, too
         acquire = release = locked = __enter__ = __exit__ = __aenter__ = __aexit__ = __bool__ = _refuse
@@ -62,7 +63,9 @@ class BaseDecorator(Generic[L]):
                 arguments = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())
                 result = field[1] if rest == f"{{{field[1]}}}" else f"f{rest!r}"
                 remedy = f'"{name_part}", per=lambda {arguments}: {result}'
-                raise ValueError(f"{name!r:.80} is not filled in, so all calls would share it: write ({remedy})")
+                raise ValueError(
+                    f"lock name {name!r:.80} is not a template, so all calls would share one lock; use ({remedy})"
+                )
 
     def _lock_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> L:
         """Return the lock of one call. Other types than these are refused: their text may differ between processes."""

@@ -116,11 +116,11 @@ class MultipleRedlockException(RedlockError):
 
 
 _LOSSES: dict[Reason, str] = {
-    "expired": "its time is over, or the servers no longer have it",
+    "expired": "the lease expired or the key is gone",
     "taken over": "another client holds it",
-    "unavailable": "Redis did not renew it in time",
-    "forked": "it belongs to the parent process",
-    "released": "it has been released",
+    "unavailable": "Redis did not confirm the renewal in time",
+    "forked": "the lease belongs to the parent process",
+    "released": "the lease was already released",
 }
 
 
@@ -151,7 +151,7 @@ def refusal(
     """Return the exception for a failed call. ``message``, if given, replaces the default message."""
     failed = failures(outcome)
     votes = list(zip(outcome.names, outcome.votes, strict=False))
-    causes = describe_failures(outcome) or "the grants came after the ttl was over"
+    causes = describe_failures(outcome) or "the TTL elapsed before a majority replied"
     kind: type[CannotObtainLock]
     if outcome.reason == "unfenced":
         kind, what = FencingUnavailable, f"no fencing token for lock {shown(name, prefix)}: {causes}"
@@ -169,10 +169,10 @@ def _describe_contention(outcome: Outcome, *, is_reader: bool) -> str:
     holders = majority_holders(outcome)
     if not holders:
         if outcome.is_timeout:  # the lock may be free by now
-            return "was not granted in time: others held it, or were ahead in the queue"
-        return "has a writer that holds it or waits" if is_reader else "is held by others"
+            return "was not acquired in time: it was held, or other waiters were ahead in the queue"
+        return "has an active or waiting writer" if is_reader else "is already held"
     if is_reader and holders[0].state == "shared":  # readers do not block each other
-        return "has a writer that waits"
+        return "has a waiting writer"
     return f"is held by {describe_holders(holders)}"
 
 

@@ -32,7 +32,7 @@ class BaseMutex(BasePrimitive[L]):
         if not occupant._check():
             return False
         if now() >= deadline:
-            message = f"lock {self.name!r:.80} is lost, but the holder of this mutex has not released it yet"
+            message = f"lock {self.name!r:.80} was lost, but its holder has not released this mutex yet"
             raise LockContended(message, name=self.name, reason="contended")
         occupant._warn_of_waiter()
         return True

@@ -57,7 +57,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
         """Convert the arguments of ``threading.Lock.acquire`` to the seconds that a call may wait."""
         if not isinstance(blocking, int) or blocking not in {0, 1}:
             raise TypeError(
-                f"blocking must be True or False, not {blocking!r:.80}: for a time, use acquire(timeout=...)"
+                f"blocking must be True or False, not {blocking!r:.80}; to set a timeout, use acquire(timeout=...)"
             )
         if timeout is None or timeout == -1:
             return self._options.timeout if blocking else 0.0
@@ -73,8 +73,10 @@ class BasePrimitive(Unpicklable, Generic[L]):
         route.check_supports(self.name, self._options)
         servers = route.servers
         if self._role and (not servers.world or route.overridden):
-            why = f"the own methods of the client for {servers.names[servers.delegated[0]]} are called"
-            raise NotImplementedError(f"no read-write lock for {self.name!r:.80}: {why}; pass a URL or a plain client")
+            why = f"custom clients are not supported (server {servers.names[servers.delegated[0]]})"
+            raise NotImplementedError(
+                f"cannot create read-write lock {self.name!r:.80}: {why}; pass a URL or a plain client"
+            )
 
     def _acquisition(self, route: BaseRoute, timeout: float, deadline: float) -> Operation:
         """Return the operation that takes the lock."""
@@ -106,27 +108,28 @@ class BasePrimitive(Unpicklable, Generic[L]):
             own = [each for each in own if not (each.is_read and each.is_in_block)]
         if len(own) < (len(self._permits) or 1):
             return None
-        remedy = "only one mutex object with reentrant=True can be entered again"
+        remedy = "to re-enter a lock, reuse one mutex object created with reentrant=True"
         if not own[0].is_held_by_caller(blocks=False):
             remedy = "the holder is a coroutine, and this wait blocks its event loop: use AsyncRedlock and async with"
         elif own[0].is_read and self._role == "writer":
-            remedy = "release it first, or take the write lock from the start"
+            remedy = "release the read lock first, or acquire the write lock from the start"
             # Another manager may stand for another process in a test.
             if any(each._state is own[0] for each in registry.held(route.servers.counters)):
                 raise RuntimeError(
-                    f"cannot write {self.name!r:.80}: this thread or task holds a read lock on it; {remedy}"
+                    f"cannot acquire write lock {self.name!r:.80}: "
+                    f"this thread or task holds a read lock on it; {remedy}"
                 )
         elif own[0].is_read and self._role == "reader":
             if is_in_read_block:
                 return None
-            remedy = "a read passes a waiting writer only inside a with block, and acquire() opens none"
+            remedy = "a nested read bypasses a waiting writer only inside a with block, not after a bare acquire()"
         elif self._role:
-            remedy = "a writer cannot take the lock again, not even for reading"
-        return f"this thread or task holds it itself ({remedy})"
+            remedy = "a writer cannot acquire the lock again, even for reading"
+        return f"this thread or task already holds the lock ({remedy})"
 
     def _refusal(self, route: BaseRoute, operation: Operation, outcome: Outcome) -> CannotObtainLock:
         cause = outcome.reason == "contended" and self._self_deadlock(route, operation)
-        message = f"cannot take lock {self.name!r:.80}: {cause}" if cause else None
+        message = f"cannot acquire lock {self.name!r:.80}: {cause}" if cause else None
         return refusal(self.name, outcome, self._manager.prefix, message, is_reader=self._role == "reader")
 
     def _lease_of(self, route: BaseRoute, operation: Operation, outcome: Outcome, hold: Hold) -> L:

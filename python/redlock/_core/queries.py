@@ -109,7 +109,8 @@ def force_release(manager: Manager[BaseRoute], name: Name) -> Query[bool]:
     check_available(name, found)
     if any((stored_as, key) in forced and key != SHARED_MARKER for stored_as, key, _, _ in found.entries):
         logger.warning(
-            "lock %.80r was released by force, but a server still has the same key, which may be a later holder's", name
+            "lock %.80r was force-released, but a server still has the same lock value, possibly from a later holder",
+            name,
         )
     return bool(forced)
 
@@ -139,9 +140,9 @@ def _no_lock(servers: Sequence[str], stored_as: bytes, kind: str | None, ttl_ms:
     expiry = "never expires" if ttl_ms is None else f"expires in {ttl_ms / 1000:.1f} s"
     quoted = re.sub(rb'[^ -~]|["\\]', lambda byte: b"\\x%02x" % byte[0][0], stored_as).decode()
     return ValueError(
-        f"{_name(stored_as)!r:.80} does not look like a lock of this library or of redlock-py, so nothing was deleted: "
-        f"it is a {kind or 'key of another type'} that {expiry}. If you know that it is the lock of a dead holder, "
-        f'connect redis-cli to {", ".join(servers)}, and enter: DEL "{quoted}"'
+        f"{_name(stored_as)!r:.80} does not look like a lock created by redlock-rs or redlock-py, so nothing was "
+        f"deleted: it is a {kind or 'key of another type'} that {expiry}. If you are sure that it is a dead holder's "
+        f'lock, connect redis-cli to {", ".join(servers)} and run: DEL "{quoted}"'
     )
 
 

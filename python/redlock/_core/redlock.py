@@ -138,12 +138,12 @@ class BaseRedlock(Unpicklable):
         urls, options = "", {}  # error trackers show the variables of every frame
         if misplaced:
             hint = "; for connections, use socket_timeout" if misplaced == "timeout" else ""
-            advice = f"write mutex(name, {misplaced}=...){hint}"
+            advice = f"use mutex(name, {misplaced}=...){hint}"
             raise ValueError(f"{misplaced} is an option of mutex(), not of from_url(): {advice}")
         if not items:
             raise ValueError("urls is empty: expected a URL such as 'redis://localhost:6379'")
         if len(items) > 1 and not all("://" in each for each in items):  # the other part may end with a password
-            raise ValueError("urls has a part that is no URL: whitespace separates URLs, so quote any in a password")
+            raise ValueError("urls contains an item that is not a URL; percent-encode any whitespace in a password")
         if items == ["memory://"]:
             items = import_module("redlock.testing").MemoryServers.shared()
         try:
@@ -192,8 +192,8 @@ class BaseRedlock(Unpicklable):
         if encoded == self._last_key and not self._has_repeated_key:
             self._has_repeated_key = True
             logger.warning(
-                "%s.get_unique_id has returned the same key twice, so Redis cannot tell one holder from the next; "
-                "add a random part to the key",
+                "%s.get_unique_id returned the same lock value twice, so Redis cannot tell one holder from the next; "
+                "include a random component in the value",
                 type(self).__name__,
             )
         self._last_key = encoded
@@ -299,5 +299,5 @@ def _listed(items: Collection[Item]) -> list[Item]:
         Warning: it is a single item. The text does not quote it, since it may contain a password.
     """
     if isinstance(items, (str, bytes, Mapping)) or hasattr(type(items), "execute_command"):
-        raise Warning(f"expected a list of servers, not a single {type(items).__name__}: put it into brackets")
+        raise Warning(f"expected a list of servers, not a single {type(items).__name__}; wrap it in a list")
     return _Items(dict(item) if isinstance(item, Mapping) else item for item in items)

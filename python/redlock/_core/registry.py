@@ -158,7 +158,7 @@ class Registry:
         # The lease lets go of its state after this call. An exception may have kept it from removing its entry.
         if (state := entry.state()) and state.end_reason not in {"released", "forked"}:
             state.abandon()  # without the GIL, the state is freed only when the thread that has made it runs again
-            text = "lock %.80r was dropped without a release, and is left to expire: use it in a with block"
+            text = "lock %.80r was garbage-collected without being released and will expire; use a with statement"
             logger.warning(text, entry.name, extra={"redlock_event": "dropped"})
 
     def listen(self, number: int) -> None:
@@ -217,7 +217,7 @@ def start_thread(target: Callable[[], object], name: str) -> None:
     """
     # Such a uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a thread wants it.
     if not getattr(uwsgi := sys.modules.get("uwsgi"), "has_threads", True):
-        raise RuntimeError("can't start the thread that reports lost leases: start uWSGI with --enable-threads")
+        raise RuntimeError("can't start the thread that reports lost leases; start uWSGI with --enable-threads")
     starting = _thread.allocate_lock()
     starting.acquire()
     _thread.start_new_thread(_begin, (target, name, starting.release))

@@ -41,7 +41,7 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
 
     def __init__(self, manager: Manager[BaseRoute], name: Any, options: Options) -> None:
         if isinstance(name, list):
-            raise TypeError(f"a read-write lock has one name, not a list: {name!r:.80}")
+            raise TypeError(f"a read-write lock takes one name, not a list: {name!r:.80}")
         self.name, self._options = name, options
         self._write: W = self._writer_class(manager, name, options)
         self._read: R = self._reader_class(manager, name, 1, options)
@@ -64,8 +64,8 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
         """
         if self._options.fencing or self._options.has_min_hold:
             option = "fencing" if self._options.fencing else "min_hold"
-            remedy = f"read through rwlock({self.name!r:.80}) without that option"
-            raise ValueError(f"{option} is only for writers, since readers hold a lock side by side: {remedy}")
+            remedy = f"for reads, use rwlock({self.name!r:.80}) without that option"
+            raise ValueError(f"{option} is only for writers, because readers share the lock; {remedy}")
         return self._read
 
     @property

@@ -26,8 +26,8 @@ class BaseSemaphore(BasePrimitive[L]):
     def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:  # noqa: ARG002
         """An exit that is called directly cannot tell which permit is its own. So only one block may begin that way."""
         if hold.is_unpaired_block:
-            remedy = "use with or an ExitStack, or keep the lease that acquire returns"
-            raise RuntimeError(f"{self!r} was entered by a direct call, and is entered again in this way: {remedy}")
+            remedy = "use a with statement or an ExitStack, or keep the lease that acquire() returns"
+            raise RuntimeError(f"{self!r} does not support overlapping direct calls to its enter method; {remedy}")
         return False
 
     def _claim(self, lease: L, hold: Hold) -> bool:

@@ -91,7 +91,7 @@ class Unpicklable:
     """An object that belongs to its process."""
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(f"cannot pickle a {type(self).__name__}: make the manager and its locks in each process")
+        raise TypeError(f"cannot pickle a {type(self).__name__}; create the manager and its locks in each process")
 
 
 class SupportsSetEval(Protocol):

@@ -55,7 +55,9 @@ class Primitive(BasePrimitive[Lease]):
             ValueError: braces in the name hold a parameter of the function. Use ``per`` for a lock for each argument.
         """
         if function is None:
-            raise TypeError(f"{self!r} is not called: leave out the parentheses, as in `with rw.read:`")
+            raise TypeError(
+                f"{self!r} was called without a function to decorate; omit the parentheses, as in `with rw.read:`"
+            )
         return Decorator(lambda _: self, self.name)(function)
 
     def _acquire(self, blocking: bool, timeout: Seconds | None) -> Lease | None:  # noqa: FBT001
