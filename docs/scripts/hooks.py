@@ -7,7 +7,7 @@ import re
 import griffe
 
 _ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):<code>~?(?:redlock\.)?(?:_\w+\.)*")
-_TWIN = re.compile(r":meth:`([\w.]+)` for asyncio[^.]*?(?:`[^`]*`)?\.\s*(.*)", re.DOTALL)
+_TWIN = re.compile(r"Async version of :meth:`([\w.]+)`\.\s*(.*)", re.DOTALL)
 
 
 def on_page_content(html: str, **_: object) -> str:

@@ -1,10 +1,10 @@
-"""Distributed locks on one Redis server, or on a majority of several. It also has redlock-py's interface.
+"""Distributed locks on one Redis server or several independent ones. A drop-in replacement for redlock-py.
 
 >>> from redlock import Redlock
 >>> dlm = Redlock.from_url("memory://")
 >>> with dlm.mutex("invoices", timeout=5):
-...     print("only one process at a time is here")
-only one process at a time is here
+...     print("sending invoices")
+sending invoices
 """
 
 from importlib import import_module
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import what takes long: asyncio, and `redlock.redis`, which callers of redlock-py patch in their tests."""
+        """Import slow modules lazily: the asyncio API, and ``redlock.redis``, which redlock-py users patch."""
         if name == "redis":
             return import_module("redis")
         if name in __all__:

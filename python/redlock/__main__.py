@@ -1,4 +1,4 @@
-"""``python -m redlock``: the command line."""
+"""Entry point for ``python -m redlock``, which runs the CLI."""
 
 from redlock.cli import main
 

@@ -1,4 +1,4 @@
-"""The plugin for pytest. pytest imports this module at each start, so it must not import anything slow."""
+"""The pytest plugin. pytest imports this module on every run, so it must not import anything slow."""
 
 import importlib
 import sys
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture(autouse=True)
 def _redlock_reset() -> "Iterator[None]":
-    """Remove what a test leaves behind ``memory://``. Fixtures with a wider scope keep the leases that they hold."""
+    """Reset the ``memory://`` servers after each test. Leases held by wider-scoped fixtures are preserved."""
     testing = sys.modules.get("redlock.testing")
     earlier = testing.MemoryServers.shared()._world.leases() if testing else []
     yield
@@ -24,6 +24,6 @@ def _redlock_reset() -> "Iterator[None]":
 
 @pytest.fixture
 def redlock_servers() -> "MemoryServers":
-    """The three servers in memory behind ``memory://``. They are also a connection list."""
+    """Return the three in-memory servers behind ``memory://``, which can also be used as a connection list."""
     servers: MemoryServers = importlib.import_module("redlock.testing").MemoryServers.shared()
     return servers

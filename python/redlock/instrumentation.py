@@ -1,4 +1,4 @@
-"""Hooks: functions that are called around each operation at the servers, for logs, traces and metrics.
+"""Hooks: callbacks that wrap each lock operation, for logging, tracing and metrics.
 
 >>> from contextlib import contextmanager
 >>> from redlock import Redlock
@@ -9,7 +9,8 @@
 >>> manager = Redlock.from_url("redis://localhost")
 >>> manager.hooks = [log]
 
-``Redlock.hooks = [log]`` sets them for all managers without hooks of their own. :mod:`redlock.otel` has such a hook.
+Set ``Redlock.hooks = [log]`` to install hooks for every ``Redlock`` that does not have its own, and likewise
+``AsyncRedlock.hooks``. See :mod:`redlock.otel` for a ready-made OpenTelemetry hook.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,20 +27,20 @@ OperationName: TypeAlias = Literal["acquire", "extend", "release"]
 
 @dataclass
 class Call:
-    """One operation at the servers, such as the whole wait for a lock with all its tries.
+    """One lock operation, as reported to a hook. An acquisition is a single call, including all waiting and retries.
 
-    Renewals are not reported.
+    Automatic renewals are not reported.
 
     Attributes:
         operation: ``"acquire"``, ``"extend"`` or ``"release"``.
-        names: the names, as the caller passed them.
-        ttl: how long the servers keep the lock, in seconds; ``None`` for a release.
-        outcome: how it ended: ``"acquired"``, ``"extended"``, ``"released"``, or the reason of
-            :class:`~redlock.CannotObtainLock` or :class:`~redlock.LockLost`. ``None`` before the end, after
-            an exception, and if no server was asked.
-        attempts: how often the servers were asked.
-        queue_place: the call's first place in the queue for the lock; 0: it did not wait there.
-        failed: the address and the error of each server that could not be used.
+        names: The lock names, as passed by the caller.
+        ttl: The lock's TTL in seconds, or ``None`` for a release.
+        outcome: ``"acquired"``, ``"extended"``, ``"released"``, or the ``reason`` of a
+            :class:`~redlock.CannotObtainLock` or :class:`~redlock.LockLost`. ``None`` while the operation is running,
+            after an exception, or if no server was contacted.
+        attempts: The number of attempts made.
+        queue_place: The call's initial position in the wait queue, or 0 if it did not join the queue.
+        failed: An ``(address, error message)`` pair for each server that could not be used.
     """
 
     operation: OperationName
@@ -52,20 +53,20 @@ class Call:
 
 
 class Hook(Protocol):
-    """A function that gets the :class:`Call`, and returns a context manager to enter around that operation."""
+    """A callback that receives a :class:`Call` and may return a context manager to wrap the operation."""
 
     def __call__(self, call: Call) -> AbstractContextManager[object] | None:
-        """Look at the call.
+        """Observe an operation that is about to start.
 
-        If this returns a context manager, the operation runs in it, and ``call`` has the outcome at its end. If a hook
-        raises, the caller gets the exception, and no lock is left behind. A hook cannot swallow an exception of the
-        operation.
+        If the hook returns a context manager, the operation runs inside it, and ``call`` contains the outcome on exit.
+        An exception raised by a hook propagates to the caller, without leaking the lock. A hook cannot suppress an
+        exception raised by the operation.
         """
 
 
 @contextmanager
 def reported(hooks: Sequence[Hook], call: Call) -> Iterator[Call]:
-    """Run an operation within the contexts of the hooks."""
+    """Enter the context manager of each hook around the ``with`` body."""
     with ExitStack() as contexts:
         for hook in hooks:
             if (context := hook(call)) is not None:
@@ -74,4 +75,4 @@ def reported(hooks: Sequence[Hook], call: Call) -> Iterator[Call]:
             yield call
         except BaseException as error:
             contexts.pop_all().__exit__(type(error), error, error.__traceback__)
-            raise  # even if a context says that it has handled the exception
+            raise  # even if a hook's context manager tried to suppress the exception

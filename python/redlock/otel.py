@@ -1,4 +1,4 @@
-"""Traces and metrics through the OpenTelemetry API. This needs ``redlock-rs[otel]``.
+"""OpenTelemetry tracing and metrics. Requires the ``redlock-rs[otel]`` extra.
 
 >>> from redlock import Redlock, otel
 >>> manager = Redlock.from_url("redis://localhost")
@@ -26,7 +26,7 @@ __all__ = ["hook", "instrument"]
 
 _OUTCOMES = ("acquired", "contended", "unavailable")
 
-# Held while the managers that report are looked through, and during a fork, so that it is free in the child.
+# Guards the state of each `_Counts`. Also held across a fork, so that the child never inherits a locked mutex.
 _MUTEX = threading.Lock()
 if hasattr(os, "register_at_fork"):  # not on Windows
     os.register_at_fork(before=_MUTEX.acquire, after_in_parent=_MUTEX.release, after_in_child=_MUTEX.release)
@@ -37,21 +37,21 @@ def instrument(
     tracer_provider: TracerProvider | None = None,
     meter_provider: MeterProvider | None = None,
 ) -> None:
-    """Report what ``manager`` does from now on, as the spans of :func:`hook` and as three metrics.
+    """Enable tracing and metrics for ``manager``.
 
-    ``redlock.held`` is the number of leases that are held now. ``redlock.calls`` counts the calls for a lock by
-    ``redlock.outcome``, and ``redlock.lost`` counts the lost leases. Each metric is the sum over all managers that
-    report to the same meter provider.
+    Emits the spans described in :func:`hook`, and three metrics: ``redlock.held`` (leases currently held),
+    ``redlock.calls`` (acquisition calls, by ``redlock.outcome``) and ``redlock.lost`` (lost leases). Each metric is
+    summed over all managers that report to the same meter provider.
 
     Args:
-        manager: the manager. It can still be garbage-collected.
-        tracer_provider: where spans go; ``None``: to the global one.
-        meter_provider: where metrics go; ``None``: to the global one.
+        manager: The manager to instrument. Instrumentation does not keep the manager alive.
+        tracer_provider: The provider for spans. Defaults to the global tracer provider.
+        meter_provider: The provider for metrics. Defaults to the global meter provider.
     """
     manager.hooks = [*manager.hooks, hook(tracer_provider)]
     is_global = meter_provider in (None, metrics.get_meter_provider())
     made = _Counts()
-    # The module stands for the global provider, which may be set later.
+    # Use the `metrics` module as the key for the global provider, which may not be set until later.
     counts = _COUNTS.setdefault(metrics if is_global else meter_provider, made)
     counts.add(manager)
     if counts is made:
@@ -64,18 +64,18 @@ def instrument(
 
 
 def hook(tracer_provider: TracerProvider | None = None) -> Hook:
-    """Make a hook for the spans alone. ``Redlock.hooks = [otel.hook()]`` traces all managers of the process.
+    """Create a tracing hook, without metrics. ``Redlock.hooks = [otel.hook()]`` traces every ``Redlock`` manager.
 
     The spans are named ``redlock.acquire``, ``redlock.extend`` and ``redlock.release``. Their attributes are
-    ``redlock.name``, ``redlock.ttl`` (in seconds), ``redlock.attempts`` (how often the servers were asked),
-    ``redlock.queue_place`` (the call's place in the queue, if it had to wait) and ``redlock.outcome`` (see
-    :attr:`redlock.instrumentation.Call.outcome`). A span has an event ``redlock.vote`` for each server that failed.
+    ``redlock.name``, ``redlock.ttl`` (in seconds), ``redlock.attempts``, ``redlock.queue_place`` (the call's position
+    in the wait queue, if it had to wait) and ``redlock.outcome`` (see :attr:`redlock.instrumentation.Call.outcome`). A
+    span has one ``redlock.vote`` event for each server that failed.
 
     Args:
-        tracer_provider: where spans go; ``None``: to the global one.
+        tracer_provider: The provider for spans. Defaults to the global tracer provider.
 
     Returns:
-        A hook that makes a span of each operation.
+        A hook that records a span for each operation.
     """
     tracer = trace.get_tracer("redlock", __version__, tracer_provider)
 
@@ -107,17 +107,17 @@ def _describe(span: Span, call: Call) -> None:
 
 
 class _Counts:
-    """The sums over all managers that report to one meter provider, which keeps one callback for each metric.
+    """Totals over all managers that report to one meter provider, which keeps only one callback per metric.
 
-    Managers that are gone still count, since a counter that decreases would be taken for a new one.
+    Garbage-collected managers still count, because a counter that decreases would be interpreted as a reset.
     """
 
     def __init__(self) -> None:
-        self._managers: dict[Any, weakref.ref[Any]] = {}  # by their counters
+        self._managers: dict[Any, weakref.ref[Any]] = {}  # keyed by each manager's counters
         self._gone: Counter[str] = Counter()
 
     def add(self, manager: Redlock | AsyncRedlock) -> None:
-        """Count what this manager does, without keeping it alive."""
+        """Include a manager in the totals, without keeping it alive."""
         with _MUTEX:
             self._move_gone()
             self._managers[manager._counters] = weakref.ref(manager)

@@ -1,4 +1,4 @@
-"""Servers in memory, to test code that takes locks: no Redis, no network, and no waiting.
+"""In-memory servers for testing code that uses locks, without Redis, a network or real delays.
 
 >>> from redlock import Redlock
 >>> from redlock.testing import MemoryServers
@@ -8,8 +8,9 @@
 ...     bool(lease.lost)
 False
 
-All managers that ``from_url("memory://")`` makes in a process use :meth:`MemoryServers.shared`. With pytest, the
-fixture ``redlock_servers`` gives these servers. They are reset after each test, with or without it.
+Within a process, every manager created with ``from_url("memory://")`` uses :meth:`MemoryServers.shared`. Under pytest,
+the ``redlock_servers`` fixture returns these servers. They are reset after each test, whether or not the test uses the
+fixture.
 """
 
 import contextlib
@@ -46,9 +47,9 @@ __all__ = ["MemoryServer", "MemoryServers"]
 
 _RELEASE, _EXTEND, _SHORTEN = UNLOCK_SCRIPT.split(), EXTEND_SCRIPT.split(), SHORTEN_SCRIPT.split()
 
-# Seconds for which a call that skips its pauses lets other threads go on.
+# Seconds of real sleep after each skipped delay, to let other threads run.
 BREATH = 0.0005
-# The longest pause that it skips at once, in seconds.
+# The longest delay skipped in one step, in seconds.
 MAX_SKIP = 3600.0
 
 
@@ -56,46 +57,46 @@ MAX_SKIP = 3600.0
 
 
 class MemoryServer(InMemory):
-    """One server of :class:`MemoryServers`, with those methods of a redis-py client that locks need."""
+    """One server in a :class:`MemoryServers` list. Implements the redis-py client methods that locks need."""
 
     _world: "_World"
 
     def __init__(self, name: str, world: Any) -> None:
         super().__init__(name, world)
-        self._values: dict[bytes, tuple[bytes, float]] = {}  # each value, and when it expires
+        self._values: dict[bytes, tuple[bytes, float]] = {}  # key -> (value, expiry time)
         self._fences: dict[bytes, int] = {}
-        self._readers: dict[bytes, dict[bytes, float]] = {}  # by name and key: when they expire
+        self._readers: dict[bytes, dict[bytes, float]] = {}  # lock name -> lock value -> expiry time
         self._failure: RedisError | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}>"
 
     def fail(self, error: RedisError | None = None) -> None:
-        """Have every command fail from now on. The server keeps its data.
+        """Make every command fail until :meth:`recover` is called. The server keeps its data.
 
         Args:
-            error: what the commands raise, for example ``redis.TimeoutError()``; by default, the connection is refused.
+            error: The exception to raise, such as ``redis.TimeoutError()``. Defaults to a "connection refused" error.
         """
         self._failure = error or RedisConnectionError("connection refused")
 
     def recover(self) -> None:
-        """End the failure that :meth:`fail` has started."""
+        """Undo :meth:`fail`, so that commands succeed again."""
         self._failure = None
 
     def set(self, name: Encodable, value: Encodable, *, px: int | None = None, nx: bool = False) -> bool | None:
-        """Set a key, as redis-py's method does.
+        """Set a key, like redis-py's ``set``.
 
         Args:
-            name: the key.
-            value: its value.
-            px: after how many milliseconds it expires; ``None``: never.
-            nx: set it only if there is no such key.
+            name: The key.
+            value: The value to store.
+            px: The TTL in milliseconds, or ``None`` for no expiry.
+            nx: Set the key only if it does not exist.
 
         Returns:
-            ``True``, or ``None`` if it was not set.
+            ``True`` if the key was set, otherwise ``None``.
 
         Raises:
-            RedisError: the server fails, or ``px`` is not positive.
+            RedisError: The server is failing (see :meth:`fail`), or ``px`` is not positive.
         """
         with self._world.mutex:
             found = self._find(name)
@@ -107,10 +108,10 @@ class MemoryServer(InMemory):
             return True
 
     def get(self, name: Encodable) -> bytes | None:
-        """Return the value of a key, or ``None`` if there is none.
+        """Return the value of a key, or ``None`` if the key does not exist.
 
         Raises:
-            RedisError: the server fails.
+            RedisError: The server is failing.
         """
         with self._world.mutex:
             found = self._find(name)
@@ -121,10 +122,10 @@ class MemoryServer(InMemory):
         return [self.get(name) for name in names]
 
     def pttl(self, name: Encodable) -> int:
-        """Return the milliseconds until a key expires; -1: it never does; -2: there is no such key.
+        """Return a key's TTL in milliseconds, -1 if the key has no expiry, or -2 if the key does not exist.
 
         Raises:
-            RedisError: the server fails.
+            RedisError: The server is failing.
         """
         with self._world.mutex:
             found = self._find(name)
@@ -133,10 +134,10 @@ class MemoryServer(InMemory):
             return -1 if found[1] == math.inf else math.ceil((found[1] - self._world.now()) * 1000)
 
     def scan(self, cursor: int = 0, match: bytes = b"*", count: int | None = None) -> tuple[int, list[bytes]]:  # noqa: ARG002
-        """Return the cursor 0 and the names of all keys that ``match``, in which only ``*`` is a wildcard.
+        """Return cursor 0 and all matching keys in a single batch. ``*`` is the only wildcard supported in ``match``.
 
         Raises:
-            RedisError: the server fails.
+            RedisError: The server is failing.
         """
         parts = re.findall(rb"(\*)|\\?(.)", match, re.DOTALL)
         pattern = re.compile(b"".join(b".*" if star else re.escape(letter) for star, letter in parts), re.DOTALL)
@@ -145,24 +146,24 @@ class MemoryServer(InMemory):
             return 0, [name for name in self._values if pattern.fullmatch(name) and self._find(name)]
 
     def delete(self, *names: Encodable) -> int:
-        """Delete keys, and return how many there were.
+        """Delete keys, and return how many existed.
 
         Raises:
-            RedisError: the server fails.
+            RedisError: The server is failing.
         """
         with self._world.mutex:
             found = [encode("name", name) for name in names if self._find(name)]
             return sum(self._values.pop(name, None) is not None for name in found)
 
     def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any:
-        """Do what a script of this package does: read, release or extend a lock, or share it among readers.
+        """Emulate one of this package's Lua scripts for reading, releasing, extending or read-locking a lock.
 
         Returns:
-            What the script returns.
+            The value that the real script would return.
 
         Raises:
-            RedisError: the server fails.
-            NotImplementedError: it is another script.
+            RedisError: The server is failing.
+            NotImplementedError: ``script`` is not one of this package's scripts.
         """
         if script == SHARED_SCRIPT:
             gate = keys_and_args[2] if numkeys > 2 else None  # noqa: PLR2004
@@ -170,7 +171,7 @@ class MemoryServer(InMemory):
                 return self._share(keys_and_args[0], gate, *keys_and_args[numkeys:])
         if script == READ_SCRIPT:
             return int(self.get(keys_and_args[0]) == encode("key", keys_and_args[1]))
-        words = script.split()  # a copy of a script may be indented in another way
+        words = script.split()  # ignore whitespace, since a copied script may be indented differently
         if words not in (_RELEASE, _EXTEND, _SHORTEN):
             raise NotImplementedError(f"in-memory servers only run redlock's own scripts, not {script!r:.200}")
         (name,), (key, *ttl) = keys_and_args[:numkeys], keys_and_args[numkeys:]
@@ -189,7 +190,7 @@ class MemoryServer(InMemory):
             return found[0]
 
     def _share(self, name: bytes, gate: bytes | None, action: bytes, key: bytes, *ttl_and_waited: int) -> Any:
-        """Do what ``src/wire/shared.lua`` does."""
+        """Emulate ``src/wire/shared.lua``."""
         (ttl, waited), time = ttl_and_waited, self._world.now()
         age, _, owner = ((gate and self.get(gate)) or b"").partition(b":")
         is_gated = bool(gate and age and int(age) - self.pttl(gate) >= waited)
@@ -218,7 +219,7 @@ class MemoryServer(InMemory):
             del self._readers[name], self._values[name]
 
     def _postpone(self, name: bytes, key: bytes, duration: float) -> None:
-        """Keep the lock of one holder for this many seconds longer."""
+        """Delay the expiry of one holder's lock by ``duration`` seconds."""
         found, readers = None if self._failure else self.get(name), self._readers.get(name, {})
         if found == key:
             self._values[name] = key, self._values[name][1] + duration
@@ -226,7 +227,7 @@ class MemoryServer(InMemory):
             self._put_readers(name, readers | {key: readers[key] + duration})
 
     def _fence(self, name: Encodable, key: Encodable, *ttl_and_token: int) -> list[object]:
-        """Take the lock if there is a ttl, and accept the token if it is the greatest, as the fencing script does."""
+        """Emulate the fencing script: acquire the lock if a TTL is given, and accept the token if it is the highest."""
         *ttl, token = ttl_and_token
         fence = encode("name", name)
         with self._world.mutex:
@@ -246,19 +247,19 @@ class MemoryServer(InMemory):
 
 
 class MemoryServers(list[MemoryServer]):
-    """Servers in memory: a connection list for :class:`redlock.Redlock` and :class:`redlock.AsyncRedlock`.
+    """In-memory servers, usable as the connection list of a :class:`redlock.Redlock` or :class:`redlock.AsyncRedlock`.
 
-    All managers of the same list share its locks, so a second manager can act as another process. The servers' clock
-    runs as usual, and :meth:`advance` moves it forward.
+    Managers created from the same list share its locks, so a second manager can simulate another process. The servers'
+    clock runs in real time, and :meth:`advance` moves it forward.
 
     Args:
-        count: how many servers.
-        skip_waits: whether calls that wait for a lock move the clock instead of waiting.
+        count: The number of servers.
+        skip_waits: Whether waiting for a lock advances the clock instead of sleeping.
 
     Attributes:
-        skip_waits: whether calls that wait for a lock move the clock instead of waiting. So a call that waits for ten
-            seconds fails at once, or gets the lock at once if that expires in this time. This is for tests in which no
-            other thread or task is to release the lock.
+        skip_waits: Whether waiting for a lock advances the clock instead of sleeping. A call with a ten-second timeout
+            then fails immediately, or succeeds immediately if the lock would expire within those ten seconds. Use this
+            only in tests where no other thread or task is expected to release the lock.
     """
 
     skip_waits: bool
@@ -270,11 +271,11 @@ class MemoryServers(list[MemoryServer]):
 
     @staticmethod
     def shared() -> "MemoryServers":
-        """Return the three servers that ``memory://`` stands for in this process."""
+        """Return the three servers that ``memory://`` refers to in this process."""
         return _SHARED
 
     def reset(self) -> None:
-        """Forget all locks, end all failures, and stop skipping waits. Leases that are renewed are lost."""
+        """Delete all locks, recover all failing servers, and turn off ``skip_waits``. Renewed leases are lost."""
         self._reset_except([])
 
     def _reset_except(self, leases: list[Any]) -> None:
@@ -288,24 +289,25 @@ class MemoryServers(list[MemoryServer]):
         self.advance(0)
 
     def advance(self, seconds: Seconds) -> None:
-        """Let time pass for the locks on these servers, without waiting.
+        """Advance the servers' clock without sleeping.
 
-        Locks expire, and so do leases: :attr:`Lease.remaining`, :meth:`Lease.ensure` and :attr:`Lease.lost` take the
-        time into account. A lease that is renewed stays held, if a majority of the servers answers and
-        still has it. Otherwise it is lost, and ``on_lost`` is called. Timeouts and ``max_hold`` do not see this time.
+        Locks and leases expire accordingly: :attr:`Lease.remaining`, :meth:`Lease.ensure` and :attr:`Lease.lost` all
+        reflect the new time. A renewed lease stays held if a majority of servers respond and still have the lock.
+        Otherwise the lease is lost, and ``on_lost`` is called. Timeouts and ``max_hold`` are not affected.
 
         Raises:
-            ValueError: a negative time.
+            ValueError: ``seconds`` is negative.
         """
         self._world.advance(seconds)
 
     def lose(self, name: Encodable) -> None:
-        """Have all servers forget a lock, as if it had expired while its holder was suspended.
+        """Delete a lock from all servers, as if it had expired while its holder was suspended.
 
-        A lease that is renewed is lost at once. One with ``renew=False`` learns this when it is extended or released.
+        A renewed lease is lost immediately. A lease with ``renew=False`` detects the loss when it is extended or
+        released.
 
         Args:
-            name: its name, without the prefixes of managers.
+            name: The lock name, without any manager's prefix.
         """
         key = encode("name", name)
         with self._world.mutex:
@@ -314,20 +316,20 @@ class MemoryServers(list[MemoryServer]):
         self.advance(0)
 
 
-# -- what they have in common ------------------------------------------------------------------------------------------
+# -- shared state ------------------------------------------------------------------------------------------------------
 
 
 class _World:
-    """The clock of the servers of one list, and the managers that use them.
+    """The virtual clock shared by one list of servers, and the managers that use those servers.
 
     Attributes:
-        mutex: held while a server carries out a command.
-        prefixes: those that managers have put before names.
+        mutex: Held while a server executes a command.
+        prefixes: The name prefixes of all managers that have joined.
     """
 
     def __init__(self, servers: MemoryServers) -> None:
         self._servers = servers
-        self._moved = 0.0  # seconds
+        self._moved = 0.0  # total seconds added by `advance`
         self._managers: WeakSet[Counters] = WeakSet()
         self.prefixes = {b""}
         self.mutex = threading.RLock()
@@ -337,18 +339,18 @@ class _World:
         return now() + self._moved
 
     def join(self, manager: Any) -> None:
-        """Have the leases of a manager take part in :meth:`advance`, and its names in :meth:`MemoryServers.lose`."""
+        """Register a manager, so that :meth:`advance` affects its leases and :meth:`MemoryServers.lose` its names."""
         with self.mutex:
             self._managers.add(manager._counters)
             self.prefixes.add(encode("prefix", manager.prefix))
 
     def leases(self) -> list[Any]:
-        """Return the leases that are held on these servers."""
+        """Return the leases currently held on these servers."""
         with self.mutex:
             return [lease for manager in self._managers for lease in Registry.current().held(manager)]
 
     def advance(self, duration: Seconds) -> None:
-        """:meth:`MemoryServers.advance`."""
+        """Implement :meth:`MemoryServers.advance`."""
         duration = seconds("seconds", duration)
         with self.mutex:
             leases = self.leases()
@@ -361,7 +363,10 @@ class _World:
             lease._check()
 
     def _is_extended(self, lease: Any, duration: float) -> bool:
-        """Renew a lease now. If that succeeds, so would the later renewals: its keys do not age in ``duration``."""
+        """Renew a lease now, and return whether that succeeded.
+
+        If so, later renewals would succeed too, so the expiry of the lease's keys is postponed by ``duration``.
+        """
         if not lease._options.renew:
             return False
         with contextlib.suppress(LockLost):
@@ -375,7 +380,7 @@ class _World:
         return False
 
     def skip(self, least: float, most: float) -> float:
-        """Move the clock instead of a pause of ``least`` to ``most`` seconds, if that is wanted. Return how far."""
+        """With ``skip_waits``, skip a delay of ``least`` to ``most`` seconds. Return the number of seconds skipped."""
         if not self._servers.skip_waits:
             return 0.0
         skipped = max(least, min(most, self._next_expiry()))
@@ -384,7 +389,7 @@ class _World:
         return skipped
 
     def _next_expiry(self) -> float:
-        """Return in how many seconds a key expires on any server, or after which to try again if none does."""
+        """Return the seconds until the next key expires on any server, capped at ``MAX_SKIP``."""
         with self.mutex:
             ends = [end - self.now() for server in self._servers for _, end in server._values.values()]
         return min((end + 0.001 for end in ends if 0 < end < MAX_SKIP), default=MAX_SKIP)

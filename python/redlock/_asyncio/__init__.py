@@ -1,4 +1,4 @@
-"""The interface for asyncio. ``redlock._threads`` has the same files for threads."""
+"""The API for asyncio. :mod:`redlock._threads` mirrors this package for threads."""
 
 from redlock._asyncio.lease import AsyncLease
 from redlock._asyncio.mutex import AsyncMutex

@@ -1,4 +1,4 @@
-"""The results of ``acquire`` and ``__aexit__`` before they are awaited."""
+"""The awaitables returned by ``acquire()`` and ``__aexit__``."""
 
 from collections.abc import Coroutine, Generator
 from typing import Any, NoReturn, TypeVar
@@ -7,7 +7,7 @@ T = TypeVar("T")
 
 
 class CoroutineWrapper(Coroutine[Any, Any, T]):
-    """Behaves as the coroutine that it is given."""
+    """A coroutine that delegates to another, so that subclasses can add behavior."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self._coroutine = coroutine
@@ -16,20 +16,20 @@ class CoroutineWrapper(Coroutine[Any, Any, T]):
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:
-        """Continue the coroutine until it waits."""
+        """Resume the coroutine until it next suspends."""
         return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:
-        """Raise an exception where the coroutine waits."""
+        """Raise an exception at the point where the coroutine is suspended."""
         return self._coroutine.throw(*error)
 
     def close(self) -> None:
-        """End the coroutine where it waits."""
+        """Close the wrapped coroutine."""
         self._coroutine.close()
 
 
 class Acquisition(CoroutineWrapper[T]):
-    """A coroutine that refuses to be true, so that ``if mutex.acquire():`` does not run its body without the lock."""
+    """A coroutine that raises on truth testing, so that ``if mutex.acquire():`` cannot run without the lock."""
 
     def __bool__(self) -> NoReturn:
         self.close()

@@ -1,35 +1,35 @@
-"""Cancels a block whose lease is lost."""
+"""Cancellation of an ``async with`` block whose lease is lost."""
 
 import asyncio
 from typing import Any, cast
 
 
 class CancelScope:
-    """Cancels the block of a lease, and tells this cancellation apart from others, as :func:`asyncio.timeout` does.
+    """Cancels a lease's block, and distinguishes that cancellation from others, as :func:`asyncio.timeout` does.
 
     Attributes:
-        task: the task that runs the block.
-        depth: how many blocks of a reentrant mutex share this.
+        task: The task running the block.
+        depth: The number of nested blocks on a reentrant mutex that share this scope.
     """
 
     def __init__(self) -> None:
-        task = cast("asyncio.Task[Any]", asyncio.current_task())  # a coroutine runs in a task
+        task = cast("asyncio.Task[Any]", asyncio.current_task())  # never None inside a coroutine
         self.task: asyncio.Task[Any] = task
-        self._cancelling = task.cancelling() if hasattr(task, "cancelling") else 0  # 3.10 does not count them
+        self._cancelling = task.cancelling() if hasattr(task, "cancelling") else 0  # added in Python 3.11
         self._is_cancelled = False
         self.depth = 0
 
     def cancel(self) -> None:
-        """Cancel the block, once."""
+        """Cancel the block's task. Later calls do nothing."""
         if not self._is_cancelled:
             self._is_cancelled = True
             self.task.cancel()
 
     def is_ended_by_us(self, error: BaseException | None) -> bool:
-        """Undo the cancellation after the block has ended with ``error``.
+        """Undo this scope's cancellation, if any, after the block exited with ``error``.
 
         Returns:
-            Whether this cancellation ended the block, and not another one that came as well.
+            Whether the block exited because of this cancellation alone, with no other cancellation pending.
         """
         if not self._is_cancelled:
             return False

@@ -1,4 +1,4 @@
-"""The decorator, for asyncio."""
+"""The lock decorator for asyncio."""
 
 import functools
 from collections.abc import Callable, Coroutine
@@ -14,10 +14,10 @@ R = TypeVar("R")
 
 
 class AsyncDecorator(BaseDecorator[AbstractAsyncContextManager[object]]):
-    """Runs each call of a function in an ``async with`` block."""
+    """Decorator that runs each call of a coroutine function inside an ``async with`` block on a lock."""
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        """Decorate a function. :meth:`AsyncMutex.__call__` lists the errors."""
+        """Decorate a coroutine function. See :meth:`AsyncMutex.__call__` for the exceptions raised."""
         check_async_function(function)
         self._check_name(function)
 
@@ -28,7 +28,7 @@ class AsyncDecorator(BaseDecorator[AbstractAsyncContextManager[object]]):
                 async with lock as lease:
                     return check_finished(function, await function(*args, **kwargs))
             except LockContended:
-                if lease or not self._skips:  # with a lease, it is about another lock, which the function takes
+                if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise
             return None
 

@@ -1,4 +1,4 @@
-"""The lease, for asyncio."""
+"""The lease for asyncio."""
 
 import asyncio
 import contextlib
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class AsyncBlockExit(Exit, CoroutineWrapper[None]):
-    """The end of a block, after the engine has ended its hold. Awaiting it sends the release."""
+    """The Python half of ``__aexit__``: when awaited, sends the release after the engine has ended the block's hold."""
 
     def __init__(
         self, _hold: object, _owner: object, _kind: object, error: BaseException | None, _trace: object
@@ -35,26 +35,26 @@ class AsyncBlockExit(Exit, CoroutineWrapper[None]):
 
 
 class AsyncLease(BaseLease):
-    """A lock while it is held: :class:`Lease` for asyncio.
+    """Handle to a held lock: the async version of :class:`Lease`.
 
-    It belongs to the event loop of its block, or else of its grant. If it is lost, its ``async with`` block
-    is cancelled and raises :class:`LockLost`.
+    A lease belongs to the event loop that runs its ``async with`` block or, outside a block, to the loop that acquired
+    it. If the lease is lost, the block is canceled and raises :class:`LockLost`.
     """
 
-    __module__ = "redlock"  # where it is imported from: in tracebacks and logs
+    __module__ = "redlock"  # show the public import path in tracebacks and logs
     __slots__ = ("_loop",)
 
     _route: AsyncRoute
     _runs_delegates = "event loop"
 
-    # There may be thousands of leases, so rare attributes are made late.
-    _context: Context | None = None  # that of `acquire`, if there is an `on_lost`
+    # There may be thousands of leases, so rarely used attributes are class-level defaults until they are needed.
+    _context: Context | None = None  # the acquiring task's context; set only if there is an `on_lost` callback
     _scope: CancelScope | None = None
     _on_lost_task: asyncio.Task[None] | None = None
     _release_task: asyncio.Task[None] | None = None
     _ended: asyncio.Future[None] | None = None
-    _tasks: set[asyncio.Task[Any]] | None = None  # asyncio has only weak references to tasks
-    # The tasks that learn of a loss from `extend` or `owned`, and so are not cancelled.
+    _tasks: set[asyncio.Task[Any]] | None = None  # keeps tasks alive, since asyncio references them weakly
+    # Tasks that are inside `extend()` or `owned()`, or that learned of the loss from one. A loss does not cancel them.
     _askers: frozenset[asyncio.Task[Any] | None] = frozenset()
 
     def __init__(self, *arguments: Any) -> None:
@@ -64,7 +64,7 @@ class AsyncLease(BaseLease):
             self._context = copy_context()
 
     async def __aenter__(self) -> Self:
-        """:meth:`Lease.__enter__` for asyncio."""
+        """Async version of :meth:`Lease.__enter__`."""
         hold = entering(self)
         try:
             self._take_over(hold)
@@ -83,13 +83,13 @@ class AsyncLease(BaseLease):
 
     @property
     def lost(self) -> AsyncLoss:
-        """The loss of the lease as an event. ``if lease.lost:`` checks it, and ``await lease.lost.wait()`` waits."""
+        """An event set when the lease is lost. Test it with ``if lease.lost:``, or ``await lease.lost.wait()``."""
         return AsyncLoss(self, self._wait_for_end)
 
     async def extend(self, seconds: Seconds | None = None) -> None:
-        """:meth:`Lease.extend` for asyncio."""
+        """Async version of :meth:`Lease.extend`."""
         with self._asking():
-            # In a task of its own, so that it goes on if the caller is cancelled.
+            # Use a separate task, so that the extension continues if the caller is canceled.
             reason = (
                 self._check() or (await asyncio.shield(self._start(self._route.run(self._extension(seconds))))).reason
             )
@@ -98,22 +98,23 @@ class AsyncLease(BaseLease):
             raise self._error(reason)
 
     async def owned(self) -> bool:
-        """:meth:`Lease.owned` for asyncio."""
+        """Async version of :meth:`Lease.owned`."""
         with self._asking():
             return not self._check() and self._is_owned(await self._route.run(self._state.ownership_check()))
 
     def release(self) -> Awaitable[None]:
-        """:meth:`Lease.release` for asyncio. As with :class:`asyncio.Lock`, it needs no ``await``.
+        """Async version of :meth:`Lease.release`. As with :class:`asyncio.Lock`, no ``await`` is needed.
 
-        The lock is released even if the caller is cancelled or the loop stops.
+        The lock is released even if the caller is canceled or the event loop stops.
 
         Returns:
-            An awaitable that waits for the servers, and raises :class:`LockLost` if the lock was not held until now.
+            An awaitable that waits for the servers to reply, and raises :class:`LockLost` if the lock was lost before
+            the release.
         """
         return self._finish_release(self._state.prepare_release())
 
     def _finish_release(self, release: Operation | None, *, reports_loss: bool = False) -> Awaitable[None]:
-        """Start the release of a lease that was let go, and return what waits for it."""
+        """Start the release of a lease that the holder has given up, and return an awaitable for the result."""
 
         async def finish(started: Awaitable[None] | None) -> None:
             await self._send(release, started)
@@ -125,14 +126,14 @@ class AsyncLease(BaseLease):
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return finish(None)  # for a loop that the caller starts; otherwise the driver releases the lock
+            return finish(None)  # no running loop: unless the caller awaits this later, the driver sends the release
         task = self._release_task = self._start(finish(self._route.start(release) if release else None))
         result = asyncio.shield(task)
-        result.add_done_callback(lambda _: result.cancelled() or result.exception())  # a loss is logged already
+        result.add_done_callback(lambda _: result.cancelled() or result.exception())  # a loss is already logged
         return result
 
     async def _send(self, release: Operation | None, started: Awaitable[None] | None = None) -> None:
-        """Run the release of a lease that was let go, if there is one."""
+        """Send the release operation, if any, for a lease that the holder has given up."""
         if release:
             self._registry.remove(self._number)
             self._end_waits()
@@ -140,12 +141,14 @@ class AsyncLease(BaseLease):
                 self._on_unanswered_release(outcome)
 
     async def _end_block(self, block: Exit, error: BaseException | None, *, is_cancelled_by_loss: bool) -> None:
-        """Wait for the release of a block. An exception of its body is never replaced, except for our own cancellation.
+        """Release the lock on exit from a block.
+
+        An exception from the body is never replaced, except for the cancellation caused by losing the lease.
 
         Raises:
-            LockLost: the lock was not held until here, and the body raised nothing else.
+            LockLost: The lock was lost before the block exited, and the body raised no other exception.
         """
-        if isinstance(error, GeneratorExit) and self._loop.is_closed():  # the task is destroyed, and cannot wait
+        if isinstance(error, GeneratorExit) and self._loop.is_closed():  # a task being destroyed cannot await
             if block.release:
                 self._release_unattended(block.release)
             return
@@ -158,12 +161,12 @@ class AsyncLease(BaseLease):
         if (loss := self._block_error(block)) and loss.reason not in {"forked", "released"}:
             self._notify()
         if self._on_lost_task:
-            await asyncio.wait((self._on_lost_task,), timeout=MAX_WAIT)  # the loop may end after the block
+            await asyncio.wait((self._on_lost_task,), timeout=MAX_WAIT)  # the loop may stop right after the block
         if loss and (error is None or is_cancelled_by_loss):
             raise loss from error
 
     def _release_unattended(self, release: Operation) -> None:
-        """Start the release of a block whose exit was interrupted."""
+        """Start the release for a block whose exit was interrupted, without waiting for the result."""
         self._scope = None
         self._registry.remove(self._number)
         self._in_loop(self._end_waits)
@@ -178,7 +181,7 @@ class AsyncLease(BaseLease):
 
     @contextlib.contextmanager
     def _asking(self) -> Iterator[None]:
-        """Keep a loss from cancelling the current task, if the result of its call tells it of that loss."""
+        """Prevent a loss from canceling the current task, provided that the enclosed call reports the loss instead."""
         caller, is_told = asyncio.current_task(), False
         self._askers |= {caller}
         try:
@@ -191,7 +194,7 @@ class AsyncLease(BaseLease):
                     self._tell_holder()
 
     def _begin_scope(self) -> None:
-        """Have a loss cancel the current task."""
+        """Arrange for a loss to cancel the current task."""
         self._scope = self._scope or CancelScope()
         if (loop := self._scope.task.get_loop()) is not self._loop:
             self._loop, self._ended = loop, None
@@ -200,7 +203,7 @@ class AsyncLease(BaseLease):
             self._set_alarm()
 
     def _end_scope(self, error: BaseException | None) -> bool:
-        """Undo that. Return whether the outermost block ends here, by the cancellation that a loss has caused."""
+        """Undo :meth:`_begin_scope`. Return whether the outermost block is exiting because a loss canceled it."""
         if scope := self._scope:
             scope.depth -= 1
             if scope.depth == 0:
@@ -218,7 +221,7 @@ class AsyncLease(BaseLease):
                     self._release_unattended(release)
 
     def _needs_events(self) -> bool:
-        return True  # to cancel the block
+        return True  # a loss must cancel the block
 
     def _renew_by_delegate(self, extension: Operation) -> None:
         self._in_loop(lambda: self._start(self._route.run(extension, is_reported=False)))
@@ -235,7 +238,7 @@ class AsyncLease(BaseLease):
         return task
 
     async def _wait_for_end(self) -> None:
-        """Wait until the lease has ended, or has expired by the local clock, or for a while."""
+        """Wait for the lease to be lost, released or locally expired, for at most ``MAX_WAIT`` seconds."""
         self._ended = self._ended or self._loop.create_future()
         await asyncio.wait((self._ended,), timeout=min(self._state.remaining, MAX_WAIT))
 
@@ -244,9 +247,9 @@ class AsyncLease(BaseLease):
             self._ended.set_result(None)
 
     def _set_alarm(self) -> None:
-        """Have the loop check the lease when its validity ends, so that the block is cancelled then."""
+        """Schedule a check for when the lease expires, so that the block is canceled on time."""
         if self._scope and not self._check():
-            # At least a millisecond: the loop's timers are less precise than the deadline.
+            # Wait at least a millisecond, because the loop's timers are less precise than the deadline.
             pause = min(max(self._state.remaining, 0.001), MAX_WAIT)
             self._loop.call_later(pause, call_if_alive, WeakMethod(self._set_alarm))
 
@@ -254,7 +257,7 @@ class AsyncLease(BaseLease):
         self._in_loop(self._on_loss)
 
     def _on_loss(self) -> None:
-        """Cancel the block, end the waits, and start ``on_lost``, each once."""
+        """Cancel the block, wake the tasks waiting on ``lost``, and start ``on_lost``. Each happens only once."""
         if self._scope and self._scope.task not in self._askers:
             self._scope.cancel()
         self._notify()
@@ -269,5 +272,5 @@ class AsyncLease(BaseLease):
             result = self._options.on_lost(self)
             if inspect.isawaitable(result):
                 await result
-        except Exception:  # no task waits for this
+        except Exception:  # no caller can receive this exception
             logger.exception("on_lost callback for %r raised an exception", self)

@@ -1,4 +1,4 @@
-"""Lets an event loop wait for the engine, and make the calls that it delegates."""
+"""Drives the engine from an asyncio event loop, and makes the client calls that the engine delegates."""
 
 import asyncio
 import contextlib
@@ -13,25 +13,27 @@ from redlock._asyncio.watching_thread import WatchingThread
 from redlock._clients.delegate import Delegate
 from redlock._redlock import ClientCall, Engine, LoopSession, Operation, close_unused, now
 
-# Seconds for which a cancelled caller waits until its lock is released. That takes a round trip, and the engine itself
-# stops waiting for servers that do not answer sooner than this.
+# Seconds that a canceled caller waits for its lock to be released. The release takes one round trip, and the engine
+# gives up on unresponsive servers sooner than this.
 GRACE = 1.0
-# Seconds after which the engine reads its clock again: the loop's clock stops while the machine is suspended.
+# The longest time between engine turns while a timer is pending, in seconds. The loop's clock stops during system
+# suspend, so the engine must recheck its own.
 MAX_WAIT = 0.5
-# Seconds after which a call of a client is cancelled. The engine has given it up long before.
+# Seconds after which a call to a custom client is canceled. The engine stops waiting for the reply much earlier.
 CLIENT_TIMEOUT = 10.0
-# The calls that one client gets at a time. Each takes a connection, so a hung server could use up all descriptors.
+# The limit on concurrent calls per client. Each uses a connection, so a hung server could exhaust file descriptors.
 MAX_CLIENT_CALLS = 64
 
 
 class LoopHost:
-    """Waits for the engine's sockets and deadlines with a reader and the timers of one loop.
+    """Waits for the engine's sockets and deadlines, using one event loop's reader and timers.
 
-    Only the loop's reader, timers and tasks refer to a host, so it ends with its loop, and its connections with it.
-    Managers of the same servers share it. If their pool is closed, it disconnects whenever it has nothing to do.
+    Only the loop's reader, timers and tasks reference a host, so the host and its connections are freed with the loop.
+    Managers that use the same servers share a host. Once their pool is closed, the host disconnects whenever it is
+    idle.
 
-    The reader and the timers run without context variables: those of the first caller would stay alive, and appear in
-    the log of all others.
+    The reader and timers run in an empty context. Otherwise the first caller's context variables would stay alive, and
+    appear in every other caller's log records.
     """
 
     def __init__(self, session: LoopSession) -> None:
@@ -42,29 +44,29 @@ class LoopHost:
         self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
         self._is_turn_due = False
         self._due = math.inf
-        self._timer: ref[_Timer] | None = None  # the loop refers to it
+        self._timer: ref[_Timer] | None = None  # kept alive by the loop
         self._watched: int | None = None
-        self._thread: ref[WatchingThread] | None = None  # the loop refers to it
+        self._thread: ref[WatchingThread] | None = None  # kept alive by the loop
 
     @staticmethod
     def of(engine: Engine) -> "LoopHost":
-        """Return the engine's host in the running loop.
+        """Return the engine's host for the running loop, creating one if necessary.
 
         Raises:
-            RuntimeError: no loop is running.
+            RuntimeError: No event loop is running.
         """
         loop, pool_id = asyncio.get_running_loop(), engine.pool_id
         hosts = _HOSTS.get(loop) or _HOSTS.setdefault(loop, WeakValueDictionary())
         return hosts.get(pool_id) or hosts.setdefault(pool_id, LoopHost(LoopSession(engine)))
 
     async def drain(self) -> None:
-        """Wait for the pending work of a closed pool, for :data:`GRACE` seconds at most: the loop may end then."""
+        """Wait up to :data:`GRACE` seconds for a closed pool's pending work, because the loop may stop next."""
         end = now() + GRACE
         while not self.close_if_idle() and now() < end:  # noqa: ASYNC110 - an event would keep the loop alive
             await asyncio.sleep(0.002)
 
     def close_if_idle(self) -> bool:
-        """Disconnect if the pool is closed and nothing is left to do. Return ``False`` if that has to wait."""
+        """Disconnect if the pool is closed and idle. Return ``False`` if pending work prevents disconnecting."""
         if not self._session.is_closed():
             return True
         if self._calls or self._client_tasks or self._session.is_busy():
@@ -74,18 +76,18 @@ class LoopHost:
         elif self._watched is not None:
             asyncio.get_running_loop().remove_reader(self._watched)
         self._watched = self._thread = None
-        self._cancel_timer()  # it would keep this host, and its share of `max_connections`
+        self._cancel_timer()  # a pending timer would keep this host alive, with its share of `max_connections`
         self._session.disconnect()
         return True
 
     async def run(self, operation: Operation, delegate: Delegate | None) -> None:
-        """Run an operation to its end.
+        """Run an operation to completion.
 
-        If the caller is cancelled, its lock is released. It waits for that, for :data:`GRACE` seconds at most. If it is
-        cancelled again, it returns at once, and the release goes on in the background.
+        If the caller is canceled, any lock it acquired is released, and the caller waits up to :data:`GRACE` seconds
+        for that. A second cancellation returns immediately, and the release continues in the background.
 
         Raises:
-            BaseException: the calling task was cancelled, or the delegate has raised this.
+            BaseException: The calling task was canceled, or the delegate raised an exception.
         """
         call = _Call(self, operation, delegate)
         number = self.start(operation, call)
@@ -96,13 +98,13 @@ class LoopHost:
             if number in self._calls:
                 self._session.cancel(number)
                 self._turn()
-            else:  # it had ended, but the task had not gone on yet
+            else:  # the operation finished before this task resumed
                 call.finish(None)
             await asyncio.wait((call.undone,), timeout=GRACE)
             raise
 
     def start_now(self, release: Operation, delegate: Delegate | None) -> asyncio.Future[None]:
-        """Send a release before the caller goes on, which may block or stop the loop. Return the future of its end."""
+        """Send a release immediately, since the caller may block or stop the loop next. Return a completion future."""
         call = _Call(self, release, delegate)
         self.start(release, call)
         if self._is_turn_due:
@@ -110,11 +112,11 @@ class LoopHost:
         return call.done
 
     def start(self, operation: Operation, call: "_Call") -> int:
-        """Start an operation, whose end goes to ``call``, and return its number."""
+        """Start an operation and return its number. ``call`` is notified on completion."""
         number = self._session.start(operation, call.delegate and call)
         self._calls[number] = call
         if len(self._calls) > 1:
-            self._turn_soon()  # the commands of all tasks that are ready share one write
+            self._turn_soon()  # batch the commands of all ready tasks into one write
         else:
             self._turn()
         return number
@@ -125,7 +127,7 @@ class LoopHost:
             asyncio.get_running_loop().call_soon(self._turn, context=Context())
 
     def _call_client(self, request: ClientCall, timeout: float = CLIENT_TIMEOUT) -> None:
-        """Make a call of a delegate in a task."""
+        """Run one delegated client call in a new task."""
         call, deadline = request.delegate, now() + timeout
         slots = self._client_slots.get(request.server) or asyncio.Semaphore(MAX_CLIENT_CALLS)
         self._client_slots[request.server] = slots
@@ -137,7 +139,8 @@ class LoopHost:
         def end(task: asyncio.Task[None]) -> None:
             timer.cancel()
             self._client_tasks.discard(task)
-            # The end of `asyncio.run` cancels all tasks. Only a reply shows that a release cannot overtake this call.
+            # `asyncio.run` cancels all tasks on shutdown. Resend the call, because only a reply proves that a later
+            # release cannot overtake it.
             if task.cancelled() and timeout > GRACE and (now() < deadline - GRACE or request.kind == "release"):
                 self._call_client(request, GRACE)
                 return
@@ -156,20 +159,20 @@ class LoopHost:
             _advance(self._shutdown_hook)
 
     async def _drain_at_shutdown(self) -> AsyncGenerator[None, None]:
-        """Keep the loop running until the clients' calls have ended.
+        """Keep the loop running until the client calls have finished.
 
-        ``asyncio.run`` closes each async generator after it has cancelled all tasks, and waits for that.
+        This works because ``asyncio.run`` closes every async generator after canceling all tasks, and waits for each.
         """
         try:
             yield
         except GeneratorExit:
             end = now() + 2 * GRACE
-            while (self._client_tasks or self._is_turn_due) and now() < end:  # noqa: ASYNC110 - it has no event
+            while (self._client_tasks or self._is_turn_due) and now() < end:  # noqa: ASYNC110 - nothing to await
                 await asyncio.sleep(0.002)
         self._shutdown_hook = None
 
     def _turn(self) -> None:
-        """Let the engine handle what has arrived and what is due."""
+        """Let the engine process incoming replies and expired timers."""
         self._is_turn_due = False
         finished, requests, poller, pause, has_log_events = self._session.turn()
         for request in requests:
@@ -177,12 +180,12 @@ class LoopHost:
         if self._shutdown_hook and not self._client_tasks and not self._shutdown_hook.ag_running:
             _advance(self._shutdown_hook)
         if has_log_events:
-            # The log is written later, because a log handler may raise, and `finished` must reach its callers.
+            # Defer logging: a log handler may raise, and the results in `finished` must still reach their callers.
             asyncio.get_running_loop().call_soon(self._session.write_log)
         if poller is not None and poller != self._watched:
             Context().run(self._watch, poller)
         if pause is None and len(self._calls) > len(finished):
-            # A call waits for another thread, which cannot wake the loop if no descriptor was free for that.
+            # A call is waiting for another thread, which cannot wake the loop if no file descriptor was available.
             pause = MAX_WAIT
         if pause is not None:
             self._wake_in(pause)
@@ -202,7 +205,7 @@ class LoopHost:
     def _wake_in(self, pause: float) -> None:
         loop = asyncio.get_running_loop()
         due = loop.time() + min(pause, MAX_WAIT)
-        # A timer that goes off too early costs one turn. A new timer for each operation would cost more.
+        # Keep an earlier timer: firing early costs one extra turn, which is cheaper than a new timer per operation.
         if due < self._due:
             self._cancel_timer()
             timer = _Timer(self)
@@ -220,12 +223,12 @@ class LoopHost:
 
 
 class _Timer:
-    """A timer callback that can be cancelled without the loop's timer handle.
+    """A timer callback that can be canceled without the loop's timer handle.
 
     A strong reference to the handle would keep the loop alive, and not every loop's handles support weak references.
 
     Attributes:
-        host: the host to wake; cleared to cancel the timer.
+        host: The host to wake. Cleared to cancel the timer.
     """
 
     __slots__ = ("__weakref__", "host")
@@ -234,18 +237,18 @@ class _Timer:
         self.host: LoopHost | None = host
 
     def fire(self) -> None:
-        """Wake the host, unless the timer was cancelled."""
+        """Wake the host, unless the timer was canceled."""
         if self.host:
             self.host._on_timer()
 
 
 class _Call:
-    """An operation in progress, and its caller.
+    """An operation in progress, and the futures that its caller waits on.
 
     Attributes:
-        delegate: the operation's.
-        done: done when the operation has ended.
-        undone: exists if the caller has left by an exception; done when its lock is released.
+        delegate: The operation's delegate, if any server uses a custom client.
+        done: Completes when the operation finishes.
+        undone: Set once the caller is canceled or gets an exception. Completes when any acquired lock is released.
     """
 
     __slots__ = ("_host", "_operation", "delegate", "done", "undone")
@@ -257,7 +260,7 @@ class _Call:
         self._host, self._operation = ref(host), operation
 
     def finish(self, error: Exception | None) -> None:
-        """Wake the caller, or release the lock that it does not get."""
+        """Wake the caller or, if the caller has left, release any lock that the operation acquired."""
         if self.undone:
             if (release := self._operation.cleanup()) and (host := self._host()):
                 host.start(release, self)
@@ -270,18 +273,18 @@ class _Call:
 
 
 def _advance(generator: AsyncGenerator[None, None]) -> None:
-    """Run an async generator that does not wait, until it yields or ends."""
+    """Run an async generator that never awaits, until it yields or finishes."""
     with contextlib.suppress(StopIteration, StopAsyncIteration):
         generator.asend(None).send(None)
 
 
-# The hosts of each loop, by `Engine.pool_id`: engines with the same number share a host. A forked child has other
-# numbers than its parent. Every subclass of `AbstractEventLoop` supports weak references.
+# Each loop's hosts, keyed by `Engine.pool_id`: engines with the same ID share a host. A forked child gets different IDs
+# from its parent. Every subclass of `AbstractEventLoop` supports weak references.
 _HOSTS: WeakKeyDictionary[asyncio.AbstractEventLoop, WeakValueDictionary[int, LoopHost]] = WeakKeyDictionary()
 
 
 def _close_unused() -> None:
-    """Close the unused hosts of the running loop: a forked child would keep their connections open."""
+    """Close the running loop's unused hosts before a fork, so that the child does not keep their connections open."""
     with contextlib.suppress(RuntimeError, KeyError):  # no loop is running, or it has no hosts
         hosts = list(_HOSTS[asyncio.get_running_loop()].values())
         close_unused()

@@ -1,4 +1,4 @@
-"""The loss of a lease, for asyncio."""
+"""The ``AsyncLease.lost`` event for asyncio."""
 
 from collections.abc import Awaitable, Callable
 
@@ -6,17 +6,17 @@ from redlock._core.loss import BaseLoss
 
 
 class AsyncLoss(BaseLoss[Callable[[], Awaitable[None]]]):
-    """The loss of a lease as an event, with the methods of an :class:`asyncio.Event` that wait.
+    """An event that is set when a lease is lost, like a read-only :class:`asyncio.Event`.
 
-    It is set when the lease is found to be lost, and at the latest when it has expired by the local clock.
+    The event is set as soon as the loss is detected, and at the latest when the lease expires by the local clock.
     """
 
     async def wait(self) -> bool:
         """Wait until the lease is lost or released.
 
         Returns:
-            Whether the lease is lost.
+            ``True`` if the lease is lost; ``False`` if it was released.
         """
         while self._lease._check() is None:
-            await self._wait_for_end()  # if the lease was extended meanwhile, wait again
+            await self._wait_for_end()  # loop, because the lease may have been extended in the meantime
         return self.is_set()

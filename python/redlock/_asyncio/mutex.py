@@ -1,4 +1,4 @@
-"""The mutex, for asyncio."""
+"""The mutex for asyncio."""
 
 import asyncio
 from collections.abc import Awaitable, Coroutine
@@ -12,10 +12,10 @@ from redlock._core.types import Seconds
 
 
 class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
-    """A distributed lock with the interface of :class:`asyncio.Lock`. :meth:`AsyncRedlock.mutex` makes it.
+    """A distributed lock with the :class:`asyncio.Lock` API. Create one with :meth:`AsyncRedlock.mutex`.
 
-    Tasks can share it. ``async with`` gives the lease. If that is lost, the block is cancelled and raises
-    :class:`LockLost`.
+    A mutex can be shared between tasks. ``async with`` returns the lease. If the lease is lost, the block is canceled
+    and raises :class:`LockLost`.
     """
 
     __module__ = "redlock"
@@ -23,7 +23,7 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
     _release_task: asyncio.Task[None] | None = None
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> Coroutine[Any, Any, bool]:  # noqa: FBT001, FBT002
-        """:meth:`Mutex.acquire` for asyncio: await it. If it is cancelled, it leaves no lock behind."""
+        """Async version of :meth:`Mutex.acquire`. ``await`` the result. Cancellation does not leak the lock."""
 
         async def acquire() -> bool:
             return await self._acquire(blocking, timeout) is not None
@@ -31,13 +31,14 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
         return Acquisition(acquire())
 
     def release(self) -> Awaitable[None]:
-        """:meth:`Mutex.release` for asyncio. As with :class:`asyncio.Lock`, it needs no ``await``.
+        """Async version of :meth:`Mutex.release`. As with :class:`asyncio.Lock`, no ``await`` is needed.
 
         Returns:
-            An awaitable that waits for the servers, and raises :class:`LockLost` if the lock was not held until now.
+            An awaitable that waits for the servers to reply, and raises :class:`LockLost` if the lock was lost before
+            the release.
 
         Raises:
-            RuntimeError: there is no hold that :meth:`acquire` has made.
+            RuntimeError: The lock is not held through :meth:`acquire`.
         """
         lease, release = self._slot.prepare_release()
         result: Awaitable[None] = lease._finish_release(release, reports_loss=True)
@@ -45,17 +46,18 @@ class AsyncMutex(BaseMutex[AsyncLease], AsyncPrimitive):
         return result
 
     def locked(self) -> bool:
-        """Whether it is held through this object.
+        """Return whether the lock is held through this object.
 
-        As in :class:`asyncio.Lock`, this cannot wait. :meth:`AsyncRedlock.locked` asks the servers about other clients.
+        As with :class:`asyncio.Lock`, this method is synchronous, so it does not contact Redis. Use
+        :meth:`AsyncRedlock.locked` to check for other clients.
         """
         return self._slot.occupant is not None
 
     async def owned(self) -> bool:
-        """:meth:`Mutex.owned` for asyncio."""
+        """Async version of :meth:`Mutex.owned`."""
         return (lease := self.lease) is not None and await lease.owned()
 
     async def _await_own_release(self, timeout: float) -> None:
-        """Otherwise a release without ``await`` would make the next try fail."""
+        """Wait for a release that the caller did not await, which would otherwise make the next attempt fail."""
         if (task := self._release_task) and not task.done() and task.get_loop() is asyncio.get_running_loop():
             await asyncio.wait((task,), timeout=min(timeout, 1) or 1)

@@ -1,4 +1,4 @@
-"""What the mutexes and semaphores of asyncio have in common: the wait for a lease, the block and the decorator."""
+"""Acquisition, ``async with`` support and decorator support shared by the asyncio mutex and semaphore."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -14,23 +14,23 @@ from redlock._core.types import Seconds
 from redlock._redlock import ExitMethod, Hold, entering, now
 
 if TYPE_CHECKING:
-    from types import CoroutineType  # pyright accepts no other result of `__aenter__` in an `AsyncExitStack`
+    from types import CoroutineType  # pyright requires this `__aenter__` return type for `AsyncExitStack`
 else:
-    CoroutineType = Coroutine  # older Pythons cannot subscript the real one
+    CoroutineType = Coroutine  # `types.CoroutineType` is not subscriptable in older Pythons
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 class AsyncPrimitive(BasePrimitive[AsyncLease]):
-    """A mutex or a semaphore for asyncio."""
+    """Base class for :class:`AsyncMutex` and :class:`AsyncSemaphore`."""
 
     _blocks = False
     _manager: Manager[AsyncRoute]
     _lease_class = AsyncLease
 
     def __aenter__(self) -> CoroutineType[Any, Any, AsyncLease]:
-        """:meth:`Mutex.__enter__` for asyncio. If the lease is lost, the block is cancelled and raises ``LockLost``."""
+        """Async version of :meth:`Mutex.__enter__`. Losing the lease cancels the block, which raises ``LockLost``."""
         return self._take(entering(self), self._options.timeout)  # type: ignore[return-value]
 
     if TYPE_CHECKING:
@@ -43,11 +43,13 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]] | None = None
     ) -> Callable[P, Coroutine[Any, Any, R]]:
-        """Decorate an async function, so that each call runs in an ``async with`` block of this lock.
+        """Decorate a coroutine function so that each call runs while holding this lock.
 
         Raises:
-            TypeError: the function is not async, or its result would run after the release, as a task does.
-            ValueError: braces in the name hold a parameter of the function. Use ``per`` for a lock for each argument.
+            TypeError: The function is not a coroutine function, or a call returns something that would run after the
+                lock is released, such as a task.
+            ValueError: The lock name contains one of the function's parameters in braces. Names are not templates; use
+                ``per`` for per-argument locks.
         """
         if function is None:
             raise TypeError(
@@ -64,10 +66,10 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             raise
 
     async def _await_own_release(self, timeout: float) -> None:
-        """Wait for a release through this object that no caller awaits."""
+        """Wait for an earlier release through this object that the caller did not await. Only a mutex has one."""
 
     async def _take(self, hold: Hold, timeout: float) -> AsyncLease:
-        """Get a lease for ``hold``. Whatever is raised, and whenever, no lock is left behind."""
+        """Acquire a lease for ``hold``. Never leaks the lock, no matter where an exception is raised."""
         deadline, route = now() + timeout, self._manager._route()
         lease: AsyncLease | None = None
         operation = None
@@ -75,7 +77,7 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             lease = self._slot.reenter(hold)
             await self._await_own_release(timeout)
             while not lease:
-                # This polls, since the holder may be in another loop.
+                # Poll, because the holder may be in another event loop.
                 while (occupant := self._slot.occupant) and self._must_wait(occupant, deadline, hold):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL)
                 operation = self._acquisition(route, timeout, deadline)
@@ -89,7 +91,7 @@ class AsyncPrimitive(BasePrimitive[AsyncLease]):
             if hold.is_block:
                 lease._begin_scope()
         except GeneratorExit:
-            hold.undo()  # the coroutine is closed, so it leaves the release to the driver
+            hold.undo()  # a closed coroutine cannot await, so the driver sends the release
             raise
         except BaseException:
             release = hold.undo()

@@ -1,4 +1,4 @@
-"""The manager, for asyncio."""
+"""The lock manager for asyncio."""
 
 import asyncio
 import functools
@@ -36,23 +36,23 @@ R = TypeVar("R")
 
 
 class AsyncLockOptions(LockOptions, total=False):
-    """The options of :meth:`AsyncRedlock.mutex`."""
+    """The keyword options accepted by :meth:`AsyncRedlock.mutex`."""
 
     on_lost: Callable[[AsyncLease], object] | None
 
 
 class AsyncRedlock(BaseRedlock):
-    """Makes distributed locks for asyncio: :class:`redlock.Redlock` with coroutines.
+    """Lock manager for asyncio: the async version of :class:`redlock.Redlock`.
 
-    Its locks exclude those of :class:`redlock.Redlock`. Several event loops can use a manager, also in several threads
-    at once. Each loop has one connection to each server, for any number of tasks.
+    The two managers honor each other's locks. A manager can be used from several event loops, including concurrently
+    from different threads. Each loop uses one connection per server, regardless of the number of tasks.
 
     Attributes:
-        quorum: how many servers must grant a lock: ``N // 2 + 1``.
-        retry_count: how often :meth:`lock` tries.
-        retry_delay: the longest pause between two tries, in seconds.
-        prefix: the beginning of each name in Redis.
-        hooks: functions that are called around each operation; see :class:`redlock.instrumentation.Hook`.
+        quorum: The number of servers that must grant a lock: ``N // 2 + 1``.
+        retry_count: The number of attempts that :meth:`lock` makes.
+        retry_delay: The maximum delay between attempts, in seconds.
+        prefix: The prefix added to every lock name in Redis.
+        hooks: Callbacks that wrap each operation. See :class:`redlock.instrumentation.Hook`.
     """
 
     __module__ = "redlock"
@@ -66,13 +66,15 @@ class AsyncRedlock(BaseRedlock):
     def mutex(
         self, name: Names, *, reentrant: bool = False, per: Per | None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncMutex | AsyncDecorator:
-        """Make a lock with the interface of :class:`asyncio.Lock`. It is also a decorator. This asks no server yet.
+        """Create a mutex with the :class:`asyncio.Lock` API, also usable as a decorator. Does not contact Redis.
 
         Args:
-            name: the name of the lock, which is its key in Redis, or a list of names that are taken together.
-            reentrant: whether the task that holds this object may take it again. Its child tasks may not.
-            per: as in :meth:`Redlock.mutex`.
-            **options: those of :meth:`Redlock.mutex`. Here ``on_lost`` runs in the event loop, and may be async.
+            name: The lock name, used as the Redis key, or a list of names to acquire together.
+            reentrant: Whether the task that holds this object may acquire it again. Child tasks do not count as the
+                holder.
+            per: See :meth:`Redlock.mutex`.
+            **options: See :meth:`Redlock.mutex`. Here, ``on_lost`` runs in the event loop and may be a coroutine
+                function.
         """
         make = functools.partial(AsyncMutex, self, options=_options(options), reentrant=reentrant)
         return make(name) if per is None else AsyncDecorator(make, name, per)
@@ -88,20 +90,21 @@ class AsyncRedlock(BaseRedlock):
     def semaphore(
         self, name: Name, permits: int, *, per: Per | None = None, **options: Unpack[AsyncLockOptions]
     ) -> AsyncSemaphore | AsyncDecorator:
-        """:meth:`Redlock.semaphore` for asyncio."""
+        """Async version of :meth:`Redlock.semaphore`."""
         make = functools.partial(AsyncSemaphore, self, options=_options(options), permits=permits)
         return make(name) if per is None else AsyncDecorator(make, name, per)
 
     def rwlock(self, name: Name, **options: Unpack[AsyncLockOptions]) -> AsyncRWLock:
-        """:meth:`Redlock.rwlock` for asyncio."""
+        """Async version of :meth:`Redlock.rwlock`."""
         return AsyncRWLock(self, name, _options(options))
 
     def skip_if_locked(
         self, name: Names, *, per: Per | None = None, **options: Unpack[AsyncLockOptions]
     ) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], Callable[P, Coroutine[Any, Any, R | None]]]:
-        """Decorate an async function, so that a call runs it under the lock, or returns ``None`` if others hold it.
+        """Create a decorator that runs a coroutine function under the lock, or skips the call if the lock is held.
 
-        Without a ``timeout``, a call tries once. An outage raises :class:`QuorumUnavailable`.
+        A skipped call returns ``None``. Without a ``timeout``, each call makes a single attempt. An outage raises
+        :class:`QuorumUnavailable`.
         """
         make = functools.partial(
             AsyncMutex, self, options=_options({**options, "timeout": options.get("timeout") or 0})
@@ -109,25 +112,25 @@ class AsyncRedlock(BaseRedlock):
         return AsyncDecorator(make, name, per, skips=True)
 
     async def locked(self, name: Name) -> bool:
-        """:meth:`Redlock.locked` for asyncio."""
+        """Async version of :meth:`Redlock.locked`."""
         return await self._route().query(queries.locked(self, name, [name]))
 
     async def status(self, name: Name) -> LockStatus | None:
-        """:meth:`Redlock.status` for asyncio."""
+        """Async version of :meth:`Redlock.status`."""
         return await self._route().query(queries.status(self, name))
 
     async def locks(
         self, pattern: str | bytes = "*", *, on_progress: Callable[[int], object] | None = None
     ) -> list[LockStatus]:
-        """:meth:`Redlock.locks` for asyncio. ``on_progress`` is a plain function."""
+        """Async version of :meth:`Redlock.locks`. ``on_progress`` must be a synchronous function."""
         return await self._route().query(queries.locks(self, pattern, on_progress))
 
     async def force_release(self, name: Name) -> bool:
-        """:meth:`Redlock.force_release` for asyncio."""
+        """Async version of :meth:`Redlock.force_release`."""
         return await self._route().query(queries.force_release(self, name))
 
     async def __aenter__(self) -> Self:
-        """Return the manager, which is closed at the end of the block. This takes no lock."""
+        """Return the manager, which is closed when the block exits. Does not acquire a lock."""
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -135,17 +138,17 @@ class AsyncRedlock(BaseRedlock):
         await self.aclose()
 
     async def aclose(self) -> None:
-        """:meth:`Redlock.close` for asyncio. Calls in progress and pending releases get up to a second here."""
+        """Async version of :meth:`Redlock.close`. Waits up to one second for calls in progress and pending releases."""
         self._is_closed = True
         self._servers.engine.close()
         await LoopHost.of(self._servers.engine).drain()
-        if not self._is_closed:  # a call has begun meanwhile, and may be using the clients
+        if not self._is_closed:  # a new call started in the meantime and may be using the clients
             return
         for index, client in self._clients.pop(asyncio.get_running_loop(), {}).items():
             if self._is_owned(index):
                 await (getattr(client, "aclose", None) or client.close)()  # redis-py 5.0.0 has no aclose
 
-    # -- redlock-py's calls, in milliseconds ---------------------------------------------------------------------------
+    # -- the redlock-py API, in milliseconds ---------------------------------------------------------------------------
 
     @overload
     async def lock(self, resource: Encodable, ttl: int) -> Lock | Literal[False]: ...
@@ -153,34 +156,34 @@ class AsyncRedlock(BaseRedlock):
     async def lock(self, resource: Encodable, ttl: Milliseconds) -> Lock | Literal[False]: ...
     @with_public_signature
     async def lock(self, resource: Encodable, ttl: Milliseconds = NO_TTL, **unknown: NoReturn) -> Lock | Literal[False]:
-        """:meth:`Redlock.lock` for asyncio. If it is cancelled, it leaves no lock behind."""
+        """Async version of :meth:`Redlock.lock`. Cancellation does not leak the lock."""
         if unknown or ttl is NO_TTL:
             refuse_lock_arguments(unknown)
         operation = Operation.lock(self, resource, ttl)
         return lock_of(resource, operation, await self._with_custom_keys(self._route()).run(operation))
 
     async def unlock(self, lock: SupportsUnlock) -> None:
-        """:meth:`Redlock.unlock` for asyncio. If it is cancelled, it releases the lock all the same."""
+        """Async version of :meth:`Redlock.unlock`. The lock is released even if the call is canceled."""
         await self._route().release(Operation.release(self, lock.resource, lock.key))
 
     async def extend(self, lock: SupportsUnlock, ttl: Milliseconds) -> Lock | Literal[False]:
-        """:meth:`Redlock.extend` for asyncio."""
+        """Async version of :meth:`Redlock.extend`."""
         operation = Operation.extend(self, lock.resource, lock.key, ttl)
         return lock_of(lock.resource, operation, await self._route().run(operation))
 
-    # -- the way to the servers ----------------------------------------------------------------------------------------
+    # -- connections and routing ---------------------------------------------------------------------------------------
 
     def _connect(self) -> None:
         self._servers = Servers.of_items(self._items, self._counters, self._guards, is_async=True)
         self._clients: dict[asyncio.AbstractEventLoop, dict[int, Any]] = {}
         for index in self._servers.delegated:
-            self._new_client(index)  # refuses a synchronous one
+            self._new_client(index)  # rejects a synchronous client early
 
     def _new_client(self, index: int) -> Any:
         return redis_py().connect([self._items[index]], redis_py().async_client)[0]
 
     def _loop_client(self, index: int) -> Any:
-        """Return the client of one server for the running loop, since redis-py's connections belong to one."""
+        """Return the running loop's client for one server. redis-py connections are bound to a single loop."""
         for closed in [each for each in self._clients.copy() if each.is_closed()]:
             self._clients.pop(closed, None)
         clients = self._clients.setdefault(asyncio.get_running_loop(), {})

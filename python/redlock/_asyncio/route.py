@@ -16,7 +16,7 @@ class _AsyncManager(Manager["AsyncRoute"], Protocol):
 
 
 class AsyncRoute(BaseRoute):
-    """How the call of a task reaches the servers."""
+    """The route for an asyncio call."""
 
     __slots__ = ()
 
@@ -30,9 +30,9 @@ class AsyncRoute(BaseRoute):
         before_wait: Callable[[BaseRoute, Operation], None] | None = None,
         is_reported: bool = True,
     ) -> Outcome:
-        """Run an operation within the hooks. Whatever raises or takes too long, no lock is left behind.
+        """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout.
 
-        ``started`` is the result of :meth:`start`, if that was called for this operation.
+        If the operation was already started with :meth:`start`, pass that method's result as ``started``.
         """
         try:
             if self.hooks and is_reported:
@@ -49,7 +49,7 @@ class AsyncRoute(BaseRoute):
             if outcome.reason:
                 await self.perform(operation.cleanup())
         except GeneratorExit:
-            operation.abandon()  # the coroutine is closed, so it cannot wait
+            operation.abandon()  # a closed coroutine cannot await the cleanup
             raise
         except BaseException:
             await self.perform(operation.cleanup())
@@ -57,11 +57,11 @@ class AsyncRoute(BaseRoute):
         return outcome
 
     async def release(self, operation: Operation) -> Outcome:
-        """Run a release, and log the servers on which it has failed."""
+        """Run a release, and log the servers on which it failed."""
         return self.manager._log_release(operation, await self.run(operation))
 
     async def query(self, steps: Query[R]) -> R:
-        """Run the operations of a query, and return its result."""
+        """Run each operation that a query yields, and return the query's result."""
         outcome: Any = None
         while True:
             try:
@@ -72,18 +72,21 @@ class AsyncRoute(BaseRoute):
             outcome = await (self.release(step) if step.kind == "release" else self.run(step))
 
     async def perform(self, operation: Operation | None) -> None:
-        """Ask the servers, if there is an operation."""
+        """Send an operation to the servers and wait for it to finish. Does nothing for ``None``."""
         for provider in self.servers.providers:
             provider.loop = asyncio.get_running_loop()
         if operation:
             await LoopHost.of(self.servers.engine).run(operation, self._delegate(operation))
 
     def perform_in_background(self, operation: Operation) -> None:
-        """Start an operation for which no caller waits. It ends with the event loop."""
+        """Start an operation without waiting for the result. The operation stops when the event loop does."""
         LoopHost.of(self.servers.engine).start_now(operation, self._delegate(operation))
 
     def start(self, release: Operation) -> Awaitable[None] | None:
-        """Send a release at once, and return what waits for the answers. Servers in memory need no loop for it."""
+        """Send a release immediately, and return an awaitable for the replies.
+
+        In-memory servers release synchronously, without an event loop, so the result is ``None`` for them.
+        """
         if self.servers.world:
             Delegate(self, release).run()
             return None
@@ -93,5 +96,5 @@ class AsyncRoute(BaseRoute):
         return Delegate(self, operation) if self.overridden or self.servers.engine.has_delegates else None
 
     def client(self, server: int) -> Any:
-        """Return the asyncio client of a server. Servers in memory need no event loop."""
+        """Return the asyncio client for this server index. In-memory servers do not need an event loop."""
         return super().client(server) if self.servers.world else self.manager._loop_client(server)

@@ -1,4 +1,4 @@
-"""The read-write lock, for asyncio."""
+"""The read-write lock for asyncio."""
 
 from redlock._asyncio.lease import AsyncLease
 from redlock._asyncio.mutex import AsyncMutex
@@ -7,17 +7,17 @@ from redlock._core.rwlock import BaseReader, BaseRWLock, BaseWriter
 
 
 class AsyncReader(BaseReader[AsyncLease], AsyncSemaphore):
-    """:attr:`AsyncRWLock.read`."""
+    """The type of :attr:`AsyncRWLock.read`."""
 
 
 class AsyncWriter(BaseWriter[AsyncLease], AsyncMutex):
-    """:attr:`AsyncRWLock.write`."""
+    """The type of :attr:`AsyncRWLock.write`."""
 
 
 class AsyncRWLock(BaseRWLock[AsyncSemaphore, AsyncMutex]):
-    """A distributed lock for any number of readers, or for one writer. :meth:`AsyncRedlock.rwlock` makes it.
+    """A distributed lock for any number of readers or a single writer. Create one with :meth:`AsyncRedlock.rwlock`.
 
-    Tasks can share it. Use ``async with lock.read:`` or ``async with lock.write:``.
+    Use ``async with lock.read:`` or ``async with lock.write:``. The lock can be shared between tasks.
     """
 
     __module__ = "redlock"

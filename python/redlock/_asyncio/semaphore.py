@@ -1,4 +1,4 @@
-"""The semaphore, for asyncio."""
+"""The semaphore for asyncio."""
 
 from collections.abc import Coroutine
 from typing import Any
@@ -11,13 +11,13 @@ from redlock._core.types import Seconds
 
 
 class AsyncSemaphore(BaseSemaphore[AsyncLease], AsyncPrimitive):
-    """A distributed lock for a limited number of holders. :meth:`AsyncRedlock.semaphore` makes it.
+    """A distributed lock for a limited number of holders. Create one with :meth:`AsyncRedlock.semaphore`.
 
-    Tasks can share it. It has no ``release``: each holder releases its own lease.
+    A semaphore can be shared between tasks. There is no ``release()`` method: each holder releases its own lease.
     """
 
     __module__ = "redlock"
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> Coroutine[Any, Any, AsyncLease | None]:  # noqa: FBT001, FBT002
-        """:meth:`Semaphore.acquire` for asyncio: await it. If it is cancelled, it leaves no lock behind."""
+        """Async version of :meth:`Semaphore.acquire`. ``await`` the result. Cancellation does not leak a permit."""
         return Acquisition(self._acquire(blocking, timeout))

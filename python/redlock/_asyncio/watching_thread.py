@@ -1,4 +1,4 @@
-"""Watches a descriptor for an event loop that cannot do so, such as the default one of Windows."""
+"""Watches a file descriptor for event loops that lack ``add_reader``, such as the default loop on Windows."""
 
 import asyncio
 import contextlib
@@ -14,13 +14,13 @@ A_DAY = 86_400.0
 
 
 class WatchingThread:
-    """Does what ``add_reader`` does in other loops: calls a function in the loop when a descriptor is readable.
+    """Emulates ``add_reader`` with a thread: runs a callback in the loop whenever a descriptor is readable.
 
-    The thread ends when this is stopped or the loop is closed.
+    The thread exits when :meth:`stop` is called or the loop is closed.
 
     Args:
-        fd: the descriptor.
-        ready: called in the loop. The thread checks the descriptor again when it has returned.
+        fd: The file descriptor to watch.
+        ready: The callback to run in the loop. The thread resumes watching once the callback returns.
     """
 
     def __init__(self, fd: int, ready: Callable[[], None]) -> None:
@@ -32,7 +32,7 @@ class WatchingThread:
             selector.register(each, selectors.EVENT_READ)
         loop = asyncio.get_running_loop()
         self._stay(loop)
-        # A weak reference: the thread must end when this object is collected.
+        # Use a weak reference, so that the thread exits when this object is garbage-collected.
         call = partial(loop.call_soon_threadsafe, call_if_alive, WeakMethod(self._on_ready))
         threading.Thread(target=_watch, args=(selector, far, call), name="redlock-watch", daemon=True).start()
 
@@ -43,17 +43,17 @@ class WatchingThread:
             self._near.send(b".")
 
     def _stay(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Have the loop refer to this object, since nothing else does between two calls."""
+        """Keep this object alive with a recurring timer, because nothing else references it between callbacks."""
         self._timer = loop.call_later(A_DAY, self._stay, loop)
 
     def stop(self) -> None:
-        """End the thread. Called in the loop."""
+        """Stop the thread. Must be called from the event loop."""
         self._timer.cancel()
         self._ready = lambda: None
 
 
 def _close(near: socket.socket, pid: int) -> None:
-    """Close the socket, but not in a forked child, where its number may belong to another file."""
+    """Close the socket, except in a forked child, where the descriptor may now refer to another file."""
     if pid == os.getpid():
         near.close()
     else:
@@ -61,13 +61,13 @@ def _close(near: socket.socket, pid: int) -> None:
 
 
 def call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
-    """Call a method if its object still exists. This is for timers and threads that must not keep the object alive."""
+    """Call a method if its object still exists. For timers and threads that must not keep the object alive."""
     if alive := method():
         alive()
 
 
 def _watch(selector: selectors.BaseSelector, handled: socket.socket, call: Callable[[], object]) -> None:
-    """Run the thread: when the descriptor is readable, call once, and wait until the loop has handled that."""
+    """Thread body: each time the descriptor is readable, schedule one callback and wait for the loop to run it."""
     with handled, selector, contextlib.suppress(OSError):  # the host has disconnected
         while selector.select():
             with contextlib.suppress(RuntimeError):  # the loop is closed

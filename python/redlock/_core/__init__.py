@@ -1,1 +1,1 @@
-"""What the interfaces for threads and for asyncio have in common. Nothing here waits."""
+"""Code shared by the threading and asyncio APIs. Nothing in this package blocks or awaits."""

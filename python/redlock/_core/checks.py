@@ -1,4 +1,4 @@
-"""Checks of what callers pass and return. The binding checks names and times: ``src/python/arguments.rs``."""
+"""Validation of arguments and return values. Names and durations are validated in ``src/python/arguments.rs``."""
 
 import inspect
 import sys
@@ -17,12 +17,15 @@ if sys.version_info >= (3, 14):
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
-# No server has more replicas.
+# Upper bound for `min_replicas`, above any real deployment.
 MAX_REPLICAS = 1000
 
 Guards: TypeAlias = tuple[int | None, int]
-"""``restart_guard`` and ``min_replicas`` for the engine. The first is the longest TTL in use, in milliseconds (0: the
-longest of this program), or ``None``."""
+"""``restart_guard`` and ``min_replicas`` in the form that the engine takes.
+
+The first item is the longest TTL in use, in milliseconds. It is 0 to use the longest TTL seen so far, or ``None`` if
+the guard is off.
+"""
 
 NO_TTL: Any = ...
 NO_GUARDS: Guards = (None, 0)
@@ -36,7 +39,7 @@ class SuspendingKind(Enum):
 
 
 def refuse_lock_arguments(unknown: Mapping[str, object]) -> NoReturn:
-    """Refuse a call of ``lock`` that is written for redis-py's method of that name."""
+    """Raise a helpful ``TypeError`` for a ``lock()`` call written for redis-py's method of the same name."""
     mistake = (
         f"got an unexpected keyword argument {min(unknown)!r}" if unknown else "is missing the required argument 'ttl'"
     )
@@ -52,7 +55,7 @@ def with_public_signature(lock: F) -> F:
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of a function, even if its annotations use undefined names, as Python 3.14 allows."""
+    """Return a function's signature, even if its annotations use undefined names, as Python 3.14 allows."""
     if sys.version_info >= (3, 14):
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
     return inspect.signature(function, follow_wrapped=follow_wrapped)
@@ -64,10 +67,10 @@ def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Param
 
 
 def suspending_kind(function: Any) -> SuspendingKind | None:
-    """Return the kind of a function whose call does not run it. Decorators may hide that."""
+    """Return whether a callable is a coroutine or generator function, or ``None``. A decorator may hide either."""
     for called in (function, type(function).__call__):
         if not isinstance(getattr(getattr(called, "__code__", None), "co_flags", 0), int):
-            continue  # the mock of a function, whose flags would seem to be of every kind
+            continue  # a mocked function, which would appear to have every flag set
         if inspect.iscoroutinefunction(called):
             return SuspendingKind.COROUTINE
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
@@ -76,7 +79,7 @@ def suspending_kind(function: Any) -> SuspendingKind | None:
 
 
 def checked_options(options: Any, *, allows_async: bool) -> Options:
-    """Validate the options of a lock. ``allows_async`` permits a coroutine function as ``on_lost``."""
+    """Validate lock options. ``allows_async`` permits a coroutine function as ``on_lost``."""
     checked = Options(**options)
     if checked.on_lost is not None:
         _check_on_lost(checked.on_lost, allows_async=allows_async)
@@ -84,7 +87,7 @@ def checked_options(options: Any, *, allows_async: bool) -> Options:
 
 
 def _check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> None:
-    """Reject an ``on_lost`` callback that would otherwise fail only when the lock is lost, with a ``TypeError``."""
+    """Raise ``TypeError`` for an ``on_lost`` callback that would otherwise fail only once the lock is lost."""
     kind = suspending_kind(callback)
     if kind and not (allows_async and kind is SuspendingKind.COROUTINE):
         what = "a coroutine function" if kind is SuspendingKind.COROUTINE else "a generator function"
@@ -102,7 +105,7 @@ def _check_on_lost(callback: Callable[..., object], *, allows_async: bool) -> No
 
 
 def check_plain_function(function: Callable[..., Any]) -> None:
-    """Refuse a function that a lock of :class:`redlock.Redlock` cannot decorate, with a ``TypeError``."""
+    """Raise ``TypeError`` unless a :class:`redlock.Redlock` lock can decorate ``function``."""
     if not callable(function):
         raise TypeError(f"a lock can only decorate a callable, not {function!r:.80}")
     if (kind := suspending_kind(function)) is SuspendingKind.COROUTINE:
@@ -116,8 +119,8 @@ def check_plain_function(function: Callable[..., Any]) -> None:
 
 
 def check_async_function(function: Callable[..., Any]) -> None:
-    """Refuse a function that a lock of :class:`redlock.AsyncRedlock` cannot decorate, with a ``TypeError``."""
-    # A decorator may hide that the function is async, or may have made a plain function async.
+    """Raise ``TypeError`` unless a :class:`redlock.AsyncRedlock` lock can decorate ``function``."""
+    # Check each layer: a decorator may hide a coroutine function, or turn a plain function into one.
     kind = suspending_kind(inspect.unwrap(function, stop=lambda each: suspending_kind(each) is not None))
     if kind is SuspendingKind.GENERATOR:
         remedy = "acquire the lock in the function body"
@@ -127,10 +130,10 @@ def check_async_function(function: Callable[..., Any]) -> None:
 
 
 def check_finished(function: object, result: T) -> T:
-    """Return the result of ``function``, unless it stands for work that is still to be done.
+    """Return ``result``, the return value of ``function``, unless it represents deferred work.
 
     Raises:
-        TypeError: it is a coroutine, a generator, a future or the like.
+        TypeError: ``result`` is a coroutine, a generator, a future or a similar lazy object.
     """
     if is_deferred(result):
         what = f"a {type(result).__name__}, which would run after the lock is released"
@@ -144,7 +147,7 @@ def check_finished(function: object, result: T) -> T:
 
 
 def is_deferred(result: object) -> bool:
-    """Whether a result stands for work that is still to be done. A coroutine is closed, or Python would warn of it."""
+    """Return whether ``result`` represents deferred work. Closes a coroutine, to avoid a "never awaited" warning."""
     if isinstance(result, CoroutineType):
         result.close()
     lazy = (Coroutine, Generator, AsyncGenerator, ContextDecorator, AsyncContextDecorator, map, filter)
@@ -152,16 +155,16 @@ def is_deferred(result: object) -> bool:
 
 
 def is_pipeline(item: object) -> bool:
-    """Whether this is a pipeline, whose methods only collect commands."""
+    """Return whether ``item`` is a Redis pipeline, whose methods buffer commands instead of sending them."""
     return any(base.__name__.endswith("Pipeline") for base in type(item).__mro__)
 
 
 def guards(restart_guard: object, min_replicas: object) -> Guards:
-    """Return the guards of the servers for the engine.
+    """Validate ``restart_guard`` and ``min_replicas``, and convert them for the engine.
 
     Raises:
-        TypeError: a guard of the wrong type.
-        ValueError: a TTL that is not positive, or an impossible number of replicas.
+        TypeError: An argument has the wrong type.
+        ValueError: The TTL is not positive, or the number of replicas is out of range.
     """
     if not isinstance(restart_guard, (int, float, timedelta)):
         raise TypeError(f"restart_guard: expected a bool or a TTL in seconds, not {type(restart_guard).__qualname__}")

@@ -1,4 +1,4 @@
-"""What the decorators of threads and of asyncio have in common: which lock a call takes."""
+"""Decorator logic shared by threads and asyncio: choosing the lock for each call."""
 
 import contextlib
 import re
@@ -12,23 +12,24 @@ from redlock._redlock import encode, lock_name
 
 L = TypeVar("L")
 
-# A field of a format string, and the variable with which it begins.
+# Matches a format-string field, and captures the variable name at its start.
 _FIELD = re.compile(r"\{(\w+)(?:[.\[!:][^{}]*)?\}")
 
 
 class BaseDecorator(Generic[L]):
-    """Runs each call of a function under a lock.
+    """Base class for decorators that run each call of a function under a lock.
 
     Args:
-        make: makes the lock for a name.
-        name: the name of the lock.
-        per: gets the arguments of each call, and returns what to add to the name; ``None``: all calls share one lock.
-        skips: whether a call returns ``None`` if others hold the lock.
+        make: Factory that creates the lock for a name.
+        name: The lock name.
+        per: Callback that receives each call's arguments and returns a suffix for the name. If ``None``, all calls
+            share one lock.
+        skips: Whether a call returns ``None``, instead of raising, if the lock is already held.
     """
 
     def __init__(self, make: Callable[[Any], L], name: Any, per: Per | None = None, *, skips: bool = False) -> None:
         self._make, self._name, self._per, self._skips = make, name, per, skips
-        self._lock = make(name)  # this checks the name and the options
+        self._lock = make(name)  # also validates the name and the options
         if per is not None and not callable(per):
             raise TypeError(f"per must be a callable that takes the decorated function's arguments, not {per!r:.80}")
         if per and (isinstance(name, list) or getattr(self._lock, "_is_reentrant", False)):
@@ -47,15 +48,15 @@ class BaseDecorator(Generic[L]):
             advice = f"omit per= and pass the full name, {name!r:.80}"
         raise TypeError(f"{what} can only be used as a decorator; for a with statement, {advice}")
 
-    if not TYPE_CHECKING:  # so type checkers refuse these calls, too
+    if not TYPE_CHECKING:  # hidden so that type checkers reject these calls too
         acquire = release = locked = __enter__ = __exit__ = __aenter__ = __aexit__ = __bool__ = _refuse
 
     def _check_name(self, function: Callable[..., object]) -> None:
-        """Refuse a name that is meant as a template. Other braces are the hash tag of a cluster."""
+        """Reject a name with one of the function's parameters in braces. Other braces are cluster hash tags."""
         parameters: Any = ()
         for name in self._name if isinstance(self._name, list) else [self._name]:
             text = encode("name", lock_name(name)).decode(errors="replace")
-            if "{" in text:  # to read a signature, Python tries the annotations, which may import modules
+            if "{" in text:  # reading a signature evaluates annotations, which may import modules
                 with contextlib.suppress(ValueError):  # some built-in functions have no signature
                     parameters = parameters_of(function)
             if field := next((found for found in _FIELD.finditer(text) if found[1] in parameters), None):
@@ -68,7 +69,7 @@ class BaseDecorator(Generic[L]):
                 )
 
     def _lock_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> L:
-        """Return the lock of one call. Other types than these are refused: their text may differ between processes."""
+        """Return the lock for one call. ``per`` is limited to types whose text is the same in every process."""
         if not self._per:
             return self._lock
         part: object = self._per(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""The exceptions that callers catch, and how they are made from the servers' votes."""
+"""Public exceptions, and helpers that build them from the servers' votes."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -9,7 +9,7 @@ from redlock._redlock import Outcome
 
 
 class RedlockError(Exception):
-    """Base class of all exceptions that this library defines.
+    """Base class for all exceptions defined by this library.
 
     Invalid arguments and misuse raise built-in exceptions instead, such as ``TypeError`` and ``ValueError``.
     """
@@ -18,18 +18,18 @@ class RedlockError(Exception):
 
 
 class CannotObtainLock(RedlockError):
-    """No lease was granted, or no servers were given.
+    """The lock could not be acquired, or the connection list is empty.
 
     Attributes:
-        name: the name of the lock, as the caller passed it; ``None`` if no servers were given.
-        reason: ``"contended"`` (others hold it), ``"timeout"`` (they still held it at the end of the timeout) or
-            ``"unavailable"`` (no majority of the servers answered).
-        servers: for each server, a pair of its address and its answer in the last round: ``"granted"``, ``"refused"``,
-            ``"not asked"``, ``"no answer"`` or the text of its error.
-        failed: for each server that could not be used, a pair of its address and the text of its error.
+        name: The lock name, as passed by the caller, or ``None`` if the connection list is empty.
+        reason: ``"contended"`` (the lock is already held), ``"timeout"`` (the lock was still held when the timeout
+            elapsed) or ``"unavailable"`` (a majority of servers did not respond).
+        servers: An ``(address, vote)`` pair for each server, from the last attempt. The vote is ``"granted"``,
+            ``"refused"``, ``"not asked"``, ``"no answer"`` or an error message.
+        failed: An ``(address, error message)`` pair for each server that could not be used.
     """
 
-    __module__ = "redlock"  # where redlock-py has it: in tracebacks, logs and pickles
+    __module__ = "redlock"  # match redlock-py in tracebacks, logs and pickles
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class CannotObtainLock(RedlockError):
         servers: Sequence[tuple[str, str]] = (),
         failed: Sequence[tuple[str, str]] = (),
     ) -> None:
-        super().__init__(*args)  # the message alone: pickle makes the copy of `args` and adds the attributes
+        super().__init__(*args)  # only the message: pickle rebuilds from `args`, then restores the attributes
         self.name: Any = name
         self.reason: NotObtained | None = reason
         self.servers: Sequence[tuple[str, str]] = servers
@@ -47,40 +47,43 @@ class CannotObtainLock(RedlockError):
 
 
 class LockContended(CannotObtainLock):
-    """Others hold the lock. ``reason`` is ``"timeout"`` if the call waited until its timeout, else ``"contended"``.
+    """The lock is already held.
 
-    After a wait, the message names the holder and its age, if the servers tell that within 0.1 seconds.
+    ``reason`` is ``"timeout"`` if the call waited until its timeout elapsed, and ``"contended"`` otherwise. After a
+    wait, the message names the holder and how long it has held the lock, if the servers report that within 0.1 seconds.
     """
 
     __module__ = "redlock"
 
 
 class QuorumUnavailable(CannotObtainLock):
-    """Too few servers could be used to grant the lock, or to report its holder: ``reason`` is ``"unavailable"``.
+    """Too few servers were available to grant the lock or report its holder.
 
-    The message gives the cause for each server, such as a timeout or failed authentication.
+    ``reason`` is ``"unavailable"``. The message gives the cause for each server, such as a timeout or an authentication
+    failure.
     """
 
     __module__ = "redlock"
 
 
 class FencingUnavailable(CannotObtainLock):
-    """No majority of the servers runs the scripts of a fencing token, or allows us to run them.
+    """A fencing token was requested, but the fencing scripts cannot run on a majority of servers.
 
-    ``reason`` is ``"unavailable"``. No lock without a token was taken instead.
+    The servers either do not support the scripts or deny permission to run them. ``reason`` is ``"unavailable"``. The
+    library does not fall back to a lock without a token.
     """
 
     __module__ = "redlock"
 
 
 class LockLost(RedlockError):
-    """A lease has ended, or cannot be relied on.
+    """A lease is no longer held, or can no longer be relied on.
 
     Attributes:
-        name: the name of the lock.
-        reason: ``"expired"`` (its time is over, or the servers no longer have it), ``"taken over"`` (another client
-            holds it), ``"unavailable"`` (no majority answered in time to extend it), ``"forked"`` (it belongs to the
-            parent process) or ``"released"``.
+        name: The lock name.
+        reason: ``"expired"`` (the lease expired or the key is gone), ``"taken over"`` (another client holds the lock),
+            ``"unavailable"`` (a majority did not respond in time to extend the lease), ``"forked"`` (the lease belongs
+            to the parent process) or ``"released"``.
     """
 
     __module__ = "redlock"
@@ -92,27 +95,27 @@ class LockLost(RedlockError):
 
 
 class MultipleRedlockException(RedlockError):
-    """Several servers failed.
+    """A collection of errors from individual servers, as in redlock-py.
 
     Attributes:
-        errors: the :class:`redis.exceptions.RedisError` of each server that failed.
+        errors: The :class:`redis.exceptions.RedisError` from each server that failed.
     """
 
     __module__ = "redlock"
 
     def __init__(self, errors: Iterable[BaseException], *args: object) -> None:
-        # redlock-py kept the errors out of `args`, from which pickle builds the copy.
+        # Unlike redlock-py, include the errors in `args`, because pickle rebuilds the exception from `args`.
         super().__init__(errors, *args)
         self.errors: Iterable[BaseException] = errors
 
     def __str__(self) -> str:
-        """The texts of all errors, joined."""
+        """Return all error messages, separated by ``" :: "``."""
         return " :: ".join(map(str, self.errors))
 
     __repr__ = __str__
 
 
-# -- from votes to exceptions ------------------------------------------------------------------------------------------
+# -- building exceptions from votes ------------------------------------------------------------------------------------
 
 
 _LOSSES: dict[Reason, str] = {
@@ -125,7 +128,7 @@ _LOSSES: dict[Reason, str] = {
 
 
 def shown(name: Any, prefix: Encodable) -> str:
-    """Return the name of a lock for messages. It includes the manager's prefix, as the key in Redis does."""
+    """Format a lock name for messages. Includes the manager's prefix, to match the key in Redis."""
     if prefix and isinstance(name, list):
         name = [as_text(prefix) + as_text(each) for each in name]
     elif prefix:
@@ -134,12 +137,12 @@ def shown(name: Any, prefix: Encodable) -> str:
 
 
 def loss(name: Any, prefix: Encodable, reason: Reason, details: str) -> LockLost:
-    """Return the exception for a lease that cannot be relied on."""
+    """Build the exception for a lease that is lost or released."""
     return LockLost(f"lock {shown(name, prefix)} is not held: {_LOSSES[reason]} ({details})", name=name, reason=reason)
 
 
 def refusal_reason(outcome: Outcome) -> NotObtained:
-    """Return why a call got no lock."""
+    """Return the :attr:`CannotObtainLock.reason` for a failed acquisition."""
     if outcome.reason != "contended":
         return "unavailable"
     return "timeout" if outcome.is_timeout else "contended"
@@ -177,17 +180,17 @@ def _describe_contention(outcome: Outcome, *, is_reader: bool) -> str:
 
 
 def check_available(name: object, *outcomes: Outcome) -> None:
-    """Raise :class:`QuorumUnavailable` unless a majority has answered in each of the outcomes."""
+    """Raise :class:`QuorumUnavailable` unless a majority responded in every outcome."""
     for outcome in outcomes:
         if outcome.reason == "unavailable":
             raise refusal(name, outcome)
 
 
 def failures(outcome: Outcome) -> list[tuple[str, str]]:
-    """Return the names of the servers that gave no vote, and why."""
+    """Return ``(address, error message)`` for each server that did not vote."""
     return [(outcome.names[server], error) for server, error in outcome.errors.items()]
 
 
 def describe_failures(outcome: Outcome) -> str:
-    """Return the same as one line of text."""
+    """Format :func:`failures` as a single line."""
     return "; ".join(f"{server}: {why.rstrip('.')}" for server, why in failures(outcome))

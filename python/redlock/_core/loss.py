@@ -1,4 +1,4 @@
-"""What the losses of threads and of asyncio have in common."""
+"""Base class for ``Lease.lost`` and ``AsyncLease.lost``."""
 
 from typing import Generic, TypeVar
 
@@ -9,7 +9,7 @@ Wait = TypeVar("Wait")
 
 
 class BaseLoss(Generic[Wait]):
-    """Whether a lease is lost. It is true as soon as that is found out, and at the latest when it has expired."""
+    """An event that is set, and truthy, once a lease is known to be lost: at the latest, when the lease expires."""
 
     def __init__(self, lease: BaseLease, wait_for_end: Wait) -> None:
         self._lease, self._wait_for_end = lease, wait_for_end
@@ -19,11 +19,11 @@ class BaseLoss(Generic[Wait]):
 
     @property
     def reason(self) -> Reason | None:
-        """Why the lease is lost, as :attr:`LockLost.reason`; ``None`` if it is not."""
+        """Why the lease was lost (see :attr:`LockLost.reason`), or ``None`` if it has not been lost."""
         return self._lease._loss_reason()
 
     def is_set(self) -> bool:
-        """Whether the lease is lost. A lease that was released in time is not."""
+        """Return whether the lease is lost. A lease that was released in time does not count as lost."""
         return self.reason is not None
 
     __bool__ = is_set

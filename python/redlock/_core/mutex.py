@@ -1,4 +1,4 @@
-"""What the mutexes of threads and of asyncio have in common."""
+"""Mutex logic shared by threads and asyncio."""
 
 from redlock._core.exceptions import LockContended
 from redlock._core.primitive import BasePrimitive, L
@@ -6,29 +6,39 @@ from redlock._redlock import Hold, now
 
 
 class BaseMutex(BasePrimitive[L]):
-    """A mutex has at most one lease that ``acquire`` holds, also after a loss. So ``release`` is never ambiguous."""
+    """Base class for mutexes.
+
+    At most one lease is held through ``acquire()`` at a time, even after a loss, so ``release()`` is never ambiguous.
+    """
 
     def __repr__(self) -> str:
-        """Show whether it is held through this object. This asks no server."""
+        """Show whether the lock is held through this object. Does not contact Redis."""
         state = "locked" if self._slot.occupant else "unlocked"
         return f"<{state} redlock.{type(self).__name__} object {self.name!r:.80} at {id(self):#x}>"
 
     @property
     def lease(self) -> L | None:
-        """The lease while the lock is held through this object, even if that lease is lost; otherwise ``None``.
+        """The lease held through this object, even if it has been lost, or ``None`` if there is none.
 
         A caller sees the lease that it acquired, or inherited with its ``contextvars`` context. A ``with`` block that
-        has lost its lock does not keep the next caller out, but code that runs for that block never sees the next
-        caller's lease: after the block exits, the tasks that it started see ``None``.
+        has lost its lock does not keep the next caller out, but code running on behalf of that block never sees the
+        next caller's lease. After the block exits, the tasks that it started see ``None``.
 
-        All other callers see the current lease. The exception is while a lost block is still open: they see that
-        block's lease, because a plain thread may be working for it. Pass the lease itself to such threads.
+        All other callers see the current lease, with one exception: while a block that lost its lock is still open,
+        they see that block's lease, because a plain thread may be working on its behalf. Pass the lease explicitly to
+        such threads.
         """
         lease: L | None = self._slot.lease
         return lease
 
     def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:  # noqa: ARG002
-        """The servers would grant a lock that is lost, but its holder has to release this object first."""
+        """Return whether to wait for the holder of a lost lease to release this mutex.
+
+        The servers would grant the lock, but this object stays occupied until then.
+
+        Raises:
+            LockContended: The deadline has passed.
+        """
         if not occupant._check():
             return False
         if now() >= deadline:
@@ -39,8 +49,8 @@ class BaseMutex(BasePrimitive[L]):
 
     def _claim(self, lease: L, hold: Hold) -> bool:
         if holder := self._slot.occupant:
-            holder._state.yield_to(lease._state)  # two grants of one name show that the older one is lost
+            holder._state.yield_to(lease._state)  # a second acquisition proves that the older lease is lost
             holder._check()  # notifies the holder, which may have no renewal to do so
-            if self._slot.occupant:  # the older one is lost now, but does not make way
+            if self._slot.occupant:  # the older lease is now lost, but still occupies this mutex
                 return False
         return self._slot.claim(lease, lease._state, hold)

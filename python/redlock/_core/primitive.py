@@ -1,6 +1,6 @@
-"""What mutexes and semaphores have in common, for threads and for asyncio. They take a lease for each holder.
+"""Logic shared by mutexes and semaphores, for both threads and asyncio. Each holder gets its own lease.
 
-Threads and tasks that share one exclude each other at the servers, and wait in the engine's queue as others do.
+Threads and tasks that share a lock object contend on the servers, and wait in the engine's queue like any other client.
 """
 
 import logging
@@ -21,22 +21,22 @@ logger = logging.getLogger("redlock")
 
 L = TypeVar("L", bound=BaseLease)
 
-# The engine's longest timeout, in seconds. `threading` allows more.
+# The longest timeout the engine accepts, in seconds. `threading` allows longer ones.
 MAX_TIMEOUT = 1e9
-# Seconds between two looks at a mutex whose holder has lost its lease, but has not released it yet.
+# Seconds between polls of a mutex whose holder has lost its lease but has not released the mutex yet.
 POLL_INTERVAL = 0.01
 
 
 class BasePrimitive(Unpicklable, Generic[L]):
-    """The steps of an acquisition that do not wait.
+    """Base class for mutexes and semaphores, with the non-blocking steps of an acquisition.
 
     Attributes:
-        name: the name of the lock, the very object that was passed.
+        name: The lock name (the same object that was passed in).
     """
 
     name: Any
 
-    _blocks: bool  # whether a wait blocks the thread
+    _blocks: bool  # whether waiting blocks the thread; false for asyncio
     _role: Literal["reader", "writer"] | None = None
     _lease_class: type[L]
     _permits: Sequence[Encodable] = ()
@@ -54,7 +54,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
         )
 
     def _timeout(self, blocking: object, timeout: Seconds | None) -> float:
-        """Convert the arguments of ``threading.Lock.acquire`` to the seconds that a call may wait."""
+        """Convert ``threading.Lock.acquire`` arguments to a timeout in seconds."""
         if not isinstance(blocking, int) or blocking not in {0, 1}:
             raise TypeError(
                 f"blocking must be True or False, not {blocking!r:.80}; to set a timeout, use acquire(timeout=...)"
@@ -79,32 +79,32 @@ class BasePrimitive(Unpicklable, Generic[L]):
             )
 
     def _acquisition(self, route: BaseRoute, timeout: float, deadline: float) -> Operation:
-        """Return the operation that takes the lock."""
-        if route.servers.delegated:  # a test may have patched a client since this object was made
+        """Return the operation that acquires the lock."""
+        if route.servers.delegated:  # a test may have patched a client since this object was created
             self._check_supports(route)
-        timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one try, however long it takes
+        timeout = timeout and max(1e-6, deadline - now())  # 0 would mean one attempt, however long it takes
         open_reads = reads.open_names(route.servers.scope) if self._role == "reader" else ()
         return self._spec.acquisition(self._manager, timeout, open_reads)
 
     def _before_wait(self, route: BaseRoute, operation: Operation) -> None:
-        """Warn if the caller is about to wait for itself, or have a long wait for this process logged."""
+        """Warn if the caller is about to wait for itself. Otherwise, watch for a deadlock within this process."""
         if cause := self._self_deadlock(route, operation):
             logger.warning("waiting for lock %.80r, but %s", self.name, cause)
         else:
             Registry.current().watch_for_deadlock(route.servers.scope, operation)
 
     def _self_deadlock(self, route: BaseRoute, operation: Operation) -> str | None:
-        """Return why the caller's own leases keep the lock from it, and the remedy, if they do.
+        """Return the cause and a suggested fix if the caller's own leases block this acquisition, or ``None``.
 
         Raises:
-            RuntimeError: a reader wants to write. Two such callers would wait for each other.
+            RuntimeError: A reader is trying to acquire the write lock. Two such callers would deadlock.
         """
         names, registry, scope = operation.permit_names or operation.names, Registry.current(), route.servers.scope
         own = [
             each for name in names for each in registry.leases_on(scope, name) if each.is_held_by_caller(self._blocks)
         ]
         is_in_read_block = names[0] in reads.open_names(scope)
-        if not is_in_read_block:  # then a read in a block was handed on, and another caller ends it
+        if not is_in_read_block:  # any read lease in a with block was handed to another caller, who will release it
             own = [each for each in own if not (each.is_read and each.is_in_block)]
         if len(own) < (len(self._permits) or 1):
             return None
@@ -113,7 +113,7 @@ class BasePrimitive(Unpicklable, Generic[L]):
             remedy = "the holder is a coroutine, and this wait blocks its event loop: use AsyncRedlock and async with"
         elif own[0].is_read and self._role == "writer":
             remedy = "release the read lock first, or acquire the write lock from the start"
-            # Another manager may stand for another process in a test.
+            # Raise only within one manager: tests may use a second manager to simulate another process.
             if any(each._state is own[0] for each in registry.held(route.servers.counters)):
                 raise RuntimeError(
                     f"cannot acquire write lock {self.name!r:.80}: "
@@ -133,10 +133,10 @@ class BasePrimitive(Unpicklable, Generic[L]):
         return refusal(self.name, outcome, self._manager.prefix, message, is_reader=self._role == "reader")
 
     def _lease_of(self, route: BaseRoute, operation: Operation, outcome: Outcome, hold: Hold) -> L:
-        """Make the lease of a grant.
+        """Create the lease for a successful acquisition.
 
         Raises:
-            CannotObtainLock: there is no grant.
+            CannotObtainLock: The acquisition failed.
         """
         if outcome.reason:
             raise self._refusal(route, operation, outcome)
@@ -145,14 +145,17 @@ class BasePrimitive(Unpicklable, Generic[L]):
         return self._lease_class(route, state, name, outcome.token, self._options)
 
     def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:
-        """Whether the caller has to pause before it may ask the servers, since this lease is in the slot."""
+        """Return whether the caller must wait for ``occupant`` to leave the slot before contacting the servers."""
         raise NotImplementedError
 
     def _claim(self, lease: L, hold: Hold) -> bool:
-        """Record a new lease. Return ``False`` if it has to be given back."""
+        """Record a new lease. Return ``False`` if the caller must release the lease and try again."""
         raise NotImplementedError
 
 
 def may_return_false(blocking: bool, timeout: Seconds | None) -> bool:  # noqa: FBT001
-    """Whether a call of ``acquire`` has set a limit itself. Nobody checks the result of the others, so those raise."""
+    """Return whether an ``acquire()`` call set its own limit, and so reports contention through its result.
+
+    Other calls raise instead, because callers do not check the result of a bare ``acquire()``.
+    """
     return not blocking or timeout not in {None, -1}

@@ -1,6 +1,6 @@
-"""The calls that look at locks which others hold, for threads and for asyncio alike.
+"""Queries that inspect or force-release other clients' locks, shared by threads and asyncio.
 
-Each is a generator. It yields an operation and gets its outcome. A route runs it.
+Each query is a generator that yields operations and receives their outcomes. A route drives the generator.
 """
 
 import logging
@@ -31,19 +31,19 @@ Query: TypeAlias = Generator[Operation, Outcome, R]
 
 logger = logging.getLogger("redlock")
 
-# How often a forced release deletes the key of a lease. A delete may fail, and a renewal may restore the key.
+# How many times a forced release may delete one lease's key. A delete may fail, and a renewal may restore the key.
 _MAX_LEASE_DELETES = 3
 
 
 def locked(manager: Manager[BaseRoute], name: object, names: Sequence[Name]) -> Query[bool]:
-    """Find out whether one holder has any of ``names`` on a majority. ``name`` is for errors."""
+    """Return whether a single holder has any of ``names`` on a majority. ``name`` is used in error messages."""
     found = yield Operation.inspect(manager, [lock_name(each) for each in names], ())
     check_available(name, found)
     return any(each.servers >= manager.quorum for each in holders_by_name(found.entries, manager.quorum).values())
 
 
 def status(manager: Manager[BaseRoute], name: Name) -> Query[LockStatus | None]:
-    """:meth:`Redlock.status`."""
+    """Implement :meth:`Redlock.status`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
     check_available(name, found)
@@ -54,11 +54,11 @@ def status(manager: Manager[BaseRoute], name: Name) -> Query[LockStatus | None]:
 def locks(
     manager: Manager[BaseRoute], pattern: str | bytes, on_progress: Callable[[int], object] | None
 ) -> Query[list[LockStatus]]:
-    """:meth:`Redlock.locks`."""
+    """Implement :meth:`Redlock.locks`."""
     if not isinstance(pattern, (str, bytes)):
         raise TypeError(f"pattern must be a str such as 'orders:*', not {type(pattern).__name__}: {pattern!r:.80}")
     prefix, wanted = encode("prefix", manager.prefix or ""), _decode(encode("pattern", pattern))
-    # The servers get a wider pattern, because they read brackets differently, and permits have longer names.
+    # Scan with a broader pattern and filter here: Redis treats brackets differently, and permit names have a suffix.
     start = re.split(rb"[\[\\?]", encode("pattern", pattern))[0].rstrip(b"*")
     glob = re.sub(rb"[\[\]\\?*]", rb"\\\g<0>", prefix) + start + b"*"
     names: set[bytes] = set()
@@ -86,15 +86,15 @@ def locks(
 
 
 def force_release(manager: Manager[BaseRoute], name: Name) -> Query[bool]:
-    """:meth:`Redlock.force_release`."""
+    """Implement :meth:`Redlock.force_release`."""
     operation = _inspect_permits(manager, name)
     found = yield operation
     for stored_as, key, kind, ttl_ms in found.entries:
         if not is_lock(key, ttl_ms):
             raise _no_lock(found.names, stored_as, kind, ttl_ms)
-    # A holder that lets go meanwhile, during its `min_hold`, leaves its key with a suffix.
+    # A holder that releases in the meantime, within its `min_hold`, leaves its lock value behind with a suffix.
     forced = {(stored_as, key + end) for stored_as, key, _, _ in found.entries if key for end in (b"", RELEASED)}
-    # Only the key of a lease never repeats. Any other key that appears again may belong to a later holder.
+    # Only a lease's value is guaranteed unique. Any other value that reappears may belong to a later holder.
     deletes_left = Counter({entry: _MAX_LEASE_DELETES if is_lease_key(entry[1]) else 1 for entry in forced})
     own = dict(
         zip((*operation.names, *operation.permit_names), (*operation.resources, *operation.permits), strict=True)
@@ -116,7 +116,7 @@ def force_release(manager: Manager[BaseRoute], name: Name) -> Query[bool]:
 
 
 def _inspect_permits(manager: Manager[BaseRoute], name: Name) -> Operation:
-    """Return the operation that reads a lock and all permits that it may have, or the one permit that is named."""
+    """Return the operation that reads a lock and all its possible permits, or just one if ``name`` is a permit."""
     name = lock_name(name)
     stem, permit = split_permit(encode("name", name))
     if permit is None:
@@ -125,7 +125,7 @@ def _inspect_permits(manager: Manager[BaseRoute], name: Name) -> Operation:
 
 
 def _holders(manager: Manager[BaseRoute], found: Outcome) -> list[tuple[bytes, Holder]]:
-    """Return the holders of each name that is not free at a majority of the servers, and the name of their lock."""
+    """Return ``(lock name, holder)`` for each holder of a key that is not free on a majority of servers."""
     prefix, used = encode("prefix", manager.prefix or ""), Counter(e[0] for e in found.entries if e[2] != "reader")
     readers, listed = readers_by_name(found.entries, manager.quorum), []
     for name, holder in holders_by_name(found.entries, manager.quorum).items():

@@ -1,4 +1,4 @@
-"""What the managers of threads and of asyncio have in common: their settings, and everything that does not wait."""
+"""Manager logic shared by threads and asyncio: settings, and the methods that do no I/O."""
 
 import logging
 import os
@@ -23,21 +23,21 @@ _Route = TypeVar("_Route", bound=BaseRoute)
 
 _LOCK_OPTIONS = {*LockOptions.__optional_keys__, "on_lost", "reentrant", "per"}
 
-# `socket` would take longer to import. `ascii` escapes bytes that are no text.
+# Avoids `socket`, which is slow to import. `ascii` escapes any undecodable bytes in the host name.
 _HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
 
 
 class BaseRedlock(Unpicklable):
-    """The common part of :class:`Redlock` and :class:`AsyncRedlock`. The engine reads its attributes for each call."""
+    """Base class for :class:`Redlock` and :class:`AsyncRedlock`. The engine reads the attributes on every call."""
 
     default_retry_count: float = 3
-    """How often ``lock`` tries, unless the constructor gets a ``retry_count``."""
+    """The number of attempts that ``lock()`` makes, unless ``retry_count`` is passed to the constructor."""
     default_retry_delay: float = 0.2
-    """The longest pause between two tries of ``lock`` in seconds, unless the constructor gets a ``retry_delay``."""
+    """The maximum delay between ``lock()`` attempts in seconds, unless ``retry_delay`` is passed to the constructor."""
     clock_drift_factor: float = 0.01
-    """The share of the ttl by which clocks may differ. The validity is shorter by that share, and by 2 milliseconds."""
+    """The allowance for clock drift, as a fraction of the TTL. Validity is reduced by this fraction plus 2 ms."""
     unlock_script: str = UNLOCK_SCRIPT
-    """The Lua script that deletes a key only if it still has the holder's value, as in redlock-py."""
+    """The Lua script that deletes a key only if it still contains the holder's value, as in redlock-py."""
     prefix: Encodable = ""
     hooks: Sequence[Hook] = ()
 
@@ -45,7 +45,7 @@ class BaseRedlock(Unpicklable):
     retry_count: float
     retry_delay: Seconds
 
-    # These have defaults, since some subclasses do not call `__init__`.
+    # Class-level defaults, because some subclasses do not call `__init__`.
     _servers: Servers
     _items: Sequence[Any] = ()
     _guards = NO_GUARDS
@@ -53,7 +53,7 @@ class BaseRedlock(Unpicklable):
     _last_key: bytes | None = None  # the last result of an overridden `get_unique_id`
     _has_repeated_key = False
     _host = _HOST
-    _records_holder = True  # if false, only a lease with an `owner` records its holder
+    _records_holder = True  # if false, a lease records its holder only if `owner` is set
     _failing: frozenset[object] = frozenset()  # the servers on which the last release failed
 
     def __init__(
@@ -66,31 +66,30 @@ class BaseRedlock(Unpicklable):
         min_replicas: int = 0,
         prefix: Encodable = "",
     ) -> None:
-        """Make a manager for the servers in ``connection_list``. It connects when it is first used.
+        """Create a manager for the servers in ``connection_list``. Connections are opened on first use.
 
         Args:
-            connection_list: for each server a URL (``redis://``, ``rediss://``, ``valkey://``, ``valkeys://``,
+            connection_list: One item per server: a URL (``redis://``, ``rediss://``, ``valkey://``, ``valkeys://``,
                 ``unix://`` or ``redis+sentinel://``, with redis-py's options), a mapping of ``redis.StrictRedis``
-                arguments, or a client. The engine reads a client's settings and connects itself. If it cannot, the
-                client's own ``set`` and ``eval`` are called.
-            retry_count: how often :meth:`lock` tries; 0 and ``None`` stand for ``default_retry_count``. If it is
+                arguments, or a client. The engine reads a client's settings and opens its own connections. If that is
+                not possible, it calls the client's ``set`` and ``eval`` methods instead.
+            retry_count: The number of attempts that :meth:`lock` makes. 0 and ``None`` mean ``default_retry_count``. If
                 negative, :meth:`lock` always returns ``False``.
-            retry_delay: the longest pause between two tries, in seconds; 0 and ``None`` stand for
-                ``default_retry_delay``.
-            restart_guard: do not count a server that has restarted without all its data, or was replaced, until its old
-                locks have expired. Pass the longest ttl that any of your programs uses, in seconds. ``True`` stands for
-                the longest ttl that this manager has used. The guard does not work on a cluster, and each call there
-                fails. See "Performance, crash recovery and fsync" in the Redis documentation.
-            min_replicas: count a server's grant or extension only when this many of its replicas have confirmed it,
-                for which they have 125 ms. See ``WAIT`` in the Redis documentation.
-            prefix: put this before each name in Redis, for example ``"app:"``. Locks and exceptions have the name
-                that you passed. Their messages show it with the prefix, as it is stored in Redis.
+            retry_delay: The maximum delay between attempts, in seconds. 0 and ``None`` mean ``default_retry_delay``.
+            restart_guard: Ignore a server that restarted without all its data, or was replaced, until the locks it may
+                have lost have expired. Pass the longest TTL that any of your programs uses, in seconds, or ``True`` for
+                the longest TTL that this manager has used. Not supported on Redis Cluster, where every call fails. See
+                "Performance, crash recovery and fsync" in the Redis documentation.
+            min_replicas: Count a server's grant or extension only once this many of its replicas have acknowledged it,
+                which they must do within 125 ms. See ``WAIT`` in the Redis documentation.
+            prefix: A prefix for every lock name in Redis, such as ``"app:"``. Locks and exceptions keep the name that
+                you passed; messages show the prefixed name, as stored in Redis.
 
         Raises:
-            Warning: a server that cannot be used or guarded, or one that is listed twice.
+            Warning: A server cannot be used or guarded, or is listed twice. (redlock-py raises this type too.)
             CannotObtainLock: ``connection_list`` is empty.
-            TypeError: ``connection_list`` is not iterable, or ``prefix`` cannot be sent.
-            ValueError: a ``restart_guard`` that is not positive, or a negative ``min_replicas``.
+            TypeError: ``connection_list`` is not iterable, or ``prefix`` has an unsupported type.
+            ValueError: ``restart_guard`` is not positive, or ``min_replicas`` is not between 0 and 1000.
         """
         if prefix:
             encode("prefix", prefix)
@@ -100,7 +99,7 @@ class BaseRedlock(Unpicklable):
             self._items = _listed(connection_list)
             self._connect()
         except Warning as warning:
-            # Error trackers show the variables of every frame, and these contain passwords.
+            # Clear the locals and the traceback: error trackers record each frame's variables, which contain passwords.
             connection_list = self._items = ()
             raise warning.with_traceback(None) from None
         if not self._items:
@@ -111,68 +110,69 @@ class BaseRedlock(Unpicklable):
 
     @classmethod
     def from_url(cls, urls: str, **settings: Any) -> Self:
-        """Make a manager from the URL of a server, or from those of several. Nothing connects yet.
+        """Create a manager from one or more server URLs. Does not connect yet.
 
         Args:
-            urls: one URL, or several that are separated by whitespace or commas. ``memory://`` stands for three servers
-                in memory, which all such managers of the process share: see :mod:`redlock.testing`.
-            **settings: the other arguments of the constructor, and redis-py's options for connections, such as
-                ``password``. Those apply to each URL that does not set them itself, as in ``redis.from_url``.
+            urls: One URL, or several separated by whitespace or commas. ``memory://`` selects three in-memory servers,
+                shared by all such managers in the process; see :mod:`redlock.testing`.
+            **settings: Other constructor arguments, and redis-py connection options such as ``password``. As with
+                ``redis.from_url``, an option in a URL takes precedence.
 
         Returns:
-            The manager.
+            The new manager.
 
         Raises:
             TypeError: ``urls`` is not a string.
-            ValueError: there is no URL, a URL cannot be used, or a setting is unknown or belongs to :meth:`mutex`.
-                The message contains no password.
+            ValueError: ``urls`` is empty, a URL is invalid, or a setting is unknown or belongs to :meth:`mutex`. The
+                message never contains a password.
         """
         if not isinstance(urls, str):
             raise TypeError(f"urls must be a str such as 'redis://localhost:6379', not {type(urls).__name__}")
         own = {*parameters_of(cls), *parameters_of(BaseRedlock)} if settings else set()
         options = {name: settings.pop(name) for name in settings.keys() - own}
         misplaced = min(options.keys() & _LOCK_OPTIONS, default=None)
-        if options and urls.strip() == "memory://":  # a wrong option must fail in tests, too
+        if options and urls.strip() == "memory://":  # an invalid option must fail in tests too
             cls.from_url("rediss://localhost", **options, **settings)
         items: list[Any] = _Items(_item_of(url, options) for url in split_urls(urls))
-        urls, options = "", {}  # error trackers show the variables of every frame
+        urls, options = "", {}  # keep passwords from error trackers, which record each frame's variables
         if misplaced:
             hint = "; for connections, use socket_timeout" if misplaced == "timeout" else ""
             advice = f"use mutex(name, {misplaced}=...){hint}"
             raise ValueError(f"{misplaced} is an option of mutex(), not of from_url(): {advice}")
         if not items:
             raise ValueError("urls is empty: expected a URL such as 'redis://localhost:6379'")
-        if len(items) > 1 and not all("://" in each for each in items):  # the other part may end with a password
+        if len(items) > 1 and not all("://" in each for each in items):  # don't quote it: it may be part of a password
             raise ValueError("urls contains an item that is not a URL; percent-encode any whitespace in a password")
         if items == ["memory://"]:
             items = import_module("redlock.testing").MemoryServers.shared()
         try:
             return cls(items, **settings)
-        except Warning as warning:  # redlock-py's type, for the constructor
+        except Warning as warning:  # only the constructor needs redlock-py's exception type
             raise ValueError(*warning.args) from None
 
     def __copy__(self) -> Self:
-        """Copy the attributes, as for a manager of redlock-py."""
+        """Return a shallow copy, as ``copy.copy`` does for a redlock-py manager."""
         twin = object.__new__(type(self))
         vars(twin).update(vars(self))
         return twin
 
     def __repr__(self) -> str:
-        """Show the number of servers, but not the clients, whose repr contains passwords."""
+        """Show the number of servers, but not the clients, whose reprs contain passwords."""
         count = len(vars(self).get("servers") or self._items)
         servers = "1 server" if count == 1 else f"{count} servers"
         return f"<{type(self).__name__} over {servers}, quorum {getattr(self, 'quorum', None)}>"
 
     def get_unique_id(self) -> Encodable:
-        """Make the key for one try of :meth:`lock`. Subclasses may override this.
+        """Generate the lock value for one :meth:`lock` attempt. Subclasses may override this method.
 
-        The result must not repeat. Redis knows a lock only by its key, so any release that arrives with this key ends
-        the lock, also one that the network has delayed or a client has repeated. The manager warns if it sees a repeat.
+        The value must never repeat. Redis identifies a holder only by this value, so any release that carries it frees
+        the lock, including one delayed by the network or resent by a client. The manager logs a warning if it detects a
+        repeat.
 
-        As in redlock-py, a release of such a key that has failed is not repeated in the background.
+        As in redlock-py, a failed release of a custom value is not retried in the background.
 
-        A lease does not call this: its key is always random, and of type ``bytes``.
-        Use its ``owner`` option to label it.
+        Leases do not call this method: their value is always random ``bytes``. Use the ``owner`` option to label a
+        lease.
 
         Returns:
             22 random letters and digits, as bytes.
@@ -180,13 +180,13 @@ class BaseRedlock(Unpicklable):
         return random_key()
 
     def _with_custom_keys(self, route: _Route) -> _Route:
-        """Have this route call ``get_unique_id``, if it is overridden. Only :meth:`lock` does so."""
+        """Make ``route`` call ``get_unique_id`` if that method is overridden. Used only by :meth:`lock`."""
         if type(self).get_unique_id is not _GET_UNIQUE_ID or "get_unique_id" in self.__dict__:
             route.overridden = {**route.overridden, "get_unique_id": self._custom_key}
         return route
 
     def _custom_key(self) -> Encodable:
-        """Call ``get_unique_id``, and warn once if it repeats a key."""
+        """Call ``get_unique_id``, and warn once if it returns the same value twice in a row."""
         key = self.get_unique_id()
         encoded = self._encode("key", key)
         if encoded == self._last_key and not self._has_repeated_key:
@@ -200,11 +200,7 @@ class BaseRedlock(Unpicklable):
         return key
 
     def stats(self) -> Stats:
-        """Count what this manager has done so far.
-
-        Returns:
-            These counts, and the state of the servers.
-        """
+        """Return a snapshot of this manager's counters and the health of its servers. Does not contact Redis."""
         servers = self._route().servers
         held = len(Registry.current().held(self._counters))
         health = tuple(
@@ -214,20 +210,20 @@ class BaseRedlock(Unpicklable):
 
     @property
     def _counters(self) -> Counters:
-        """The counters of this manager. They are made at their first use, since a subclass may skip ``__init__``."""
+        """This manager's counters. Created on first use, because a subclass may skip ``__init__``."""
         counters: Counters = vars(self).get("_counters") or vars(self).setdefault("_counters", Counters())
         return counters
 
     def _connect(self) -> None:
-        """Make ``_servers`` from ``_items``."""
+        """Build ``_servers`` from ``_items``."""
         raise NotImplementedError
 
     def _route(self) -> BaseRoute:
-        """Return the way to the servers for one call."""
+        """Return the route to the servers for one call."""
         raise NotImplementedError
 
     def _reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> Servers:
-        """Make ``_servers`` anew, since the clients or their logins have changed. Leases keep the old ones."""
+        """Rebuild ``_servers`` after the clients or their credentials changed. Existing leases keep the old servers."""
         new = Servers.of_clients(clients, self._counters, self._guards, async_items)
         replaced, self._servers = vars(self).get("_servers"), new
         if replaced:
@@ -235,15 +231,15 @@ class BaseRedlock(Unpicklable):
         return self._servers
 
     def _is_owned(self, server: int) -> bool:
-        """Whether this server's client is made here. The others belong to the caller."""
+        """Return whether the manager, rather than the caller, created the client for this server index."""
         return isinstance(self._items[server], (str, bytes, Mapping))
 
     def _reopen(self) -> None:
-        """Keep connections again after ``close``. Leases from before still close theirs."""
+        """Resume keeping connections open after ``close()``. Leases acquired earlier still close theirs."""
         self._servers, self._is_closed = self._servers.reopened(), False
 
     def _encode(self, name: str, value: Any) -> bytes:
-        """Return a resource or a key as bytes. Overridden methods may accept any type, and get the object itself."""
+        """Encode a resource or lock value as bytes. Overridden methods get the original, of any type."""
         try:
             return encode(name, value)
         except TypeError:
@@ -252,8 +248,8 @@ class BaseRedlock(Unpicklable):
             return repr(value).encode()
 
     def _log_release(self, operation: Operation, outcome: Outcome) -> Outcome:
-        """Log the servers on which a release has failed, unless the last one failed, too."""
-        if (self._failing or outcome.errors) and not sys.is_finalizing():  # then the modules that log may be gone
+        """Log each server on which a release failed, unless the previous release failed there too."""
+        if (self._failing or outcome.errors) and not sys.is_finalizing():  # the logging modules may be gone by then
             self._failing -= {*outcome.answered}
             for server, error in outcome.errors.items():
                 self._log_failure(server, operation.resources, outcome.names[server], error)
@@ -264,7 +260,7 @@ class BaseRedlock(Unpicklable):
     ) -> None:
         if server not in self._failing:
             self._failing |= {server}
-            text = "Error unlocking resource %s in server %s: %s"  # redlock-py's
+            text = "Error unlocking resource %s in server %s: %s"  # redlock-py's message, verbatim
             logger.error(text, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
 
 
@@ -272,7 +268,7 @@ _GET_UNIQUE_ID = BaseRedlock.get_unique_id
 
 
 def _item_of(url: str, options: Mapping[str, Any]) -> str:
-    """Return the item of a connection list for one URL of ``from_url``."""
+    """Convert one ``from_url`` URL and its options to a connection list item."""
     if "ssl_check_hostname" not in options and options.get("ssl_cert_reqs", "required") not in {None, 0, "none"}:
         url = with_hostname_check(url)
     if options:
@@ -282,12 +278,12 @@ def _item_of(url: str, options: Mapping[str, Any]) -> str:
 
 
 def lock_of(resource: Encodable, operation: Operation, outcome: Outcome) -> Lock | Literal[False]:
-    """Return the result of ``lock`` or ``extend``."""
+    """Convert an outcome to the return value of ``lock()`` or ``extend()``."""
     return False if outcome.reason else Lock(outcome.validity, resource, operation.key)
 
 
 class _Items(list[Item]):
-    """A connection list that does not show its passwords to debuggers and error trackers."""
+    """A connection list whose repr hides passwords from debuggers and error trackers."""
 
     __repr__ = object.__repr__
 
@@ -296,7 +292,7 @@ def _listed(items: Collection[Item]) -> list[Item]:
     """Return a copy of a connection list.
 
     Raises:
-        Warning: it is a single item. The text does not quote it, since it may contain a password.
+        Warning: ``items`` is a single server, not a list. The message omits the item, which may contain a password.
     """
     if isinstance(items, (str, bytes, Mapping)) or hasattr(type(items), "execute_command"):
         raise Warning(f"expected a list of servers, not a single {type(items).__name__}; wrap it in a list")

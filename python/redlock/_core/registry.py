@@ -1,4 +1,4 @@
-"""The leases of a process, the thread that handles their events, and what happens at a fork and at the exit."""
+"""The per-process lease registry, its event thread, and the fork and exit handlers."""
 
 import _thread
 import codecs
@@ -29,29 +29,29 @@ from redlock._redlock import (
 
 logger = logging.getLogger("redlock")
 
-# Seconds after which deadlines are checked again, since a wait stops while the machine is suspended.
+# The longest single wait, in seconds. Deadlines are rechecked this often because waits do not count system suspend.
 MAX_WAIT = 1.0
-# Seconds that a call may wait for one lease of its own process before a warning is logged.
+# Seconds that a call may wait for a single lease held by its own process before a warning is logged.
 DEADLOCK_WARNING_DELAY = 5.0
 
-_Place = tuple[object, bytes]  # the servers, and a name in Redis
+_Place = tuple[object, bytes]  # server scope and Redis key
 
 
 class Registered(Protocol):
-    """What the registry needs of a lease, whose own module imports this one."""
+    """The part of a lease that the registry uses. A protocol avoids a circular import."""
 
     name: Any
     _state: LeaseState
 
     @property
     def remaining(self) -> float:
-        """The seconds for which it is valid."""
+        """The number of seconds for which the lease is still valid."""
 
     def _on_event(self, event: str) -> None: ...
 
 
 class _Entry(ref[Registered]):
-    """A weak reference to a lease, and what is needed when it is garbage."""
+    """A weak reference to a lease, plus the data needed to clean up after the lease is garbage-collected."""
 
     __slots__ = ("counters", "name", "number", "places", "since", "state")
 
@@ -64,38 +64,38 @@ class _Entry(ref[Registered]):
 
 
 class _Wait(NamedTuple):
-    """When a call began to wait, and for which names."""
+    """When a call started waiting, and for which locks."""
 
     since: float
     places: tuple[_Place, ...]
 
 
 class Registry:
-    """The leases of one process that have not ended, and the one thread that delivers their events.
+    """Tracks a process's active leases, and runs the single thread that delivers their events.
 
-    A signal handler may raise at any moment of a calling thread, and may itself call a method here. So callers take no
-    lock, and change things in one step of the interpreter.
+    A signal handler may raise at any point in a calling thread, and may re-enter these methods. Callers therefore do
+    not lock, and each update is a single atomic interpreter step.
     """
 
     def __init__(self) -> None:
         self.events = Events()
         self._entries: dict[int, _Entry] = {}
-        self._by_place: dict[_Place, list[_Entry]] = {}  # only for warnings, so a race may lose an entry
+        self._by_place: dict[_Place, list[_Entry]] = {}  # only for warnings, so losing an entry to a race is OK
         self._waits: dict[ref[Operation], _Wait] = {}  # an entry is removed when its operation is freed
         self._renewed: set[int] = set()
         self._numbers = itertools.count()
-        self._running = threading.Lock()  # only the thread takes it
-        # The globals of this module may be gone when a lease is collected.
+        self._running = threading.Lock()  # acquired only by the event thread
+        # Bind `is_finalizing` now: this module's globals may be gone by the time a lease is collected.
         self._on_garbage = functools.partial(self._drop, sys.is_finalizing)
 
     @staticmethod
     def current() -> "Registry":
-        """Return the registry of this process. A forked child has neither the leases nor the thread of its parent."""
+        """Return this process's registry. A forked child inherits neither its parent's leases nor the event thread."""
         pid = os.getpid()
         return _REGISTRIES.get(pid) or _REGISTRIES.setdefault(pid, Registry())
 
     def add(self, lease: Registered, counters: Counters, scope: object) -> int:
-        """Add a lease of the manager with these ``counters``, and return its number. ``scope`` names its servers."""
+        """Register a lease and return its number. ``counters`` identifies the manager, and ``scope`` the servers."""
         entry = _Entry(lease, self._on_garbage)
         entry.number, entry.name, entry.counters = next(self._numbers), lease.name, counters
         entry.since, entry.state = now(), ref(lease._state)
@@ -106,31 +106,31 @@ class Registry:
         return entry.number
 
     def remove(self, number: int) -> None:
-        """Remove a lease that has ended."""
+        """Unregister a lease that is lost or released."""
         self._renewed.discard(number)
         if entry := self._entries.pop(number, None):
             for place in entry.places:
                 entries = self._by_place.get(place, [])
-                # This also drops the entries that an interrupted call has left.
+                # This also drops stale entries left by an interrupted call.
                 entries[:] = [each for each in entries if each.number in self._entries]
                 if not entries:
                     self._by_place.pop(place, None)
 
     def leases_on(self, scope: object, name: bytes) -> list[LeaseState]:
-        """Return the leases of this process on one name in Redis."""
+        """Return this process's leases on one Redis key."""
         return [state for entry in self._entries_at((scope, name)) if (state := entry.state())]
 
     def watch_for_deadlock(self, scope: object, operation: Operation) -> None:
-        """Log a warning if this operation waits a long time for a lease that this process holds and renews.
+        """Log a warning if ``operation`` waits a long time for a lease that this process holds and renews.
 
-        The library cannot see whether that holder is waiting for the caller. A lease that is not renewed expires, so
+        The library cannot tell whether that holder is waiting for the caller. A lease that is not renewed expires, so
         it cannot cause a deadlock.
         """
         places = tuple(itertools.product([scope], operation.permit_names or operation.names))
         self._waits.setdefault(ref(operation, self._waits.pop), _Wait(now(), places))
 
     def _entries_at(self, place: _Place) -> list[_Entry]:
-        """Return the leases on one name, the oldest first."""
+        """Return the entries for one Redis key, oldest first."""
         return list(self._by_place.get(place, ()))
 
     def _take_deadlock_events(self) -> list[tuple[int, str]]:
@@ -147,7 +147,7 @@ class Registry:
         return events
 
     def held(self, counters: Counters) -> list[Registered]:
-        """Return the leases of one manager that are held. Losses that no thread has seen yet are reported."""
+        """Return the leases that one manager currently holds, and report any losses not yet noticed."""
         leases = [entry() for entry in self._entries.copy().values() if entry.counters is counters]
         return [lease for lease in leases if lease and lease.remaining]
 
@@ -155,17 +155,17 @@ class Registry:
         if is_finalizing() or entry.number not in self._entries:
             return
         self.remove(entry.number)
-        # The lease lets go of its state after this call. An exception may have kept it from removing its entry.
+        # The state outlives this callback. Check it, because an exception may have left a released lease registered.
         if (state := entry.state()) and state.end_reason not in {"released", "forked"}:
-            state.abandon()  # without the GIL, the state is freed only when the thread that has made it runs again
+            state.abandon()  # free-threaded builds free the state only when its creating thread runs again
             text = "lock %.80r was garbage-collected without being released and will expire; use a with statement"
             logger.warning(text, entry.name, extra={"redlock_event": "dropped"})
 
     def listen(self, number: int) -> None:
-        """Deliver the events of a lease until it is removed.
+        """Deliver a lease's events until the lease is removed, starting the event thread if necessary.
 
         Raises:
-            RuntimeError: no thread can be started.
+            RuntimeError: The thread could not be started.
         """
         self._renewed.add(number)
         if not self._running.locked():
@@ -173,7 +173,7 @@ class Registry:
 
     def _run(self) -> None:
         checked_at = now()
-        while self._running.acquire(blocking=False):  # otherwise there is a thread already
+        while self._running.acquire(blocking=False):  # fails if another event thread is running
             try:
                 events: list[tuple[int, str]] = [*self.events.wait(MAX_WAIT)]
                 if now() >= checked_at + MAX_WAIT:
@@ -186,7 +186,7 @@ class Registry:
                     sync_debug_log()
             finally:
                 self._running.release()
-            if not self._renewed:  # after the release: a lease that was added before it has started no thread
+            if not self._renewed:  # check after unlocking: `listen` does not start a thread while locked
                 return
 
     def _deliver(self, number: int, event: str) -> None:
@@ -198,7 +198,7 @@ _REGISTRIES: dict[int, Registry] = {}
 
 
 def call_logged(text: str, lease: object, function: Callable[..., object], *args: object) -> None:
-    """Call a function for which no caller waits, and log its error. Not even a log handler can make this raise."""
+    """Call a background function and log any exception. Never raises, even if a log handler does."""
     try:
         function(*args)
     except BaseException:
@@ -207,30 +207,32 @@ def call_logged(text: str, lease: object, function: Callable[..., object], *args
 
 
 def start_thread(target: Callable[[], object], name: str) -> None:
-    """Start a daemon thread, for which the interpreter does not wait at its end.
+    """Start a daemon thread, which does not delay interpreter exit.
 
-    This is one call into C: an exception in the middle of :meth:`threading.Thread.start` can leave a thread that never
-    runs.
+    Uses a single C call, because an exception in the middle of :meth:`threading.Thread.start` can leave a thread that
+    never runs.
 
     Raises:
-        RuntimeError: no thread can be started.
+        RuntimeError: The thread could not be started.
     """
-    # Such a uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a thread wants it.
+    # Without thread support, uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a
+    # thread is waiting for the GIL.
     if not getattr(uwsgi := sys.modules.get("uwsgi"), "has_threads", True):
         raise RuntimeError("can't start the thread that reports lost leases; start uWSGI with --enable-threads")
     starting = _thread.allocate_lock()
     starting.acquire()
     _thread.start_new_thread(_begin, (target, name, starting.release))
-    # uWSGI's master may fork next, without Python's hooks. Other callers do not wait: they may be an event loop.
+    # The uWSGI master may fork next, without running Python's hooks, so wait for the thread to start. Other callers
+    # must not wait, because they may be running an event loop.
     if uwsgi and hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
         starting.acquire(timeout=MAX_WAIT)
 
 
 def _begin(target: Callable[[], object], name: str, on_started: Callable[[], None]) -> None:
-    """Run ``target`` in another thread, which has a name. Signal handlers never interrupt this thread."""
+    """Run ``target`` in a named thread. Called in a bootstrap thread, which signal handlers never interrupt."""
     try:
         threading.Thread(target=target, name=name, daemon=True).start()
-    except RuntimeError:  # no other thread can be started
+    except RuntimeError:  # cannot start a second thread, so use this one
         on_started()
         target()
     else:
@@ -238,15 +240,15 @@ def _begin(target: Callable[[], object], name: str, on_started: Callable[[], Non
 
 
 def _before_fork() -> None:
-    """Close unused connections. Stop the driver if it is the only other thread, since Python would warn of it."""
-    close_unused()  # first, since it may start the driver
+    """Close unused connections, and stop the driver if it is the only other thread, to avoid Python's fork warning."""
+    close_unused()  # first, because this may start the driver
     prepare_fork(pause=threading.active_count() == 1)
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
     os.register_at_fork(before=_before_fork, after_in_parent=resume_driver, after_in_child=forget_parents)
 
-# At exit, renewed leases are released when no Python code can rely on them any more. `atexit` is too early: other
-# handlers, daemon threads and destructors run later. The interpreter frees the registry of codecs after all of them.
-# The name is unique, so that a second import does not free the guard of the first.
+# At exit, release renewed leases only once no Python code can rely on them. `atexit` is too early: other handlers,
+# daemon threads and destructors run later. The interpreter frees the codec registry after all of those. The name is
+# unique so that a second import does not free the first import's guard.
 codecs.register_error(f"redlock-exit-{now()}", ExitGuard())

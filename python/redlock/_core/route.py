@@ -1,4 +1,4 @@
-"""What the routes of threads and of asyncio have in common. A route is the one way to run an operation."""
+"""Route logic shared by threads and asyncio. Every operation runs through a route."""
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,7 +18,7 @@ Route_co = TypeVar("Route_co", bound="BaseRoute", covariant=True)
 
 
 class Manager(Protocol[Route_co]):
-    """What routes, locks and leases need of a manager, whose own module imports theirs."""
+    """The part of a manager that routes, locks and leases use. A protocol avoids a circular import."""
 
     hooks: Sequence[Hook]
     prefix: Encodable
@@ -29,13 +29,15 @@ class Manager(Protocol[Route_co]):
 
 
 class BaseRoute:
-    """How a call reaches the servers. A manager makes one for each call, and a lease keeps that of its grant.
+    """The servers, overrides and hooks that apply to one call.
+
+    A manager creates a route for each call, and a lease keeps the route that acquired it.
 
     Attributes:
-        manager: the manager.
-        servers: its servers.
-        overridden: its methods that the caller has replaced, by name.
-        hooks: its hooks.
+        manager: The manager that created the route.
+        servers: The manager's servers at the time of the call.
+        overridden: The manager methods that the user has overridden, by name.
+        hooks: The manager's hooks at the time of the call.
     """
 
     __slots__ = ("hooks", "manager", "overridden", "servers")
@@ -53,19 +55,19 @@ class BaseRoute:
             servers.update_seeds()
 
     def client(self, server: int) -> Any:
-        """Return the client through which a delegate asks the server with this index."""
+        """Return the client that a delegate uses for this server index."""
         return self.servers.clients[server]
 
     def perform_in_background(self, operation: Operation) -> None:
-        """Start an operation for which no caller waits."""
+        """Start an operation without waiting for the result."""
         raise NotImplementedError
 
     def check_supports(self, name: object, options: Options) -> None:
-        """Refuse options that the caller's own clients and methods cannot carry out.
+        """Reject options that custom clients or overridden methods cannot support.
 
         Raises:
             NotImplementedError: ``lock_instance`` is overridden, so the lock cannot be renewed.
-            FencingUnavailable: the fencing scripts cannot run.
+            FencingUnavailable: The fencing scripts cannot run.
         """
         if self.overridden and options.changes_ttl:
             check_not_overridden(self.manager, self.overridden, "extend")
@@ -78,8 +80,8 @@ class BaseRoute:
 
     @contextlib.contextmanager
     def reported(self, operation: Operation) -> Iterator[None]:
-        """Report the operation that runs in this block to the hooks."""
-        if operation.kind == "inspect" or operation.kind == "scan":  # noqa: PLR1714 - mypy narrows only this
+        """Run the hooks around the ``with`` body, and report the outcome of ``operation`` to them."""
+        if operation.kind == "inspect" or operation.kind == "scan":  # noqa: PLR1714 - mypy cannot narrow `in`
             yield
             return
         with reported(self.hooks, Call(operation.kind, tuple(operation.resources), operation.ttl)) as call:

@@ -1,4 +1,4 @@
-"""What the read-write locks of threads and of asyncio have in common."""
+"""Read-write lock logic shared by threads and asyncio."""
 
 from collections.abc import Callable
 from typing import Any, Generic, NoReturn, TypeVar
@@ -13,7 +13,7 @@ W = TypeVar("W")
 
 
 class BaseReader(BasePrimitive[L]):
-    """The readers' side. Each read has a lease of its own, also a nested one."""
+    """The read side of a read-write lock. Every read gets its own lease, including a nested read."""
 
     _role = "reader"
 
@@ -22,16 +22,16 @@ class BaseReader(BasePrimitive[L]):
 
 
 class BaseWriter(BasePrimitive[L]):
-    """The writers' side."""
+    """The write side of a read-write lock."""
 
     _role = "writer"
 
 
 class BaseRWLock(Unpicklable, Generic[R, W]):
-    """A pair of locks on one name.
+    """A read lock and a write lock that share one name.
 
     Attributes:
-        name: the name of the lock, the very object that was passed.
+        name: The lock name (the same object that was passed in).
     """
 
     name: Any
@@ -57,10 +57,10 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
 
     @property
     def read(self) -> R:
-        """The lock for readers. It has the interface of a semaphore with any number of permits.
+        """The read lock, which behaves like a semaphore with unlimited permits.
 
         Raises:
-            ValueError: the options have ``fencing`` or ``min_hold``, which only writers can use.
+            ValueError: The lock was created with ``fencing`` or ``min_hold``, which only writers support.
         """
         if self._options.fencing or self._options.has_min_hold:
             option = "fencing" if self._options.fencing else "min_hold"
@@ -70,5 +70,5 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
 
     @property
     def write(self) -> W:
-        """The mutex for writers. While it waits, it stops the readers that come later."""
+        """The write lock, which is a mutex. A waiting writer blocks new readers."""
         return self._write

@@ -1,4 +1,4 @@
-"""What the semaphores of threads and of asyncio have in common."""
+"""Semaphore logic shared by threads and asyncio."""
 
 import re
 from collections.abc import Sequence
@@ -8,12 +8,12 @@ from redlock._core.route import BaseRoute, Manager
 from redlock._core.types import Encodable, Name
 from redlock._redlock import Hold, Options, encode, lock_name
 
-# Each try reads all permits, and the first waiters watch all of them.
+# Limited because each attempt reads every permit, and the waiters at the front of the queue watch every permit.
 MAX_PERMITS = 1000
 
 
 class BaseSemaphore(BasePrimitive[L]):
-    """A semaphore hands out leases, and keeps none of them. Each is released through its own handle."""
+    """Base class for semaphores. A semaphore does not keep the leases it hands out; each holder releases its own."""
 
     def __init__(self, manager: Manager[BaseRoute], name: Name, permits: int, options: Options) -> None:
         names = permit_names(name, permits)
@@ -24,7 +24,10 @@ class BaseSemaphore(BasePrimitive[L]):
         return f"<redlock.{type(self).__name__} object {self.name!r:.80}, permits={len(self._permits) or 1}>"
 
     def _must_wait(self, occupant: L, deadline: float, hold: Hold) -> bool:  # noqa: ARG002
-        """An exit that is called directly cannot tell which permit is its own. So only one block may begin that way."""
+        """Never wait, but allow only one block at a time to be entered by calling ``__enter__`` directly.
+
+        A direct call to ``__exit__`` could not tell which of several permits to release.
+        """
         if hold.is_unpaired_block:
             remedy = "use a with statement or an ExitStack, or keep the lease that acquire() returns"
             raise RuntimeError(f"{self!r} does not support overlapping direct calls to its enter method; {remedy}")
@@ -35,10 +38,10 @@ class BaseSemaphore(BasePrimitive[L]):
 
 
 def permit_names(name: Name, permits: int) -> Sequence[Encodable]:
-    """Return the locks of a semaphore. The first is ``name`` itself, so a mutex is a semaphore with one permit.
+    """Return the lock name of each permit. The first is ``name`` itself, so a mutex is a one-permit semaphore.
 
     Raises:
-        TypeError: ``permits`` is not an int, or ``name`` cannot be sent.
+        TypeError: ``permits`` is not an int, or ``name`` has an unsupported type.
         ValueError: ``permits`` is out of range, or ``name`` is empty.
     """
     if isinstance(permits, bool) or not isinstance(permits, int):
@@ -52,6 +55,6 @@ def permit_names(name: Name, permits: int) -> Sequence[Encodable]:
 
 
 def split_permit(name: bytes) -> tuple[bytes, int | None]:
-    """Return the semaphore and the number of the permit that has this name, or else the name itself and ``None``."""
+    """Split a permit name into the semaphore name and permit number. Return ``(name, None)`` for any other name."""
     permit = re.fullmatch(rb"(.*)::rlpermit:([1-9]\d{0,3})", name, re.DOTALL)
     return (permit[1], int(permit[2])) if permit else (name, None)

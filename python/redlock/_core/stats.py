@@ -1,17 +1,17 @@
-"""The statistics of a manager."""
+"""The types returned by ``Redlock.stats()``."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
 class ServerStats:
-    """One server, as seen by this manager and by others with the same servers in this process.
+    """The health of one server. Managers in the same process that use the same servers share these values.
 
     Attributes:
-        name: its address, as the log shows it.
-        failure: its last error, if it has not answered since; else ``None``.
-        errors: how often it answered with an error, or a connection to it failed.
-        timeouts: how often it gave no answer in time.
+        name: The server's address, as shown in log messages.
+        failure: The most recent error message, or ``None`` if there was no error or the server has responded since.
+        errors: The number of error replies and connection failures.
+        timeouts: The number of times the server did not respond in time.
     """
 
     name: str
@@ -22,19 +22,21 @@ class ServerStats:
 
 @dataclass(frozen=True)
 class Stats:
-    """A snapshot of what a manager has done so far.
+    """A snapshot of a manager's counters.
 
     Attributes:
-        acquired: locks and leases granted.
-        contended: calls that failed because others hold the lock.
-        unavailable: calls that failed because no majority of servers answered.
-        extended: extensions that succeeded, and renewals.
-        lost: leases that ended before they were released.
-        released: leases released in time, and locks unlocked.
-        unanswered_releases: releases that no majority answered in time. They are repeated in the background.
-        held: leases held now.
-        waiting: calls that wait for a lock now, of all managers of the process that have the same servers.
-        servers: the state of each server, in the order of ``servers``.
+        acquired: The number of locks and leases acquired.
+        contended: The number of calls that failed because the lock was already held.
+        unavailable: The number of calls that failed because a majority of servers did not respond.
+        extended: The number of successful extensions and renewals.
+        lost: The number of leases that were lost before being released.
+        released: The number of leases released in time, plus locks released with ``unlock()``.
+        unanswered_releases: The number of releases that a majority did not confirm in time. These are retried in the
+            background.
+        held: The number of leases currently held.
+        waiting: The number of calls currently waiting for a lock, across all managers in this process that use the same
+            servers.
+        servers: The health of each server, in connection list order.
     """
 
     acquired: int

@@ -1,4 +1,4 @@
-"""Who holds which lock: the results of ``status`` and ``locks``, and how they are made from the servers' keys."""
+"""The types returned by ``status()`` and ``locks()``, and the code that derives them from the servers' keys."""
 
 import math
 import re
@@ -11,37 +11,40 @@ from redlock._core.types import digest, printable
 from redlock._redlock import SHARED_MARKER, Outcome, majority
 
 Entry: TypeAlias = tuple[bytes, bytes | None, str | None, int | None]
-"""What one server has: a name, its value if it is a string, its type, and its milliseconds if it expires.
+"""One key on one server: its name, its value (strings only), its type, and its TTL in milliseconds (if any).
 
-A name that readers hold also has an entry of the type ``"reader"`` for each of them.
+A read-locked name has an additional entry of type ``"reader"`` for each reader.
 """
 
-# The key of a lease (src/key.rs), and that of redlock-py. Random letters and digits are never mostly digits.
+# The formats of a lease's lock value (src/key.rs) and of redlock-py's. The latter is random letters and digits, so a
+# value that is mostly digits does not match.
 _LEASE_KEY = re.compile(rb"(?:([^\x00-\x1f]{1,256}?):)??redlock/([\w.-]*)/(\d{1,10})/(\d{1,13})/[\w.:@+=/-]{1,256}")
 _PLAIN_KEY = re.compile(rb"(?!(?:\D*\d){16})[A-Za-z0-9]{22}")
-# What the script SHORTEN adds.
+# The suffix that the SHORTEN script appends to the lock value when a lock is released within its `min_hold`.
 RELEASED = b":released"
 
 
 class Holder(NamedTuple):
-    """One holder of a lock, or of a permit of a semaphore. ``str`` describes it in a few words.
+    """One holder of a lock or a semaphore permit. ``str(holder)`` gives a short description.
 
     Attributes:
-        state: ``"held"``; ``"shared"`` for a reader; ``"min_hold"`` if the holder has released it, and only
-            ``min_hold`` keeps the name; ``"unverified"`` if the value only looks like that of :meth:`Redlock.lock`,
-            22 letters and digits with a TTL, as a session ID may; or ``"foreign"`` if the name is in use for something
-            else, such as another library's lock or other data.
-        permit: the number of its permit, from 1. A mutex has the one permit 1.
-        owner: the ``owner`` that it has given; otherwise ``None``.
-        host: the name of its machine or container. ``host``, ``pid`` and ``since`` are ``None`` for a lock of
-            :meth:`Redlock.lock`, whose key has redlock-py's form, and for a foreign key.
-        pid: its process ID there.
-        since: when it got the lock, in UTC, by the clock of its host.
-        remaining: seconds until no majority has the lock, unless it is renewed; ``None`` if the key never expires.
-        servers: on how many servers it was found.
-        digest: 16 hexadecimal digits that differ for each grant; ``None`` for a foreign key. The key itself is not
-            shown, since any client can release the lock with it.
-        type: the type of the key in Redis, such as ``"string"`` or ``"hash"``; ``None`` if the server does not say.
+        state: ``"held"``; ``"shared"`` for a reader; ``"min_hold"`` if the holder has released the lock but
+            ``min_hold`` still keeps other clients out; ``"unverified"`` if the value merely looks like one from
+            :meth:`Redlock.lock` (22 letters and digits with a TTL, which could also be a session ID); or ``"foreign"``
+            if the key is used for something else, such as another library's lock or application data.
+        permit: The permit number, starting at 1. Always 1 for a mutex.
+        owner: The holder's ``owner`` label, or ``None`` if there is none.
+        host: The holder's machine or container name. ``host``, ``pid`` and ``since`` are ``None`` for a foreign key,
+            and for a lock from :meth:`Redlock.lock`, whose value uses redlock-py's format.
+        pid: The holder's process ID on that host.
+        since: When the lock was acquired, in UTC, according to the holder's clock.
+        remaining: Seconds until a majority no longer has the lock, unless it is renewed, or ``None`` if the key never
+            expires.
+        servers: The number of servers on which this holder was found.
+        digest: 16 hexadecimal digits that differ for each acquisition, or ``None`` for a foreign key. The lock value
+            itself is not exposed, because any client could use it to release the lock.
+        type: The Redis type of the key, such as ``"string"`` or ``"hash"``, or ``None`` if the server does not report
+            it.
     """
 
     state: Literal["held", "shared", "min_hold", "unverified", "foreign"]
@@ -57,11 +60,11 @@ class Holder(NamedTuple):
 
     @property
     def age(self) -> float | None:
-        """Seconds since the grant, if that is known. This is as exact as the clocks of both hosts agree."""
+        """Seconds since the lock was acquired, or ``None`` if unknown. Subject to clock skew between the two hosts."""
         return max(0.0, (datetime.now(timezone.utc) - self.since).total_seconds()) if self.since else None
 
     def __str__(self) -> str:
-        """Return its owner, host and process, or what is known instead."""
+        """Return the owner, host and process ID, or a description of the key if those are unknown."""
         if self.state == "foreign":
             return f"another program (a {self.type or 'key of another type'})"
         if self.state == "unverified":
@@ -73,16 +76,18 @@ class Holder(NamedTuple):
 
 
 class LockStatus(NamedTuple):
-    """A lock that is held, or a semaphore of which a permit is held.
+    """The status of a held lock, or of a semaphore with at least one permit held.
 
     Attributes:
-        name: its name, without the manager's prefix. In a list it is a ``str``, or ``bytes`` if it is not UTF-8.
-        owner: the ``owner`` that the oldest holder has given, or else its ``"host:pid"``; ``None`` if neither is known.
-        since: when the oldest holder got it, in UTC; ``None`` if that is not known.
-        remaining: seconds until the hold of the oldest holder expires, unless it is renewed; ``None`` if it never does.
-        waiting: how many processes wait for it. All threads of a process count as one, and so does each event loop.
-        servers: on how many servers the oldest holder was found.
-        holders: all holders, the oldest first. Only a semaphore and a lock with readers have several.
+        name: The lock name, without the manager's prefix. From ``locks()``, this is a ``str``, or ``bytes`` if the name
+            is not valid UTF-8.
+        owner: The oldest holder's ``owner`` label, or else its ``"host:pid"``, or ``None`` if neither is known.
+        since: When the oldest holder acquired the lock, in UTC, or ``None`` if unknown.
+        remaining: Seconds until the oldest holder's lock expires, unless it is renewed, or ``None`` if it never
+            expires.
+        waiting: The number of waiting processes. All threads in a process count as one waiter, as does each event loop.
+        servers: The number of servers on which the oldest holder was found.
+        holders: All holders, oldest first. Only semaphores and read locks can have more than one.
     """
 
     name: Any
@@ -101,31 +106,31 @@ class LockStatus(NamedTuple):
 
 
 def oldest_first(held: Holder | LockStatus) -> float:
-    """Return the key for sorting. Those whose age is not known come last."""
+    """Return a sort key that orders by acquisition time, with unknown times last."""
     return held.since.timestamp() if held.since else math.inf
 
 
 def is_lease_key(key: bytes) -> bool:
-    """Whether a key records its holder, as that of a lease does."""
+    """Return whether a lock value is in the lease format, which identifies the holder."""
     return bool(_LEASE_KEY.fullmatch(key))
 
 
 def is_lock(key: bytes | None, ttl_ms: int | None) -> bool:
-    """Whether a value looks like a lock of this library or of redlock-py. These always expire."""
+    """Return whether a value looks like a lock created by this library or redlock-py. Such locks always have a TTL."""
     if key is None or ttl_ms is None:
         return False
     return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key.removesuffix(RELEASED)) or is_lease_key(key))
 
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:
-    """Return for each name in Redis the holder that has it on most servers. All readers together are one holder."""
+    """Map each Redis key to the holder found on the most servers. All readers together count as one holder."""
     copies = _copies(entry for entry in entries if entry[2] != "reader")
     most_last = sorted(copies.items(), key=lambda item: len(item[1]))
     return {name: _holder(key, found, quorum) for (name, key), found in most_last}
 
 
 def readers_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, list[Holder]]:
-    """Return for each name in Redis the readers that any server has."""
+    """Map each Redis key to the readers found on any server."""
     readers = defaultdict(list)
     for (name, key), found in _copies(entry for entry in entries if entry[2] == "reader").items():
         readers[name].append(_holder(key, found, quorum)._replace(state="shared", type="string"))
@@ -140,7 +145,7 @@ def _copies(entries: Iterable[Entry]) -> "dict[tuple[bytes, bytes | None], list[
 
 
 class _Copy(NamedTuple):
-    """What one server has under a name."""
+    """One server's copy of a lock: its value, Redis type and TTL."""
 
     key: bytes | None
     type: str | None
@@ -170,7 +175,7 @@ def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
 def majority_holders(outcome: Outcome) -> list[Holder]:
     """Return the holders found on a majority of servers when an acquisition gave up, oldest first."""
     quorum = majority(len(outcome.names))
-    # The engine has read no TTLs, so each key that has the form of a lock counts as one.
+    # The engine did not read TTLs, so treat every value in a lock format as a lock.
     found = holders_by_name(((name, key, kind, 0) for name, key, kind, _ in outcome.entries), quorum)
     return sorted((holder for holder in found.values() if holder.servers >= quorum), key=oldest_first)
 

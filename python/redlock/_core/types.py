@@ -1,4 +1,4 @@
-"""The types of arguments and results."""
+"""Argument and result types, and small helpers for them."""
 
 import typing
 from collections import namedtuple
@@ -9,16 +9,17 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Protocol, 
 from uuid import UUID
 
 if TYPE_CHECKING:
-    from typing_extensions import Self as Self  # noqa: PLC0414 - exports it
+    from typing_extensions import Self as Self  # noqa: PLC0414 - re-export
     from typing_extensions import Unpack as Unpack  # noqa: PLC0414
 
     class Lock(NamedTuple):
-        """A lock that was acquired. A named tuple, as in redlock-py.
+        """An acquired lock. A named tuple, as in redlock-py.
 
         Attributes:
-            validity: milliseconds for which it can be relied on after ``lock`` has returned: ttl - elapsed - drift.
-            resource: the resource, the very object that was passed.
-            key: the proof of ownership, 22 random letters and digits (bytes): the value of the resource's key in Redis.
+            validity: How long the lock is valid after ``lock()`` returns, in milliseconds: the TTL minus the elapsed
+                time and the drift allowance.
+            resource: The lock name (the same object that was passed in).
+            key: The lock value stored in Redis, which proves ownership: 22 random letters and digits, as bytes.
         """
 
         validity: int
@@ -26,37 +27,37 @@ if TYPE_CHECKING:
         key: Any
 
 else:
-    Self = getattr(typing, "Self", typing.TypeVar("Self"))  # `typing` has both from Python 3.11 on
+    Self = getattr(typing, "Self", typing.TypeVar("Self"))  # `Self` and `Unpack` were added in Python 3.11
     Unpack = getattr(typing, "Unpack", Mapping)
 
-    # A plain namedtuple, in redlock-py's module: locks that either library pickled can be loaded by the other.
+    # A plain namedtuple with redlock-py's module name, so that each library can unpickle the other's locks.
     Lock = namedtuple("Lock", ("validity", "resource", "key"), module="redlock")  # noqa: PYI024
-    Lock.__doc__ = "A lock that was acquired: its ``validity`` in milliseconds, its ``resource`` and its ``key``."
+    Lock.__doc__ = "An acquired lock: ``validity`` in milliseconds, ``resource`` (the name) and ``key`` (the value)."
 
 Encodable: TypeAlias = str | bytes | memoryview | int | float
-"""The types that redis-py encodes, for resources and keys."""
+"""The types that redis-py can encode, accepted for resources and lock values."""
 
 Per: TypeAlias = Callable[..., str | int | UUID]
-"""Gets the arguments of a decorated call, and returns the last part of the name of its lock."""
+"""A callback that receives a decorated function's arguments and returns a suffix for the lock name."""
 
 Milliseconds: TypeAlias = int | timedelta
-"""A ttl in the calls of redlock-py. A number is in milliseconds."""
+"""A TTL in the redlock-py API: a number of milliseconds, or a ``timedelta``."""
 
 Seconds: TypeAlias = float | timedelta
-"""A time in all other calls. A number is in seconds."""
+"""A duration outside the redlock-py API: a number of seconds, or a ``timedelta``."""
 
 Name: TypeAlias = Encodable | UUID
-"""A lock name, except in redlock-py's API. It must not be empty. A UUID is equivalent to its text."""
+"""A lock name outside the redlock-py API. Must not be empty. A UUID is equivalent to its string form."""
 
 Names: TypeAlias = Name | list[Any]
-"""The name of a mutex: one name, or a list of names that are taken together."""
+"""A mutex name: a single name, or a list of names to acquire together."""
 
 Snapshot: TypeAlias = tuple[tuple[object, str, object], ...]
-"""Objects or dicts, each with the name and the value of an attribute or an item. ``None`` is a missing item."""
+"""``(object or dict, attribute or key, value)`` triples, used to detect changes. ``None`` marks a missing item."""
 
 
 class LockOptions(TypedDict, total=False):
-    """The options of all kinds of lock, but for ``on_lost``. :meth:`redlock.Redlock.mutex` describes them."""
+    """The options common to all lock types, except ``on_lost``. See :meth:`redlock.Redlock.mutex`."""
 
     ttl: Seconds
     timeout: Seconds | None
@@ -68,7 +69,7 @@ class LockOptions(TypedDict, total=False):
 
 
 class UrlWithOptions(str):
-    """A URL, and the keyword arguments with which redis-py's ``from_url`` is to read it."""
+    """A URL that carries keyword arguments for redis-py's ``from_url``."""
 
     __slots__ = ("options",)
 
@@ -88,45 +89,45 @@ class PluginDocstring(str):
 
 
 class Unpicklable:
-    """An object that belongs to its process."""
+    """Mixin for objects that are tied to their process, so that pickling raises a helpful ``TypeError``."""
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"cannot pickle a {type(self).__name__}; create the manager and its locks in each process")
 
 
 class SupportsSetEval(Protocol):
-    """A client, synchronous or for asyncio, with the ``set`` and ``eval`` of redis-py's clients."""
+    """A synchronous or asyncio client with redis-py's ``set`` and ``eval`` methods."""
 
     @property
     def set(self) -> Callable[..., Any]:
-        """``set(name, value, nx=True, px=ttl)``: true if it was set."""
+        """``set(name, value, nx=True, px=ttl)``, which returns a truthy value if the key was set."""
 
     @property
     def eval(self) -> Callable[..., Any]:
-        """``eval(script, 1, resource, key)``: what the script returned."""
+        """``eval(script, 1, resource, key)``, which returns the script's result."""
 
 
 Item: TypeAlias = str | bytes | Mapping[str, Any] | SupportsSetEval
-"""An item of a connection list."""
+"""One server in a connection list: a URL, a mapping of redis-py arguments, or a client."""
 
 
 class SupportsUnlock(Protocol):
-    """A lock, or any other object with its resource and key."""
+    """A :class:`Lock`, or any other object with ``resource`` and ``key`` attributes."""
 
     @property
     def resource(self) -> Encodable:
-        """The resource, as passed to ``lock``."""
+        """The lock name, as passed to ``lock()``."""
 
     @property
     def key(self) -> Encodable:
-        """The lock's key."""
+        """The lock value stored in Redis."""
 
 
 class InMemory:
-    """A server of :mod:`redlock.testing`, which has a virtual clock.
+    """Base class for the in-memory servers of :mod:`redlock.testing`, which have a virtual clock.
 
     Attributes:
-        name: its name in logs and errors.
+        name: The server's name in log messages and errors.
     """
 
     def __init__(self, name: str, world: Any) -> None:
@@ -135,30 +136,30 @@ class InMemory:
 
 
 def world_of(clients: Iterable[object]) -> Any:
-    """Return the :class:`redlock.testing._World` of these clients, or ``None`` if any of them is from elsewhere."""
+    """Return the :class:`redlock.testing._World` that all ``clients`` share, or ``None`` if they do not share one."""
     worlds = {client._world if isinstance(client, InMemory) else None for client in clients}
     return worlds.pop() if len(worlds) == 1 else None
 
 
 NotObtained: TypeAlias = Literal["contended", "timeout", "unavailable"]
-"""Why a lease was not granted."""
+"""Why an acquisition failed."""
 
 Reason: TypeAlias = Literal["expired", "taken over", "unavailable", "forked", "released"]
-"""Why a lease cannot be relied on."""
+"""Why a lease can no longer be relied on."""
 
 
 def printable(text: str) -> str:
-    """Return a text that another program has chosen, with its control characters escaped."""
+    """Escape the control characters in untrusted text."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 def digest(key: bytes) -> str:
-    """Return 16 hexadecimal digits that tell holders apart and do not reveal the key."""
+    """Return 16 hexadecimal digits that distinguish holders without revealing the lock value."""
     return sha256(key).hexdigest()[:16]
 
 
 def as_text(resource: Name) -> str:
-    """Return a resource as text. `str` of bytes is an error under ``python -bb``."""
+    """Convert a lock name to text. Avoids calling ``str`` on bytes, which raises under ``python -bb``."""
     if isinstance(resource, UUID):
         return str(resource)
     return resource if isinstance(resource, str) else repr(resource)

@@ -1,1 +1,1 @@
-"""The interface for threads and greenlets. :mod:`redlock._asyncio` has the same files for asyncio."""
+"""The API for threads and greenlets. :mod:`redlock._asyncio` mirrors this package for asyncio."""

@@ -1,4 +1,4 @@
-"""The decorator, for threads."""
+"""The lock decorator for threads."""
 
 import functools
 from collections.abc import Callable
@@ -14,10 +14,10 @@ R = TypeVar("R")
 
 
 class Decorator(BaseDecorator[AbstractContextManager[object]]):
-    """Runs each call of a function in a ``with`` block."""
+    """Decorator that runs each call of a function inside a ``with`` block on a lock."""
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Decorate a function. :meth:`Mutex.__call__` lists the errors."""
+        """Decorate a function. See :meth:`Mutex.__call__` for the exceptions raised."""
         check_plain_function(function)
         self._check_name(function)
 
@@ -28,7 +28,7 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
                 with lock as lease:
                     return check_finished(function, function(*args, **kwargs))
             except LockContended:
-                if lease or not self._skips:  # with a lease, it is about another lock, which the function takes
+                if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise
             return None
 

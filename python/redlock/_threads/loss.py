@@ -1,4 +1,4 @@
-"""The loss of a lease, for threads."""
+"""The ``Lease.lost`` event for threads."""
 
 import math
 from collections.abc import Callable
@@ -9,23 +9,23 @@ from redlock._redlock import now, seconds
 
 
 class Loss(BaseLoss[Callable[[float], None]]):
-    """The loss of a lease as an event, with the methods of a :class:`threading.Event` that wait.
+    """An event that is set when a lease is lost, like a read-only :class:`threading.Event`.
 
-    It is set when the lease is found to be lost, and at the latest when it has expired by the local clock.
+    The event is set as soon as the loss is detected, and at the latest when the lease expires by the local clock.
     """
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lease is lost or released.
 
         Args:
-            timeout: seconds to wait at most; ``None``: no limit.
+            timeout: The maximum time to wait, in seconds, or ``None`` to wait indefinitely.
 
         Returns:
-            Whether the lease is lost. ``False`` if it was released, or the timeout is over.
+            ``True`` if the lease is lost; ``False`` if it was released or the timeout elapsed.
         """
         if not isinstance(timeout, (int, float)):
             timeout = math.inf if timeout is None else seconds("timeout", timeout)
         end, lease = now() + timeout, self._lease
         while lease._check() is None and (left := end - now()) > 0:
-            self._wait_for_end(left)  # if the lease was extended meanwhile, wait again
+            self._wait_for_end(left)  # loop, because the lease may have been extended in the meantime
         return self.is_set()

@@ -1,4 +1,4 @@
-"""The mutex, for threads."""
+"""The mutex for threads."""
 
 from redlock._core import queries
 from redlock._core.mutex import BaseMutex
@@ -8,66 +8,71 @@ from redlock._threads.primitive import Primitive
 
 
 class Mutex(BaseMutex[Lease], Primitive):
-    """A distributed lock with the interface of :class:`threading.Lock`. :meth:`Redlock.mutex` makes it.
+    """A distributed lock with the :class:`threading.Lock` API. Create one with :meth:`Redlock.mutex`.
 
-    Threads and greenlets can share it. A forked child can use it, but inherits no hold. If nothing refers to it any
-    more while it is held, its lease expires, and a warning is logged.
+    A mutex can be shared between threads and greenlets. A forked child can use the mutex, but does not inherit a held
+    lock. If the mutex is garbage-collected while held, a warning is logged and the lock is left to expire.
     """
 
     __module__ = "redlock"
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:  # noqa: FBT001, FBT002
-        """Take the lock.
+        """Acquire the lock.
 
-        If others still hold the lock when this call's ``timeout`` is over, the call returns ``False``. A call without
-        a timeout uses the one from ``mutex(name, timeout=...)``, and raises :class:`LockContended` instead. With
-        neither timeout, the call waits without a limit, even through an outage, of which it logs a warning.
+        If the lock is still held when this call's ``timeout`` elapses, the call returns ``False``. A call without a
+        timeout uses the one from ``mutex(name, timeout=...)``, and raises :class:`LockContended` instead. If neither is
+        set, the call waits indefinitely, even through an outage, which is logged as a warning.
 
         Args:
-            blocking: whether to wait while another client holds it.
-            timeout: seconds to wait at most. -1 and ``None`` mean that this call has no timeout.
+            blocking: Whether to wait if the lock is already held.
+            timeout: The maximum time to wait, in seconds. -1 and ``None`` mean that this call sets no timeout.
 
         Returns:
-            Whether it was acquired. ``False`` means that others hold it, or are ahead in the queue.
+            ``True`` if the lock was acquired; ``False`` if it is already held, or other waiters are ahead in the queue.
 
         Raises:
-            QuorumUnavailable: no majority of the servers answered, or a majority refuses this client.
-            LockContended: the mutex's own timeout is over.
-            LockLost: the lease was lost before this call could return it, or the outer hold has lost it.
-            ValueError: another negative timeout, or a timeout without ``blocking``.
-            OverflowError: a timeout above :data:`threading.TIMEOUT_MAX`.
+            QuorumUnavailable: A majority of servers did not respond, or a majority denied access to this client.
+            LockContended: The mutex's own timeout elapsed.
+            LockLost: The lease was lost before this call returned or, when re-entering, the outer lease is lost.
+            ValueError: ``timeout`` is negative but not -1, or is combined with ``blocking=False``.
+            OverflowError: ``timeout`` exceeds :data:`threading.TIMEOUT_MAX`.
         """
         return self._acquire(blocking, timeout) is not None
 
     def release(self) -> None:
-        """End the hold that :meth:`acquire` has made.
+        """Release a lock acquired with :meth:`acquire`.
 
-        Any thread may do so, unless the mutex is reentrant. An outage is no error: see :meth:`Lease.release`.
+        Any thread may release the lock, unless the mutex is reentrant. An outage does not raise an exception while the
+        lease is still valid; see :meth:`Lease.release`.
 
         Raises:
-            RuntimeError: there is no such hold. The hold of a ``with`` block ends only with that block.
-            LockLost: the lease has run out, or the servers no longer have it. The hold has ended all the same.
+            RuntimeError: The lock is not held through :meth:`acquire`. A lock held by a ``with`` block is released only
+                when that block exits.
+            LockLost: The lease had already expired, or the servers no longer have the lock. The mutex is still
+                released.
         """
         lease, release = self._slot.prepare_release()
         lease._finish_release(release, reports_loss=True)
 
     def locked(self) -> bool:
-        """Whether it is held through this object. If not, ask the servers whether another client holds it.
+        """Return whether the lock is held, by this object or any other client.
+
+        Queries the servers, unless the lock is held through this object.
 
         Raises:
-            QuorumUnavailable: no majority of the servers answered.
+            QuorumUnavailable: A majority of servers did not respond.
         """
         if self._slot.occupant:
             return True
         return self._manager._route().query(queries.locked(self._manager, self.name, self._spec.resources))
 
     def owned(self) -> bool:
-        """Ask the servers whether a majority has :attr:`lease`. This extends nothing.
+        """Return whether a majority of servers still hold :attr:`lease`, without extending it.
 
         Returns:
-            ``False`` if this object holds nothing, otherwise the result of :meth:`Lease.owned`.
+            ``False`` if the lock is not held through this object; otherwise the result of :meth:`Lease.owned`.
 
         Raises:
-            QuorumUnavailable: the answers do not decide.
+            QuorumUnavailable: Too few servers responded to decide.
         """
         return (lease := self.lease) is not None and lease.owned()

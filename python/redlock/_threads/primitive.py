@@ -1,4 +1,4 @@
-"""What the mutexes and semaphores of threads have in common: the wait for a lease, the block and the decorator."""
+"""Acquisition, ``with`` support and decorator support shared by the threading mutex and semaphore."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
@@ -17,26 +17,27 @@ R = TypeVar("R")
 
 
 class Primitive(BasePrimitive[Lease]):
-    """A mutex or a semaphore for threads."""
+    """Base class for :class:`Mutex` and :class:`Semaphore`."""
 
     _blocks = True
     _manager: Manager[Route]
     _lease_class = Lease
 
     def __enter__(self) -> Lease:
-        """Wait for the lock, and return its lease. The end of the block releases it.
+        """Acquire the lock, waiting if necessary, and return the lease. The lock is released when the block exits.
 
         Raises:
-            LockContended: others still hold it when the ``timeout`` that it was created with is over.
-            QuorumUnavailable: no majority of the servers answered until then, or a majority refuses this client.
-            FencingUnavailable: no majority of the servers runs the scripts of ``fencing``.
-            LockLost: at the end of the block, if the lock was not held all the time and the body raised nothing.
+            LockContended: The lock was still held when its ``timeout`` elapsed.
+            QuorumUnavailable: A majority of servers did not respond before the timeout, or a majority denied access to
+                this client.
+            FencingUnavailable: ``fencing`` is set, but its scripts cannot run on a majority of servers.
+            LockLost: Raised on exit if the lock was lost at any point, unless the body raised an exception.
         """
         hold = entering(self)
         try:
             return self._take(hold, self._options.timeout)
         except BaseException:
-            hold.undo()  # Python 3.10 may run a signal handler as that call returns; the driver then sends the release
+            hold.undo()  # Python 3.10 may run a signal handler as `_take` returns; the driver sends the release
             raise
 
     if TYPE_CHECKING:
@@ -47,12 +48,13 @@ class Primitive(BasePrimitive[Lease]):
         __exit__ = ExitMethod(BlockExit)
 
     def __call__(self, function: Callable[P, R] | None = None) -> Callable[P, R]:
-        """Decorate a function, so that each call runs in a ``with`` block of this lock.
+        """Decorate a function so that each call runs while holding this lock.
 
         Raises:
-            TypeError: the function is async or a generator function, or a call returns a coroutine, a generator, a
-                future, or the result of a ``@contextmanager``. All of these would run after the release.
-            ValueError: braces in the name hold a parameter of the function. Use ``per`` for a lock for each argument.
+            TypeError: The function is a coroutine or generator function, or a call returns a coroutine, a generator, a
+                future or a ``@contextmanager`` object. All of these would run after the lock is released.
+            ValueError: The lock name contains one of the function's parameters in braces. Names are not templates; use
+                ``per`` for per-argument locks.
         """
         if function is None:
             raise TypeError(
@@ -69,7 +71,7 @@ class Primitive(BasePrimitive[Lease]):
             raise
 
     def _take(self, hold: Hold, timeout: float) -> Lease:
-        """Get a lease for ``hold``. Whatever is raised, and whenever, no lock is left behind."""
+        """Acquire a lease for ``hold``. Never leaks the lock, no matter where an exception is raised."""
         deadline, route = now() + timeout, self._manager._route()
         lease: Lease | None = None
         operation = None

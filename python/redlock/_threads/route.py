@@ -13,7 +13,7 @@ from redlock._redlock import Operation, Outcome
 
 
 class Route(BaseRoute):
-    """How the call of a thread reaches the servers."""
+    """The route for a synchronous call."""
 
     __slots__ = ()
 
@@ -24,7 +24,7 @@ class Route(BaseRoute):
         before_wait: Callable[[BaseRoute, Operation], None] | None = None,
         is_reported: bool = True,
     ) -> Outcome:
-        """Run an operation within the hooks. Whatever raises or takes too long, no lock is left behind."""
+        """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout."""
         try:
             if self.hooks and is_reported:
                 with self.reported(operation):
@@ -43,11 +43,11 @@ class Route(BaseRoute):
         return outcome
 
     def release(self, operation: Operation) -> Outcome:
-        """Run a release, and log the servers on which it has failed."""
+        """Run a release, and log the servers on which it failed."""
         return self.manager._log_release(operation, self.run(operation))
 
     def query(self, steps: Query[R]) -> R:
-        """Run the operations of a query, and return its result."""
+        """Run each operation that a query yields, and return the query's result."""
         outcome: Any = None
         while True:
             try:
@@ -58,7 +58,7 @@ class Route(BaseRoute):
             outcome = self.release(step) if step.kind == "release" else self.run(step)
 
     def perform(self, operation: Operation | None) -> None:
-        """Ask the servers, if there is an operation.
+        """Send an operation to the servers and wait for it to finish. Does nothing for ``None``.
 
         Raises:
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
@@ -73,6 +73,6 @@ class Route(BaseRoute):
             servers.engine.perform(operation)
 
     def perform_in_background(self, operation: Operation) -> None:
-        """Start an operation for which no caller waits, if a thread can be started for it."""
+        """Start an operation in a new thread. Does nothing if a thread cannot be started."""
         with contextlib.suppress(RuntimeError):
             start_thread(lambda: self.perform(operation), "redlock-release")

@@ -1,4 +1,4 @@
-"""The read-write lock, for threads."""
+"""The read-write lock for threads."""
 
 from redlock._core.rwlock import BaseReader, BaseRWLock, BaseWriter
 from redlock._threads.lease import Lease
@@ -7,17 +7,17 @@ from redlock._threads.semaphore import Semaphore
 
 
 class Reader(BaseReader[Lease], Semaphore):
-    """:attr:`RWLock.read`."""
+    """The type of :attr:`RWLock.read`."""
 
 
 class Writer(BaseWriter[Lease], Mutex):
-    """:attr:`RWLock.write`."""
+    """The type of :attr:`RWLock.write`."""
 
 
 class RWLock(BaseRWLock[Semaphore, Mutex]):
-    """A distributed lock for any number of readers, or for one writer. :meth:`Redlock.rwlock` makes it.
+    """A distributed lock for any number of readers or a single writer. Create one with :meth:`Redlock.rwlock`.
 
-    Threads and greenlets can share it. Use ``with lock.read:`` or ``with lock.write:``.
+    Use ``with lock.read:`` or ``with lock.write:``. The lock can be shared between threads and greenlets.
     """
 
     __module__ = "redlock"

@@ -1,4 +1,4 @@
-"""The semaphore, for threads."""
+"""The semaphore for threads."""
 
 from redlock._core.semaphore import BaseSemaphore
 from redlock._core.types import Seconds
@@ -7,20 +7,22 @@ from redlock._threads.primitive import Primitive
 
 
 class Semaphore(BaseSemaphore[Lease], Primitive):
-    """A distributed lock for a limited number of holders. :meth:`Redlock.semaphore` makes it.
+    """A distributed lock for a limited number of holders. Create one with :meth:`Redlock.semaphore`.
 
-    Threads and greenlets can share it. It has no ``release``: each holder releases its own lease. A class that
-    wraps it should keep that lease, and not call ``__enter__`` and ``__exit__``: the exit could not tell which permit
-    is its own, so a second such block at the same time is refused.
+    A semaphore can be shared between threads and greenlets. There is no ``release()`` method: each holder releases its
+    own lease.
+
+    A wrapper class should keep that lease instead of calling ``__enter__`` and ``__exit__`` directly. A direct
+    ``__exit__`` call cannot tell which permit to release, so overlapping direct calls raise ``RuntimeError``.
     """
 
     __module__ = "redlock"
 
     def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> Lease | None:  # noqa: FBT001, FBT002
-        """Take a permit. The arguments and the errors are those of :meth:`Mutex.acquire`.
+        """Acquire a permit. See :meth:`Mutex.acquire` for the arguments and exceptions.
 
         Returns:
-            The lease of the permit, for a ``with`` block or for :meth:`Lease.release`. ``None`` if others hold all
-            permits.
+            The permit's lease, or ``None`` if all permits are held. Use the lease in a ``with`` statement, or call its
+            ``release()`` method.
         """
         return self._acquire(blocking, timeout)
