@@ -164,6 +164,60 @@ def test_fastapi_lets_one_request_work_even_for_longer_than_the_ttl(server, tmp_
         assert one.post(path).status_code == 503
 
 
+# The resources and the job of the lifespan recipe. The state is in memory, because Redis is down for part of the test.
+MAILER = """
+from fastapi import HTTPException
+
+state = {"pid": os.getpid(), "is_open": False, "steps": 0}
+
+@asynccontextmanager
+async def open_database():
+    state["is_open"] = True
+    try:
+        yield
+    finally:
+        state["is_open"] = False
+
+async def send_pending_emails():
+    state["steps"] += 1
+
+@app.get("/")
+async def read_state():
+    if not state["is_open"]:
+        raise HTTPException(500, "the database is closed")
+    return state
+"""
+
+
+def test_fastapi_keeps_serving_through_an_outage_longer_than_the_ttl_of_its_lifespan_lock(server, tmp_path):
+    ttl = 3
+    module(tmp_path / "api.py", example("fastapi.md", "def lifespan").replace("ttl=10", f"ttl={ttl}"), MAILER)
+    with serving(tmp_path, "uvicorn", "--fd={}", "api:app") as browser:
+
+        def state():
+            return browser.get("/").raise_for_status().json()
+
+        def steps_after_serving_for(seconds):
+            end = time.monotonic() + seconds
+            while time.monotonic() < end:
+                state()
+                time.sleep(0.1)
+            return state()["steps"]
+
+        wait_until(lambda: state()["steps"], LONG)
+        server.kill()
+        steps = steps_after_serving_for(ttl + 1)
+        assert steps_after_serving_for(2) == steps, "the job must stop when the lock is lost"
+
+        server.start()
+        wait_until(lambda: state()["steps"] > steps, LONG)
+        assert server.get("mailer")
+
+        server.admin.pexpire("mailer", 10 * LONG * 1000)  # so that only a release can remove the key in time
+        os.kill(state()["pid"], signal.SIGTERM)
+        wait_until(lambda: server.get("mailer") is None, LONG)
+
+
 def test_cron_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
     (tmp_path / "redlock").symlink_to(Path(sys.executable).with_name("redlock"))
     (tmp_path / "make-report").write_text("#!/bin/sh\necho done\n")
