@@ -30,7 +30,7 @@ NEEDS = {
     "celery.md": ("celery",),
     "fastapi.md": ("fastapi", "httpx"),
     "monitoring.md": ("prometheus_client", "opentelemetry"),
-    "scheduling.md": ("apscheduler", "django"),
+    "scheduling.md": ("apscheduler", "celery", "django"),
 }
 
 

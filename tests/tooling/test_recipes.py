@@ -270,6 +270,33 @@ def test_apscheduler_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
     assert runs_and_overlaps(server) == (1, 0)
 
 
+# A report that fails on its first attempt.
+FLAKY_REPORT = """
+from celery.signals import task_success
+
+def make_report():
+    if record.incr("attempts") == 1:
+        raise ConnectionError
+    work()
+
+task_success.connect(lambda sender, **_: record.rpush(sender.name, os.getpid()), weak=False)
+"""
+
+
+def test_celery_runs_a_job_from_three_schedulers_once_and_retries_it_after_a_failure(server, tmp_path):
+    server.admin.set("enough", 1)
+    module(tmp_path / "reports.py", example("scheduling.md", "beat_schedule"), FLAKY_REPORT)
+    worker = ("celery", "--app=reports", "worker", "--concurrency=2", "--loglevel=warning")
+    with celery.Celery(broker=server.url) as app, running(tmp_path, *worker):
+        for _ in range(3):
+            app.send_task("start_report")
+        for _ in range(3):
+            told(server, "start_report")
+        told(server, "reports.build_report")
+    assert server.get("attempts") == b"2"
+    assert runs_and_overlaps(server) == (1, 0)
+
+
 def test_forked_workers_take_turns_around_a_django_transaction(server, tmp_path):
     settings = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}}"
     settings += "\nDATABASES['default']['ATOMIC_REQUESTS'] = True"
