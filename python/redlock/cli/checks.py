@@ -351,7 +351,7 @@ def _trial(case: Case) -> Iterator[Finding]:
 def _encryption(case: Case) -> Iterator[Finding]:
     for each in case.servers:
         if each.is_delegated:
-            what = "has a certificate, key or setting that rustls does not support, so redis-py's client is used"
+            what = "has a certificate, key or setting that rustls does not support; falling back to redis-py"
             why = "calls are slower, waiters poll, renewals need the GIL, and restart_guard and min_replicas don't work"
             remedy = "use X.509 v3 certificates with a subjectAltName, signed with SHA-256 by an RSA or P-256 key"
             yield Finding("tls", "warning", each.name, what, why, remedy)
