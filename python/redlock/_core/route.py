@@ -73,7 +73,7 @@ class BaseRoute:
             check_not_overridden(self.manager, self.overridden, "extend")
         servers = self.servers
         if servers.delegated and options.fencing and ("lock_instance" in self.overridden or not servers.world):
-            why = "no fencing: custom clients are not supported"
+            why = "fencing unavailable: custom clients are not supported"
             failed = [(servers.names[index], why) for index in servers.delegated]
             message = f"no fencing token for {name!r:.80}: {failed[0][0]}: {why}"
             raise FencingUnavailable(message, name=name, reason="unavailable", servers=failed, failed=failed)
