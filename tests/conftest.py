@@ -1,4 +1,4 @@
-"""Fixtures for all tests: real servers (pooled, and reset for each test), faulty networks, certificates."""
+"""Shared fixtures: real servers (pooled, and reset for each test), network fault injection and certificates."""
 
 from __future__ import annotations
 

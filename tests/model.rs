@@ -1,7 +1,7 @@
-//! Model checks of fencing tokens. Each test covers all states within its bounds, or the first [`MAX_STATES`]. See
-//! `docs/internals/fencing-protocol.md`.
+//! Model checking of the fencing protocol. Each test explores every state within its bounds, up to [`MAX_STATES`]
+//! states. See `docs/internals/fencing-protocol.md`.
 //!
-//! `LARGE=1` uses the bounds that need minutes (`make model`).
+//! `LARGE=1` selects larger bounds, which take minutes to check (`make model`).
 #![allow(clippy::print_stdout, reason = "a report")]
 
 #[allow(unreachable_pub, reason = "only this test uses these modules")]

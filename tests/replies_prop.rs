@@ -1,4 +1,5 @@
-//! Masters may answer anything. This checks the same property as the fuzz target `replies`, in a few seconds.
+//! Property test with arbitrary replies from the masters. Checks the same invariants as the `replies` fuzz target, in a
+//! few seconds.
 
 mod replies;
 

@@ -1,7 +1,7 @@
-//! Any settings of an endpoint must cause no panic, and no secret may appear in logs and errors.
+//! Fuzzes endpoint settings: no input may cause a panic or leak a secret into logs or errors.
 //!
-//! redis-py reads URLs, and `tests/security/test_acl_and_keys.py` tests that. This target tests what Rust reads itself: names, and
-//! certificates and keys in PEM or DER.
+//! URLs are parsed by redis-py and covered by `tests/security/test_acl_and_keys.py`. This target covers the input that
+//! Rust parses: names, and certificates and keys in PEM or DER format.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Any number of masters send any bytes. `tests/replies` checks what must never happen.
+//! Fuzzes the engine with arbitrary bytes from any number of masters. See `tests/replies` for the invariants.
 
 #![no_main]
 

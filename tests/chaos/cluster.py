@@ -1,8 +1,8 @@
-"""A cluster of three shards with one replica each is changed while processes contend for locks in it.
+"""Chaos test that reconfigures a Redis Cluster (three shards, one replica each) while processes contend for locks.
 
-In the first phase, slots move and every node is replaced. In the second, masters are also killed. All contenders go
-through the same changes, each with its own names. The exit code is 1 if redlock-rs has any fault in the first phase,
-if a contender gets no lock, or if fencing tokens do not increase. It needs valkey-cli or redis-cli on the PATH.
+The first phase migrates slots and replaces every node. The second phase also kills masters. All contenders run through
+the same changes, each with its own lock names. Exits with status 1 if redlock-rs shows any failure in the first phase,
+if a contender never acquires a lock, or if fencing tokens do not increase. Requires valkey-cli or redis-cli on PATH.
 
     PYTHONPATH=tests python -m chaos.cluster --seconds 60
 """

@@ -1,7 +1,8 @@
-"""Failovers of one master with a replica and three sentinels: do two processes ever hold the same lock?
+"""Chaos test that checks mutual exclusion across failovers of one master with a replica and three sentinels.
 
-All contenders go through the same failovers, each with its own lock. For each, one process lives for the whole run,
-and competes with a series of new ones. The exit code is 1 if `min_replicas` with `restart_guard` has an overlap.
+All contenders run through the same failovers, each with its own lock. For each contender, one long-lived process
+competes with a series of new ones. Exits with status 1 if two holders overlap although both `min_replicas` and
+`restart_guard` are set.
 
     PYTHONPATH=tests python -m chaos.failover --failovers 50
 """

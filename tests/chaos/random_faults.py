@@ -1,18 +1,19 @@
-"""Random faults for a given time: is an update that was made under the lock ever lost?
+"""Chaos test that injects random faults for a given duration and checks for lost updates under the lock.
 
-Worker processes increment a counter under the lock: they read it, pause, and write it. Meanwhile, masters are frozen,
-killed and restarted with their data. Their connections are delayed, swallowed, cut and dripped. All of them refuse new
-connections. Workers are stopped for longer than their locks last. The counter is the last line of a file. Each line
-names its writer, so the cause of every lost update can be found.
+Worker processes increment a counter under the lock: read, sleep, write. In the meantime, masters are frozen, or killed
+and restarted with their data, and all masters refuse new connections for a while. Traffic is delayed, dropped or sent
+one byte at a time, and connections are reset. Workers are paused for longer than the TTL. The counter is the last line
+of a file. Each line identifies the writer, so every lost update can be traced to its cause.
 
-A worker that is stopped between its last check of the clock and its write writes late. No lock with a time limit can
-prevent that (only a fencing token can), so such losses are counted separately. Any other loss is a bug: the exit code
-is 1.
+A worker that is paused between its last clock check and its write makes a stale write. No lock with a TTL can prevent
+stale writes (only a fencing token can), so these lost updates are counted separately. Any other lost update is a bug,
+and the exit status is 1.
 
-Other processes share a semaphore, and others a read-write lock. It is a bug, too, if the semaphore ever has more
-holders than permits, or if a writer overlaps anybody.
+Additional processes share a semaphore or a read-write lock. The run also fails if the semaphore ever has more holders
+than permits, or if a writer overlaps any other holder.
 
-One more process runs blocks whose TTL outlasts all faults. Each `LockLost` there is a false alarm, and a bug.
+One more process runs `with` blocks whose TTL outlasts every fault. Any `LockLost` in that process is a false alarm and
+fails the run.
 
     PYTHONPATH=tests python -m chaos.random_faults --seconds 300 --seed 7
 """

@@ -1,9 +1,9 @@
-"""Calls that have the same outcome in both libraries.
+"""Calls that must have the same outcome in redlock-py and redlock-rs.
 
-test_differential.py runs this file in the environment of each library and compares the outcomes.
+test_differential.py runs this file in each library's environment and compares the outcomes.
 
 Usage: ``python differential.py URL...`` with the URLs of at least three empty masters. Prints one JSON object that maps
-the name of each call to its outcome. Needs only ``redlock`` and ``redis``.
+each call's name to its outcome. Requires only ``redlock`` and ``redis``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compatibility with redlock-py: creating a manager, its attributes, and the arguments that it rejects."""
+"""Compatibility with redlock-py: the manager's constructor, attributes and argument validation."""
 
 from __future__ import annotations
 

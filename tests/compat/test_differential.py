@@ -1,7 +1,7 @@
-"""Comparison with redlock-py 1.0.8: the same calls have the same outcomes, and a fleet can run both libraries.
+"""Differential tests against redlock-py 1.0.8: the same calls have the same outcomes, and the libraries interoperate.
 
-redlock-py needs its own environment, because both packages are named ``redlock``. ``make .venvs/redlock-py/.installed``
-creates it, or ``REDLOCK_PY_PYTHON`` names the interpreter of another one.
+redlock-py needs a separate environment, because both packages are named ``redlock``. Create one with
+``make .venvs/redlock-py/.installed``, or set ``REDLOCK_PY_PYTHON`` to the interpreter of an existing one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compatibility with redlock-py: overridden hooks, patches, replaced servers and client objects are used."""
+"""Compatibility with redlock-py: overridden hooks, patches, replaced servers and custom clients take effect."""
 
 from __future__ import annotations
 

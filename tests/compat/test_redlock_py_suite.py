@@ -1,7 +1,7 @@
-"""Runs the unmodified test file of redlock-py 1.0.8 (tests/vendor/redlock_py) against this package.
+"""Run the unmodified redlock-py 1.0.8 test file (tests/vendor/redlock_py) against this package.
 
-The file needs a Redis at localhost:6379, which is started here. It also needs ``assertEquals``, which Python 3.12
-removed: the process that runs the file restores this alias.
+The vendored tests expect Redis at localhost:6379, so this module starts a server there. They also use ``assertEquals``,
+which Python 3.12 removed, so the subprocess that runs them restores the alias.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Other projects' packages, written for redlock-py, run on this project's wheel: their own tests, or a typical use.
+"""Run third-party packages that depend on redlock-py against our wheel, using their own tests or a typical use case.
 
-These tests are not collected with the others: `make test-dependents` names this file. They need the wheel and PyPI.
+pytest does not collect this file by default: run `make test-dependents`. Requires the wheel and access to PyPI.
 """
 
 from __future__ import annotations

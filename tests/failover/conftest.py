@@ -1,4 +1,4 @@
-"""Fixtures of several files."""
+"""Fixtures shared by the failover tests: Sentinel, Redis Cluster, TLS proxies and twemproxy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster as one master, alone and beside other kinds, on real servers."""
+"""A real Redis Cluster used as one master, alone or combined with other kinds of master."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What redis-py's client survives, we survive: one program runs on both libraries while its servers change."""
+"""redlock-rs survives the cluster changes that redis-py's client survives. The same program runs on both libraries."""
 
 from __future__ import annotations
 

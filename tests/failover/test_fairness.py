@@ -1,4 +1,4 @@
-"""Every kind of lock serves its waiters in turn, on every kind of deployment, with or without client tracking."""
+"""Every lock type serves waiters in turn on every kind of deployment, with or without client tracking."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`restart_guard`: a master has no vote for a while if it may have lost its data."""
+"""`restart_guard`: a master that may have lost data is quarantined and temporarily cannot vote."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`min_replicas`: a master's grant or extension counts only when its replicas have it."""
+"""`min_replicas`: a master's grant or extension counts only after enough replicas acknowledge the write."""
 
 from __future__ import annotations
 

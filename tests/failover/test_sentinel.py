@@ -1,4 +1,4 @@
-"""A master behind sentinels, on real servers."""
+"""Master discovery and failover through Sentinel, on real servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A master behind a real twemproxy, which answers with an error while it cannot reach its server."""
+"""A master behind a real twemproxy, which returns error replies while the backend server is unreachable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A granted lock reaches every master that is alive, and so does its release."""
+"""Backfill: an acquired lock, and later its release, reach every live master."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests with replies that a real server does not send on demand: late, lost, unsolicited and malformed ones."""
+"""Late, lost, unsolicited and malformed replies, which a real server cannot produce on demand."""
 
 from __future__ import annotations
 

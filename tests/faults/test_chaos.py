@@ -1,4 +1,4 @@
-"""A short `make chaos`: random faults on real servers for a few seconds, with a fixed seed."""
+"""A short version of `make chaos`: a few seconds of random faults on real servers, with a fixed seed."""
 
 from __future__ import annotations
 

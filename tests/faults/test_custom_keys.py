@@ -1,4 +1,4 @@
-"""An overridden `get_unique_id` works at least as well as in redlock-py, even if it repeats its key."""
+"""An overridden `get_unique_id` works at least as well as in redlock-py, even if it returns duplicate lock values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the public API on real servers that crash, hang, start late, drop connections, refuse or disagree."""
+"""The public API on real servers that crash, hang, start late, drop connections, return errors or disagree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that takes no new connections is no outage for a process that has one open."""
+"""A server that rejects new connections is not an outage for a process with an open connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Between a decision and its caller, delays must shorten the validity and exceptions must not be lost."""
+"""Between the engine's decision and the return to the caller, delays reduce the validity and exceptions propagate."""
 
 from __future__ import annotations
 

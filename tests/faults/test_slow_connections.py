@@ -1,4 +1,4 @@
-"""Tests of connections that take longer than a round because of distance, slow name lookup or dead addresses."""
+"""Connection setup that outlasts a round because of high latency, slow DNS lookups or unreachable addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Calls wait for a silent server without which they cannot decide. test_differential.py has `lock` and `unlock`."""
+"""Calls wait for an unresponsive server if the outcome depends on its reply.
+
+See tests/compat/test_differential.py for the same behavior in `lock` and `unlock`.
+"""
 
 import threading
 

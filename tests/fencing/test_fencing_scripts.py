@@ -1,4 +1,4 @@
-"""The fencing scripts, run on every kind of server."""
+"""The fencing Lua scripts, run directly on every kind of server."""
 
 from __future__ import annotations
 

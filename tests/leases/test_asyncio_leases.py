@@ -1,4 +1,4 @@
-"""What only the leases of `AsyncRedlock` have: tasks, cancellation, and blocks that a loss cancels."""
+"""Lease behavior specific to `AsyncRedlock`: tasks, cancellation, and canceling a block when the lock is lost."""
 
 from __future__ import annotations
 

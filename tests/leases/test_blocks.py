@@ -1,4 +1,4 @@
-"""A block that ends without an exception has held its lock from its first line to its last."""
+"""A `with` block that exits without an exception held the lock from start to finish."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A mutex as a decorator: the whole function runs while the lock is held."""
+"""A mutex used as a decorator holds the lock for the entire function call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An extension by hand. It never shortens a lock, and never asks for more than `max_hold` allows."""
+"""Explicit extension never shortens a lock, and never requests more time than `max_hold` allows."""
 
 from __future__ import annotations
 

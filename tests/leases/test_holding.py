@@ -1,4 +1,4 @@
-"""Leases of threads and of asyncio: they are acquired, held, checked, inspected, counted and released."""
+"""Acquiring, holding, checking, inspecting, counting and releasing leases, with threads and with asyncio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Only the holder ends a lock early: not the garbage collector, not an exit handler, and not a fork."""
+"""Only the holder releases a lock early. Garbage collection, exit handlers and forks do not."""
 
 from __future__ import annotations
 

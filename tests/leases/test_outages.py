@@ -1,4 +1,4 @@
-"""A lease is valid until its deadline: the end of a block neither waits for a failed server nor takes it for a loss."""
+"""A lease is valid until its deadline. Release neither hangs on a failed server nor treats the failure as a loss."""
 
 from __future__ import annotations
 

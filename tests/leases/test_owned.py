@@ -1,4 +1,4 @@
-"""`owned` asks the servers whether a majority has a lease."""
+"""`owned` queries the servers to check whether a majority still hold the lease."""
 
 from __future__ import annotations
 

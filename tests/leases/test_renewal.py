@@ -1,6 +1,6 @@
-"""Leases are renewed while their holder works, and are reported as lost in time if this fails.
+"""Leases are renewed while the holder works. If renewal fails, the holder is notified of the loss in time.
 
-The driver renews them. It is a native thread of the engine that does not need the GIL.
+Renewals run on the driver, a native engine thread that does not need the GIL.
 """
 
 from __future__ import annotations

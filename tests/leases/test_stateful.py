@@ -1,8 +1,9 @@
-"""The public interface as a whole: Hypothesis lets callers do anything to one lock, on real servers.
+"""Stateful Hypothesis tests of the public API: arbitrary call sequences against one lock, on real servers.
 
-`Clients` has three managers with a lease each. `Callers` has threads or tasks that share one mutex or semaphore.
-The simulation ends at the binding; these tests include the Python layer. ``STATEFUL_EXAMPLES=500`` runs more, and
-new, sequences. A step that does not apply does nothing: preconditions would make the sequences depend on timing.
+`Clients` uses three managers with one lease each. `Callers` uses threads or tasks that share one mutex or semaphore.
+Unlike the simulation, which stops at the binding, these tests include the Python layer. Set ``STATEFUL_EXAMPLES=500``
+to run more sequences, including new ones. Steps that don't apply are no-ops, because preconditions would make the
+sequences timing-dependent.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""While the machine is suspended, its clock goes on, but waits stop. Afterwards, leases must be checked at once.
+"""Leases must be checked immediately after a system suspend, during which the clock advances but timers stop.
 
-The tests do not suspend the machine. They let the package's clock jump, but not the clock that measures waits.
+The tests simulate a suspend by advancing the package's clock, but not the clock that measures waits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What only the leases of `Redlock` have: overridden methods, signal handlers, and forks."""
+"""Lease behavior specific to the synchronous `Redlock`: overridden methods, signal handlers and forks."""
 
 from __future__ import annotations
 

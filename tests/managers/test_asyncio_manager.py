@@ -1,6 +1,6 @@
-"""Tests of the asyncio manager: tasks share one connection to each master, and tasks and loops may end at any time.
+"""The asyncio manager: tasks share one connection per master, and tasks and event loops may terminate at any time.
 
-The loops are those of asyncio and uvloop.
+The tests run on the standard asyncio event loop and on uvloop.
 """
 
 from __future__ import annotations

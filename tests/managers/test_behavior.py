@@ -1,4 +1,4 @@
-"""One behavior for all kinds of masters, in threads and in asyncio."""
+"""Behavior that must be identical for every kind of master, with threads and with asyncio."""
 
 from __future__ import annotations
 

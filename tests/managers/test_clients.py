@@ -1,4 +1,4 @@
-"""Clients in a connection list: which of them the engine replaces, and how the others are called."""
+"""Client objects in a connection list: which ones use native connections, and how custom clients are called."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Closing a manager ends its connections, but no lock, and disturbs no other manager."""
+"""Closing a manager closes its connections, without releasing locks or affecting other managers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The logger `redlock` at DEBUG, and `redlock -v`, show what the engine does."""
+"""The `redlock` logger at DEBUG level, and `redlock -v`, report the engine's activity."""
 
 from __future__ import annotations
 

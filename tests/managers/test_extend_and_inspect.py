@@ -1,4 +1,4 @@
-"""Extensions and inspections on masters that do not agree."""
+"""Extending and inspecting a lock when the masters disagree."""
 
 import time
 

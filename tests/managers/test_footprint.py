@@ -1,4 +1,4 @@
-"""What the library uses on a server grows with the locks of this moment, and not with the names that it has used."""
+"""Server resource usage grows with the locks currently in use, never with the names used in the past."""
 
 from __future__ import annotations
 

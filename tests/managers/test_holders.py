@@ -1,4 +1,4 @@
-"""On call: who holds which lock and since when, and what a forced release may delete."""
+"""Debugging stuck locks: who holds which lock and since when, and what a forced release may delete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`max_connections` limits all connections of a process to a server, and no caller is refused because of it."""
+"""`max_connections` caps a process's total connections to a server, and reaching the cap never fails a call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of servers in memory: they answer like real servers, and their clock can be moved without waiting."""
+"""In-memory servers reply like real servers, and tests can advance their clock without sleeping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The names and values of locks in Redis: a prefix for all names, a label for the owner, and a forced release."""
+"""Lock names and values in Redis: name prefixes, owner labels and forced release."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of OpenTelemetry spans and metrics, and of hooks."""
+"""OpenTelemetry spans and metrics, and hooks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What results, exceptions and hooks say about the end of a call, for all kinds of managers on real servers."""
+"""How return values, exceptions and hooks report a call's outcome, for every kind of manager on real servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of thousands of calls at once, and of thousands of names in one call."""
+"""Thousands of concurrent calls, and thousands of lock names in one call."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Managers of the same masters share sessions, even one after another. Other managers share nothing."""
+"""Managers for the same masters share sessions, even when created sequentially. Other managers share nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Annotations can be evaluated, as dependency injection containers do. Each test does this in a fresh process."""
+"""Type hints can be evaluated at run time, as dependency injection containers do. Each test uses a fresh process."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-//! A model of fencing tokens, with three masters and a few clients.
+//! A model of the fencing protocol, with three masters and a few clients.
 //!
-//! Each message may arrive late, in any order, several times or never, and so may its answer. This covers a client that
-//! crashes, because it does nothing more. It also covers a master that crashes and keeps its data, because it receives
-//! nothing for a while. Only a master that loses its data needs its own action.
+//! Any request or reply may be delayed, reordered, duplicated or lost. These faults also cover a crashed client, which
+//! takes no more steps, and a master that crashes but keeps its data, which receives nothing for a while. Only data
+//! loss on a master needs a separate action.
 
 use std::ops::RangeInclusive;
 

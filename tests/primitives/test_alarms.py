@@ -1,4 +1,4 @@
-"""No wait is silent, and no alarm is false."""
+"""Stalled waits log a warning, and release detects a lost lock. Neither ever raises a false alarm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CPython's own tests of `threading.Lock` and `threading.RLock`, run on mutexes over real servers."""
+"""Run CPython's `threading.Lock` and `threading.RLock` tests against mutexes on real servers."""
 
 from __future__ import annotations
 

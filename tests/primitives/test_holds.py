@@ -1,4 +1,4 @@
-"""A hold ends only through its own handle, and at once."""
+"""A lock or permit is released only through the handle that acquired it, and the release takes effect immediately."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One interface, in seconds, and the mistakes that it refuses."""
+"""The API is consistent, takes durations in seconds, and rejects misuse."""
 
 from __future__ import annotations
 

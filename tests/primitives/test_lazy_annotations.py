@@ -1,4 +1,4 @@
-"""From Python 3.14 on, an annotation may name what is defined later, or only for type checkers."""
+"""Lazy annotations (Python 3.14+), which may refer to names defined later or only for type checkers."""
 
 # ruff: noqa: F821 - the names in the annotations are undefined on purpose
 

@@ -1,4 +1,4 @@
-"""A block that has lost its lock holds up nobody, and never sees the lease of its successor."""
+"""A `with` block that lost its lock does not block other callers, and never sees the next holder's lease."""
 
 from __future__ import annotations
 

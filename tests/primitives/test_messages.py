@@ -1,4 +1,4 @@
-"""The message about a mistake names its remedy."""
+"""Error messages about API misuse explain how to fix the problem."""
 
 from __future__ import annotations
 

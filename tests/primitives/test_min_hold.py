@@ -1,4 +1,4 @@
-"""`min_hold`: however a lease ends, its name stays taken for that time."""
+"""`min_hold` keeps other clients out for at least that long after acquisition, even if the holder releases or exits."""
 
 from __future__ import annotations
 

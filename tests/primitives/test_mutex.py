@@ -1,4 +1,4 @@
-"""Mutexes for threads: what they add to a lease, and to `threading.Lock`."""
+"""The synchronous mutex: behavior beyond that of a lease and of `threading.Lock`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""With `per`, a decorator takes one lock for each argument."""
+"""With `per`, a decorator acquires a separate lock for each argument value."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The read-write lock, on real servers and in memory. The numbers in docstrings are issues of other libraries."""
+"""The read-write lock, on real and in-memory servers. Issue numbers in docstrings refer to other libraries."""
 
 from __future__ import annotations
 

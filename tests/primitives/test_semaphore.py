@@ -1,4 +1,4 @@
-"""Semaphores: the bound, the choice of a permit, and the waiters."""
+"""Semaphores: the permit limit, permit selection and waiting."""
 
 from __future__ import annotations
 

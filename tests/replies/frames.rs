@@ -1,7 +1,7 @@
-//! A small RESP parser for the oracle. It finds out where a reply ends, and whether it is a reply at all.
+//! A small RESP parser for the oracle, which finds reply boundaries and detects invalid replies.
 //!
-//! It does not use the parser of redis-rs, because that one is being tested. If bytes are malformed, this parser is
-//! more lenient. It then finds more grants, never fewer.
+//! The redis-rs parser is part of the code under test, so the oracle cannot use it. This parser is more lenient with
+//! malformed input: it may find more grants than redis-rs, but never fewer.
 
 /// redis-rs does not accept deeper nesting.
 const DEEPEST: usize = 100;

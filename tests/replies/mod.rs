@@ -1,8 +1,9 @@
-//! Whatever bytes masters send, the engine does not panic, takes no lock that was not granted, and does not read or
-//! wait without end.
+//! Checks that no bytes from the masters can make the engine panic, acquire a lock that was not granted, or read or
+//! wait indefinitely.
 //!
-//! A real session runs on streams in memory, in virtual time. What the masters send is a list of [`Step`]s. A separate
-//! parser ([`frames`]) finds out which answers were grants. The property test and the fuzz target use this module.
+//! A real session runs over in-memory streams, in virtual time. A list of [`Step`]s describes what the masters send,
+//! and an independent parser ([`frames`]) determines which replies were grants. Shared by the property test and the
+//! fuzz target.
 
 mod frames;
 mod world;

@@ -1,4 +1,4 @@
-//! Masters that send made-up bytes, on streams in memory, in virtual time.
+//! Fake masters that send arbitrary bytes over in-memory streams, in virtual time.
 
 use std::io;
 use std::pin::Pin;

@@ -1,6 +1,7 @@
-//! Takes and releases locks, waits for one, and renews a lease, through the hosts that the Python package uses.
+//! Smoke test for the hosts that the Python package uses: acquires and releases locks, waits for a lock, and renews a
+//! lease.
 //!
-//! `make test-musl` runs it on real servers. It panics at the first thing that is wrong.
+//! `make test-musl` runs this program against real servers. The first failed check panics.
 //!
 //! ```text
 //! TEST_MASTERS="HOST:PORT ..." hosts_probe

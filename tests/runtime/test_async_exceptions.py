@@ -1,7 +1,7 @@
-"""Exceptions at random moments of calls: from signal handlers, set into threads, and from gevent's timeouts.
+"""Asynchronous exceptions at random points in a call: from signal handlers, thread injection and gevent timeouts.
 
-Whatever they interrupt, no keys stay on the masters, held leases are extended, and no busy loop remains.
-`STORM_SECONDS=n` sets the duration of each storm. `SEED=n` selects other moments.
+Wherever a call is interrupted, no keys are left on the masters, held leases are still renewed, and nothing busy-loops.
+`STORM_SECONDS=n` sets the duration of each storm of exceptions. `SEED=n` selects different interruption points.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Tests with gevent and eventlet: a waiting greenlet does not block the others, and an interrupted one leaves no lock.
+"""gevent and eventlet: a waiting greenlet does not block others, and an interrupted greenlet does not leak a lock.
 
-Each program runs in its own process, since monkey-patching cannot be undone.
+Each program runs in a separate process, because monkey-patching cannot be undone.
 """
 
 from __future__ import annotations

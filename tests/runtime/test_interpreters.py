@@ -1,6 +1,6 @@
-"""Tests of the interpreter's life cycle: exit during calls, garbage-collected managers, and subinterpreters.
+"""The interpreter lifecycle: exiting during calls, garbage-collected managers and subinterpreters.
 
-`test_processes.py` tests forks, and exits while healthy masters answer.
+See `test_processes.py` for forks, and for exiting while the masters are healthy.
 """
 
 from __future__ import annotations

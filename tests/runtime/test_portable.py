@@ -1,7 +1,8 @@
-"""Tests for every system. On Windows, no other tests run: they need processes that fork, and signals.
+"""Tests that run on every platform. The other Python tests need fork and signals, so they do not run on Windows.
 
-`make test-windows` names real servers in `TEST_MASTERS`. Otherwise the masters are fakeredis servers in threads of this
-process, since no real server runs on Windows. This file uses no fixtures of other files::
+`make test-windows` passes the addresses of real servers in `TEST_MASTERS`. Without that variable, the masters are
+fakeredis servers in threads of this process, because no real server runs on Windows. This file does not use fixtures
+from other files::
 
     python -m pytest --noconftest tests/runtime/test_portable.py
 """

@@ -1,6 +1,6 @@
-"""Tests of managers with threads, forks, signals, process exit and memory.
+"""Managers with threads, forks, signals and process exit, and their memory usage.
 
-The test programs run in separate processes, so that pytest itself neither forks nor is interrupted.
+The test programs run in subprocesses, so that pytest itself is never forked or interrupted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""uWSGI forks behind Python's back. Without threads, it also holds the GIL between two requests."""
+"""uWSGI, which forks without notifying Python and, with threads disabled, holds the GIL between requests."""
 
 import contextlib
 import os

@@ -1,6 +1,6 @@
-"""Secrets, rights and commands: the promises of docs/security.md and docs/internals/commands.md.
+"""The guarantees in docs/security.md and docs/internals/commands.md: secrets, ACL permissions and commands used.
 
-`test_secrets.py` looks for a password in the places where redlock-py showed it. This file checks all others.
+`test_secrets.py` checks the places where redlock-py exposed passwords. This file checks everywhere else.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""redis-py's credential providers are called for each new connection, and never delay the other masters."""
+"""redis-py credential providers are called for each new connection, and never delay the other masters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens expire and passwords are rotated. What redis-py's client survives, a manager survives."""
+"""A manager survives expiring authentication tokens and password rotation wherever redis-py's client does."""
 
 from __future__ import annotations
 

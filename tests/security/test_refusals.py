@@ -1,4 +1,4 @@
-"""A mutex without a timeout waits for the end of an outage, but not for servers that refuse this client."""
+"""A mutex without a timeout waits out an outage, but fails if the servers reject the client's credentials or setup."""
 
 from __future__ import annotations
 

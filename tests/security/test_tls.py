@@ -1,4 +1,4 @@
-"""Valid and faulty certificates: the engine is compared with redis-py, which uses Python's ``ssl``."""
+"""The engine validates good and bad certificates the same way as redis-py, which uses Python's ``ssl`` module."""
 
 from __future__ import annotations
 

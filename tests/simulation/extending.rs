@@ -1,4 +1,4 @@
-//! The holders. They extend their locks by hand, or have their leases renewed. The results are checked.
+//! Simulated holders that extend their locks explicitly or rely on automatic renewal, and checks of the results.
 
 use std::pin::pin;
 use std::sync::Arc;

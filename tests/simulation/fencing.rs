@@ -1,4 +1,4 @@
-//! The fencing scripts on a simulated server, which recognises them by their text.
+//! A model of the fencing scripts for the simulated servers, which recognize each script by its source text.
 
 use redlock::wire::fence::{ACQUIRE, BUMP};
 

@@ -1,4 +1,4 @@
-//! What a seed decides: the masters, the clients, the delays between them, and the faults.
+//! The scenario generated from a seed: masters, clients, network latencies and faults.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

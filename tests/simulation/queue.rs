@@ -1,4 +1,4 @@
-//! The clients that wait: what they can rely on, and what they must not do.
+//! Wait queue invariants: what waiters can rely on, and what they must not do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

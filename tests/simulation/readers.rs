@@ -1,4 +1,4 @@
-//! The script of readers on a simulated server, and the rule that readers do not starve a writer.
+//! A model of the read lock script for the simulated servers, and the check that readers do not starve a writer.
 
 use redlock::engine::request::Role;
 use redlock::wire::shared::{MARKER, SCRIPT};

@@ -1,4 +1,4 @@
-//! Reports about the runs, for people to read.
+//! Human-readable reports of simulation runs.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! RESP on the side of a server, which reads requests and writes replies.
+//! Server-side RESP: parses requests and encodes replies.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Runs many seeds on all processors, each in its own world.
+//! Runs many seeds in parallel on all CPUs, each in a separate `World`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};

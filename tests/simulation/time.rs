@@ -1,4 +1,4 @@
-//! The true time, which only the simulator knows, and the clocks of masters and clients.
+//! The true time, which is visible only to the simulator, and the local clocks of masters and clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};

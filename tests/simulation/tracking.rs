@@ -1,5 +1,5 @@
-//! Client tracking with `OPTIN`: a client that has opted in for a read of a key is told of its next change, once. Source:
-//! "Server-assisted client side caching" in the Redis documentation.
+//! Client tracking in `OPTIN` mode: a client that opts in before reading a key is notified once, when the key next
+//! changes. Source: "Server-assisted client side caching" in the Redis documentation.
 
 use rand::RngExt;
 

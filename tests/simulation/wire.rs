@@ -1,4 +1,4 @@
-//! The client's end of a connection, and the simulated host of the engine.
+//! The client side of a simulated connection, and the simulated host for the engine.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;

@@ -1,4 +1,4 @@
-//! The world: the true time, the order of events, and all masters and clients.
+//! The state of one simulation run: the true time, the event order, and all masters and clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,1 +1,1 @@
-"""The rig: real servers, a faulty network, scripted servers and certificates, all on the loopback interface."""
+"""Test infrastructure: real servers, network fault injection, scripted servers and certificates, all on loopback."""

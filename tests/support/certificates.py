@@ -1,4 +1,4 @@
-"""Creates valid and faulty certificates."""
+"""Generate valid and invalid certificates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients that override a method, so that the library uses them as delegates."""
+"""Custom clients that override a method, so that the library uses them as delegates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the `redlock` command as a separate process."""
+"""Run the `redlock` CLI in a subprocess."""
 
 from __future__ import annotations
 

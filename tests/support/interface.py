@@ -1,4 +1,4 @@
-"""Lets one test cover threads and asyncio: an `AsyncRedlock` and its leases get the blocking methods of `Redlock`."""
+"""Blocking wrappers for `AsyncRedlock` and its leases, so that one test can cover both threads and asyncio."""
 
 from __future__ import annotations
 

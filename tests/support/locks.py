@@ -1,4 +1,4 @@
-"""Helpers that most tests of locking need."""
+"""Helpers shared by most locking tests."""
 
 from __future__ import annotations
 

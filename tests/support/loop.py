@@ -1,4 +1,4 @@
-"""One event loop in one daemon thread, which runs all fake servers and proxies of the tests."""
+"""A single event loop on a daemon thread, which runs all the fake servers and proxies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Event loops of the usual kinds, and a way to cancel a task at each of its steps."""
+"""Common event loop implementations, and a helper that cancels a task at each of its steps."""
 
 from __future__ import annotations
 

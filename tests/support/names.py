@@ -1,4 +1,4 @@
-"""Host names that resolve as a test wants. A library that is loaded before all others replaces `getaddrinfo`."""
+"""Let tests control host name resolution, through a preloaded library that replaces `getaddrinfo`."""
 
 from __future__ import annotations
 

@@ -1,15 +1,15 @@
-"""Run the documentation's examples as a reader would: from top to bottom, each one continuing from those before.
+"""Run the examples on a documentation page as a reader would: top to bottom, each building on the previous ones.
 
-HTML comments, which readers do not see, contain additional code and instructions:
+HTML comments, which readers do not see, hold additional code and directives:
 
-    <!-- python              hidden code: names that the examples use, checks of their results
-    ...                      (with `sh` instead: functions for the shell examples after it)
+    <!-- python              hidden code that defines names for the examples or checks their results
+    ...                      (with `sh` instead: functions for the shell examples that follow)
     -->
-    <!-- raises: LockLost -->        what the next block raises
-    <!-- not run: why -->            the next block is not run
+    <!-- raises: LockLost -->        the exception that the next block raises
+    <!-- not run: why -->            skip the next block
 
-Masters are ``a:6379`` to ``e:6379``, or ``localhost:6379`` and the two ports after it. ``REDIS_URL`` names the first.
-`tests/tooling/test_recipes.py` runs the crontabs.
+Examples address the masters as ``a:6379`` to ``e:6379``, or as ``localhost:6379`` and the next two ports. ``REDIS_URL``
+points to the first master. Crontab examples are run by `tests/tooling/test_recipes.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A real PostgreSQL server. Its binaries come from a pip package."""
+"""A real PostgreSQL server, using binaries from a PyPI package."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run Python programs in separate processes and exchange lines with them."""
+"""Run Python programs in subprocesses and exchange lines of text with them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A TCP proxy that simulates a bad network. It can delay, lose, cut and refuse, and tests control it while it runs."""
+"""A TCP proxy that injects network faults on demand: delays, dropped data, and reset or refused connections."""
 
 from __future__ import annotations
 

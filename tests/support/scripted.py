@@ -1,4 +1,4 @@
-"""A server that receives RESP commands and sends the replies that a Python function returns."""
+"""A fake RESP server whose replies come from a Python callback."""
 
 from __future__ import annotations
 

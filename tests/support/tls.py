@@ -1,4 +1,4 @@
-"""A certificate authority, and TLS in front of a plain server: none of the test servers supports TLS itself."""
+"""A certificate authority and a TLS-terminating proxy, because none of the test servers supports TLS natively."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups of servers that can replace a single master: a service with sentinels, and a cluster."""
+"""Multi-server deployments that can act as a single master: a Sentinel service and a Redis Cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The benchmark measures what it claims to measure: its callers really take the lock, and its load has its rate."""
+"""Sanity checks for the benchmarks: callers really acquire the lock, and the load generator keeps its target rate."""
 
 from __future__ import annotations
 

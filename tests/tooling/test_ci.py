@@ -1,4 +1,4 @@
-"""`.ci/total` counts every test once, and hides no failure. The Makefile says which tool is missing."""
+"""The CI scripts and the Makefile: every test is counted once, no failure is hidden, and missing tools are reported."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Modules import each other in one direction only, in Python and in Rust.
+"""There are no import cycles between modules, in Python or in Rust.
 
-In Python, they do so at the top of the file. Only the package itself imports late.
+Python modules import at the top of the file, never inside functions. Only the top-level package and the CLI may import
+lazily.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The wheels that are uploaded, if any were built. `make check` builds one."""
+"""Size, contents and metadata of the built wheels. Skipped if there are none; `make check` builds one."""
 
 from __future__ import annotations
 

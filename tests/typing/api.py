@@ -1,4 +1,4 @@
-"""The public interface, used as its types describe it. mypy and pyright check this file; it is never run."""
+"""Static typing tests for the public API. mypy and pyright check this file, which is never executed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tickets of waiters that a deployment has ended do not keep a free lock from the others."""
+"""Tickets left by dead waiters, for example after a deploy, do not keep other waiters from acquiring a free lock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Load never lowers the rate of grants, and a waiter costs the servers little."""
+"""Load never lowers throughput, and each waiter adds little server load."""
 
 from __future__ import annotations
 

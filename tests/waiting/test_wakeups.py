@@ -1,4 +1,4 @@
-"""A waiter is notified at once when a lock becomes free. It polls only if the servers cannot notify it."""
+"""A waiter is notified as soon as a lock becomes free, and polls only if the servers cannot send notifications."""
 
 from __future__ import annotations
 
