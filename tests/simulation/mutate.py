@@ -1,6 +1,6 @@
-"""Copy the package into `target/mutants`, with the mistakes of `mutants.diff` in it.
+"""Copy the package to `target/mutants` and apply the mutants from `mutants.diff`.
 
-The copy makes none of them until a test switches one on. The engine itself contains no test code.
+Every mutant is inactive until a test enables it. Mutating a copy keeps test code out of the engine.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 COPY = ROOT / "target" / "mutants"
 
-# The code that replaces an expression of the engine, and the module that the simulation uses.
+# CHOICE is the branch inserted before a mutated expression. SWITCH is the source of the generated `mutants` module.
 CHOICE = "if crate::mutants::is(crate::mutants::Bug::{bug}) {{ {code} }} else "
 SWITCH = """\
-//! The mistakes of `tests/simulation/mutants.diff`, and the switch for them.
+//! The mutants from `tests/simulation/mutants.diff`, and the switch that enables one of them.
 
 use std::cell::Cell;
 
-/// A mistake that lock managers have made.
+/// A mutant: a deliberate bug, modeled on bugs in other lock managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {{
 {variants}}}
 
 impl Bug {{
-    /// All of them.
+    /// Every mutant, in the order of `mutants.diff`.
     pub const ALL: &[Self] = &[{all}];
 }}
 
@@ -33,12 +33,12 @@ thread_local! {{
     static ACTIVE: Cell<Option<Bug>> = const {{ Cell::new(None) }};
 }}
 
-/// Makes this mistake, and no other, in this thread from now on.
+/// Enables only the given mutant on the current thread. `None` disables all mutants.
 pub fn activate(bug: Option<Bug>) {{
     ACTIVE.set(bug);
 }}
 
-/// Whether to make this mistake.
+/// Returns whether `bug` is enabled on the current thread.
 pub(crate) fn is(bug: Bug) -> bool {{
     ACTIVE.get() == Some(bug)
 }}
@@ -46,7 +46,10 @@ pub(crate) fn is(bug: Bug) -> bool {{
 
 
 def find(source: str, function: str, code: str) -> tuple[int, int]:
-    """Find `code` in `source`, however its lines are broken. If `function` is not empty, look only there."""
+    """Return the span of the only occurrence of `code` in `source`, ignoring whitespace.
+
+    If `function` is not empty, search only that function. Exit with an error unless there is exactly one match.
+    """
     start, end = 0, len(source)
     if function:
         body = re.search(rf"^( *)[\w() ]*\bfn {function}\b.*?^\1}}$", source, re.MULTILINE | re.DOTALL)
@@ -54,12 +57,12 @@ def find(source: str, function: str, code: str) -> tuple[int, int]:
     pattern = re.compile(r"\s*".join(re.escape(word) for word in re.findall(r"\w+|\W", code) if not word.isspace()))
     found = [match.span() for match in pattern.finditer(source, start, end)]
     if len(found) != 1:
-        raise SystemExit(f"mutants.diff: stands {len(found)} times in {function or 'the file'}, not once: {code}")
+        raise SystemExit(f"mutants.diff: expected 1 match in {function or 'the file'}, found {len(found)}: {code}")
     return found[0]
 
 
 def mutants() -> dict[str, str]:
-    """Return the files of the copy that differ from the package."""
+    """Return the contents of the mutated and generated files, keyed by path relative to the repository root."""
     notes = re.sub(r"^#.*\n", "", Path(__file__).with_name("mutants.diff").read_text(), flags=re.MULTILINE)
     bugs: dict[str, str] = {}
     changes: dict[str, dict[tuple[int, int], str]] = defaultdict(lambda: defaultdict(str))
@@ -84,9 +87,9 @@ def mutants() -> dict[str, str]:
 
 
 def write_copy(copy: Path, changed: dict[str, str]) -> None:
-    """Update a copy of the package in which these files differ.
+    """Sync the package to the `copy` directory, overriding the files in `changed`.
 
-    Files that stay the same are not written, so that cargo does not build them again.
+    Unchanged files are not rewritten, so that cargo does not rebuild them.
     """
     files = [path for path in (ROOT / "src").rglob("*") if path.is_file()]
     sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in files}
