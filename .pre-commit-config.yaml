@@ -1,4 +1,4 @@
-# `make hooks` installs them. They run the tools of .venv, which pyproject.toml pins: nothing is fetched.
+# Install with `make hooks`. The hooks use the tools in .venv, pinned in pyproject.toml, so nothing is downloaded.
 repos:
   - repo: local
     hooks:

@@ -1,4 +1,4 @@
-"""Run a command with three real servers. It finds their addresses in `TEST_MASTERS`, as `HOST:PORT ...`."""
+"""Start three real servers, and run a command with their addresses in `TEST_MASTERS`, as `HOST:PORT ...`."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-# Updates the pinned versions.
+# Keeps the pinned dependency versions up to date.
 version: 2
 updates:
   - package-ecosystem: github-actions
@@ -9,7 +9,7 @@ updates:
     directory: /
     schedule: {interval: monthly}
     cooldown: {default-days: 7}
-    ignore: [{dependency-name: idna_adapter}] # Cargo.toml says why
+    ignore: [{dependency-name: idna_adapter}] # see Cargo.toml for the reason
   - package-ecosystem: pip
     directory: /
     schedule: {interval: monthly}

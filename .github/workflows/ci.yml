@@ -1,4 +1,4 @@
-# The checks before a change is merged. They are the same as `make test` and `make check` on a developer's machine.
+# Pre-merge checks. These are the same `make test` and `make check` that developers run locally.
 name: CI
 
 on:
@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
-          python-version: | # the last one is used for .venv, the first one for tests on an older version
+          python-version: | # .venv uses the last version; the first is for testing an older Python
             3.10
             3.13
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
@@ -69,7 +69,7 @@ jobs:
       - run: make check-oldest-rust
 
   windows:
-    name: The engine on Windows
+    name: Engine tests on Windows
     runs-on: windows-latest
     timeout-minutes: 60
     permissions:

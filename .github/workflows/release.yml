@@ -1,5 +1,5 @@
-# Builds all wheels and the source distribution, tries each on its platform, and publishes them when a version is
-# tagged. If it is started by hand, it publishes nothing. CONTRIBUTING.md says what the owner has to set up once.
+# Builds the wheels and the source distribution, tests each on its platform, and publishes them when a version tag is
+# pushed. Manual runs do not publish. See CONTRIBUTING.md for the one-time setup.
 name: Release
 
 on:
@@ -16,11 +16,11 @@ concurrency:
   cancel-in-progress: false # a release must not be interrupted
 
 env:
-  MATURIN_VERSION: v1.16.0 # as in pyproject.toml
+  MATURIN_VERSION: v1.16.0 # keep in sync with pyproject.toml
 
 jobs:
   sdist:
-    name: Version, texts and source distribution
+    name: Version check, metadata and source distribution
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -61,7 +61,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.13", "3.14t"] # the first wheel serves each version with a GIL (abi3)
+        python: ["3.13", "3.14t"] # the first wheel (abi3) covers every supported version with a GIL
         system:
           - {target: x86_64, runner: ubuntu-24.04, libc: manylinux_2_28}
           - {target: aarch64, runner: ubuntu-24.04-arm, libc: manylinux_2_28}
@@ -131,8 +131,8 @@ jobs:
       name: pypi # a maintainer must approve this
       url: https://pypi.org/p/redlock-rs
     permissions:
-      id-token: write # proves to PyPI who publishes, without a stored secret, and signs the files
-      attestations: write # records where each file was built, and from which commit
+      id-token: write # for PyPI trusted publishing (no stored secret) and for signing the files
+      attestations: write # records each file's build provenance
     steps:
       - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:

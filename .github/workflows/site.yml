@@ -1,4 +1,4 @@
-# Builds the documentation for each change, and publishes it from main.
+# Builds the documentation on every change, and publishes the site from main.
 name: Documentation
 
 on:
@@ -42,8 +42,8 @@ jobs:
       name: github-pages
       url: ${{ steps.deployment.outputs.page_url }}
     permissions:
-      pages: write # publishes the site
-      id-token: write # proves where the files come from
+      pages: write # needed to deploy to GitHub Pages
+      id-token: write # lets GitHub Pages verify the origin of the deployment
     steps:
       - id: deployment
         uses: actions/deploy-pages@d6db90164ac5ed86f2b6aed7e0febac5b3c0c03e # v4.0.5
