@@ -1,31 +1,31 @@
-name: Something is wrong
-description: It does other than it says
+name: Bug report
+description: Report behavior that differs from the documentation
 body:
   - type: markdown
     attributes:
       value: |
-        Two clients that hold one lock, or a password that shows: please report that
-        privately, as SECURITY.md describes.
+        If two clients held the same lock, or a password was exposed, please report
+        the problem privately as described in SECURITY.md.
   - type: textarea
     id: what
     attributes:
-      label: What happens, and what should?
-      description: With a few lines that show it, if you can. No passwords, and no keys of locks.
+      label: What happened, and what did you expect?
+      description: Include a minimal example if you can. Remove any passwords and lock values.
     validations: {required: true}
   - type: textarea
     id: log
     attributes:
-      label: What the logger `redlock` says, at level INFO
+      label: Output of the `redlock` logger at INFO level
       render: text
   - type: textarea
     id: versions
     attributes:
       label: Versions
-      description: "`redlock --version`, `python -VV`, the servers' `INFO server`, the operating system"
+      description: "`redlock --version`, `python -VV`, the servers' `INFO server` output, and your operating system"
     validations: {required: true}
   - type: dropdown
     id: drop-in
     attributes:
-      label: Does redlock-py 1.0.8 do it right?
-      options: [I do not know, "Yes", "No", redlock-py has nothing like it]
+      label: Does this work correctly in redlock-py 1.0.8?
+      options: [Not sure, "Yes", "No", redlock-py has no equivalent feature]
     validations: {required: true}

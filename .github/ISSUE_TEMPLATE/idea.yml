@@ -1,13 +1,13 @@
-name: Something is missing
-description: What you want to do, and cannot
+name: Feature request
+description: Suggest a feature or an improvement
 body:
   - type: textarea
     id: what
     attributes:
-      label: What do you want to do?
-      description: The task, rather than the function that would do it.
+      label: What are you trying to do?
+      description: Describe your use case rather than a specific API.
     validations: {required: true}
   - type: textarea
     id: now
     attributes:
-      label: How do you do it now?
+      label: What is your current workaround?
