@@ -1,5 +1,5 @@
-# `make docs` builds the site into target/site. Nothing is loaded from another host, neither when it is built nor when
-# it is read: no web fonts, no external scripts, no analytics.
+# `make docs` builds the site in target/site. Neither building nor viewing the site loads anything from another host:
+# no web fonts, external scripts or analytics.
 site_name: redlock-rs
 site_description: Distributed locks for Python on Redis or Valkey. A drop-in replacement for redlock-py, written in Rust.
 site_dir: target/site
@@ -7,7 +7,7 @@ docs_dir: docs
 exclude_docs: |
   *.py
 strict: true
-use_directory_urls: false # so that the files can be opened without a server
+use_directory_urls: false # lets the pages be opened without a web server
 
 validation:
   nav:
@@ -113,7 +113,7 @@ markdown_extensions:
   - pymdownx.snippets: {base_path: ["."], check_paths: true}
   - pymdownx.superfences
   - pymdownx.tabbed: {alternate_style: true}
-  - toc: {permalink: true, toc_depth: 3} # the third level has the methods in the reference
+  - toc: {permalink: true, toc_depth: 3} # level 3 lists the methods in the API reference
 
 plugins:
   - search
@@ -133,7 +133,7 @@ plugins:
             line_length: 88
             separate_signature: true
             show_bases: false
-            show_docstring_attributes: false # docs/scripts/hooks.py shows them with the attributes
+            show_docstring_attributes: false # docs/scripts/hooks.py moves these descriptions to the attributes
             show_if_no_docstring: true
             show_labels: false
             show_signature_annotations: true
