@@ -153,7 +153,8 @@ def test_nan_as_retry_count_means_no_tries(scripted):
 
 
 @pytest.mark.parametrize(
-    "guard, text", [(0, ": expected a TTL of at least 0.001 seconds"), (-5, " must be between 0 and 1000000000")]
+    "guard, text",
+    [(0, ": expected a TTL of at least 0.001 seconds"), (-5, " must be between 0 and 1000000000 seconds")],
 )
 def test_restart_guard_that_is_not_positive_raises_value_error(guard, text):
     with pytest.raises(ValueError, match=f"restart_guard{text}, not {guard}"):

@@ -96,7 +96,7 @@ def test_set_that_raises_after_it_was_carried_out_leaves_no_key(servers, interfa
 def test_guards_are_refused_if_the_callers_methods_take_the_lock(servers, guard):
     urls = [server.url for server in servers]
     for flavor, items in ((Redlock, [Own()]), (AsyncRedlock, [AsyncOwn()]), (Prefixed, urls)):
-        with pytest.raises(Warning, match="restart_guard and min_replicas need"):
+        with pytest.raises(Warning, match="restart_guard and min_replicas require"):
             flavor(items, **guard).lock("r", TTL)
     nothing_left(servers)
 
@@ -168,12 +168,12 @@ def test_custom_lock_instance_allows_only_acquire_and_release(servers):
     dlm = Prefixed([server.url for server in servers])
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert held(servers, "lock:r") == [lease.key] * 3
-        with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
+        with pytest.raises(NotImplementedError, match=r"Prefixed\.lock_instance is overridden"):
             lease.extend()
-        with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
+        with pytest.raises(NotImplementedError, match=r"Prefixed\.lock_instance is overridden"):
             dlm.locked("r")
     nothing_left(servers)
-    with pytest.raises(NotImplementedError, match="lock_instance of Prefixed"):
+    with pytest.raises(NotImplementedError, match=r"Prefixed\.lock_instance is overridden"):
         take(dlm, "r", ttl=TTL_SECONDS)
     nothing_left(servers)
 
