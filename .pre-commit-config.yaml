@@ -34,5 +34,5 @@ repos:
         name: docs/scripts/figures.py
         entry: .venv/bin/python docs/scripts/figures.py
         language: system
-        files: ^docs/(figures\.py|img/)
+        files: ^docs/(scripts/figures\.py|img/)
         pass_filenames: false
