@@ -1,4 +1,6 @@
-"""Run `celery --app celery_task worker`, and then twice:
+"""Charge an order from a Celery task, ignoring duplicate deliveries.
+
+Start `celery --app celery_task worker`, then run this command twice:
 
 celery --app celery_task call celery_task.charge_order --args '[7]'
 """
@@ -24,10 +26,10 @@ def charge(order_id):
 def charge_order(self, order_id):
     try:
         with dlm.mutex(f"order:{order_id}", timeout=0, max_hold=600) as lease:
-            if database.sismember("charged", order_id):  # read this while you hold the lock
+            if database.sismember("charged", order_id):  # check while holding the lock
                 return
             lease.ensure(5)
             charge(order_id)
-            database.sadd("charged", order_id)  # commit this before the block ends
+            database.sadd("charged", order_id)  # commit before releasing the lock
     except (CannotObtainLock, LockLost) as error:
         raise self.retry(exc=error, countdown=5) from error

@@ -1,4 +1,9 @@
-"""Run `uvicorn fastapi_service:app`, and then `curl -X POST localhost:8000/orders/7/send` twice at once."""
+"""Reject concurrent requests for the same order.
+
+Start `uvicorn fastapi_service:app`, then run this command twice in parallel:
+
+curl -X POST localhost:8000/orders/7/send
+"""
 
 import asyncio
 import os
@@ -19,7 +24,7 @@ async def send(order_id):
 
 @app.exception_handler(LockContended)
 async def busy(request, error):
-    return JSONResponse({"detail": "another request is working on this"}, 409)
+    return JSONResponse({"detail": "another request is processing this order"}, 409)
 
 
 @app.exception_handler(QuorumUnavailable)
@@ -29,7 +34,7 @@ async def unavailable(request, error):
 
 @app.exception_handler(LockLost)
 async def lost(request, error):
-    return JSONResponse({"detail": "the work may have been done; check before you repeat it"}, 500)
+    return JSONResponse({"detail": "the order may have been sent; check before retrying"}, 500)
 
 
 @app.post("/orders/{order_id}/send")

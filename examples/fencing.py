@@ -1,4 +1,4 @@
-"""Run `python fencing.py`. The database refuses the late write of a holder that has lost its lock."""
+"""Reject a stale write from a former lock holder. Run with `python fencing.py`."""
 
 import os
 import sqlite3
@@ -10,10 +10,10 @@ database = sqlite3.connect(":memory:")
 database.execute("CREATE TABLE report AS SELECT '' AS body, 0 AS fence")
 
 
-def write(body: str, token: int | None) -> None:  # a lease without fencing=True has no token
+def write(body: str, token: int) -> None:
     with database:
         update = database.execute("UPDATE report SET body = ?, fence = ? WHERE fence <= ?", (body, token, token))
-    print(body, "is accepted" if update.rowcount else "is refused")
+    print(body, "was accepted" if update.rowcount else "was rejected")
 
 
 with dlm.mutex("report", fencing=True) as first:
@@ -21,4 +21,4 @@ with dlm.mutex("report", fencing=True) as first:
 
 with dlm.mutex("report", fencing=True) as second:
     write("the second write", second.token)
-    write("a late write", first.token)  # as if the first holder had been paused until now
+    write("a stale write", first.token)  # the first holder resumes after a pause

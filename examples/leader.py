@@ -1,4 +1,7 @@
-"""Run `python leader.py` in several terminals. One process leads, and another takes over when you `kill` it."""
+"""Elect one leader among several processes.
+
+Run `python leader.py` in several terminals, then kill the leader to see a failover.
+"""
 
 import os
 import signal
@@ -16,12 +19,12 @@ def do_one_step():
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # ends the block, so that it releases the lock
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # release the lock on SIGTERM
     while True:
         try:
             with dlm.mutex("leader", ttl=10) as lease:
                 while True:
-                    lease.ensure(2)  # longer than one step takes, and less than half the ttl
+                    lease.ensure(2)  # longer than one step, less than half the TTL
                     do_one_step()
         except LockLost as error:
             print("no longer the leader:", error.reason)
