@@ -1,4 +1,4 @@
-"""The recipes of docs/fencing.md, run unchanged: each must refuse a late write of an earlier holder."""
+"""Run the recipes in docs/fencing.md unchanged. Each must reject a stale write from a previous holder."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ for _block in blocks("python"):
 
 
 def check(write, read):
-    """Check what every kind of resource must do."""
+    """Check that a resource accepts equal and higher tokens, and rejects lower ones."""
     write("first", EARLIER)
     write("again", EARLIER)  # a holder may write more than once
     write("taken over", LATER)
@@ -79,7 +79,7 @@ def test_postgres_refuses_a_late_write_of_an_earlier_holder(connect):
 
 
 def test_postgres_keeps_the_later_holders_value_on_concurrent_writes(connect):
-    """The earlier holder's write waits for the later holder's transaction, and then finds the greater token."""
+    """The earlier holder's write waits for the later holder's transaction, and then sees the higher token."""
     later, refused = connect(), threading.Event()
 
     def write_late():
@@ -122,7 +122,7 @@ def test_an_object_store_refuses_a_late_write_of_an_earlier_holder(s3):
 
 @pytest.mark.parametrize("before", [None, EARLIER])
 def test_an_object_store_keeps_the_later_holders_value_on_concurrent_writes(s3, monkeypatch, before):
-    """The later holder writes between the read and the write of the earlier holder."""
+    """The later holder writes between the earlier holder's read and write."""
     if before:
         write_to_s3(s3, "first", before)
     put, calls = s3.put_object, []

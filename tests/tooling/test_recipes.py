@@ -1,6 +1,7 @@
-"""The recipes in the documentation run with the real programs: cron's shell, Celery, uvicorn, gunicorn and Django.
+"""Run the documented recipes in the real programs: cron's shell, Celery, uvicorn, gunicorn and Django.
 
-The code comes from the pages. The tests add the work, which reports its start and ends when the test tells it to.
+The code is extracted from the pages. The tests supply the workload, which reports when it starts and runs until the
+test signals it to finish.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 SHOWN = [block for page in sorted(DOCS.glob("*.md")) for block in blocks(page) if not block.hidden]
 LONG = 60  # seconds: programs start slowly on a busy machine
 
-# Stands for the reader's work. It reports its start and its end, and counts how many run at the same time.
+# A stand-in for the reader's workload. Each call records its start, its end and the number of concurrent calls.
 WORK = """
 import os, time, redis
 
@@ -50,33 +51,33 @@ def work(*_):
 
 @pytest.fixture
 def server(masters, monkeypatch):
-    """The one server, which `REDIS_URL` names."""
+    """Start one server and point `REDIS_URL` at it."""
     (server,) = masters(1)
     monkeypatch.setenv("REDIS_URL", server.url)
     return server
 
 
 def example(page, part):
-    """The code of the one example on a page that contains `part`."""
+    """Return the code of the only example on `page` that contains `part`."""
     (code,) = (block.code for block in SHOWN if block.page == page and part in block.code)
     return code
 
 
 def module(path, *parts):
-    """Write a module with the work and these parts."""
+    """Write a module that consists of `WORK` followed by `parts`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join([WORK, *parts]))
 
 
 def runs_and_overlaps(server):
-    """How often the work has begun, and how often that was while it was running elsewhere."""
+    """Return how many times the workload started, and how many of those runs overlapped an earlier one."""
     counts = [int(count) for count in server.admin.lrange("at once", 0, -1)]
     return len(counts), sum(count > 1 for count in counts)
 
 
 @contextlib.contextmanager
 def running(directory, *words, **options):
-    """Run a module as a program. At the end, kill it and all processes that it started."""
+    """Run a module as a program, and kill its process group on exit."""
     environment = {**os.environ, "PYTHONPATH": str(directory)}
     words = (sys.executable, "-m", *words)
     process = subprocess.Popen(words, cwd=directory, env=environment, start_new_session=True, **options)
@@ -90,24 +91,24 @@ def running(directory, *words, **options):
 
 @contextlib.contextmanager
 def serving(directory, *words):
-    """Run a web server. Its socket listens before it starts, so requests wait until it is ready."""
+    """Run a web server on a socket that is already listening, so that requests wait for the server to start."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url, descriptor = "http://{}:{}".format(*listener.getsockname()), listener.fileno()
         program = running(directory, *(word.format(descriptor) for word in words), pass_fds=[descriptor])
         with program, httpx.Client(base_url=url, timeout=LONG, trust_env=False) as browser:
-            listener.close()  # otherwise requests to a server that has ended would wait, too
+            listener.close()  # otherwise requests would hang after the server exits
             yield browser
 
 
 def told(server, event):
-    """Wait until a process reports this event; return the id of the process."""
+    """Wait until a process reports `event`, and return its process ID."""
     found = server.client(socket_timeout=None).blpop(event, timeout=LONG)
-    assert found, f"no process has said {event!r}"
+    assert found, f"no process reported {event!r}"
     return int(found[1])
 
 
 def kill(server, pid, name):
-    """Kill the process that works, and let its lock expire."""
+    """Kill the process that is running the workload, and make its lock expire soon."""
     os.kill(pid, signal.SIGKILL)
     server.admin.decr("running")
     server.admin.pexpire(name, 200)
@@ -243,7 +244,7 @@ def test_django_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
     assert runs_and_overlaps(server) == (1, 0)
 
 
-# Moves the job into a store that has to save it, and makes it due.
+# Adds the job to a persistent job store, which must serialize it, and schedules it to run immediately.
 HOST = """
 import datetime, os, threading
 from apscheduler.events import EVENT_JOB_EXECUTED
