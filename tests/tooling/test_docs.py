@@ -1,4 +1,4 @@
-"""Every example in the documentation runs against real servers. An example that is not run gives the reason."""
+"""Run every documentation example against real servers. A skipped example must state the reason."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ def test_the_reference_says_which_methods_to_await(texts):
 
 def test_each_entry_of_the_reference_explains_itself(texts):
     assert {"redlock.Mutex", "redlock.Mutex.__enter__", "redlock.AsyncLease.extend"} <= set(texts)
-    assert {name for name, text in texts.items() if not text or re.match(r"The same|\S+ for asyncio\.$", text)} == set()
+    assert {name for name, text in texts.items() if not text or re.match(r"The same|Async version of", text)} == set()
 
 
 def test_the_reference_defines_each_type_that_it_shows(reference):
