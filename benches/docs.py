@@ -1,4 +1,4 @@
-"""`make bench-docs`: writes the results of the last whole run into the README and docs/performance.md."""
+"""`make bench-docs`: write the results of the last full run into the README and docs/performance.md."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ COLORS = "#D55E00", "#E69F00", "#0072B2", "#009E73", "#CC79A7"  # Wong's palette
 INK = ":root{color:#2b2b2b}text{fill:currentColor}@media(prefers-color-scheme:dark){:root{color:#e4e4e4}}"
 
 
-def table(rows: list[Row], libraries: list[str], heading: str = "") -> str:
+def table(rows: list[Row], libraries: list[str]) -> str:
     """Return a Markdown table with a column for each of these libraries."""
-    lines = [[heading, *libraries], ["---", *["--:"] * len(libraries)]]
+    lines = [["", *libraries], ["---", *["--:"] * len(libraries)]]
     lines += [[title, *(cells[name].text if name in cells else "" for name in libraries)] for title, cells, _ in rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def summary(rows: list[Row], heading: str, best: Callable[..., str]) -> str:
+def summary(rows: list[Row], best: Callable[..., str]) -> str:
     """Return a table for the README: this library, redlock-py, and every other library that wins a row."""
     winners = {best(row.cells, key=lambda name, row=row: row.cells[name].value) for row in rows}
     shown = (winners | {OURS, "redlock-py"}) - {f"{OURS} asyncio"}
-    return table(rows, [name for name in libraries_of(rows) if name in shown], heading)
+    return table(rows, [name for name in libraries_of(rows) if name in shown])
 
 
 def libraries_of(rows: list[Row]) -> list[str]:
@@ -42,7 +42,7 @@ def libraries_of(rows: list[Row]) -> list[str]:
 
 
 def plot(rows: list[Row]) -> str:
-    """Return an SVG of the grants by the load. It is narrow, so that a phone can show it."""
+    """Return an SVG plot of throughput against offered load, narrow enough for a phone."""
     figure = Figure(figsize=(4.4, 4.2), layout="constrained")
     axis, loads = figure.subplots(), [row.load for row in rows]
     for name, color in zip(rows[0].cells, COLORS, strict=True):
@@ -80,12 +80,9 @@ def main() -> None:
     # The README shows every scenario in which redlock-py was measured, for each API, and contention on one server.
     latencies = tables["free"] + tables["outage"]
     contention = [row for row in tables["contention"] if "redis-py" in row.cells]
-    summaries = [
-        summary([row for row in latencies if "redlock-py" in row.cells], "Latency", min),
-        summary([row for row in latencies if "pottery" in row.cells], "Latency", min),
-        summary(contention, "Acquisitions (longest wait)", max),
-    ]
-    insert("README.md", "summary", "\n\n".join(summaries))
+    insert("README.md", "lock", summary([row for row in latencies if "redlock-py" in row.cells], min))
+    insert("README.md", "block", summary([row for row in latencies if "pottery" in row.cells], min))
+    insert("README.md", "contention", summary(contention, max))
 
 
 if __name__ == "__main__":
