@@ -1,1 +1,1 @@
-"""The benchmark: `make bench`. `README.md` in this directory describes what is measured and how."""
+"""The benchmarks that `make bench` runs. See `README.md` in this directory for the method."""

@@ -1,6 +1,6 @@
-"""Delays the connections to a server. It is a process of its own, so that it does not slow the benchmark down.
+"""A proxy that adds latency. It runs as a separate process so that it does not slow down the benchmark.
 
-`delay.py PORT SECONDS` prints the port on which it listens, and delays each direction. It ends when its input ends.
+`delay.py PORT SECONDS` prints the port on which it listens, and delays each direction. It exits when stdin closes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starts the processes of a measurement: servers, the network between, and the workers of a library."""
+"""Starts the processes of a measurement: the servers, the latency proxies, and one library's workers."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Deployment(NamedTuple):
     servers: list[Server]
 
     def ask_all(self, *command: object) -> list[Any]:
-        """Have all workers carry out a command at the same time, and return their answers."""
+        """Run a command on all workers concurrently, and return their replies."""
         for worker in self.workers:
             worker.send(*command)
         return [worker.receive() for worker in self.workers]

@@ -17,7 +17,7 @@ class Cell(NamedTuple):
 
 
 class Row(NamedTuple):
-    """What was measured, the result of each library, and the requests a second if they were fixed."""
+    """One scenario: its title, each library's result, and the offered load in requests/s if that was fixed."""
 
     title: str
     cells: dict[str, Cell]
@@ -25,6 +25,6 @@ class Row(NamedTuple):
 
 
 def duration(seconds: float, prefix: str = "") -> Cell:
-    """Return the cell for a time, with two significant digits."""
+    """Return the cell for a duration, with two significant digits."""
     rounded = float(f"{seconds:.2g}")
     return Cell(seconds, f"{prefix}{rounded:g} s" if rounded >= 1 else f"{prefix}{rounded * 1000:g} ms")

@@ -25,14 +25,14 @@ POSTGRES = Library("PostgreSQL", "postgres")
 
 ROUND_TRIP = 0.01  # seconds
 WARM_UP = 1.0  # seconds in which callers connect and queues fill
-TURNS, TURN = 20, 0.06  # how often, and for how many seconds, each library takes a free lock
-WINDOW = 4.0  # seconds in which grants are counted
-RATES = 50, 100, 200, 400  # requests a second; a lock can serve one in each round trip
+TURNS, TURN = 20, 0.06  # how often, and for how many seconds, each library acquires a free lock
+WINDOW = 4.0  # seconds in which acquisitions are counted
+RATES = 50, 100, 200, 400  # requests/s; a lock can serve at most one per round trip
 TIMEOUT = 1  # seconds for which each of these requests waits
 
 
 def free() -> Iterator[Row]:
-    """Measure how long one caller needs to take a free lock and to release it, and to learn that a lock is held."""
+    """Measure how long one caller needs to acquire and release a free lock, and to find out that a lock is held."""
     for servers, round_trip, where in (
         (1, 0, "1 local server"),
         (3, 0, "3 local servers"),
@@ -112,7 +112,7 @@ def contention() -> Iterator[Row]:
 
 
 def load() -> Iterator[Row]:
-    """Count the grants of one lock whose requests arrive from four processes at fixed rates."""
+    """Measure the throughput of one lock whose requests arrive from four processes at fixed rates."""
     processes = 4
     for rate in RATES:
         cells = {}
