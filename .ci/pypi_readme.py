@@ -1,7 +1,7 @@
-"""Prepare the page for PyPI: change README.md and pyproject.toml in place.
+"""Prepare the PyPI project page by rewriting README.md and pyproject.toml in place.
 
-The page says how to install from PyPI, and its links are absolute, since PyPI shows it without the repository. The
-release workflow runs this before the builds. GitHub Actions says which repository and which commit that is.
+The install instructions are changed to use PyPI, and links are made absolute, because PyPI renders the page outside the
+repository. The release workflow runs this script before building, and provides the repository and commit.
 """
 
 import os
@@ -11,16 +11,19 @@ from pathlib import Path
 
 REPOSITORY = f"{os.environ['GITHUB_SERVER_URL']}/{os.environ['GITHUB_REPOSITORY']}"
 COMMIT = os.environ["GITHUB_SHA"]
-# What comes before the target of a link or a picture, and the target, unless it has a scheme or is on the same page.
+# Matches the prefix and target of a link or image, unless the target is absolute or an anchor on the same page.
 LINK = re.compile(r'(\]\(|^\[[^\]]+\]: |\bsrc=")(?!\w+:|#)([^\s")]+)', re.MULTILINE)
 INSTALL = f"""## Install
 
+Uninstall redlock-py first, because both packages provide the `redlock` module.
+
 ```sh
+pip uninstall redlock-py
 pip install redlock-rs
 ```
 
-You need Python 3.10 or later. [Platforms](docs/platforms.md) says what was run on which system. The `make` commands
-on this page run in a copy of the [repository]({REPOSITORY}).
+You need Python 3.10 or later. See [Supported platforms](docs/platforms.md) for what has been tested where. The `make`
+commands on this page require a checkout of the [repository]({REPOSITORY}).
 
 """
 URLS = f"""
@@ -32,7 +35,7 @@ Changelog = "{REPOSITORY}/blob/{COMMIT}/CHANGELOG.md"
 
 
 def absolute(link: re.Match[str]) -> str:
-    """Return the link with the address of its file. A picture needs the file itself, and not a page that shows it."""
+    """Return the link with an absolute URL. Images need the raw file, not the GitHub page that displays it."""
     before, path = link.groups()
     view = "raw" if path.endswith((".svg", ".png")) else "blob"
     return f"{before}{REPOSITORY}/{view}/{COMMIT}/{path}"
@@ -41,6 +44,6 @@ def absolute(link: re.Match[str]) -> str:
 readme, project = Path("README.md"), Path("pyproject.toml")
 page, sections = re.subn(r"(?ms)^## Install\n.*?(?=^## )", INSTALL, readme.read_text(encoding="utf-8"))
 if sections != 1:
-    sys.exit('README.md needs one section "Install".')
+    sys.exit('README.md must have exactly one "Install" section.')
 readme.write_text(LINK.sub(absolute, page), encoding="utf-8")
 project.write_text(project.read_text(encoding="utf-8") + URLS, encoding="utf-8")
