@@ -99,7 +99,7 @@ pub enum TlsError {
         place: String,
     },
     /// A client key is configured without a client certificate.
-    #[error("{place}: a client key requires a client certificate: set ssl_certfile")]
+    #[error("{place}: expected a client certificate to go with this key; set ssl_certfile")]
     KeyWithoutCertificate {
         /// The key file's role and path.
         place: String,

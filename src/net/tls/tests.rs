@@ -380,7 +380,7 @@ fn a_path_that_is_not_there_is_named() {
     for (settings, place) in [
         (TlsSettings { ca_file: path.clone(), ..none() }, "CA file /nowhere.pem: cannot be read"),
         (TlsSettings { cert_file: path.clone(), ..none() }, "client certificate file /nowhere.pem: cannot"),
-        (TlsSettings { key_file: path, ..none() }, "client key file /nowhere.pem: a client key requires"),
+        (TlsSettings { key_file: path, ..none() }, "client key file /nowhere.pem: expected a client"),
     ] {
         let error = failure(&settings);
         assert!(error.starts_with(place), "{error}");
