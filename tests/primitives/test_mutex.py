@@ -98,7 +98,7 @@ def test_a_mutex_that_is_dropped_while_held_expires(caplog):
     masters = MemoryServers()
     dlm = Redlock(masters)
     assert dlm.mutex("r").acquire()
-    assert "dropped" in caplog.text
+    assert "garbage-collected without being released" in caplog.text
     assert dlm.locked("r")
     masters.advance(31)
     assert not dlm.locked("r")
