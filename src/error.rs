@@ -1,7 +1,8 @@
 //! Errors from a single master, and their classification.
 //!
 //! Only text from a server, a proxy or a client library is matched against keywords. This library's own messages have
-//! separate variants, so rewording them cannot change behavior.
+//! separate variants, so rewording them cannot change behavior. The exceptions are the errors that the fencing scripts
+//! return and the reply synthesized for a custom client, which are classified like a server's.
 
 use std::sync::Arc;
 

@@ -18,12 +18,12 @@ class RedlockError(Exception):
 
 
 class CannotObtainLock(RedlockError):
-    """The lock could not be acquired, or the connection list is empty.
+    """The lock could not be acquired, or the manager was given an empty list of servers.
 
     Attributes:
         name: The lock name, as passed by the caller, or ``None`` if the connection list is empty.
         reason: ``"contended"`` (the lock is already held), ``"timeout"`` (the lock was still held when the timeout
-            elapsed) or ``"unavailable"`` (a majority of servers did not respond).
+            elapsed) or ``"unavailable"`` (fewer than a majority of servers responded).
         servers: An ``(address, vote)`` pair for each server, from the last attempt. The vote is ``"granted"``,
             ``"refused"``, ``"not asked"``, ``"no answer"`` or an error message.
         failed: An ``(address, error message)`` pair for each server that could not be used.
@@ -82,7 +82,7 @@ class LockLost(RedlockError):
     Attributes:
         name: The lock name.
         reason: ``"expired"`` (the lease expired or the key is gone), ``"taken over"`` (another client holds the lock),
-            ``"unavailable"`` (a majority did not respond in time to extend the lease), ``"forked"`` (the lease belongs
+            ``"unavailable"`` (too few servers responded in time to extend the lease), ``"forked"`` (the lease belongs
             to the parent process) or ``"released"``.
     """
 

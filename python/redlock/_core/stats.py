@@ -27,7 +27,7 @@ class Stats:
     Attributes:
         acquired: The number of locks and leases acquired.
         contended: The number of calls that failed because the lock was already held.
-        unavailable: The number of calls that failed because a majority of servers did not respond.
+        unavailable: The number of calls that failed because fewer than a majority of servers responded.
         extended: The number of successful extensions and renewals.
         lost: The number of leases that were lost before being released.
         released: The number of leases released in time, plus locks released with ``unlock()``.

@@ -31,7 +31,7 @@ class Mutex(BaseMutex[Lease], Primitive):
             ``True`` if the lock was acquired; ``False`` if it is already held, or other waiters are ahead in the queue.
 
         Raises:
-            QuorumUnavailable: A majority of servers did not respond, or a majority denied access to this client.
+            QuorumUnavailable: Fewer than a majority of servers responded, or a majority denied access to this client.
             LockContended: The mutex's own timeout elapsed.
             LockLost: The lease was lost before this call returned or, when re-entering, the outer lease is lost.
             ValueError: ``timeout`` is negative but not -1, or is combined with ``blocking=False``.
@@ -60,7 +60,7 @@ class Mutex(BaseMutex[Lease], Primitive):
         Queries the servers, unless the lock is held through this object.
 
         Raises:
-            QuorumUnavailable: A majority of servers did not respond.
+            QuorumUnavailable: Fewer than a majority of servers responded.
         """
         if self._slot.occupant:
             return True

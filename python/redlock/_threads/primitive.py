@@ -28,8 +28,8 @@ class Primitive(BasePrimitive[Lease]):
 
         Raises:
             LockContended: The lock was still held when its ``timeout`` elapsed.
-            QuorumUnavailable: A majority of servers did not respond before the timeout, or a majority denied access to
-                this client.
+            QuorumUnavailable: Fewer than a majority of servers responded before the timeout, or a majority denied
+                access to this client.
             FencingUnavailable: ``fencing`` is set, but its scripts cannot run on a majority of servers.
             LockLost: Raised on exit if the lock was lost at any point, unless the body raised an exception.
         """

@@ -396,8 +396,8 @@ def _status(commands: Any) -> None:
 LIST = """
 List held locks, oldest first.
 
-Pass a pattern on a shared database: listing scans every key with SCAN, and reads the start of each
-string whose name matches.
+If the database holds other data, pass a pattern: listing scans every key with SCAN, and reads the
+start of each string whose name matches.
 
 examples:
     redlock list 'orders:*'
@@ -456,7 +456,9 @@ def _doctor(commands: Any) -> None:
         help="name of the test lock; a random suffix is appended (default: redlock-doctor)",
     )
     parser.add_argument("--read-only", action="store_true", help="don't write a test lock or a test key")
-    parser.add_argument("--ignore", action="append", default=[], metavar="CHECK", help="skip CHECK; can be repeated")
+    parser.add_argument(
+        "--ignore", action="append", default=[], metavar="CHECK", help="omit the findings of CHECK; can be repeated"
+    )
     parser.add_argument(
         "--samples", type=_positive, default=50, metavar="N", help="number of round trips to measure (default: 50)"
     )
