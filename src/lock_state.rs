@@ -63,7 +63,7 @@ pub struct Status {
     pub has_withdrawal: bool,
     /// How many times a release has begun. Losing a lease also counts as a release.
     pub releases: usize,
-    /// When the validity ends. `None` until a quorum has granted or extended the lock.
+    /// When the lock stops being valid. `None` until a quorum has granted or extended the lock.
     pub until: Option<Instant>,
     /// When a quorum last confirmed the lock.
     pub confirmed_at: Instant,

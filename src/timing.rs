@@ -42,7 +42,7 @@ pub const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 // ---- Leases ----
 
-/// The minimum advance notice of a loss that a holder gets before the validity ends, so that the holder has time to
+/// The minimum advance notice of a loss that a holder gets before the lease expires, so that the holder has time to
 /// stop. Capped at a third of the TTL.
 pub const MIN_NOTICE: Duration = Duration::from_millis(50);
 
@@ -77,8 +77,8 @@ pub const BACKFILL_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How long a waiter relies on notifications before reading the lock again, because a server may drop a notification.
 pub const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The minimum interval between two kinds of check: for a queue, by a process that keeps acquiring a lock without
-/// waiting, and for expired tickets, by a waiter far behind the head. redis-py's `Lock` polls at the same rate.
+/// The minimum polling interval in two cases: a process that keeps acquiring a lock without waiting checks for a queue,
+/// and a waiter far behind the head checks for expired tickets. redis-py's `Lock` polls at the same rate.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a call waits for a lease before checking whether the blocking key has no expiry. Most waits are shorter,

@@ -122,7 +122,7 @@ class MemoryServer(InMemory):
         return [self.get(name) for name in names]
 
     def pttl(self, name: Encodable) -> int:
-        """Return a key's TTL in milliseconds, -1 if the key has no expiry, or -2 if the key does not exist.
+        """Return a key's TTL in milliseconds, -1 if it has no expiry, or -2 if it does not exist.
 
         Raises:
             RedisError: The server is failing.

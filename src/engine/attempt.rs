@@ -288,8 +288,8 @@ impl AcquireAttempt {
         match vote {
             _ if !self.lock_state.at(index).was_asked() => Delivery::Skip,
             Ok(Grant::Refused) if self.lock_state.has_custom_key => Delivery::Skip,
-            // With several resources, a master that refused one may have granted another, so the release is awaited. So
-            // is a delegate's, to match the calls that redlock-py makes.
+            // With several resources, a master that refused one may have granted another, so the release is awaited. A
+            // delegate's release is also awaited, to match the calls that redlock-py makes.
             Ok(Grant::Refused) if self.lock_state.resources.len() == 1 && !master.is_delegated() => Delivery::Once,
             // A master that replied for some of many resources is busy, not hung.
             Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => Delivery::FireAndForget,

@@ -186,7 +186,7 @@ impl SharedLease {
 
     /// Releases the lease. Returns each master's reply, or `None` if an earlier release has already finished.
     ///
-    /// The lease is marked as lost if replies that arrive within the validity show that no quorum had the lock. A
+    /// The lease is marked as lost if replies that arrive before it expires show that no quorum had the lock. A
     /// timeout alone does not count as a loss.
     pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
         if !self.begin_release(masters.handle().now()) {
@@ -235,7 +235,7 @@ impl SharedLease {
         }
     }
 
-    /// Checks whether a quorum still has the lease, and marks the lease as lost if the replies rule that out. Returns
+    /// Checks whether a quorum still has the lease, and marks it as lost if the replies rule that out. Returns
     /// the result and each master's reply.
     pub async fn check(&self, masters: &Masters) -> (Ownership, Vec<Result<bool, Error>>) {
         let (ownership, answers) = inspect::ownership(masters, &self.lock_state, self.quorum).await;
@@ -297,7 +297,7 @@ impl SharedLease {
     }
 
     /// Calls [`Lease::advance`] to simulate `time` passing without a successful renewal, and marks the lease as lost if
-    /// the time runs out.
+    /// it expires.
     pub fn advance(&self, now: Instant, time: Duration) {
         self.with(|state| {
             state.advance(time);

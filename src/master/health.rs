@@ -2,7 +2,7 @@
 //!
 //! A master that failed to respond is suspect. As long as the other masters form a quorum, calls do not wait for a
 //! suspect, apart from one periodic probe that detects recovery. Without such a quorum, every call waits for all
-//! masters until its deadline. Calls that wait for the same missing reply count as one failure.
+//! masters until its deadline. If several calls time out on the same reply, that counts as one failure.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +45,7 @@ pub enum Level {
     Info = 20,
     /// A master temporarily cannot vote, or something else needs attention.
     Warning = 30,
-    /// A master cannot vote until a configuration changes.
+    /// A master cannot vote until the configuration is fixed.
     Error = 40,
 }
 
@@ -277,15 +277,15 @@ impl Health {
         &self.guards
     }
 
-    /// Returns whether this master responded to the most recent request, as far as is known. If not, the master is
-    /// suspect.
+    /// Returns `false` if this master is suspect, meaning that it is known to have failed to respond to the most recent
+    /// request.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         lock(&self.record).failures == 0
     }
 
-    /// Returns whether to wait for this master even if the others form a quorum: either the master is healthy, or a
-    /// probe is due. Only one caller gets each probe. The others wait for the next one, unless that caller [yields the
+    /// Returns whether to wait for this master even if the others form a quorum: either it is healthy, or a probe is
+    /// due. Only one caller gets each probe. Other callers wait for the next one, unless that caller [yields the
     /// probe](Self::yield_probe).
     pub fn claim_probe(&self, now: Instant, random: &mut impl Rng) -> bool {
         let mut record = lock(&self.record);
@@ -309,13 +309,13 @@ impl Health {
         record.failures > 0 && record.slow
     }
 
-    /// Returns whether this master is hung, or has kept a caller waiting long enough to log a warning.
+    /// Returns whether this master is hung, or has kept a caller waiting long enough to trigger a warning.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.is_hung() || lock(&self.record).is_overdue
     }
 
-    /// Records that a caller warned about this master being unresponsive. Cleared by [`Self::answered`].
+    /// Records that a warning was logged about this unresponsive master. Cleared by [`Self::answered`].
     pub fn record_silence(&self) {
         lock(&self.record).is_overdue = true;
     }
@@ -413,7 +413,7 @@ impl Health {
         }
     }
 
-    /// Returns whether `feature` is available, as far as is known.
+    /// Returns whether `feature` is believed to be available.
     #[must_use]
     pub fn supports(&self, feature: Feature, now: Instant) -> bool {
         lock(&self.record).unsupported_until[feature as usize].is_none_or(|until| now >= until)

@@ -5,14 +5,16 @@
 //! handlers and other threads never see a partial update.
 //!
 //! - Callers that share a mutex wait in the engine like any other callers. If one acquires the lock while the mutex
-//!   still has a lease, that older lease is lost. If only `with` blocks hold the lost lease, the caller becomes their
-//!   *successor*, which is safe because each block ends only its own hold. `release()` and a manual `__exit__`
-//!   cannot identify a hold, so if the lost lease came from `acquire()` or a manual `__enter__`, the caller releases
-//!   the new lock and waits for the lost hold to end.
-//! - Code running on behalf of a lost block never sees a successor's lease: see [`Slot::lease`].
-//! - Ending a hold is a single native step. For a block, that step precedes any Python code in which a signal handler
-//!   could raise. If the holder has not sent the release within 200 ms, the driver does. A block's
-//!   hold also ends when its event loop is closed.
+//!   still has a lease, that older lease must have been lost. What happens next depends on who holds it:
+//!   - If only `with` blocks do, the caller becomes their *successor*. This is safe because each block ends only its
+//!     own hold.
+//!   - If it came from `acquire()` or a manual `__enter__`, the caller releases the new lock and waits for the old hold
+//!     to end, because `release()` and a manual `__exit__` cannot identify a hold.
+//! - A *lost block* is a `with` block whose lease was lost. Code running on its behalf never sees a successor's lease:
+//!   see [`Slot::lease`].
+//! - A hold ends in a single native call. For a `with` block, that call runs before any Python code in which a signal
+//!   handler could raise. If the holder has not sent the release within 200 ms, the driver does. A block's hold also
+//!   ends when its event loop is closed.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -26,7 +28,7 @@ use crate::python::operation::Operation;
 use crate::python::owner::{ContextToken, Record, Runner};
 use crate::runtime::lock;
 
-/// The hold of one `with` block or `acquire()` call on a lease. Created before the lease, so that exception handlers
+/// One `with` block's or `acquire()` call's hold on a lease. Created before the lease, so that exception handlers
 /// can always undo the acquisition.
 #[pyclass(frozen, weakref, module = "redlock._redlock")]
 pub(super) struct Hold {
@@ -104,7 +106,7 @@ impl Hold {
         *lock(&self.state) = Some(state);
     }
 
-    /// Returns the lease object and the lease state, or `None` unless the block is open.
+    /// Returns the lease object and its state while the `with` block is open, and `None` otherwise.
     pub(super) fn held(&self, py: Python<'_>) -> Option<(Py<PyAny>, Py<LeaseState>)> {
         Some((lock(&self.lease).as_ref()?.clone_ref(py), lock(&self.state).as_ref()?.clone_ref(py)))
     }
@@ -154,16 +156,16 @@ impl Occupant {
         self.state.get().with_holds(|holds| !holds.is_empty()) == Some(true)
     }
 
-    /// Returns whether a successor may claim the slot: the lease has ended, and only `with` blocks still hold the
-    /// lease.
+    /// Returns whether a successor may claim the slot: the lease has ended, and only `with` blocks still hold it.
     fn makes_way(&self) -> bool {
         let state = self.state.get();
         let has_only_blocks = || state.with_holds(|holds| holds.iter().all(|id| id.is_block)) != Some(false);
         !self.is_manual && state.end_reason().is_some() && has_only_blocks()
     }
 
-    /// Returns whether the caller may reenter. Both the runner and the context must match, because callers can share a
-    /// thread (as requests do in a web server's thread pool) and tasks can share a context.
+    /// Returns whether the caller may reenter. Both the [`Runner`] (thread, task or greenlet) and the context must
+    /// match, because callers can share a thread, as requests do in a web server's thread pool, and tasks can share a
+    /// context.
     fn is_owned_by_caller(&self, py: Python<'_>) -> PyResult<bool> {
         let Some(context) = &self.context else { return Ok(false) };
         Ok(self.state.get().owner.runner == Runner::current(py)? && context.is_current(py)?)
@@ -177,9 +179,9 @@ impl Slot {
         Self { is_reentrant, occupants: Mutex::default(), id: Arc::default() }
     }
 
-    /// The lease that the caller entered or inherited; `None` if that was a lost block that has exited. Any other
-    /// caller sees the oldest lease with a hold, because a plain thread may be working for a lost block that is still
-    /// open.
+    /// The lease that the caller acquired or inherited, or `None` if its `with` block lost the lock and has exited.
+    /// Any other caller sees the oldest lease with a hold, because a thread that did not inherit the context may be
+    /// working for a lost block that is still open.
     #[getter]
     fn lease(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let occupants = self.held(py);
@@ -239,7 +241,7 @@ impl Slot {
         let state = occupant.state.get();
         if self.is_reentrant && !occupant.is_owned_by_caller(py)? {
             return Err(refusal(
-                "a reentrant mutex held by another thread, task or context; only a with block can exit elsewhere",
+                "a reentrant mutex held by another thread, task or context; release it from the one that acquired it",
             ));
         }
         let remove = |holds: &mut Vec<HoldId>| holds.iter().rposition(|id| !id.is_block).map(|last| holds.remove(last));
@@ -261,7 +263,8 @@ impl Slot {
         Ok(self.own_or_newest(py)?.map(|occupant| occupant.get().lease.clone_ref(py)))
     }
 
-    /// Returns the occupant that the caller acquired, or else the newest, the only one that another caller can release.
+    /// Returns the occupant that the caller acquired. Falls back to the newest, which is the only one that another
+    /// caller can release.
     fn own_or_newest(&self, py: Python<'_>) -> PyResult<Option<Py<Occupant>>> {
         let own = self.find(py, |occupant| occupant.state.get().owner.is_current(py))?;
         Ok(own.or_else(|| self.held(py).pop()))

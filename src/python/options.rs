@@ -77,7 +77,9 @@ impl Options {
                 "owner" => this.owner = owner_label(value)?,
                 "on_lost" if value.is_callable() => this.on_lost = Some(value.clone().unbind()),
                 "on_lost" => return Err(wrong_type(name, "callable", value)),
-                _ => return Err(PyTypeError::new_err(format!("unknown lock option '{name}': expected {NAMES}"))),
+                _ => {
+                    return Err(PyTypeError::new_err(format!("unknown lock option '{name}': expected one of {NAMES}")));
+                }
             }
         }
         if let Some(ttl) = plain_ttl.filter(|_| this.renew && this.ttl >= SUSPICIOUS_TTL) {

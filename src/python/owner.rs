@@ -1,8 +1,9 @@
 //! Records which caller acquired a lease: a thread, task or greenlet, and a `contextvars` context.
 //!
 //! Each context has a [`Record`] of the leases acquired there. A copy of the context, such as a child task's, inherits
-//! the record. The acquiring context drops a lease from the record when the last hold ends. A copy keeps the entry of a
-//! lost block for as long as the mutex exists, so code that outlives the block never sees a later lease.
+//! the record. The acquiring context drops a lease from the record when the last hold ends. If a `with` block loses its
+//! lease, a copy keeps that entry for as long as the mutex exists, so code that outlives the block never sees a later
+//! lease.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};

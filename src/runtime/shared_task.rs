@@ -17,7 +17,7 @@ pub(crate) struct SharedTask {
     wakers: Arc<Wakers>,
 }
 
-/// The waker of each executor that has polled the task since the task was last woken.
+/// The waker of each executor that has polled the task since its last wake-up.
 #[derive(Default)]
 struct Wakers(Mutex<Vec<Waker>>);
 
@@ -33,7 +33,7 @@ impl SharedTask {
         Arc::new(Self { task: Mutex::new(Some(Box::pin(task))), wakers: Arc::default() })
     }
 
-    /// Polls the task. When the task is woken or finishes, every executor that polled the task is woken.
+    /// Polls the task. When it is woken or finishes, every executor that polled it is woken.
     pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
         let mut slot = lock(&self.task);
         let Some(task) = &mut *slot else { return Poll::Ready(()) };

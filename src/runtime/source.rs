@@ -15,7 +15,7 @@ use crate::sync::{Mutex, lock};
 /// The maximum number of bytes per read. Replies to lock commands fit in one read, and longer replies take several.
 const READ_SIZE: usize = 1024;
 
-/// A socket that the host polls, and the tasks to wake when the socket is ready.
+/// A socket that the host polls, and the tasks to wake when it is ready.
 ///
 /// Readiness is cleared *before* each system call, never after. On a shared connection, another host may report new
 /// readiness during the call, and an edge-triggered host reports each change only once.

@@ -14,7 +14,7 @@ pub const SCRIPT: &str = include_str!("queue.lua");
 /// An operation of the queue script on one ticket.
 #[derive(Debug, Clone, Copy)]
 pub enum Action<'a> {
-    /// Adds the ticket, which has waited this long, or keeps the ticket alive. [`standing`] parses the reply.
+    /// Adds the ticket, which has waited this long, or keeps it alive. [`standing`] parses the reply.
     Refresh(Duration),
     /// Removes the ticket.
     Leave,

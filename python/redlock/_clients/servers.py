@@ -143,7 +143,7 @@ class Servers:
         for index in () if servers.world else servers.delegated:
             # Warn about an unsupported setting or a mixed list, where the caller may not expect delegation.
             is_expected = len(servers.delegated) == len(found) and not found[index].is_setting
-            text = "cannot connect natively to %s; using the client's own methods and timeouts instead: %s"
+            text = "cannot connect natively to %s; using the client object and its timeouts instead: %s"
             level = logging.INFO if is_expected else logging.WARNING
             logger.log(level, text, servers.names[index], found[index].reason)
         return servers

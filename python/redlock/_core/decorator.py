@@ -65,7 +65,8 @@ class BaseDecorator(Generic[L]):
                 result = field[1] if rest == f"{{{field[1]}}}" else f"f{rest!r}"
                 remedy = f'"{name_part}", per=lambda {arguments}: {result}'
                 raise ValueError(
-                    f"lock name {name!r:.80} is not a template, so all calls would share one lock; use ({remedy})"
+                    f"lock name {name!r:.80} is not a template, so all calls would share one lock; "
+                    f"pass these arguments instead: ({remedy})"
                 )
 
     def _lock_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> L:

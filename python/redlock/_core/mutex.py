@@ -25,8 +25,8 @@ class BaseMutex(BasePrimitive[L]):
         next caller's lease. After the block exits, the tasks that it started see ``None``.
 
         All other callers see the current lease, with one exception: while a block that lost its lock is still open,
-        they see that block's lease, because a plain thread may be working on its behalf. Pass the lease explicitly to
-        such threads.
+        they see that block's lease, because a thread that did not inherit the context may be working on its behalf.
+        Pass the lease explicitly to such threads.
         """
         lease: L | None = self._slot.lease
         return lease

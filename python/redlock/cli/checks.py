@@ -109,7 +109,7 @@ def _reachable(case: Case) -> Iterator[Finding]:
                 each.name,
                 f"is unavailable: {each.error}",
                 "the server cannot grant locks"
-                + (", so fewer other failures are tolerated" if case.servers[1:] else ""),
+                + (", so fewer additional failures can be tolerated" if case.servers[1:] else ""),
                 "start the server, allow network access to it, or correct the URL and credentials",
             )
 
@@ -155,7 +155,7 @@ def _distinct(case: Case) -> Iterator[Finding]:
 def _machines(case: Case) -> Iterator[Finding]:
     by_host: dict[str, list[str]] = defaultdict(list)
     for each in case.servers:
-        by_host["unix domain sockets" if each.host is None else each.host].append(each.name)
+        by_host["Unix domain sockets" if each.host is None else each.host].append(each.name)
     for host, names in by_host.items():
         if len(names) > 1 and not all(each.by_sentinels for each in case.servers if each.name in names):
             yield Finding(
@@ -360,12 +360,12 @@ def _encryption(case: Case) -> Iterator[Finding]:
                 "tls",
                 "error",
                 each.name,
-                "is used without certificate verification",
+                "is accessed without certificate verification",
                 "an attacker on the network can impersonate the server and obtain the password",
                 "remove ssl_cert_reqs and ssl_check_hostname, and set ssl_ca_certs to your CA file",
             )
         elif each.tls is None and each.is_remote:
-            what = "receives the password unencrypted" if each.login else "is used without TLS or a password"
+            what = "receives the password unencrypted" if each.login else "is accessed without TLS or a password"
             why = (
                 "other machines on the network can read the password"
                 if each.login
@@ -409,7 +409,7 @@ CHECKS = {
     "same-server": Check("no server is listed twice", _distinct, fields=("run_id",)),
     "same-machine": Check("the servers are on different machines", _machines, "url"),
     "role": Check("{each} is a master", _role, fields=("role",)),
-    "failover": Check("no replica can be promoted without its locks", _failover, fields=("connected_slaves",)),
+    "failover": Check("locks cannot be lost in a failover to a replica", _failover, fields=("connected_slaves",)),
     "eviction": Check("locks cannot be evicted", _eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")),
     "persistence": Check("locks survive a restart", _persistence, fields=("aof_enabled",)),
     "clock": Check("{each}'s clock agrees with the local clock", _clocks),

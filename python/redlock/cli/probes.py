@@ -17,7 +17,8 @@ def probes(given: list[str], timeout: float) -> list[Any]:
     """Return one redis-py client per server, configured for diagnostic commands.
 
     Each command returns or raises within ``timeout``. Retries are disabled, because they would take more than ten
-    seconds for a server that is down. So is CLIENT SETINFO, because every denied call would appear in the ACL LOG.
+    seconds for a server that is down. CLIENT SETINFO is disabled too, because every denied call would appear in the
+    ACL LOG.
 
     Args:
         given: the server URLs.

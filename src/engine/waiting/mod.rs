@@ -1,4 +1,4 @@
-//! Decides when a call makes the next attempt, and when the call gives up.
+//! Decides when a call makes its next attempt, and when it gives up.
 //!
 //! A call that finds the lock held lines up for the session's [`waiter`]. The waiter has a [`ticket`] in the queue
 //! shared by all sessions and, near the head, a [`watch`] on the lock. A writer also closes the [`gate`] to readers. A

@@ -39,7 +39,7 @@ pub(super) enum Position {
     Joining,
     /// This many waiters must be served first.
     Queued(u64),
-    /// The queue is unavailable, so the waiter polls the lock and competes with all others.
+    /// The queue is unavailable, so the waiter polls the lock and competes with all other waiters.
     Unqueued,
 }
 
@@ -47,11 +47,11 @@ pub(super) enum Position {
 pub(super) struct Ticket {
     /// `None` while no master hosts a queue for this waiter.
     entry: Option<Arc<Entry>>,
-    /// When the ticket was created. The ticket's age restores the position if the ticket expires or the queue moves to
-    /// another master.
+    /// When the ticket was created. Used to restore its position if it expires or the queue moves to another
+    /// master.
     since: Instant,
     position: Position,
-    /// How long the head may take to notice a free lock. Updated by each refresh.
+    /// How long the waiter at the head of the queue may take to notice a free lock. Updated by each refresh.
     head_start: Duration,
     pace: Pace,
     /// Notified when the wake-up key is deleted or expires. `None` without tracking, and after that notification.
@@ -145,7 +145,7 @@ impl Ticket {
         }
     }
 
-    /// Returns how long the second waiter must leave a free lock to the head.
+    /// Returns how long the second waiter must wait before acquiring a free lock, to let the head go first.
     pub(super) const fn head_start(&self) -> Duration {
         self.head_start
     }
@@ -220,7 +220,7 @@ impl Ticket {
             Position::Queued(before) => self.pace.record_move(before - position, now),
             Position::Joining | Position::Unqueued => self.pace.record_move(1, now),
         }
-        // A polling head needs two polls: one to learn the new position, and one to see that the lock is free.
+        // If the head is polling, it needs one poll to learn its new position and another to see that the lock is free.
         let polls = if head_response_time.is_zero() { 2 * MAX_POLL_DELAY } else { Duration::ZERO };
         self.head_start = polls + head_response_time.max(response_time(masters.round_trip_time()));
 
@@ -238,8 +238,8 @@ impl Ticket {
             _ if self.wake_up.is_some() => expected_wait.saturating_mul(2).max(MIN_RESPONSE_TIME),
             _ => (expected_wait / 2).saturating_sub(now.since(sent_at)).clamp(MIN_POLL_DELAY, MAX_POLL_DELAY),
         };
-        // Only a refresh removes an expired head, so refresh when the head expires. Waiters further back may do so
-        // later.
+        // The head's expired ticket is only removed by a refresh, so refresh when it expires. Waiters further back may
+        // refresh later.
         let head_expiry = (head_ttl + MIN_POLL_DELAY).max(if position > 1 { POLL_INTERVAL } else { Duration::ZERO });
         now.after(delay).min(sent_at.after(head_expiry.min(TICKET_REFRESH_INTERVAL)))
     }
@@ -327,7 +327,7 @@ pub(super) fn keeper<'a>(masters: &'a Masters, request: &Request) -> Option<&'a 
         .then_some(master)
 }
 
-/// Returns whether the call may only queue with client tracking. Without tracking, a queued `lock()` would send many
+/// Returns whether the call needs client tracking to be queued. Without tracking, a queued `lock()` would send many
 /// more commands than redlock-py's.
 const fn needs_tracking(request: &Request) -> bool {
     request.retry.is_counted()
@@ -338,7 +338,7 @@ fn response_time(round_trip: Duration) -> Duration {
     (round_trip * 4).clamp(MIN_RESPONSE_TIME, MAX_RESPONSE_TIME)
 }
 
-/// Returns how many sessions wait for `name` in the queue on this master, or 0 if that is unknown.
+/// Returns how many sessions are waiting for `name` in the queue on this master, or 0 if that is unknown.
 pub(in crate::engine) async fn length(master: &Master, name: &[u8]) -> u64 {
     let key = queue::key_of(name);
     match ask(master, &key, &queue::length(&key)).await {

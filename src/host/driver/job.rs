@@ -43,7 +43,7 @@ pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> B
 pub(super) enum JobKind {
     /// Runs an operation to completion. The receiver delivers a cancellation request.
     Run(Operation, oneshot::Receiver<()>),
-    /// Renews a lease until the lease is released or lost.
+    /// Renews a lease until it is released or lost.
     Renew(Renewal),
     /// Releases a lease at process exit.
     Release(Arc<SharedLease>),

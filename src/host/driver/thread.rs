@@ -1,4 +1,4 @@
-//! The driver thread, and the mailbox that other threads use to start the thread, submit jobs and shut down.
+//! The driver thread, and the mailbox that other threads use to start it, submit jobs and shut it down.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,7 +21,7 @@ use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Condvar, Mutex, lock};
 
 /// The maximum duration of one wait. The clock may jump during a wait, and new leases that are due later are only
-/// picked up when the wait returns. Tests use a much longer value, to prove that every other event wakes the thread.
+/// picked up when it returns. Tests use a much longer value, to prove that every other event wakes the thread.
 const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
 
 /// How soon the thread checks the mailbox again after finding jobs. This saves a busy caller from waking the thread for
@@ -32,8 +32,8 @@ const BUSY_WAIT: Duration = Duration::from_millis(50);
 /// are not released by then are left to expire.
 const EXIT_TIMEOUT_FACTOR: u32 = 5;
 
-/// A wait that overruns by more than this means that the process was suspended or starved of CPU time. The delay is not
-/// counted against the masters.
+/// If a wait overruns by more than this, the process was suspended or starved of CPU time. The delay is not counted
+/// against the masters.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// The maximum time to wait for an exited thread to disappear from `/proc`. Zero under shuttle, whose threads are never
@@ -64,7 +64,7 @@ pub(in crate::host) struct Driver {
 #[derive(Default)]
 struct Mailbox {
     jobs: VecDeque<Job>,
-    /// Wakes the thread from a wait. Set when the thread starts, and cleared when the thread exits.
+    /// Wakes the thread from a wait. Set when the thread starts, and cleared when it exits.
     host_waker: Option<HostWaker>,
     /// The most recently started thread, which may already have exited. Taken by [`Driver::pause`].
     thread: Option<JoinHandle<()>>,
@@ -270,7 +270,8 @@ impl DriverThread {
             }
             let mut mailbox = lock(&driver.mailbox);
             if mailbox.jobs.is_empty() && (mailbox.pauses || self.sessions.is_empty()) {
-                // Drop idle sessions. Restarting the thread just for them would make Python warn about the fork.
+                // Drop idle sessions. Restarting the thread just for them would make Python warn about forking a
+                // multithreaded process.
                 self.sessions.retain(|driven| driven.idle_since.is_none());
                 mailbox.host_waker = None;
                 mailbox.pauses = false;
