@@ -26,7 +26,8 @@ def table(rows: list[Row], libraries: list[str]) -> str:
     """Return a Markdown table with a column for each of these libraries."""
     lines = [["", *libraries], ["---", *["--:"] * len(libraries)]]
     lines += [[title, *(cells[name].text if name in cells else "" for name in libraries)] for title, cells, _ in rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return re.sub(r"(?<=\d) (?=m?s\b)", "\N{NO-BREAK SPACE}", text)
 
 
 def summary(rows: list[Row], best: Callable[..., str]) -> str:
