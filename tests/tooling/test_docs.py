@@ -186,7 +186,8 @@ def test_the_reference_says_which_methods_to_await(texts):
 
 def test_each_entry_of_the_reference_explains_itself(texts):
     assert {"redlock.Mutex", "redlock.Mutex.__enter__", "redlock.AsyncLease.extend"} <= set(texts)
-    assert {name for name, text in texts.items() if not text or re.match(r"The same|Async version of", text)} == set()
+    stub = re.compile(r"The same|Async version of|\S+ for asyncio\.$")
+    assert {name for name, text in texts.items() if not text or stub.match(text)} == set()
 
 
 def test_the_reference_defines_each_type_that_it_shows(reference):
