@@ -100,14 +100,16 @@ class Clients(RuleBasedStateMachine):
     def leave(self, age):
         self.enter(age)
         if (holder := self.pick(age)) and holder.is_inside:
-            remaining = holder.lease.remaining
+            start, remaining = time.monotonic(), holder.lease.remaining
             try:
                 holder.lease.__exit__(None, None, None)
             except LockLost:
                 assert holder.is_forced or remaining < 10, "a healthy block raised"
             else:
                 assert remaining, "a block outlasted its lease in silence"
-                assert not holder.is_overtaken, "another client had the lock, and the block ended in silence"
+                # Replies after the deadline prove nothing, because the key may have expired after the block exited.
+                if time.monotonic() < start + remaining:
+                    assert not holder.is_overtaken, "another client had the lock, and the block ended in silence"
             holder.is_inside, holder.is_released = False, True
 
     @rule(age=AGES, ttl=TTLS)
