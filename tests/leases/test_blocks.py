@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import signal
 import threading
 import time
 from concurrent.futures import Future
@@ -167,9 +166,9 @@ POLLING = {
 def test_on_lost_is_called_although_the_holder_notices_first(servers, source):
     with Program(source, *(server.url for server in servers)) as holder:
         assert holder.hear() == "held"
-        holder.interrupt(signal.SIGSTOP)
+        holder.freeze()
         nothing_left(servers)
-        holder.interrupt(signal.SIGCONT)
+        holder.thaw()
         assert holder.finish() == (0, "1\n", "")
 
 

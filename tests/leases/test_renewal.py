@@ -10,7 +10,6 @@ import contextlib
 import ctypes
 import gc
 import os
-import signal
 import sys
 import sysconfig
 import threading
@@ -458,10 +457,10 @@ def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(s
         *(server.url for server in servers),
     ) as program:
         assert program.hear() == "held"
-        os.kill(program.pid, signal.SIGSTOP)
+        program.freeze()
         time.sleep(1.5)
         program.say()
-        os.kill(program.pid, signal.SIGCONT)
+        program.thaw()
         assert program.hear() == "True 0.0 expired"
         assert [program.hear(), program.hear()] == ["expired"] * 2
         assert program.finish()[0] == 0

@@ -9,7 +9,6 @@ import copy
 import gc
 import itertools
 import random
-import signal
 import sys
 import threading
 import time
@@ -316,7 +315,7 @@ def test_a_dead_waiting_writer_stops_readers_only_briefly(servers):
     with manager(servers).rwlock("r").read:
         with Program(code, *(server.url for server in servers)) as writer:
             wait_until(lambda: all(held(servers, GATE)))
-            writer.interrupt(signal.SIGKILL)
+            writer.kill()
         manager(servers).rwlock("r").read.acquire(timeout=2.5).release()
 
 

@@ -66,7 +66,7 @@ class Program:
             start_new_session=True,  # so that its forked children can be killed with it
         )
         # If the program hangs, the test fails, in `hear` as well as in `finish`.
-        self._killer = threading.Timer(timeout, self._kill)
+        self._killer = threading.Timer(timeout, self.kill)
         self._killer.start()
 
     def __enter__(self) -> Self:
@@ -76,12 +76,8 @@ class Program:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._killer.cancel()
-        self._kill()
+        self.kill()
         self._process.communicate()
-
-    def _kill(self) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
 
     @property
     def pid(self) -> int:
@@ -102,6 +98,24 @@ class Program:
     def interrupt(self, number: signal.Signals = signal.SIGINT) -> None:
         """Send a signal: by default SIGINT, as Ctrl-C does."""
         self._process.send_signal(number)
+
+    def kill(self) -> None:
+        """Send SIGKILL to the program and its children, and wait until the program has exited."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self._process.wait()
+
+    def freeze(self) -> None:
+        """Send SIGSTOP, and wait until every thread has stopped.
+
+        The signal is delivered to one thread. Until that thread is scheduled, the others can still acquire a lock.
+        """
+        os.kill(self.pid, signal.SIGSTOP)
+        os.waitpid(self.pid, os.WUNTRACED)
+
+    def thaw(self) -> None:
+        """Send SIGCONT."""
+        os.kill(self.pid, signal.SIGCONT)
 
     def finish(self) -> tuple[int, str, str]:
         """Wait until the program ends.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -38,13 +36,13 @@ def waiters_ahead(server, count, protocol=3):
     return process
 
 
-def delay_behind(process, how, server, lock):
-    """Queue for ``lock``, send ``how`` to the process ahead, free the lock, and return the seconds until we have it."""
+def delay_behind(stop, server, lock):
+    """Queue for ``lock``, ``stop`` the process ahead, free the lock, and return the seconds until we have it."""
     ahead = server.waiters()
     with ThreadPoolExecutor() as threads:
         waiter = threads.submit(lock.acquire, timeout=PROMPT)
         wait_until(lambda: server.waiters() > ahead)
-        os.kill(process.pid, how)
+        stop()
         start = time.monotonic()
         server.admin.delete("r")
         assert waiter.result()
@@ -62,22 +60,22 @@ def test_dead_waiters_do_not_add_up(interface, masters, dead, lock, protocol):
     locks = {"mutex": dlm.mutex("r"), "permit": dlm.semaphore("r", 2), "write": dlm.rwlock("r").write}
     occupy([server], "r::rlpermit:2")
     with waiters_ahead(server, dead, protocol) as process:
-        assert delay_behind(process, signal.SIGKILL, server, locks[lock]) < 1.5  # 1 s, and room for a busy machine
+        assert delay_behind(process.kill, server, locks[lock]) < 1.5  # 1 s, and room for a busy machine
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize("how", ["kill", "freeze"], ids=["killed", "frozen"])
 def test_one_dead_waiter_is_skipped_within_100_ms(interface, masters, how):
     (server,) = masters(1)
     with waiters_ahead(server, 1) as process:
-        assert delay_behind(process, how, server, interface.redlock([server.url]).mutex("r")) < 0.1
+        assert delay_behind(getattr(process, how), server, interface.redlock([server.url]).mutex("r")) < 0.1
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_frozen_waiters_carry_on_when_they_resume(masters, protocol):
     (server,) = masters(1)
     with waiters_ahead(server, 3, protocol) as process:
-        assert delay_behind(process, signal.SIGSTOP, server, Redlock([server.url]).mutex("r")) < 1.5
-        os.kill(process.pid, signal.SIGCONT)
+        assert delay_behind(process.freeze, server, Redlock([server.url]).mutex("r")) < 1.5
+        process.thaw()
         assert process.finish() == (0, "holds\n" * 3, "")
     nothing_left([server])
 
@@ -89,7 +87,7 @@ def test_a_call_that_gives_up_behind_dead_waiters_does_not_say_that_the_lock_is_
     with waiters_ahead(server, 2) as process, ThreadPoolExecutor() as threads:
         waiter = threads.submit(take, dlm, timeout=0.45)
         wait_until(lambda: server.waiters() > 2)
-        os.kill(process.pid, signal.SIGKILL)
+        process.kill()
         server.admin.delete("r")
         with pytest.raises(LockContended, match="were ahead in the queue"):
             waiter.result()

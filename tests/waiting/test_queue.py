@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -194,8 +192,8 @@ def test_a_killed_waiter_delays_the_others_only_briefly(servers):
     with program(servers) as first, program(servers) as second:
         last = Waiter(servers, "last", order)
         wait_until(lambda: waiting(servers) == 3)
-        os.kill(first.pid, signal.SIGKILL)
-        os.kill(second.pid, signal.SIGKILL)
+        first.kill()
+        second.kill()
         manager(servers).unlock(lock)
         last.join(TICKET + PROMPT)
     assert order == ["last"]
@@ -227,10 +225,10 @@ def test_a_stopped_process_at_the_head_of_the_queue_is_overtaken(servers):
         before = waiting(servers)
         waiters = [Waiter(servers, name, order) for name in range(5)]
         wait_until(lambda: waiting(servers) == before + 5)
-        os.kill(head.pid, signal.SIGSTOP)
+        head.freeze()
         manager(servers).unlock(lock)
         wait_until(lambda: len(order) == 5, 1.5)
-        os.kill(head.pid, signal.SIGCONT)
+        head.thaw()
         assert [head.hear() for _ in range(4)] == ["holds"] * 4
         assert head.finish()[0] == 0
         [waiter.join() for waiter in waiters]
