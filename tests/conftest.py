@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 import pytest
 from _pytest.faulthandler import fault_handler_stderr_fd_key
 
+from redlock._core.registry import Registry
 from redlock._redlock import close_unused, finish
 from support.interface import Interface
 from support.loop import RIG
@@ -140,6 +141,10 @@ def _nothing_shared() -> None:
 def masters(_pool: ServerPool, kind: ServerKind) -> Masters:
     """Lends running servers. A test may do anything to them."""
     finish(1.0)  # otherwise a lock of an earlier test could reach the servers of this test
+    # The traceback of a failed test keeps its leases registered, which would also fail later tests and reruns.
+    registry = Registry.current()
+    for number in registry._renewed.copy():
+        registry.remove(number)
     return lambda count: _pool.take(kind, count)
 
 
