@@ -254,7 +254,7 @@ def test_a_waiter_costs_less_than_the_renewals_of_the_permits(masters):
     alone = cost()
     with ThreadPoolExecutor() as threads:  # the end of the wait does not count, since it untracks each permit once
         waiter = threads.submit(semaphore.acquire, timeout=2.5)
-        assert cost() < 1.5 * alone
+        assert cost() < alone + 2.5  # a renewal costs the waiter at most two commands: CLIENT CACHING and a read
         assert not waiter.result()
     for lease in leases:
         lease.release()
