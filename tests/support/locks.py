@@ -135,5 +135,7 @@ def nothing_left(servers: Iterable[Server], timeout: float = 2.0) -> None:
     try:
         wait_until(lambda: not any(server.keys() for server in everyone), timeout)
     except TimeoutError as error:
-        message = f"left: {[server.keys() for server in everyone]}"
+        # The lock value of a lease names the process that set it. Unlike GET, MGET accepts keys of any type.
+        left = [{key: server.admin.mget(key) for key in server.keys()} for server in everyone]  # noqa: SIM118
+        message = f"left: {left}"
         raise AssertionError(message) from error
