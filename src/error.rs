@@ -87,14 +87,21 @@ pub enum Error {
     /// callers never see this error.
     #[error("the script is not cached")]
     NoScript,
-    /// The master replied with this error. The text is classified by its code and keywords, so use
-    /// [`Error::UnusableReply`] for messages written by this library.
+    /// The master replied, either with an error or with a reply that cannot be used.
     #[error("{0}")]
-    Reply(Arc<str>),
-    /// The master replied, but the reply has the wrong type or does not confirm replication. The message is written by
-    /// this library, so unlike that of [`Error::Reply`], it is never matched against keywords.
+    Reply(ReplyError),
+}
+
+/// What was wrong with a master's reply.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ReplyError {
+    /// The error text from a server, a proxy or a client library, which is classified by its code and keywords.
     #[error("{0}")]
-    UnusableReply(Arc<str>),
+    Server(Arc<str>),
+    /// The reply has the wrong type or does not confirm replication. The message is written by this library, and is
+    /// never matched against keywords.
+    #[error("{0}")]
+    Unusable(Arc<str>),
 }
 
 /// The reason a master's vote temporarily does not count.
@@ -124,12 +131,6 @@ impl Error {
         !matches!(self, Self::NotSent | Self::NotAwaited)
     }
 
-    /// Returns whether the master did reply, either with an error or with an unusable reply.
-    #[must_use]
-    pub const fn is_reply(&self) -> bool {
-        matches!(self, Self::Reply(_) | Self::UnusableReply(_))
-    }
-
     /// Returns whether the master or a proxy replied with a transient error.
     #[must_use]
     pub fn is_transient(&self) -> bool {
@@ -141,19 +142,19 @@ impl Error {
     #[must_use]
     pub fn may_be_executed(&self) -> bool {
         let is_refusal = self.is_denial() || self.has_code_in(&TRANSIENT) || self.has_code_in(&["OOM"]);
-        !is_refusal && !matches!(self, Self::Reply(text) if mentions(text, &PROXY_REFUSALS))
+        !is_refusal && !self.has_server_text(|text| mentions(text, &PROXY_REFUSALS))
     }
 
     fn is_proxy_failure(&self) -> bool {
         // twemproxy replies "unknown" when the server closes the connection.
         let is_failure = |text: &str| text == "ERR unknown" || mentions(text, &PROXY_FAILURES);
-        matches!(self, Self::Reply(text) if is_failure(text)) && !self.has_code_in(&TRANSIENT) && !self.is_denial()
+        self.has_server_text(is_failure) && !self.has_code_in(&TRANSIENT) && !self.is_denial()
     }
 
     /// Returns whether the Redis key holds a non-string value. For example, Redisson stores its locks as hashes.
     #[must_use]
     pub fn is_wrong_type(&self) -> bool {
-        matches!(self, Self::Reply(text) if mentions(text, &["wrongtype"]))
+        self.has_server_text(|text| mentions(text, &["wrongtype"]))
     }
 
     /// Returns whether the server rejected a write because it is a replica.
@@ -174,8 +175,13 @@ impl Error {
         matches!(self, Self::UnsupportedTls(_))
     }
 
+    /// Returns whether this is a server's error reply whose text satisfies `predicate`.
+    fn has_server_text(&self, predicate: impl FnOnce(&str) -> bool) -> bool {
+        matches!(self, Self::Reply(ReplyError::Server(text)) if predicate(text))
+    }
+
     fn has_code_in(&self, codes: &[&str]) -> bool {
-        matches!(self, Self::Reply(text) if text.split(' ').next().is_some_and(|code| codes.contains(&code)))
+        self.has_server_text(|text| text.split(' ').next().is_some_and(|code| codes.contains(&code)))
     }
 
     /// Returns whether the master cannot vote until the server's or this client's configuration changes.
@@ -190,16 +196,16 @@ impl Error {
         Self::Connect(one_line(&error.to_string()).into())
     }
 
-    /// Creates an [`Error::Reply`] from an `error` reported by a server or a client library, shortened to one log line.
+    /// Creates a [`ReplyError::Server`] from the `error` of a server or a client library, shortened to one log line.
     #[must_use]
     pub fn reply(error: &dyn std::fmt::Display) -> Self {
-        Self::Reply(one_line(&error.to_string()).into())
+        Self::Reply(ReplyError::Server(one_line(&error.to_string()).into()))
     }
 
-    /// Creates an [`Error::UnusableReply`] with `message`, shortened to one log line.
+    /// Creates a [`ReplyError::Unusable`] with `message`, shortened to one log line.
     #[must_use]
     pub fn unusable_reply(message: &dyn std::fmt::Display) -> Self {
-        Self::UnusableReply(one_line(&message.to_string()).into())
+        Self::Reply(ReplyError::Unusable(one_line(&message.to_string()).into()))
     }
 }
 
@@ -303,7 +309,7 @@ mod tests {
     fn our_own_messages_are_not_classified_by_their_words() {
         for word in ["timeout", "unavailable", "refused", "WRONGTYPE"] {
             let error = crate::wire::script::unexpected(word, &redis::Value::Nil);
-            assert!(error.is_reply() && error.may_be_executed(), "{error}");
+            assert!(matches!(error, Error::Reply(_)) && error.may_be_executed(), "{error}");
             assert!(!error.is_transient() && !error.is_wrong_type(), "{error}");
         }
     }
@@ -315,7 +321,7 @@ mod tests {
         for text in [old, "READONLY You can't write."] {
             let error = server_error(text);
             assert!(Error::from(error.clone()).is_read_only(), "{text}");
-            assert_eq!(Error::from(error), Error::Reply("READONLY You can't write.".into()));
+            assert_eq!(Error::from(error), Error::Reply(ReplyError::Server("READONLY You can't write.".into())));
         }
     }
 
@@ -325,7 +331,7 @@ mod tests {
         {
             let error = server_error(text);
             assert!(!Error::from(error.clone()).is_read_only(), "{text}");
-            assert_eq!(Error::from(error), Error::Reply(text.into()));
+            assert_eq!(Error::from(error), Error::Reply(ReplyError::Server(text.into())));
         }
     }
 }

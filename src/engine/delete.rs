@@ -95,7 +95,7 @@ pub(super) async fn delete_with_retries(
 pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
     match answer {
         Ok(_) | Err(Error::NotSent | Error::UnsupportedTls(_)) => false,
-        Err(error) if error.is_reply() => !error.is_denial() && !error.is_wrong_type(),
+        Err(error @ Error::Reply(_)) => !error.is_denial() && !error.is_wrong_type(),
         Err(_) => true,
     }
 }

@@ -326,7 +326,7 @@ impl Health {
         let mut record = lock(&self.record);
         record.failures = 0;
         record.is_overdue = false;
-        if record.reported.take_if(|reported| !reported.is_reply()).is_some() {
+        if record.reported.take_if(|reported| !matches!(reported, Error::Reply(_))).is_some() {
             self.event_log.push(Level::Info, format!("Redis at {} recovered", self.name));
         }
     }
@@ -366,9 +366,7 @@ impl Health {
 
     /// Logs `error`, unless an error of the same kind is already recorded.
     fn report(&self, record: &mut Record, error: &Error) {
-        let same = |reported: &Error| {
-            std::mem::discriminant(reported) == std::mem::discriminant(error) || reported.is_reply() && error.is_reply()
-        };
+        let same = |reported: &Error| std::mem::discriminant(reported) == std::mem::discriminant(error);
         if !record.reported.as_ref().is_some_and(same) {
             let level = if matches!(error, Error::Setup(_) | Error::Denied(_)) { Level::Error } else { Level::Warning };
             self.event_log.push(level, format!("{}; it cannot grant locks until it recovers", self.describe(error)));
@@ -506,8 +504,8 @@ mod tests {
         let (health, _, mut random) = health();
         health.failed(&Error::Timeout, at(0), at(0), &mut random);
         health.failed(&Error::Closed, at(0), at(1), &mut random);
-        health.answered_with(&Error::Reply("OOM".into()));
-        let failure = Some(Error::Reply("OOM".into()));
+        health.answered_with(&Error::reply(&"OOM"));
+        let failure = Some(Error::reply(&"OOM"));
         assert_eq!(health.summary(), Summary { failure, errors: 2, timeouts: 1 });
         health.record_vote();
         assert_eq!(health.summary(), Summary { failure: None, errors: 2, timeouts: 1 });
@@ -517,16 +515,16 @@ mod tests {
     fn another_kind_of_failure_is_a_change() {
         let (health, event_log, mut random) = health();
         health.failed(&Error::Timeout, at(0), at(0), &mut random);
-        health.answered_with(&Error::Reply("OOM".into()));
+        health.answered_with(&Error::reply(&"OOM"));
         assert_eq!(event_log.take().len(), 2);
     }
 
     #[test]
     fn only_a_vote_ends_an_error_that_was_answered() {
         let (health, event_log, _) = health();
-        health.answered_with(&Error::Reply("OOM".into()));
+        health.answered_with(&Error::reply(&"OOM"));
         health.answered();
-        health.answered_with(&Error::Reply("OOM".into()));
+        health.answered_with(&Error::reply(&"OOM"));
         assert_eq!(event_log.take().len(), 1);
         health.record_vote();
         assert_eq!(event_log.take(), [(Level::Info, "server", "Redis at a:1/0 recovered".to_owned())]);

@@ -178,6 +178,7 @@ fn fence_of(resource: &[u8], tagged: bool) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ReplyError;
 
     fn answer(line: &[u8]) -> Result<Reply, Error> {
         crate::wire::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(failure_reason)
@@ -218,9 +219,9 @@ mod tests {
             b"*3\r\n:1\r\n:1\r\n$2\r\n-7\r\n",
             b"*3\r\n:1\r\n:1\r\n$20\r\n99999999999999999999\r\n",
         ] {
-            assert!(matches!(answer(line), Err(Error::UnusableReply(_))), "{}", line.escape_ascii());
+            assert!(matches!(answer(line), Err(Error::Reply(ReplyError::Unusable(_)))), "{}", line.escape_ascii());
         }
-        assert!(matches!(answer(b"-OOM command not allowed\r\n"), Err(Error::Reply(_))));
+        assert!(matches!(answer(b"-OOM command not allowed\r\n"), Err(Error::Reply(ReplyError::Server(_)))));
     }
 
     #[test]

@@ -37,6 +37,7 @@ use crate::engine::request::{Cancel, Request, Retry, Role, Target, Vote, is_cont
 use crate::engine::waiting::gate::Gate;
 use crate::engine::waiting::ticket::{Position, keeper};
 use crate::engine::waiting::waiter::{Caller, Turn, TurnKind, Waiter};
+use crate::error::Error;
 use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
 use crate::wire::queue;
 use crate::wire::script::Grant;
@@ -282,7 +283,7 @@ pub(super) fn probe(masters: &Masters, request: &Request) {
     masters.handle().spawn(async move {
         match read::one(&master, &queue::key_of(&name), Tracking::Off, &handle).await {
             Ok(status) if status.exists => contention.record_probe(name, Probe::Waiters),
-            Err(error) if error.is_reply() && !error.is_transient() => contention.record_probe(name, Probe::Refused),
+            Err(error @ Error::Reply(_)) if !error.is_transient() => contention.record_probe(name, Probe::Refused),
             _ => {}
         }
     });
