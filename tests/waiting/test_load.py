@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
-from support.locks import PROMPT, amanager, manager, nothing_left, occupy, take, warm
+from support.locks import PROMPT, amanager, manager, nothing_left, occupy, refusal, take, warm
 from support.programs import run
 from support.servers import wait_until
 
@@ -141,6 +141,22 @@ def test_a_free_lock_is_granted_however_short_the_timeout(servers, through, inte
     occupy(servers, ttl=500)
     take(dlm, timeout=PROMPT).release()  # now it expects other waiters, and joins the queue before it asks
     take(dlm, timeout=timeout).release()
+    nothing_left(servers)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_late_invalidation_does_not_make_a_free_lock_look_held(masters, through, interface, count):
+    servers = masters(count)
+    proxies = [through(server) for server in servers]
+    dlm = interface.manager(proxies, retry_delay=1)
+    occupy(servers)
+    refusal(dlm, timeout=0.3)  # the servers keep tracking the key, and the next call joins the queue first
+    for proxy in proxies:
+        proxy.delay = 0.12
+    for server in servers:
+        server.admin.delete("r")
+    # The invalidation arrives just before the reply to the first read, and the timeout elapses during the second read.
+    take(dlm, timeout=0.18).release()
     nothing_left(servers)
 
 

@@ -48,7 +48,7 @@ impl Availability {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyState {
     Held,
-    /// The master has not replied, or cannot vote at the moment.
+    /// The master has not replied to the latest read, or cannot vote at the moment.
     Unknown,
     Free,
 }
@@ -236,9 +236,16 @@ impl Reader {
     ///
     /// A held lock was either released or renewed, and assuming a release saves a round trip. That guess would be wrong
     /// too often for permits, which are renewed frequently, and for locks with many readers.
+    ///
+    /// A key that was missing is not assumed to be held, because the notification may be for a change that preceded
+    /// the read. A call that times out skips its final attempt if the lock is held, so only a read may establish that.
     fn assume_change(&self, index: usize, name: usize, existed: bool) {
-        let is_released = existed && self.target.is_exclusive();
-        self.update(|states| states[index][name] = if is_released { KeyState::Free } else { KeyState::Held });
+        let state = match (existed, self.target.is_exclusive()) {
+            (true, true) => KeyState::Free,
+            (true, false) => KeyState::Held,
+            (false, _) => KeyState::Unknown,
+        };
+        self.update(|states| states[index][name] = state);
     }
 
     /// Returns how long to sleep before the next poll, given that no key has changed for `idle`.
