@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import platform
 import signal
@@ -71,6 +72,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         is_further_kind = item.get_closest_marker("every_kind") and params["kind"] is not next(iter(binaries()))
         if is_further_kind or "uvloop" in item.name or "rloop" in item.name:
             item.add_marker("slow")
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected tests from garbage collection.
+
+    Scanning them pauses every thread, including the proxies, for long enough to look like a server timeout.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 class Masters(Protocol):
