@@ -231,7 +231,7 @@ def test_a_long_wait_for_a_lock_of_this_process_is_logged_once(servers, caplog, 
         await asyncio.gather(*tasks)
 
     run(main())
-    assert [record.args for record in caplog.records] == [("of a stranger",), ("of a child",)]
+    assert sorted(record.args for record in caplog.records) == [("of a child",), ("of a stranger",)]
 
 
 @pytest.mark.slow
