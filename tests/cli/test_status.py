@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import sys
+import time
 from datetime import datetime
 from types import SimpleNamespace
 
@@ -70,8 +71,10 @@ def test_list_shows_the_locks_and_only_those(servers, dlm, run, decoded):
     with dlm.mutex("done", min_hold=60):
         pass
     semaphore = dlm.semaphore("exports", 2)
-    with semaphore, semaphore, dlm.mutex("\x1b[2J\nname"):
-        lines = [re.split(r"  +", line.strip()) for line in run(*urls(servers), "list")[1].splitlines()]
+    with semaphore, semaphore:
+        time.sleep(0.002)  # locks that were acquired in the same millisecond are listed by name
+        with dlm.mutex("\x1b[2J\nname"):
+            lines = [re.split(r"  +", line.strip()) for line in run(*urls(servers), "list")[1].splitlines()]
         assert lines[0] == ["NAME", "HOLDER", "AGE", "LEFT", "WAITING", "SERVERS"]
         assert [line[1] for line in lines[1:]] == [f"min_hold of {ME}", "2 holders", ME, ME, ME]
         assert [line[0] for line in (*lines[1:3], lines[5])] == ["done", "exports", "\\x1b[2J\\nname"]
