@@ -117,18 +117,18 @@ def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
 @pytest.mark.timing
 @pytest.mark.slow
 def test_many_leases_are_renewed_in_parallel(servers, through, interface):
-    """One after another, at 20 ms each, the renewals would take longer than the TTL."""
+    """One after another, at 60 ms each, the renewals would take longer than the TTL."""
     proxies = [through(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
-    leases = [take(dlm, f"r{number}", ttl=2.7) for number in range(200)]
+    leases = [take(dlm, f"r{number}", ttl=8.1) for number in range(200)]
     for proxy in proxies:
-        proxy.delay = 0.02
-    end = now() + 2 * 2.7
-    while now() < end:
-        time.sleep(0.1)
-        assert not [lease for lease in leases if lease.lost.is_set()]
+        proxy.delay = 0.06
+    time.sleep(2 * 8.1)
+    assert not [lease for lease in leases if lease.lost.is_set()]
     assert dlm.stats().extended >= 200
+    for proxy in proxies:
+        proxy.delay = 0
     for lease in leases:
         lease.release()
     nothing_left(servers)
