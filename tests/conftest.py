@@ -128,6 +128,12 @@ def kind(request: pytest.FixtureRequest) -> ServerKind:
     return chosen
 
 
+@pytest.fixture(params=[pytest.param(False, id="untimed"), pytest.param(True, id="timed", marks=pytest.mark.timing)])
+def timed(request: pytest.FixtureRequest) -> bool:
+    """Whether to assert on durations. The test runs twice: for its outcome alone, and again as a ``timing`` test."""
+    return bool(request.param)
+
+
 @pytest.fixture(scope="session")
 def _rig() -> Iterator[None]:
     yield
