@@ -37,24 +37,24 @@ def adlm(servers):
     return amanager(servers)
 
 
-def _in_time(call):
+def _with_timeout(call):
     return asyncio.wait_for(call, PROMPT)
 
 
 # -- holding and releasing ---------------------------------------------------------------------------------------------
 
 
-def test_acquire_that_is_never_awaited_causes_a_warning():
+def test_unawaited_acquire_warns():
     adlm = AsyncRedlock(["redis://127.0.0.1:1"])
     with pytest.warns(RuntimeWarning, match="never awaited"):
-        forget(adlm.mutex("r").acquire())
+        discard(adlm.mutex("r").acquire())
 
 
 @pytest.mark.parametrize(
     "begin",
-    [asyncio.ensure_future, lambda call: asyncio.get_running_loop().create_task(call), asyncio.gather, _in_time],
+    [asyncio.ensure_future, lambda call: asyncio.get_running_loop().create_task(call), asyncio.gather, _with_timeout],
 )
-def test_acquire_returns_a_coroutine_that_can_run_as_a_task(adlm, servers, loop, begin):
+def test_acquire_can_run_as_task(adlm, servers, loop, begin):
     async def main():
         mutex = adlm.mutex("r")
         assert await begin(mutex.acquire()) in (True, [True])
@@ -65,7 +65,7 @@ def test_acquire_returns_a_coroutine_that_can_run_as_a_task(adlm, servers, loop,
     nothing_left(servers)
 
 
-def test_cancelled_acquire_task_leaves_no_lock(adlm, servers, loop):
+def test_canceled_acquire_leaves_no_lock(adlm, servers, loop):
     async def main():
         held_by_us = await atake(adlm, "r", ttl=TTL_SECONDS, renew=False)
         task = asyncio.get_running_loop().create_task(adlm.mutex("r").acquire())
@@ -80,7 +80,7 @@ def test_cancelled_acquire_task_leaves_no_lock(adlm, servers, loop):
     nothing_left(servers)
 
 
-def test_acquire_that_is_closed_causes_no_warning(adlm, recwarn):
+def test_closed_acquire_does_not_warn(adlm, recwarn):
     call = adlm.mutex("r").acquire()
     call.close()
     del call
@@ -88,7 +88,7 @@ def test_acquire_that_is_closed_causes_no_warning(adlm, recwarn):
     assert [str(warning.message) for warning in recwarn] == []
 
 
-def forget(acquisition):
+def discard(acquisition):
     del acquisition
     gc.collect()
 
@@ -98,38 +98,38 @@ def forget(acquisition):
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    "harm, options",
+    "fault, options",
     [(flush, {}), (occupy, {}), (None, {"renew": False}), (None, {"max_hold": 0.5})],
-    ids=["forgotten", "taken over", "outlived", "max_hold"],
+    ids=["deleted", "taken over", "expired", "max_hold"],
 )
-def test_loss_cancels_the_block_and_is_raised_at_its_end(servers, adlm, loop, harm, options):
-    """The block is cancelled while the lease is still valid, or just when its validity ends."""
-    told = []
+def test_loss_cancels_block_and_raises_on_exit(servers, adlm, loop, fault, options):
+    """The block is canceled no later than when the lease expires."""
+    notified = []
 
     async def main():
         with pytest.raises(LockLost) as caught:
             async with adlm.mutex("r", ttl=SHORT, **options) as lease:
                 deadline = now() + options.get("max_hold", lease.remaining)
-                if harm:
-                    harm(servers)
+                if fault:
+                    fault(servers)
                 try:
                     await asyncio.sleep(60)
                 finally:
-                    told.append(now())
+                    notified.append(now())
         assert caught.value.name == "r"
-        assert caught.value.reason == ("taken over" if harm is occupy else "expired")
+        assert caught.value.reason == ("taken over" if fault is occupy else "expired")
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
         assert lease.lost.is_set()
-        assert told[0] < deadline + 0.2
+        assert notified[0] < deadline + 0.2
         flush(servers)
-        await asyncio.sleep(0.01)  # no cancellation is pending any more
+        await asyncio.sleep(0.01)  # no cancellation is left pending
         return "and on"
 
     assert run(main(), loop) == "and on"
 
 
 @pytest.mark.timing
-def test_block_is_cancelled_before_its_validity_ends_if_the_servers_hang(servers, adlm, loop):
+def test_block_is_canceled_before_expiry_if_servers_hang(servers, adlm, loop):
     async def main():
         await awarm(adlm, servers)
         with pytest.raises(LockLost) as caught:
@@ -150,8 +150,8 @@ def test_block_is_cancelled_before_its_validity_ends_if_the_servers_hang(servers
 
 
 @pytest.mark.timing
-def test_loss_while_the_loop_is_blocked_is_raised_at_the_end_of_the_block(servers, adlm, loop):
-    """The blocked loop cannot report the loss sooner. A block that has ended is not cancelled."""
+def test_loss_with_blocked_loop_raises_on_exit(servers, adlm, loop):
+    """The blocked loop cannot report the loss sooner. A block that has exited is not canceled."""
 
     async def main():
         with pytest.raises(LockLost) as caught:
@@ -168,7 +168,7 @@ def test_loss_while_the_loop_is_blocked_is_raised_at_the_end_of_the_block(server
 
 @pytest.mark.timing
 @counts_cancellations
-def test_another_cancellation_during_a_loss_is_not_swallowed(servers, adlm, loop):
+def test_loss_does_not_swallow_external_cancellation(servers, adlm, loop):
     async def main():
         async def hold():
             async with adlm.mutex("r", ttl=SHORT, renew=False) as lease:
@@ -189,7 +189,7 @@ def test_another_cancellation_during_a_loss_is_not_swallowed(servers, adlm, loop
 
 @pytest.mark.timing
 @counts_cancellations
-def test_loss_leaves_the_cancellation_count_of_the_task_unchanged(servers, adlm, loop):
+def test_loss_preserves_cancellation_count(servers, adlm, loop):
     async def main():
         for ending in ("cancelled", "swallowed", "error"):
             with pytest.raises(ZeroDivisionError if ending == "error" else LockLost):
@@ -211,7 +211,7 @@ def test_loss_leaves_the_cancellation_count_of_the_task_unchanged(servers, adlm,
 
 
 @pytest.mark.parametrize("error", [LockLost, ZeroDivisionError])
-def test_block_is_not_cancelled_if_its_own_extend_raised_the_loss(servers, adlm, loop, error):
+def test_loss_raised_by_extend_does_not_cancel_block(servers, adlm, loop, error):
     async def main():
         with pytest.raises(error) as caught:
             async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
@@ -230,7 +230,7 @@ def test_block_is_not_cancelled_if_its_own_extend_raised_the_loss(servers, adlm,
 
 
 @pytest.mark.timing
-def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(servers, through, loop):
+def test_loss_found_by_timed_out_extend_cancels_block(servers, through, loop):
     proxies = [through(server) for server in servers]
     adlm = amanager(proxies)
 
@@ -244,7 +244,7 @@ def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(serv
                 with pytest.raises(asyncio.TimeoutError):
                     await asyncio.wait_for(lease.extend(), 0.05)
                 await asyncio.sleep(PROMPT)
-                pytest.fail("it was not cancelled")
+                pytest.fail("the block was not canceled")
         assert caught.value.reason == "taken over"
         flush(servers)
 
@@ -252,15 +252,15 @@ def test_block_is_cancelled_if_its_extend_timed_out_before_finding_the_loss(serv
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("is_told_first", [False, True])
-def test_block_is_cancelled_if_the_loss_comes_as_its_extend_is_cancelled(servers, through, loop, is_told_first):
+@pytest.mark.parametrize("is_lost_first", [False, True])
+def test_loss_racing_canceled_extend_cancels_block(servers, through, loop, is_lost_first):
     """The task does not run between the two events."""
     proxies = [through(server) for server in servers]
     adlm = amanager(proxies)
 
     async def main():
-        def strike():
-            for step in (lose, task.cancel) if is_told_first else (task.cancel, lose):
+        def lose_and_cancel():
+            for step in (lose, task.cancel) if is_lost_first else (task.cancel, lose):
                 step()
 
         def lose():
@@ -273,19 +273,19 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_is_cancelled(servers
             async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 for proxy in proxies:
                     proxy.delay = 0.2
-                asyncio.get_running_loop().call_later(0.05, strike)
+                asyncio.get_running_loop().call_later(0.05, lose_and_cancel)
                 with pytest.raises(asyncio.CancelledError):
                     await lease.extend()
                 if hasattr(task, "uncancel"):
                     task.uncancel()  # as an expired timeout does
                 await asyncio.sleep(PROMPT)
-                pytest.fail("it was not cancelled")
+                pytest.fail("the block was not canceled")
         assert caught.value.reason == "expired"
 
     run(main(), loop)
 
 
-def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, adlm, loop):
+def test_loss_racing_successful_extend_cancels_block(servers, adlm, loop):
     """The task does not run between the two events."""
 
     async def main():
@@ -304,7 +304,7 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, ad
             async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 await lease.extend()
                 await asyncio.sleep(PROMPT)
-                pytest.fail("it was not cancelled")
+                pytest.fail("the block was not canceled")
         assert caught.value.reason == "expired"
 
     run(main(), loop)
@@ -312,7 +312,7 @@ def test_block_is_cancelled_if_the_loss_comes_as_its_extend_succeeds(servers, ad
 
 @pytest.mark.parametrize("renew", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-def test_block_of_a_lease_that_is_already_lost_is_cancelled_at_once(servers, adlm, loop, renew, waits):
+def test_entering_lost_lease_raises(servers, adlm, loop, renew, waits):
     async def main():
         lease = await atake(adlm, "r", ttl=TTL_SECONDS, renew=renew)
         occupy(servers)
@@ -322,19 +322,19 @@ def test_block_of_a_lease_that_is_already_lost_is_cancelled_at_once(servers, adl
             async with lease:
                 if waits:
                     await asyncio.sleep(PROMPT)
-                    pytest.fail("it was not cancelled")
+                    pytest.fail("the block was not canceled")
         assert caught.value.reason == "taken over"
-        await asyncio.sleep(0.01)  # no cancellation is pending any more
+        await asyncio.sleep(0.01)  # no cancellation is left pending
         flush(servers)
 
     run(main(), loop)
 
 
-def test_wait_for_the_loss_can_be_cancelled_at_the_moment_it_ends(servers, adlm, loop):
+def test_lost_wait_does_not_swallow_cancellation(servers, adlm, loop):
     """`asyncio.wait_for` of Python 3.10 and 3.11 would return the result instead."""
 
     async def main():
-        for turns in itertools.count():  # of the loop, from the release to the cancellation
+        for turns in itertools.count():  # loop iterations between the release and the cancellation
             lease = await atake(adlm, "r", ttl=TTL_SECONDS, renew=False)
             waiting = asyncio.ensure_future(lease.lost.wait())
             await asyncio.sleep(0.01)
@@ -355,7 +355,7 @@ def test_wait_for_the_loss_can_be_cancelled_at_the_moment_it_ends(servers, adlm,
 
 
 @pytest.mark.timing
-def test_renewal_needs_no_block_and_leaves_no_task(servers, adlm, loop):
+def test_renewal_outside_block_leaks_no_task(servers, adlm, loop):
     async def main():
         lease = await atake(adlm, "r", ttl=SHORT)
         await asyncio.sleep(SHORT * 3)
@@ -369,7 +369,7 @@ def test_renewal_needs_no_block_and_leaves_no_task(servers, adlm, loop):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by_hand(servers, through):
+def test_renewal_continues_if_loop_blocks_during_extend(servers, through):
     proxies = [through(server) for server in servers]
 
     async def main():
@@ -378,7 +378,7 @@ def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by
             for proxy in proxies:
                 proxy.delay = 0.1
             extension = asyncio.create_task(lease.extend())
-            await asyncio.sleep(0.05)  # the servers are asked, and their answers are on their way
+            await asyncio.sleep(0.05)  # the requests are sent, and the replies are in flight
             time.sleep(2 * 2.7)  # noqa: ASYNC251 - as a careless handler does
             await extension
             lease.ensure(0.9 / 4)
@@ -388,14 +388,14 @@ def test_lease_is_renewed_while_the_event_loop_is_blocked_during_an_extension_by
     nothing_left(servers)
 
 
-def test_hundreds_of_tasks_with_renewed_leases_share_a_few_connections(servers, adlm, loop):
+def test_renewed_leases_share_connections(servers, adlm, loop):
     async def main():
         leases = await asyncio.gather(*(atake(adlm, f"r{number}", ttl=60) for number in range(300)))
         for lease in leases:
-            lease._state.advance(20)  # its renewal is due now, and its end is far away
+            lease._state.advance(20)  # renewal is now due, long before expiry
         await asyncio.to_thread(wait_until, lambda: all(lease.remaining > 40 for lease in leases), 15)
 
-        # One for the loop, one for renewals, and one for what finished calls left undone.
+        # One for the loop, one for renewals, and one for background work left by finished calls.
         assert max(len(server.connections()) for server in servers) <= 3
         await asyncio.gather(*(lease.release() for lease in leases))
 
@@ -404,7 +404,7 @@ def test_hundreds_of_tasks_with_renewed_leases_share_a_few_connections(servers, 
 
 
 @pytest.mark.timing
-def test_on_lost_may_be_async_and_sees_the_context_variables_of_acquire(servers, adlm, loop):
+def test_on_lost_runs_in_acquiring_context(servers, adlm, loop):
     request = contextvars.ContextVar("request", default=None)
 
     async def main():
@@ -426,8 +426,8 @@ def test_on_lost_may_be_async_and_sees_the_context_variables_of_acquire(servers,
     run(main(), loop)
 
 
-def test_extend_that_races_with_the_release_leaves_no_key(servers, adlm, loop):
-    """The release comes at any moment of the extension, also if a server has lost the key and gets it again."""
+def test_extend_racing_release_leaves_no_key(servers, adlm, loop):
+    """Release at every point of the extension, including while it restores a key that one server lost."""
 
     async def main():
         await awarm(adlm, servers)
@@ -452,7 +452,7 @@ def test_extend_that_races_with_the_release_leaves_no_key(servers, adlm, loop):
 
 
 @pytest.mark.timing
-def test_release_waits_for_an_extension_whose_caller_was_cancelled(servers, through, loop):
+def test_release_waits_for_canceled_extend(servers, through, loop):
     proxies = [through(server) for server in servers]
     adlm = amanager(proxies)
 
@@ -477,7 +477,7 @@ def test_release_waits_for_an_extension_whose_caller_was_cancelled(servers, thro
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_release_during_an_extension_ends_without_free_descriptors(servers, through):
+def test_release_during_renewal_survives_fd_exhaustion(servers, through):
     """The thread that extends the lease needs a descriptor to wake the loop."""
     proxies = [through(server) for server in servers]
     source = """
@@ -503,7 +503,7 @@ def test_release_during_an_extension_ends_without_free_descriptors(servers, thro
 
     with Program(source, *(proxy.url for proxy in proxies)) as program:
         assert program.hear() == "held"
-        wait_for_an_extension()  # the first one makes new connections
+        wait_for_an_extension()  # the first one opens new connections
         time.sleep(0.3)
         for proxy in proxies:
             proxy.delay = 0.4
@@ -515,9 +515,9 @@ def test_release_during_an_extension_ends_without_free_descriptors(servers, thro
 # -- cancellation ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("scene", ["new", "connected"])
+@pytest.mark.parametrize("state", ["new", "connected"])
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
-def test_task_cancelled_at_any_suspension_point_leaves_no_lock(masters, loop, scene, after):
+def test_cancellation_at_any_await_leaves_no_lock(masters, loop, state, after):
     """The task acquires, extends, holds and releases a lease."""
     servers = masters(3)
 
@@ -535,7 +535,7 @@ def test_task_cancelled_at_any_suspension_point_leaves_no_lock(masters, loop, sc
 
     async def reaches(turns, turn):
         adlm = amanager(servers)
-        if scene == "connected":
+        if state == "connected":
             await awarm(adlm, servers)
         reached = await turns.cancel_at(turn, hold(adlm), after=after)
         await free(servers)
@@ -557,7 +557,7 @@ def test_task_cancelled_at_any_suspension_point_leaves_no_lock(masters, loop, sc
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio itself hangs if a child exits its parent's task")
-def test_forked_child_does_not_hold_its_parents_lease(masters):
+def test_forked_child_does_not_inherit_lease(masters):
     servers = masters(3)
     source = """
     import asyncio
@@ -588,7 +588,7 @@ def test_forked_child_does_not_hold_its_parents_lease(masters):
     wait_until(lambda: not any(server.connections() for server in servers))
 
 
-# -- tasks that are cancelled again and again --------------------------------------------------------------------------
+# -- repeated cancellation ---------------------------------------------------------------------------------------------
 
 
 def run_and_close(main):
@@ -601,17 +601,17 @@ def run_and_close(main):
 
 @pytest.mark.timing
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from tasks of a closed loop
-@pytest.mark.parametrize("ends", [asyncio.run, run_and_close], ids=["tasks are cancelled", "tasks are abandoned"])
-@pytest.mark.parametrize("by_hand", [True, False], ids=["extended by hand", "kept"])
-def test_task_cancelled_again_and_again_during_an_extension_leaves_no_lock(servers, through, by_hand, ends):
+@pytest.mark.parametrize("ends", [asyncio.run, run_and_close], ids=["tasks are canceled", "tasks are abandoned"])
+@pytest.mark.parametrize("explicit", [True, False], ids=["extended", "renewed"])
+def test_repeated_cancellation_during_extend_leaves_no_lock(servers, through, explicit, ends):
     proxies = [through(server) for server in servers]
 
     async def hold(adlm, entered):
-        async with adlm.mutex("r", ttl=TTL_SECONDS if by_hand else 3, renew=not by_hand) as lease:
+        async with adlm.mutex("r", ttl=TTL_SECONDS if explicit else 3, renew=not explicit) as lease:
             entered.set()
             for proxy in proxies:
                 proxy.delay = 0.15
-            if by_hand:
+            if explicit:
                 await lease.extend()
             await asyncio.sleep(60)
 
@@ -621,7 +621,7 @@ def test_task_cancelled_again_and_again_during_an_extension_leaves_no_lock(serve
         entered = asyncio.Event()
         task = asyncio.create_task(hold(adlm, entered))
         await entered.wait()
-        await asyncio.sleep(0.1 if by_hand else 1.1)  # an extension is in progress now
+        await asyncio.sleep(0.1 if explicit else 1.1)  # an extension is in progress now
         for _ in range(3):  # the block, its release, and the wait for the release
             task.cancel()
             await asyncio.sleep(0.02)

@@ -18,10 +18,10 @@ from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, held, manager, not
 from support.programs import Program, run
 from support.servers import wait_until
 
-# -- the beginning and the end -----------------------------------------------------------------------------------------
+# -- entering and exiting ----------------------------------------------------------------------------------------------
 
 
-def test_released_lease_starts_no_second_block(interface, servers):
+def test_entering_released_lease_raises(interface, servers):
     lease = take(interface.manager(servers), "r", ttl=TTL_SECONDS, renew=False)
     with lease:
         pass
@@ -31,23 +31,23 @@ def test_released_lease_starts_no_second_block(interface, servers):
 
 
 @pytest.mark.timing
-def test_expired_lease_starts_no_block(interface, servers):
+def test_entering_expired_lease_raises(interface, servers):
     lease = take(interface.manager(servers), "r", ttl=0.3, renew=False)
     time.sleep(0.3)
     with pytest.raises(LockLost, match=r"ttl 0\.3 s"), lease:
         pytest.fail("the block ran")
 
 
-def test_lease_has_one_block_at_a_time(interface, servers):
+def test_entering_lease_twice_raises(interface, servers):
     with interface.manager(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(RuntimeError, match="already in a with block"), lease:
-            pytest.fail("its end would release the lock of the outer block")
+            pytest.fail("exiting would release the lock of the outer block")
         assert lease.remaining
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
-def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(servers, is_async):
+def test_expiry_error_reports_ttl_and_block_duration(servers, is_async):
     """Only a real statement knows when its block began, so this does not use `interface`."""
 
     def block():
@@ -56,14 +56,14 @@ def test_block_that_outlasts_its_ttl_raises_and_names_the_unit(servers, is_async
 
     async def async_block():
         async with amanager(servers).mutex("r", ttl=0.29, renew=False):
-            time.sleep(0.5)  # noqa: ASYNC251 - otherwise the block is cancelled sooner
+            time.sleep(0.5)  # noqa: ASYNC251 - otherwise the block is canceled sooner
 
     with pytest.raises(LockLost, match=r"ttl 0\.29 s") as caught:
         asyncio.run(async_block()) if is_async else block()
     assert 0.5 <= float(re.search(r"the block ran for ([\d.]+) s", str(caught.value))[1]) < PROMPT
 
 
-def test_block_whose_lease_is_released_in_it_raises(interface, servers):
+def test_release_inside_block_raises_on_exit(interface, servers):
     with (
         pytest.raises(LockLost) as caught,
         interface.manager(servers).mutex("r", ttl=TTL_SECONDS, renew=False) as lease,
@@ -73,19 +73,19 @@ def test_block_whose_lease_is_released_in_it_raises(interface, servers):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_loss_that_only_the_release_sees_is_reported_everywhere(interface, masters, count, caplog):
-    servers, told = masters(count), []
+def test_loss_detected_on_release_is_reported(interface, masters, count, caplog):
+    servers, notified = masters(count), []
     dlm, other = interface.manager(servers), manager(servers)
-    with pytest.raises(LockLost), dlm.mutex("r", ttl=30, on_lost=told.append) as lease:
+    with pytest.raises(LockLost), dlm.mutex("r", ttl=30, on_lost=notified.append) as lease:
         wait_until(lambda: all(held(servers)))
         assert other.force_release("r")
         assert other.lock("r", TTL)
-    assert (len(told), lease.lost.is_set()) == (1, True)
+    assert (len(notified), lease.lost.is_set()) == (1, True)
     assert (dlm.stats().lost, dlm.stats().released) == (1, 0)
     assert caplog.text.count("is lost") == 1
 
 
-def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(interface, servers):
+def test_force_release_in_same_process_raises_on_exit(interface, servers):
     servers[2].kill()  # its pending repair keeps one state for both releases
     dlm = interface.manager(servers)
     with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
@@ -94,7 +94,7 @@ def test_release_by_key_in_the_same_process_is_not_taken_for_that_of_the_block(i
 
 
 @pytest.mark.timing
-def test_release_waits_for_the_server_that_decides_whether_the_lock_was_lost(interface, servers, through):
+def test_release_waits_for_deciding_reply(interface, servers, through):
     slow = through(servers[2])
     with pytest.raises(LockLost), interface.manager([*servers[:2], slow]).mutex("r", ttl=TTL_SECONDS, renew=False):
         wait_until(lambda: all(held(servers)))
@@ -102,7 +102,7 @@ def test_release_waits_for_the_server_that_decides_whether_the_lock_was_lost(int
         slow.delay = 0.1
 
 
-def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
+def test_nil_from_unlock_script_does_not_lose_lease(servers):
     dlm = manager(servers)
     dlm.unlock_script = 'if redis.call("get", KEYS[1]) == ARGV[1] then redis.call("del", KEYS[1]) end'
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
@@ -110,11 +110,11 @@ def test_unlock_script_that_returns_nothing_shows_no_loss(servers):
     assert not lease.lost
 
 
-# -- a loss is one event -----------------------------------------------------------------------------------------------
+# -- reporting a loss --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timing
-def test_lost_is_true_only_after_a_loss(interface, servers):
+def test_lost_is_truthy_only_after_loss(interface, servers):
     dlm = interface.manager(servers)
     healthy, expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False), take(dlm, "s", ttl=0.3, renew=False)
     time.sleep(0.3)
@@ -124,7 +124,7 @@ def test_lost_is_true_only_after_a_loss(interface, servers):
 
 
 @pytest.mark.timing
-def test_stats_count_a_lease_that_has_expired_unseen(interface, servers):
+def test_stats_count_unnoticed_expiry(interface, servers):
     dlm = interface.manager(servers)
     lease = take(dlm, "r", ttl=0.3, renew=False)
     time.sleep(0.3)
@@ -137,33 +137,33 @@ def test_stats_count_a_lease_that_has_expired_unseen(interface, servers):
 POLLING = {
     "threads": """
         from redlock import LockLost
-        told = []
+        notified = []
         try:
-            with Redlock(sys.argv[1:]).mutex("r", ttl=0.9, on_lost=told.append) as lease:
+            with Redlock(sys.argv[1:]).mutex("r", ttl=0.9, on_lost=notified.append) as lease:
                 say("held")
                 while not lease.lost.is_set():
                     pass
         except LockLost:
-            say(len(told))
+            say(len(notified))
     """,
     "asyncio": """
         import asyncio
         from redlock import AsyncRedlock, LockLost
-        async def main(told):
+        async def main(notified):
             try:
-                async with AsyncRedlock(sys.argv[1:]).mutex("r", ttl=0.9, on_lost=told.append) as lease:
+                async with AsyncRedlock(sys.argv[1:]).mutex("r", ttl=0.9, on_lost=notified.append) as lease:
                     say("held")
                     while not lease.lost.is_set():
                         pass
             except LockLost:
-                say(len(told))
+                say(len(notified))
         asyncio.run(main([]))
     """,
 }
 
 
 @pytest.mark.parametrize("source", POLLING.values(), ids=POLLING)
-def test_on_lost_is_called_although_the_holder_notices_first(servers, source):
+def test_on_lost_is_called_if_holder_detects_loss_first(servers, source):
     with Program(source, *(server.url for server in servers)) as holder:
         assert holder.hear() == "held"
         holder.freeze()
@@ -172,15 +172,15 @@ def test_on_lost_is_called_although_the_holder_notices_first(servers, source):
         assert holder.finish() == (0, "1\n", "")
 
 
-def test_on_lost_is_called_for_each_loss_in_memory():
-    masters, told = MemoryServers(), []
+def test_on_lost_is_called_for_each_in_memory_loss():
+    masters, notified = MemoryServers(), []
     for count in range(1, 21):
-        with pytest.raises(LockLost), Redlock(masters).mutex("r", ttl=TTL_SECONDS, on_lost=told.append):
+        with pytest.raises(LockLost), Redlock(masters).mutex("r", ttl=TTL_SECONDS, on_lost=notified.append):
             masters.lose("r")
-        assert len(told) == count
+        assert len(notified) == count
 
 
-def test_managers_share_one_thread_for_events(servers):
+def test_managers_share_event_thread(servers):
     before = threading.active_count()
     for _ in range(100):
         with manager(servers).mutex("r", ttl=TTL_SECONDS):
@@ -193,7 +193,7 @@ def test_managers_share_one_thread_for_events(servers):
     "acquire", ["take(Redlock(urls), ttl=0.5, renew=False)", "asyncio.run(atake(Async(urls), ttl=0.5, renew=False))"]
 )
 @pytest.mark.slow
-def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(masters, acquire):
+def test_acquire_retries_if_lock_expires_during_stall(masters, acquire):
     (server,) = masters(1)
     source = f"""
         import asyncio, ctypes, redis
@@ -214,7 +214,7 @@ def test_call_waits_on_if_its_grant_expires_before_it_gets_the_interpreter(maste
     assert run(source, server.url) == "True\n"
 
 
-# -- true results that are no grant ------------------------------------------------------------------------------------
+# -- truthy results that are not grants --------------------------------------------------------------------------------
 
 
 def generator():
@@ -238,18 +238,18 @@ async def coroutine():
         "unix:///a.sock unix:///b.sock",
     ],
 )
-def test_several_servers_in_one_url_are_refused(make, url):
+def test_multiple_servers_in_one_url_are_rejected(make, url):
     with pytest.raises(Warning, match="one item per server") as caught:
         make([url])
     assert "secret" not in str(caught.value)
 
 
-def test_several_hosts_in_one_dict_are_refused():
+def test_multiple_hosts_in_one_dict_are_rejected():
     with pytest.raises(Warning, match="expected a hostname or IP address"):
         Redlock([{"host": "a,b"}])
 
 
-def test_clients_that_send_later_are_refused(servers):
+def test_deferred_clients_are_rejected(servers):
     for client in (valkey.asyncio.Valkey(), servers[0].admin.pipeline()):
         with pytest.raises(Warning, match="cannot use"):
             Redlock([client])
@@ -258,7 +258,7 @@ def test_clients_that_send_later_are_refused(servers):
 
 
 @pytest.mark.parametrize("reply", [coroutine, generator, Future, ConnectionError, lambda: b"QUEUED"])
-def test_reply_that_is_only_true_is_no_grant(servers, reply):
+def test_truthy_non_reply_is_rejected(servers, reply):
     class Client:
         def set(self, *args, **options):
             return reply()
@@ -273,7 +273,7 @@ def test_reply_that_is_only_true_is_no_grant(servers, reply):
             dlm.lock("r", TTL)
 
 
-def test_acquisition_that_is_not_awaited_is_not_true(servers):
+def test_bool_of_unawaited_acquire_raises(servers):
     with pytest.raises(TypeError, match="await"):
         bool(amanager(servers).mutex("r").acquire())
 
@@ -281,7 +281,7 @@ def test_acquisition_that_is_not_awaited_is_not_true(servers):
 # -- units -------------------------------------------------------------------------------------------------------------
 
 
-def test_each_duration_may_be_a_timedelta(interface, servers):
+def test_durations_accept_timedelta(interface, servers):
     dlm, second = interface.manager(servers), timedelta(seconds=1)
     lease = take(dlm, "r", ttl=20 * second, timeout=second, max_hold=60 * second)
     assert 15 < lease.remaining < 20
@@ -300,7 +300,7 @@ def test_each_duration_may_be_a_timedelta(interface, servers):
         take(dlm, "t", ttl=second, renew=False, timeout=-second)
 
 
-def test_settings_and_waits_take_a_timedelta():
+def test_settings_and_waits_accept_timedelta():
     masters, second = MemoryServers(), timedelta(seconds=1)
     lease = take(Redlock(masters, retry_delay=second, restart_guard=second), "r", ttl=60 * second, renew=False)
     assert not lease.lost.wait(second / 100)

@@ -14,16 +14,16 @@ from support.locks import amanager, manager, nothing_left
 
 
 @pytest.mark.parametrize("make", [manager, amanager])
-def test_decorated_function_holds_a_lease_while_it_runs(servers, make):
+def test_decorator_holds_lock_during_call(servers, make):
     def job(value, *, more=0):
-        """Its own text."""
+        """Sync docstring."""
         assert manager(servers).locked("r")
         with ThreadPoolExecutor() as pool, pytest.raises(LockContended):
             pool.submit(call, value).result()
         return value + more
 
     async def async_job(value, *, more=0):
-        """Its other text."""
+        """Async docstring."""
         return job(value, more=more)
 
     def call(*args, **kwargs):
@@ -38,12 +38,12 @@ def test_decorated_function_holds_a_lease_while_it_runs(servers, make):
         nothing_left(servers)
 
 
-def test_async_decorator_rejects_a_plain_function(servers):
+def test_async_decorator_rejects_sync_function(servers):
     with pytest.raises(TypeError, match="use Redlock instead of AsyncRedlock"):
         amanager(servers).mutex("r")(lambda: None)
 
 
-def test_async_decorator_accepts_decorated_functions_and_callable_objects(servers):
+def test_async_decorator_accepts_wrappers_and_callables(servers):
     adlm = amanager(servers)
 
     async def job():
@@ -80,7 +80,7 @@ def test_decorator_rejects_generators_and_async_functions(servers):
                 manager(servers).mutex("r")(each)
 
 
-def test_decorator_rejects_a_function_that_returns_a_coroutine(servers):
+def test_decorator_rejects_returned_coroutine(servers):
     dlm = manager(servers)
 
     async def coroutine():
@@ -121,7 +121,7 @@ DEFERRED = {
 
 
 @pytest.mark.parametrize("function", DEFERRED.values(), ids=DEFERRED)
-def test_decorator_refuses_a_result_that_runs_after_the_release(servers, function):
+def test_decorator_rejects_lazy_result(servers, function):
     @manager(servers).mutex("r")
     def hidden():
         return function()

@@ -35,14 +35,14 @@ def flavor(request):
     return request.param
 
 
-@pytest.fixture(params=["native", "own methods", "memory"])
+@pytest.fixture(params=["native", "custom client", "memory"])
 def setting(request, flavor, servers):
-    """A manager of each kind, and a function that says how many seconds a majority still keeps "r"."""
+    """A manager of each kind, and a function that returns the TTL of "r" on a majority, in seconds."""
     loop = LoopThread()
     places, readers = [server.url for server in servers], [server.admin for server in servers]
     if request.param == "memory":
         places = readers = MemoryServers()
-    elif request.param == "own methods":
+    elif request.param == "custom client":
         places = [(Own if flavor is Redlock else AsyncOwn).from_url(url) for url in places]
     yield Blocking(flavor(places), loop.run), lambda: sorted(reader.pttl("r") for reader in readers)[1] / 1000
     for client in places:
@@ -55,7 +55,7 @@ def setting(request, flavor, servers):
 
 
 @pytest.mark.every_kind
-def test_extend_sets_the_time_that_is_left(servers, dlm):
+def test_extend_sets_remaining_time(servers, dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         before = lease.remaining
         lease.extend(2 * TTL_SECONDS)
@@ -68,7 +68,7 @@ def test_extend_sets_the_time_that_is_left(servers, dlm):
         wait_until(lambda: all(TTL / 2 < server.admin.pttl("r") <= TTL for server in servers))
 
 
-def test_extend_raises_lock_lost_when_the_key_was_deleted(servers, dlm):
+def test_extend_after_key_deletion_raises(servers, dlm):
     with pytest.raises(LockLost) as at_the_end, dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         flush(servers)
         with pytest.raises(LockLost, match="'r' is not held") as caught:
@@ -82,7 +82,7 @@ def test_extend_raises_lock_lost_when_the_key_was_deleted(servers, dlm):
     nothing_left(servers)
 
 
-def test_extend_raises_lock_lost_when_another_client_has_the_lock(servers, dlm):
+def test_extend_after_takeover_raises(servers, dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     occupy(servers)
     with pytest.raises(LockLost) as caught:
@@ -96,7 +96,7 @@ def test_extend_raises_lock_lost_when_another_client_has_the_lock(servers, dlm):
 
 
 @pytest.mark.parametrize("known", [False, True])
-def test_takeover_of_two_servers_is_detected_while_the_third_is_down(servers, dlm, known):
+def test_takeover_is_detected_with_one_server_down(servers, dlm, known):
     lease = take(dlm, "r", ttl=TTL_SECONDS)
     wait_until(lambda: held(servers) == [lease.key] * 3)
     servers[0].kill()
@@ -110,8 +110,8 @@ def test_takeover_of_two_servers_is_detected_while_the_third_is_down(servers, dl
         lease.release()
 
 
-def test_lease_on_several_names_is_lost_if_one_of_them_is(servers, dlm):
-    """The answers about the other names do not matter. Here, the user has no permission for them."""
+def test_losing_one_name_loses_lease(servers, dlm):
+    """The replies for the other names do not matter. Here, the user has no permission for them."""
     lease = take(dlm, ["a", "b"], ttl=TTL_SECONDS, renew=False)
     wait_until(lambda: held(servers, "a") == held(servers, "b") == [lease.key] * 3)
     for server in servers:
@@ -123,13 +123,13 @@ def test_lease_on_several_names_is_lost_if_one_of_them_is(servers, dlm):
 
 
 def deadline(lease):
-    """Return two close moments between which the validity of a lease ends."""
+    """Return a lower and an upper bound on the expiry time of a lease."""
     before, remaining, after = now(), lease.remaining, now()
     return before + remaining, after + remaining
 
 
 @pytest.mark.slow
-def test_failed_extension_leaves_the_lease_unchanged(servers, dlm):
+def test_failed_extend_leaves_lease_unchanged(servers, dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
         for server in servers[1:]:
@@ -156,7 +156,7 @@ def test_failed_extension_leaves_the_lease_unchanged(servers, dlm):
         assert deadline(lease)[0] > latest
 
 
-def test_extension_fails_without_a_loss_when_most_servers_are_down(servers, dlm):
+def test_extend_without_majority_does_not_lose_lease(servers, dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     for server in servers[1:]:
         server.kill()
@@ -166,7 +166,7 @@ def test_extension_fails_without_a_loss_when_most_servers_are_down(servers, dlm)
     assert lease.remaining > TTL_SECONDS / 2
 
 
-def extend_in_vain(servers, lease, ttl):
+def extend_during_outage(servers, lease, ttl):
     """Extend while most servers are frozen. They execute the command when they resume."""
     wait_until(lambda: held(servers) == [lease.key] * 3)
     for server in servers[1:]:
@@ -177,16 +177,16 @@ def extend_in_vain(servers, lease, ttl):
 
 
 @pytest.mark.slow
-def test_failed_extension_with_a_shorter_ttl_leaves_the_deadline(servers, dlm):
+def test_failed_extend_does_not_shorten_lock(servers, dlm):
     with dlm.mutex("r", ttl=6 * TTL_SECONDS, renew=False) as lease:
-        extend_in_vain(servers, lease, 3)
+        extend_during_outage(servers, lease, 3)
         for server in servers[1:]:
             server.thaw()
         assert min(server.admin.pttl("r") for server in servers) >= 1000 * lease.remaining > TTL
 
 
 @pytest.mark.timing
-def test_expired_lease_cannot_be_extended(servers, dlm):
+def test_extend_after_expiry_raises(servers, dlm):
     lease = take(dlm, "r", ttl=SHORT, renew=False)
     wait_until(lease.lost.is_set)
     with pytest.raises(LockLost) as caught:
@@ -196,8 +196,8 @@ def test_expired_lease_cannot_be_extended(servers, dlm):
 
 
 @pytest.mark.timing
-def test_extension_fails_if_the_answers_arrive_after_the_deadline(servers, through, interface):
-    """The extension reaches the servers in time, but their answers arrive after the old deadline."""
+def test_extend_fails_if_replies_arrive_after_expiry(servers, through, interface):
+    """The extension reaches the servers in time, but their replies arrive after the old deadline."""
     proxies = [through(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
@@ -211,7 +211,7 @@ def test_extension_fails_if_the_answers_arrive_after_the_deadline(servers, throu
 
 
 @pytest.mark.parametrize("ttl, error", [(0, ValueError), (-1, ValueError), (2, ValueError), ("9", TypeError)])
-def test_extend_rejects_a_ttl_that_would_delete_the_key(servers, dlm, ttl, error):
+def test_extend_rejects_invalid_ttl(servers, dlm, ttl, error):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
         with pytest.raises(error):
@@ -222,7 +222,7 @@ def test_extend_rejects_a_ttl_that_would_delete_the_key(servers, dlm, ttl, error
 
 
 @pytest.mark.timing
-def test_a_plain_lock_is_extended_by_any_manager(servers, interface, dlm):
+def test_any_manager_can_extend_plain_lock(servers, interface, dlm):
     lock = dlm.lock("r", 500)
     other = interface.manager(servers)
     longer = other.extend(pickle.loads(pickle.dumps(lock)), TTL)
@@ -237,11 +237,11 @@ def test_a_plain_lock_is_extended_by_any_manager(servers, interface, dlm):
         other.extend(False, TTL)
 
 
-# -- an extension never shortens a lock, and keeps to max_hold ---------------------------------------------------------
+# -- an extension never shortens a lock, and respects max_hold ---------------------------------------------------------
 
 
 @pytest.mark.every_kind
-def test_shorter_ttl_does_not_shorten_a_lock(setting):
+def test_extend_never_shortens_lock(setting):
     dlm, kept = setting
     with dlm.mutex("r", ttl=LONG, renew=False) as lease:
         lease.extend(TTL_SECONDS)
@@ -251,7 +251,7 @@ def test_shorter_ttl_does_not_shorten_a_lock(setting):
 
 @pytest.mark.timing
 @pytest.mark.every_kind
-def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through):
+def test_renewal_does_not_undo_extend_on_blocked_loop(servers, through):
     proxies = [through(server) for server in servers]
 
     async def main():
@@ -262,20 +262,20 @@ def test_renewal_does_not_undo_the_extension_of_a_blocked_loop(servers, through)
             extension = asyncio.ensure_future(lease.extend(LONG))
             for _ in range(10):
                 await asyncio.sleep(0)
-            # The loop reads no answer until the driver has renewed the lease.
+            # The loop does not read replies until the driver has renewed the lease.
             wait_until(lambda: sum(server.admin.pttl("r") > 3000 for server in servers) >= 2)
             before = dlm.stats().extended
             wait_until(lambda: dlm.stats().extended > before)
             await asyncio.wait([extension])
             assert sorted(server.admin.pttl("r") for server in servers)[1] / 1000 > max(LONG / 2, lease.remaining)
-            extension.exception()  # on a busy machine, its answers are read too late
+            extension.exception()  # on a busy machine, the replies are read too late
 
     asyncio.run(main())
 
 
 @pytest.mark.timing
 @pytest.mark.every_kind
-def test_renewal_does_not_undo_an_extension_by_another_manager(servers, interface):
+def test_renewal_does_not_undo_extend_by_other_manager(servers, interface):
     dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=2) as lease:
         assert manager(servers).extend(Lock(0, "r", lease.key), 1000 * LONG)
@@ -295,7 +295,7 @@ def test_lease_is_renewed_at_maxmemory(spawn, interface):
         assert held([server]) == [lease.key]
 
 
-def test_max_hold_caps_the_grant(setting):
+def test_max_hold_caps_initial_ttl(setting):
     dlm, kept = setting
     with dlm.mutex("r", ttl=LONG, max_hold=30) as lease:
         time.sleep(0.2)
@@ -304,7 +304,7 @@ def test_max_hold_caps_the_grant(setting):
         assert kept() <= 30
 
 
-def test_max_hold_caps_an_extension(setting):
+def test_max_hold_caps_extension(setting):
     dlm, kept = setting
     with dlm.mutex("r", ttl=5, max_hold=30) as lease:
         lease.extend(100 * LONG)
@@ -313,6 +313,6 @@ def test_max_hold_caps_an_extension(setting):
         assert 30 >= kept() >= lease.remaining > 20
 
 
-def test_max_hold_must_leave_some_validity(servers, interface):
+def test_zero_max_hold_is_rejected(servers, interface):
     with pytest.raises(ValueError, match="max_hold leaves no validity: 0 ms does not exceed"):
         interface.manager(servers).mutex("r", ttl=TTL_SECONDS, max_hold=0)

@@ -40,7 +40,7 @@ def dlm(servers, interface):
 
 
 @pytest.mark.every_kind
-def test_lease_is_held_in_the_with_block_and_released_at_its_end(servers, dlm):
+def test_with_block_acquires_and_releases(servers, dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert isinstance(lease, (Lease, Blocking))
         assert held(servers).count(lease.key) >= 2
@@ -54,7 +54,7 @@ def test_lease_is_held_in_the_with_block_and_released_at_its_end(servers, dlm):
     assert not lease.lost.is_set()
 
 
-def test_lease_works_without_a_with_block(servers, dlm):
+def test_lease_without_with_block(servers, dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     assert dlm.lock("r", TTL) is False
     lease.release()
@@ -65,7 +65,7 @@ def test_lease_works_without_a_with_block(servers, dlm):
     nothing_left(servers)
 
 
-def test_with_block_can_begin_after_acquire(servers, dlm):
+def test_enter_lease_after_acquire(servers, dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     with lease:
         assert dlm.locked("r")
@@ -73,13 +73,13 @@ def test_with_block_can_begin_after_acquire(servers, dlm):
     nothing_left(servers)
 
 
-def test_exception_in_the_with_block_is_not_masked(servers, dlm):
+def test_exception_in_block_propagates(servers, dlm):
     with pytest.raises(ZeroDivisionError), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         1 / 0  # noqa: B018
     nothing_left(servers)
 
 
-def test_exception_in_the_with_block_is_not_masked_by_a_lost_lease(servers, dlm):
+def test_loss_does_not_mask_exception(servers, dlm):
     with pytest.raises(ZeroDivisionError), dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         occupy(servers)
         with pytest.raises(LockLost):
@@ -90,7 +90,7 @@ def test_exception_in_the_with_block_is_not_masked_by_a_lost_lease(servers, dlm)
 
 
 @pytest.mark.timing
-def test_releasing_an_expired_lease_logs_a_warning(servers, dlm, caplog):
+def test_release_after_expiry_raises_and_warns(servers, dlm, caplog):
     with pytest.raises(LockLost), dlm.mutex("r", ttl=SHORT, renew=False) as lease:
         wait_until(lease.lost.is_set)
         occupy(servers)
@@ -100,7 +100,7 @@ def test_releasing_an_expired_lease_logs_a_warning(servers, dlm, caplog):
     assert held(servers) == [b"another"] * 3
 
 
-def test_key_is_not_shown_in_reprs_errors_or_logs(servers, dlm, caplog):
+def test_lock_value_is_not_in_reprs_errors_or_logs(servers, dlm, caplog):
     caplog.set_level("DEBUG")
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     occupy(servers)
@@ -115,31 +115,31 @@ def test_key_is_not_shown_in_reprs_errors_or_logs(servers, dlm, caplog):
 # -- waiting and failing -----------------------------------------------------------------------------------------------
 
 
-def test_acquire_without_timeout_waits_until_the_lock_is_free(servers, dlm):
+def test_acquire_without_timeout_waits(servers, dlm):
     occupy(servers, ttl=300)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
 
 
-def test_a_timeout_of_zero_tries_once(servers, dlm):
+def test_zero_timeout_makes_one_attempt(servers, dlm):
     take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0).release()
     occupy(servers)
     error = refusal(dlm, timeout=0)
     assert type(error) is LockContended
     assert (error.name, error.reason) == ("r", "contended")
-    # If a vote was not awaited, the votes may be split. Then the try ends with a round that asks one server first.
+    # If a vote was not awaited, the votes may be split. The attempt's last round then queries one server first.
     votes = sorted(vote for _, vote in error.servers)
     assert votes.count("refused") >= 2 or votes == ["not asked", "not asked", "refused"]
     assert [name for name, _ in error.servers] == [f"127.0.0.1:{server.port}/0" for server in servers]
 
 
 @pytest.mark.parametrize("error", [LockContended, QuorumUnavailable])
-def test_outage_and_contention_are_subclasses_of_cannot_obtain_lock(error):
+def test_acquire_errors_subclass_cannot_obtain_lock(error):
     assert issubclass(error, CannotObtainLock)
     assert error.__module__ == "redlock"
 
 
-def test_cannot_obtain_lock_errors_can_be_pickled_and_copied(servers, dlm):
+def test_cannot_obtain_lock_pickle_and_copy(servers, dlm):
     occupy(servers)
     error = refusal(dlm, timeout=0)
     for made in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
@@ -150,7 +150,7 @@ def test_cannot_obtain_lock_errors_can_be_pickled_and_copied(servers, dlm):
 
 
 @pytest.mark.timing
-def test_acquire_keeps_trying_until_its_timeout(servers, dlm):
+def test_acquire_retries_until_timeout(servers, dlm):
     occupy(servers)
     begin = now()
     error = refusal(dlm, timeout=0.3)
@@ -161,8 +161,8 @@ def test_acquire_keeps_trying_until_its_timeout(servers, dlm):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("timeout", [0.05, 0.1, 0.15])
-def test_timeout_in_the_middle_of_a_round_is_not_reported_as_an_outage(servers, through, interface, timeout):
-    """The timeout ends the last round before any server has answered."""
+def test_mid_round_timeout_is_not_reported_as_outage(servers, through, interface, timeout):
+    """The timeout elapses during the last round, before any server has responded."""
     proxies = [through(server) for server in servers]
     dlm = interface.manager(proxies)
     getattr(dlm, "_own", dlm).retry_delay = 0.001
@@ -173,14 +173,14 @@ def test_timeout_in_the_middle_of_a_round_is_not_reported_as_an_outage(servers, 
     assert refusal(dlm, timeout=timeout).reason == "timeout"
 
 
-def test_contention_is_reported_as_such_with_one_server_down(servers, dlm):
+def test_contention_with_one_server_down(servers, dlm):
     occupy(servers)
     servers[2].kill()
     assert all(refusal(dlm, timeout=0).reason == "contended" for _ in range(20))
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_contention_is_reported_as_such_with_an_even_number_of_servers(masters, interface, count):
+def test_contention_with_even_server_count(masters, interface, count):
     servers = masters(count)
     dlm = interface.manager(servers)
     warm(dlm, servers)
@@ -188,7 +188,7 @@ def test_contention_is_reported_as_such_with_an_even_number_of_servers(masters, 
     assert all(refusal(dlm, timeout=0).reason == "contended" for _ in range(20))
 
 
-def test_acquire_raises_quorum_unavailable_when_most_servers_are_down(servers, dlm):
+def test_acquire_raises_if_majority_is_down(servers, dlm):
     for server in servers[1:]:
         server.kill()
     error = refusal(dlm, timeout=0)
@@ -199,7 +199,7 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_are_down(servers, d
 
 
 @pytest.mark.slow
-def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
+def test_acquire_raises_if_majority_hangs(servers, dlm):
     for server in servers[1:]:
         server.freeze()
     for timeout in (0, 0.2):
@@ -211,7 +211,7 @@ def test_acquire_raises_quorum_unavailable_when_most_servers_hang(servers, dlm):
 @pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
 def test_outage_takes_precedence_over_contention(servers, interface, through, fail):
-    """With one server left, no client can get the lock. Later attempts, which know the failed servers, say the same."""
+    """With one server left, no client can acquire the lock. The error is the same once the failures are known."""
     survivor = through(servers[0])
     dlm = interface.manager([survivor, *servers[1:]])
     warm(dlm, servers)
@@ -224,7 +224,7 @@ def test_outage_takes_precedence_over_contention(servers, interface, through, fa
 
 
 @pytest.mark.parametrize(
-    "terms, error",
+    "options, error",
     [
         ({"ttl": 0}, ValueError),
         ({"ttl": -5}, ValueError),
@@ -248,22 +248,22 @@ def test_outage_takes_precedence_over_contention(servers, interface, through, fa
         ({"max_hold": -5}, ValueError),
     ],
 )
-def test_mutex_rejects_invalid_arguments(servers, dlm, terms, error):
+def test_mutex_rejects_invalid_arguments(servers, dlm, options, error):
     with pytest.raises(error):
-        dlm.mutex(**{"name": "r", **terms})
+        dlm.mutex(**{"name": "r", **options})
     nothing_left(servers)
 
 
 # -- remaining time ----------------------------------------------------------------------------------------------------
 
 
-def test_ensure_succeeds_if_enough_time_is_left(dlm):
+def test_ensure_with_enough_validity(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         lease.ensure()
         lease.ensure(TTL_SECONDS / 2)
 
 
-def test_ensure_raises_lock_lost_if_too_little_time_is_left(dlm):
+def test_ensure_with_insufficient_validity_raises(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(LockLost) as caught:
             lease.ensure(TTL_SECONDS)
@@ -277,7 +277,7 @@ def test_ensure_raises_lock_lost_if_too_little_time_is_left(dlm):
     assert caught.value.reason == "released"
 
 
-def test_lock_lost_errors_can_be_pickled_and_copied(dlm):
+def test_lock_lost_pickle_and_copy(dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     lease.release()
     with pytest.raises(LockLost) as caught:
@@ -288,7 +288,7 @@ def test_lock_lost_errors_can_be_pickled_and_copied(dlm):
 
 
 @pytest.mark.timing
-def test_lost_event_is_set_when_the_lease_expires(dlm):
+def test_lost_is_set_on_expiry(dlm):
     lease = take(dlm, "r", ttl=SHORT, renew=False)
     deadline = now() + lease.remaining
     assert lease.lost.wait() is True
@@ -297,34 +297,34 @@ def test_lost_event_is_set_when_the_lease_expires(dlm):
     assert (lease.lost.reason, lease.remaining) == ("expired", 0)
 
 
-def test_release_ends_a_wait_for_the_lost_event(dlm):
+def test_release_wakes_lost_wait(dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
-    heard = []
-    waiter = threading.Thread(target=lambda: heard.append(lease.lost.wait()))
+    results = []
+    waiter = threading.Thread(target=lambda: results.append(lease.lost.wait()))
     waiter.start()
     lease.release()
     waiter.join(PROMPT)
-    assert heard == [False]
+    assert results == [False]
 
 
 @pytest.mark.timing
-def test_extension_postpones_the_lost_event(dlm):
+def test_extend_postpones_lost_event(dlm):
     with dlm.mutex("r", ttl=SHORT, renew=False) as lease:
-        heard = []
-        waiter = threading.Thread(target=lambda: heard.append(lease.lost.wait()))
+        results = []
+        waiter = threading.Thread(target=lambda: results.append(lease.lost.wait()))
         waiter.start()
         lease.extend(TTL_SECONDS)
         time.sleep(2 * SHORT)
-        assert heard == []
+        assert results == []
     waiter.join(PROMPT)
-    assert heard == [False]
+    assert results == [False]
 
 
 # -- several names -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.every_kind
-def test_several_names_are_held_with_one_key(servers, dlm):
+def test_multiple_names_share_lock_value(servers, dlm):
     names = ["b", b"a", 3]
     with dlm.mutex(names, ttl=TTL_SECONDS, renew=False) as lease:
         assert lease.name is names
@@ -335,7 +335,7 @@ def test_several_names_are_held_with_one_key(servers, dlm):
     nothing_left(servers)
 
 
-def test_acquire_takes_all_of_several_names_or_none(servers, dlm):
+def test_multiple_names_are_all_or_nothing(servers, dlm):
     occupy(servers, "b")
     error = refusal(dlm, ["a", "b", "c"], timeout=0)
     assert error.name == ["a", "b", "c"]
@@ -343,7 +343,7 @@ def test_acquire_takes_all_of_several_names_or_none(servers, dlm):
     assert all(server.keys() == {b"b"} for server in servers)
 
 
-def test_acquiring_names_in_opposite_orders_does_not_deadlock(servers, dlm):
+def test_opposite_name_order_does_not_deadlock(servers, dlm):
     counter = [0]
 
     def work(names):
@@ -366,7 +366,7 @@ def test_acquiring_names_in_opposite_orders_does_not_deadlock(servers, dlm):
 # -- inspecting --------------------------------------------------------------------------------------------------------
 
 
-def test_locked_is_true_only_if_a_majority_has_the_same_key(servers, dlm):
+def test_locked_requires_majority_with_same_value(servers, dlm):
     occupy(servers[:1])
     assert dlm.locked("r") is False
     servers[1].admin.set("r", "yet another")
@@ -375,7 +375,7 @@ def test_locked_is_true_only_if_a_majority_has_the_same_key(servers, dlm):
     assert dlm.locked("r") is True
 
 
-def test_locked_raises_quorum_unavailable_when_most_servers_are_down(servers, dlm):
+def test_locked_raises_if_majority_is_down(servers, dlm):
     servers[0].kill()
     assert dlm.locked("r") is False
     servers[1].kill()
@@ -388,7 +388,7 @@ def test_locked_raises_quorum_unavailable_when_most_servers_are_down(servers, dl
 
 
 @pytest.mark.timing
-def test_stats_count_the_results_of_calls(servers, dlm):
+def test_stats_count_outcomes(servers, dlm):
     before = dlm.stats()
     dlm.unlock(dlm.lock("r", TTL))
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
@@ -396,10 +396,10 @@ def test_stats_count_the_results_of_calls(servers, dlm):
         assert dlm.stats().held == 1
         assert dlm.lock("r", TTL) is False
         refusal(dlm, timeout=0)
-    lapsed = take(dlm, "r", ttl=SHORT, renew=False)
-    wait_until(lapsed.lost.is_set)
+    expired = take(dlm, "r", ttl=SHORT, renew=False)
+    wait_until(expired.lost.is_set)
     with pytest.raises(LockLost):
-        lapsed.release()
+        expired.release()
     for server in servers[:2]:
         server.kill()
     assert dlm.lock("r", TTL) is False
@@ -417,7 +417,7 @@ def test_stats_count_the_results_of_calls(servers, dlm):
 
 
 @pytest.mark.slow
-def test_stats_count_the_timeouts_of_hanging_servers(servers, dlm):
+def test_stats_count_server_timeouts(servers, dlm):
     for server in servers[1:]:
         server.freeze()
     refusal(dlm, timeout=0)

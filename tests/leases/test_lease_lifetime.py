@@ -15,7 +15,7 @@ from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left,
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
-LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive a stall of the machine
+LONG = 1.0  # seconds: short enough to wait for expiry, long enough to survive a stall of the machine
 
 
 @pytest.mark.timing
@@ -41,7 +41,7 @@ def drop(lease):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_lease_dropped_during_its_renewal_expires(servers, through):
+def test_lease_dropped_during_renewal_expires(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
@@ -57,7 +57,7 @@ def test_lease_dropped_during_its_renewal_expires(servers, through):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_dropped_leases_do_not_stop_the_renewal_of_others(servers):
+def test_dropped_leases_do_not_stop_other_renewals(servers):
     dlm = manager(servers)
     warm(dlm, servers)
     with dlm.mutex("r", ttl=LONG) as lease:
@@ -69,7 +69,7 @@ def test_dropped_leases_do_not_stop_the_renewal_of_others(servers):
         assert set().union(*(server.keys() for server in servers)) <= {"r", b"r"}
 
 
-def test_dropping_a_released_lease_gives_no_warning(servers):
+def test_dropping_released_lease_does_not_warn(servers):
     dlm = manager(servers)
     warm(dlm, servers)
     with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
@@ -79,7 +79,7 @@ def test_dropping_a_released_lease_gives_no_warning(servers):
 
 
 @pytest.mark.timing
-def test_dropping_a_lost_lease_gives_no_warning(servers):
+def test_dropping_lost_lease_does_not_warn(servers):
     dlm = manager(servers)
     warm(dlm, servers)
     leases = [take(dlm, "r", ttl=LONG)]
@@ -91,7 +91,7 @@ def test_dropping_a_lost_lease_gives_no_warning(servers):
     assert dlm.stats().held == 0
 
 
-# The program says "working" at a late moment of its end, and goes on when it hears a line.
+# The program prints "working" late in its shutdown, and continues after reading a line.
 LATE_WORK = {
     "exit handler": "atexit.register(work)",
     "thread": "threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()",
@@ -113,7 +113,7 @@ ACQUIRE = {
 
 @pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=ACQUIRE)
 @pytest.mark.parametrize("register", LATE_WORK.values(), ids=LATE_WORK)
-def test_lease_is_held_while_python_code_can_run_and_released_then(servers, register, acquire):
+def test_lease_is_held_until_end_of_shutdown(servers, register, acquire):
     source = f"""
 import asyncio, atexit, os, sys, threading
 work = eval("lambda: (write(1, b'working\\\\n'), read(0, 1))", {{"write": os.write, "read": os.read}})
@@ -132,7 +132,7 @@ from redlock import Lock
 
 
 @pytest.mark.timing
-def test_lease_of_an_exit_handler_is_renewed(servers):
+def test_lease_is_renewed_in_exit_handler(servers):
     source = """
         import atexit
         dlm = Redlock(sys.argv[1:])
@@ -147,7 +147,7 @@ def test_lease_of_an_exit_handler_is_renewed(servers):
 
 
 @pytest.mark.timing
-def test_lease_is_renewed_while_other_threads_fork_all_the_time(servers):
+def test_lease_is_renewed_during_constant_forking(servers):
     source = """
         import subprocess
         def spawn():

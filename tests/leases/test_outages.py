@@ -26,18 +26,18 @@ LOCKS = {
     "write": lambda dlm: dlm.rwlock("r").write,
 }
 WARNING = "could not confirm release"
-# Seconds for the end of a block on a busy machine. The simulation checks the exact bound.
+# Seconds allowed for exiting a block on a busy machine. The simulation checks the exact bound.
 BOUND = 2.5
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 1])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_a_near_server_may_fail_although_another_is_far_away(interface, servers, through, caplog, fault, block):
-    far = through(servers[2])
-    dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
+def test_release_with_one_failed_and_one_slow_server(interface, servers, through, caplog, fault, block):
+    slow = through(servers[2])
+    dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
     warm(dlm, servers)
-    far.delay = far.delay_requests = 0.035
+    slow.delay = slow.delay_requests = 0.035
     with dlm.mutex("r"):
         getattr(servers[0], fault)()
         time.sleep(block)
@@ -49,10 +49,10 @@ def test_a_near_server_may_fail_although_another_is_far_away(interface, servers,
 
 
 @pytest.mark.timing
-def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, through):
-    far = through(servers[2])
-    far.delay = far.delay_requests = 0.035
-    dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
+def test_concurrent_releases_with_failed_and_slow_server(interface, servers, through):
+    slow = through(servers[2])
+    slow.delay = slow.delay_requests = 0.035
+    dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
     all_inside = threading.Barrier(16, action=servers[0].kill)
 
     def work(name):
@@ -68,7 +68,7 @@ def test_busy_threads_survive_the_loss_of_a_near_server(interface, servers, thro
 @pytest.mark.timing
 @pytest.mark.parametrize("lock, block", [*((lock, 0) for lock in LOCKS), ("mutex", 0.3)])
 @pytest.mark.parametrize("fault, repair", [("kill", "start"), ("freeze", "thaw")])
-def test_a_block_ends_without_its_only_server(interface, spawn, caplog, fault, repair, lock, block):
+def test_release_is_retried_if_only_server_fails(interface, spawn, caplog, fault, repair, lock, block):
     server = spawn(aof=True)
     dlm = interface.redlock([server.url])
     with LOCKS[lock](dlm) as lease:
@@ -83,7 +83,7 @@ def test_a_block_ends_without_its_only_server(interface, spawn, caplog, fault, r
     assert (dlm.stats().unanswered_releases, dlm.stats().released, dlm.stats().lost) == (1, 1, 0)
 
 
-def test_a_release_through_the_callers_client_goes_on_in_the_background(interface, spawn, caplog):
+def test_custom_client_release_is_retried_in_background(interface, spawn, caplog):
     server = spawn(aof=True)
     lease = take(interface.redlock(interface.clients([server])))
     server.kill()
@@ -93,7 +93,7 @@ def test_a_release_through_the_callers_client_goes_on_in_the_background(interfac
     nothing_left([server], timeout=5)
 
 
-def test_servers_in_memory_get_the_release_when_they_recover(interface):
+def test_in_memory_release_is_retried_after_recovery(interface):
     (server,) = servers = MemoryServers(1)
     dlm = interface.redlock(servers)
     with dlm.mutex("r"):
@@ -103,7 +103,7 @@ def test_servers_in_memory_get_the_release_when_they_recover(interface):
     wait_until(lambda: not server.get("r"))
 
 
-def test_the_driver_completes_the_release_of_an_event_loop_that_has_stopped(spawn):
+def test_driver_completes_release_after_loop_stops(spawn):
     server = spawn(aof=True)
 
     async def block():
@@ -117,11 +117,11 @@ def test_the_driver_completes_the_release_of_an_event_loop_that_has_stopped(spaw
 
 
 @pytest.mark.timing
-def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
-    far = through(servers[2])
-    dlm = interface.redlock([servers[0].url, servers[1].url, far.url])
+def test_slow_minority_adds_no_latency(interface, servers, through):
+    slow = through(servers[2])
+    dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
     warm(dlm, servers)
-    far.delay = 0.03
+    slow.delay = 0.03
 
     def block():
         start = time.monotonic()
@@ -129,11 +129,11 @@ def test_a_slow_minority_costs_a_block_nothing(interface, servers, through):
             pass
         return time.monotonic() - start
 
-    assert min(block() for _ in range(20)) < far.delay
+    assert min(block() for _ in range(20)) < slow.delay
 
 
 @pytest.mark.timing
-def test_a_hung_server_does_not_delay_a_block_that_another_server_has_refused(interface, servers):
+def test_hung_server_does_not_delay_release_after_split_vote(interface, servers):
     dlm = interface.redlock([server.url for server in servers])
     warm(dlm, servers)
     occupy(servers[2:])
@@ -144,7 +144,8 @@ def test_a_hung_server_does_not_delay_a_block_that_another_server_has_refused(in
 
 
 @pytest.mark.every_kind
-def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, masters):
+def test_empty_block_sends_two_commands(interface, masters):
+    """Neither command includes the source of a script."""
     (server,) = masters(1)
     dlm = interface.redlock([server.url])
     take(dlm, "first").release()
@@ -161,7 +162,7 @@ def test_an_empty_block_is_two_commands_without_the_text_of_a_script(interface, 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 0.3])
-def test_a_login_that_is_refused_for_a_moment_is_no_loss(interface, spawn, block):
+def test_transient_auth_failure_does_not_lose_lease(interface, spawn, block):
     server = spawn()
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">token", "~*", "+@all")
     with interface.redlock([server.url.replace("//", "//app:token@")]).mutex("r"):
@@ -182,7 +183,7 @@ def fail_over(proxy, old, new, delay):
 @pytest.mark.every_kind
 @pytest.mark.parametrize("block, delay", [(0, 0), (0.3, 0.2)])
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_the_new_primary_decides_whether_a_failover_has_lost_the_lock(interface, spawn, through, block, delay, is_lost):
+def test_new_primary_decides_loss_after_failover(interface, spawn, through, block, delay, is_lost):
     old, new = spawn(), spawn()
     proxy = through(old)
     outcome = pytest.raises(LockLost) if is_lost else contextlib.nullcontext()
@@ -194,7 +195,7 @@ def test_the_new_primary_decides_whether_a_failover_has_lost_the_lock(interface,
 
 
 @pytest.mark.parametrize("release", ["mutex.release()", "dlm.unlock(Lock(0, 'r', mutex.lease.key))"])
-def test_the_new_primary_gets_the_release_before_the_process_ends(spawn, through, release):
+def test_release_reaches_new_primary_before_exit(spawn, through, release):
     old, new = spawn(), spawn()
     proxy = through(old)
     source = f"""
@@ -215,7 +216,7 @@ def test_the_new_primary_gets_the_release_before_the_process_ends(spawn, through
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock", ["mutex", "permit", "read"])
-def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silent(interface, masters, caplog, lock):
+def test_zero_timeout_fails_fast_on_unresponsive_server(interface, masters, caplog, lock):
     (server,) = masters(1)
     dlm = interface.redlock([server.url])
     warm(dlm, [server])
@@ -227,14 +228,15 @@ def test_single_tries_fail_fast_and_quietly_once_the_server_is_known_to_be_silen
             with pytest.raises(QuorumUnavailable):
                 LOCKS[lock](dlm).acquire(timeout=0)
         server.thaw()
-        first.result().release()  # it would have given up after five seconds
+        first.result().release()  # the call would have timed out after five seconds
     assert caplog.text.count("still waiting") == 1
     take(dlm, "last", timeout=0).release()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 0.3])
-def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, masters, through, block):
+def test_release_waits_out_brief_outage(interface, masters, through, block):
+    """A background retry is not enough, because the process may exit right after the block."""
     (server,) = masters(1)
     proxy = through(server)
     with interface.redlock([proxy.url]).mutex("r"):
@@ -246,7 +248,7 @@ def test_a_block_rides_out_a_brief_outage_since_its_process_may_end(interface, m
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(interface, servers, caplog):
+def test_hung_custom_client_does_not_time_out_other_servers(interface, servers, caplog):
     with interface.redlock(interface.clients(servers, socket_timeout=1)).mutex("r"):
         servers[0].freeze()
     assert WARNING not in caplog.text
@@ -255,7 +257,7 @@ def test_a_client_that_blocks_does_not_cost_the_other_servers_their_answers(inte
 
 @pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 0.3])
-def test_a_key_that_expires_while_the_server_stalls_after_the_block_is_no_loss(interface, masters, block):
+def test_expiry_during_stalled_release_does_not_raise(interface, masters, block):
     (server,) = masters(1)
     thaw = threading.Timer(1.3, server.thaw)
     with interface.redlock([f"{server.url}?socket_timeout={PROMPT}"]).mutex("r", ttl=1):
@@ -267,8 +269,8 @@ def test_a_key_that_expires_while_the_server_stalls_after_the_block_is_no_loss(i
 
 @pytest.mark.parametrize("was_executed", [False, True])
 @pytest.mark.parametrize("errors", [1, 20])
-def test_a_release_is_repeated_after_an_error_of_unknown_meaning(interface, scripted, errors, was_executed):
-    """A block makes fewer than twenty tries, and leaves the rest to the background."""
+def test_release_is_retried_after_unknown_error(interface, scripted, errors, was_executed):
+    """A block makes fewer than twenty attempts, and leaves the rest to the background."""
     replies = iter([b"-ERR internal error\r\n"] * errors)
 
     def script(command):
@@ -283,7 +285,8 @@ def test_a_release_is_repeated_after_an_error_of_unknown_meaning(interface, scri
     wait_until(lambda: was_executed or not server.keys)
 
 
-def test_the_warning_says_that_a_repeat_through_an_asyncio_client_ends_with_its_loop(interface, spawn, caplog):
+def test_unconfirmed_release_warning_names_retry_scope(interface, spawn, caplog):
+    """Retries through a custom asyncio client stop with its event loop."""
     server = spawn()
     with interface.manager([server], delegates=True).mutex("r"):
         server.kill()

@@ -15,7 +15,7 @@ from support.servers import wait_until
 
 @pytest.mark.parametrize("in_memory", [False, True])
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_a_loss_that_it_finds_makes_the_lease_lost(interface, masters, in_memory, side):
+def test_owned_detects_loss(interface, masters, in_memory, side):
     (server,) = servers = MemoryServers(1) if in_memory else masters(1)
     client = server if in_memory else server.admin
     lock = getattr(interface.redlock(servers if in_memory else [server.url]).rwlock("r"), side)
@@ -30,7 +30,7 @@ def test_a_loss_that_it_finds_makes_the_lease_lost(interface, masters, in_memory
         assert lease.lost
 
 
-def test_answers_that_do_not_decide_are_no_loss(interface, servers):
+def test_inconclusive_owned_does_not_lose_lease(interface, servers):
     dlm = interface.redlock([server.url for server in servers])
     warm(dlm, servers)
     with dlm.mutex("r") as lease:
@@ -43,7 +43,7 @@ def test_answers_that_do_not_decide_are_no_loss(interface, servers):
         assert not lease.lost
 
 
-def test_a_replica_confirms_nothing(interface, spawn, through):
+def test_owned_ignores_demoted_primary(interface, spawn, through):
     old, new = spawn(), spawn()
     proxy = through(old)
     lease = take(interface.redlock([proxy.url]))
@@ -52,7 +52,7 @@ def test_a_replica_confirms_nothing(interface, spawn, through):
     assert not lease.owned()
 
 
-def test_a_mutex_asks_about_its_lease_if_it_has_one(interface, masters):
+def test_mutex_owned_checks_current_lease(interface, masters):
     (server,) = masters(1)
     mutex, other = interface.manager([server]).mutex("r"), interface.manager([server]).mutex("r")
     assert mutex.owned() is False
@@ -62,7 +62,7 @@ def test_a_mutex_asks_about_its_lease_if_it_has_one(interface, masters):
         assert mutex.owned() is False
 
 
-def test_a_client_whose_get_reads_a_replica_that_lags_loses_no_lease(interface, masters):
+def test_owned_ignores_stale_replica_read(interface, masters):
     (server,) = masters(1)
     (client,) = interface.clients([server])
     client.get = interface.mock(return_value=None)
@@ -74,7 +74,7 @@ def test_a_client_whose_get_reads_a_replica_that_lags_loses_no_lease(interface, 
         assert lease.owned() is False
 
 
-def test_a_release_that_finds_its_key_proves_the_hold_whatever_the_read_has_said(interface, scripted):
+def test_successful_release_overrides_stale_read(interface, scripted):
     server = scripted(lambda command: NIL if command.name == "GET" else None)
     with interface.redlock([server.url]).mutex("r"):
         time.sleep(0.3)  # so the lease is read before its release

@@ -29,7 +29,7 @@ from support.servers import Server, wait_until
 pytestmark = pytest.mark.once
 
 SHORT = 0.6  # seconds: short enough for several renewals within a test
-LONG = 1.0  # seconds: short enough to wait for its end, long enough to survive a stall of the machine
+LONG = 1.0  # seconds: short enough to wait for expiry, long enough to survive a stall of the machine
 
 
 @pytest.fixture
@@ -39,16 +39,16 @@ def dlm(servers, interface):
     return made
 
 
-def renewers():
+def event_threads():
     return [thread for thread in threading.enumerate() if thread.name == "redlock-events"]
 
 
-def wait_for_no_renewer():
-    wait_until(lambda: not renewers(), what="the end of the renewer")
+def wait_for_no_event_thread():
+    wait_until(lambda: not event_threads(), what="event thread exit")
 
 
-def wait_for_one_renewer():
-    wait_until(lambda: len(renewers()) == 1, what="one renewer")
+def wait_for_one_event_thread():
+    wait_until(lambda: len(event_threads()) == 1, what="one event thread")
 
 
 def is_lost_soon(lease):
@@ -62,7 +62,7 @@ def is_lost_soon(lease):
 
 
 @pytest.mark.every_kind
-def test_a_slow_holder_keeps_its_lease(servers, dlm):
+def test_renewal_keeps_lock_beyond_ttl(servers, dlm):
     other = manager(servers, retry_count=1)
     with dlm.mutex(["r", "s"], ttl=1.5) as lease:
         end = now() + 2.5
@@ -77,10 +77,10 @@ def test_a_slow_holder_keeps_its_lease(servers, dlm):
 
 
 @pytest.mark.timing
-def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
-    """Neither a thread of Python nor an event loop runs meanwhile."""
+def test_renewal_does_not_need_gil(servers, interface):
+    """No Python thread or event loop runs while C code holds the GIL."""
     with interface.manager(servers).mutex("r", ttl=0.9) as lease:
-        ctypes.PyDLL(None).usleep(2_700_000)  # it does not release the GIL
+        ctypes.PyDLL(None).usleep(2_700_000)  # PyDLL does not release the GIL
         lease.ensure(0.9 / 4)
         assert held(servers) == [lease.key] * 3
     nothing_left(servers)
@@ -88,7 +88,7 @@ def test_lease_is_renewed_while_c_code_holds_the_gil(servers, interface):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_extension_by_hand_changes_no_later_renewal(dlm):
+def test_extend_does_not_change_renewal_ttl(dlm):
     with dlm.mutex("r", ttl=SHORT) as lease:
         for _ in range(50):
             lease.extend()
@@ -102,7 +102,7 @@ def test_extension_by_hand_changes_no_later_renewal(dlm):
 
 
 @pytest.mark.timing
-def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
+def test_lease_survives_outage_shorter_than_ttl(servers, dlm):
     with dlm.mutex("r", ttl=4 * LONG) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
         for server in servers[1:]:
@@ -117,7 +117,7 @@ def test_lease_survives_an_outage_shorter_than_its_ttl(servers, dlm):
 @pytest.mark.timing
 @pytest.mark.slow
 def test_many_leases_are_renewed_in_parallel(servers, through, interface):
-    """One after another, at 60 ms each, the renewals would take longer than the TTL."""
+    """At 60 ms each, sequential renewals would take longer than the TTL."""
     proxies = [through(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
@@ -136,7 +136,7 @@ def test_many_leases_are_renewed_in_parallel(servers, through, interface):
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="objects are larger, and are freed later")
-def test_renewed_lease_needs_little_memory(servers, dlm):
+def test_renewed_lease_memory_usage(servers, dlm):
     first = take(dlm, "first", ttl=TTL_SECONDS)  # allocates what all leases share
     tracemalloc.start()
     try:
@@ -152,61 +152,61 @@ def test_renewed_lease_needs_little_memory(servers, dlm):
     nothing_left(servers)
 
 
-# -- the threads that renew --------------------------------------------------------------------------------------------
+# -- background threads ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_one_renewer_thread_runs_and_only_while_it_is_needed(servers, dlm):
-    wait_for_no_renewer()
+def test_event_thread_runs_only_while_needed(servers, dlm):
+    wait_for_no_event_thread()
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
-        assert renewers() == []
+        assert event_threads() == []
     leases = [take(dlm, f"r{number}", ttl=SHORT) for number in range(20)]
-    wait_for_one_renewer()
-    assert renewers()[0].daemon
+    wait_for_one_event_thread()
+    assert event_threads()[0].daemon
     time.sleep(3 * SHORT)
     assert [lease.lost.is_set() for lease in leases] == [False] * 20
     for lease in leases:
-        assert len(renewers()) == 1
+        assert len(event_threads()) == 1
         lease.release()
-    wait_for_no_renewer()
+    wait_for_no_event_thread()
     with dlm.mutex("r", ttl=SHORT):
-        wait_for_one_renewer()
+        wait_for_one_event_thread()
         time.sleep(2 * SHORT)
     assert dlm.stats().lost == 0
-    wait_for_no_renewer()
+    wait_for_no_event_thread()
 
 
 @pytest.mark.slow
 @pytest.mark.linux("/proc")
-def test_driver_thread_runs_only_while_it_is_needed(servers, interface):
-    def is_there():
+def test_driver_thread_runs_only_while_needed(servers, interface):
+    def is_running():
         names = []
         for task in Path("/proc/self/task").iterdir():
-            with contextlib.suppress(OSError):  # the thread has just ended
+            with contextlib.suppress(OSError):  # the thread has just exited
                 names.append((task / "comm").read_text().strip())
         return "redlock-driver" in names
 
     dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         pass
-    wait_until(lambda: not is_there())
+    wait_until(lambda: not is_running())
     with dlm.mutex("r", ttl=TTL_SECONDS):
-        wait_until(is_there)
-    wait_until(lambda: not is_there(), timeout=30)
+        wait_until(is_running)
+    wait_until(lambda: not is_running(), timeout=30)
 
 
-# -- losing ------------------------------------------------------------------------------------------------------------
+# -- loss --------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
-def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail):
-    told = []
+def test_outage_is_reported_before_expiry(servers, dlm, fail):
+    notified = []
 
     def on_lost(lost):
-        told.append((lost, lost.lost.is_set(), now()))
+        notified.append((lost, lost.lost.is_set(), now()))
 
     with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=LONG, on_lost=on_lost) as lease:
         for server in servers[1:]:
@@ -215,45 +215,45 @@ def test_holder_is_told_of_an_outage_before_the_validity_ends(servers, dlm, fail
         assert is_lost_soon(lease)
         assert now() < deadline
         assert lease.remaining == 0
-        wait_until(lambda: told)
+        wait_until(lambda: notified)
     assert caught.value.reason == lease.lost.reason == "unavailable"
-    ((who, was_set, moment),) = told
+    ((who, was_set, moment),) = notified
     assert who is getattr(lease, "_own", lease)
     assert was_set
     assert moment < deadline
     assert dlm.stats().lost == 1
-    wait_for_no_renewer()
+    wait_for_no_event_thread()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    "harm, reason, text, left",
+    "fault, reason, text, left",
     [(occupy, "taken over", "another client", b"another"), (flush, "expired", "the key is gone", None)],
     ids=["taken over", "deleted"],
 )
-def test_lease_that_the_servers_no_longer_have_is_lost_at_once(servers, dlm, harm, reason, text, left):
+def test_renewal_detects_loss(servers, dlm, fault, reason, text, left):
     with pytest.raises(LockLost, match=text), dlm.mutex("r", ttl=LONG) as lease:
-        harm(servers)
+        fault(servers)
         assert is_lost_soon(lease)
         assert lease.lost.reason == reason
     wait_until(lambda: held(servers) == [left] * 3, 2)
 
 
 @pytest.mark.timing
-def test_on_lost_is_called_only_for_a_loss_and_may_raise(servers, dlm, caplog):
-    told = []
-    leases = [take(dlm, "a", ttl=SHORT, on_lost=lambda _: 1 / 0), take(dlm, "b", ttl=SHORT, on_lost=told.append)]
-    take(dlm, "released", ttl=SHORT, on_lost=told.append).release()
+def test_on_lost_runs_only_on_loss_and_may_raise(servers, dlm, caplog):
+    notified = []
+    leases = [take(dlm, "a", ttl=SHORT, on_lost=lambda _: 1 / 0), take(dlm, "b", ttl=SHORT, on_lost=notified.append)]
+    take(dlm, "released", ttl=SHORT, on_lost=notified.append).release()
     flush(servers)
     time.sleep(2 * SHORT)
-    assert [lease.name for lease in told] == ["b"]
+    assert [lease.name for lease in notified] == ["b"]
     assert all(lease.lost for lease in leases)
     assert "ZeroDivisionError" in caplog.text
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_loss_of_a_lease_does_not_affect_other_leases(servers, dlm):
+def test_loss_does_not_affect_other_leases(servers, dlm):
     """Not even if its `on_lost` blocks."""
     resume = threading.Event()
     with dlm.mutex("b", ttl=LONG) as other:
@@ -267,17 +267,17 @@ def test_loss_of_a_lease_does_not_affect_other_leases(servers, dlm):
 
 
 @pytest.mark.timing
-def test_short_lease_is_reported_lost_while_the_renewal_of_a_long_one_hangs(servers, dlm):
-    """No majority answers. The long lease is renewed first, which must not take longer than the short lease lasts."""
-    told, long_told = threading.Event(), threading.Event()
-    long = take(dlm, "long", ttl=5 * SHORT, on_lost=lambda _: long_told.set())
+def test_hung_renewal_does_not_delay_other_loss(servers, dlm):
+    """A majority hangs. The long lease's renewal starts first, and must not delay reporting the short lease's loss."""
+    notified, long_notified = threading.Event(), threading.Event()
+    long = take(dlm, "long", ttl=5 * SHORT, on_lost=lambda _: long_notified.set())
     time.sleep(5 * SHORT / 3 - 0.15)  # until just before its renewal; that of the short one comes later
-    short = take(dlm, "short", ttl=SHORT, on_lost=lambda _: told.set())
+    short = take(dlm, "short", ttl=SHORT, on_lost=lambda _: notified.set())
     for server in servers[1:]:
         server.freeze()
-    assert told.wait(PROMPT)
-    assert short.lost.reason == "unavailable"  # not "expired": its validity had not ended yet
-    assert not long_told.is_set()
+    assert notified.wait(PROMPT)
+    assert short.lost.reason == "unavailable"  # not "expired": the lease was still valid
+    assert not long_notified.is_set()
     for server in servers[1:]:
         server.thaw()
     wait_until(lambda: long.remaining > 4 * SHORT)
@@ -287,7 +287,7 @@ def test_short_lease_is_reported_lost_while_the_renewal_of_a_long_one_hangs(serv
 
 
 @pytest.mark.timing
-def test_stats_count_a_loss_that_is_found_by_a_renewal(servers, dlm):
+def test_stats_count_loss_detected_by_renewal(servers, dlm):
     before = dlm.stats()
     lease = take(dlm, "r", ttl=SHORT)
     flush(servers)
@@ -303,7 +303,7 @@ def test_stats_count_a_loss_that_is_found_by_a_renewal(servers, dlm):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_lease_lasts_nearly_until_max_hold_and_no_longer_even_if_its_ttl_is(servers, dlm):
+def test_lease_with_long_ttl_expires_at_max_hold(servers, dlm):
     start = now()
     with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=600, max_hold=2) as lease:
         assert lease.remaining <= 2
@@ -328,7 +328,7 @@ def test_last_renewal_does_not_exceed_max_hold(servers, dlm):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_lease_is_not_renewed_after_its_release(servers, dlm):
+def test_no_renewal_after_release(servers, dlm):
     """The holder releases the lease just before, during and just after a renewal."""
 
     def work(name):
@@ -345,12 +345,12 @@ def test_lease_is_not_renewed_after_its_release(servers, dlm):
         thread.join(60)
     assert not any(server.keys() for server in servers)
     assert dlm.stats().extended > 0
-    wait_for_no_renewer()
+    wait_for_no_event_thread()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("renew", [True, False])
-def test_release_waits_for_an_extension_in_progress(servers, through, interface, renew):
+def test_release_waits_for_pending_extend(servers, through, interface, renew):
     proxies = [through(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
@@ -373,7 +373,7 @@ def test_release_waits_for_an_extension_in_progress(servers, through, interface,
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm):
+def test_concurrent_extend_release_and_renewal(servers, dlm):
     for turn in range(30):
         lease = take(dlm, "r", ttl=6)
         lease._state.advance(1.85)  # the renewal is due at about the time of the release
@@ -382,7 +382,7 @@ def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm
         def extend(lease=lease, stop=stop):
             while not stop.is_set():
                 try:
-                    lease.extend(7)  # an extension by the lease's own ttl would put the renewal off
+                    lease.extend(7)  # an extension by the lease's own ttl would postpone the renewal
                 except LockLost:
                     return
 
@@ -405,9 +405,9 @@ def test_threads_can_extend_and_release_a_lease_while_it_is_renewed(servers, dlm
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
+def test_fork_during_renewal(servers):
     """The child has lost the leases of its parent, and renews its own."""
-    said = run(
+    output = run(
         """
         import warnings
         warnings.simplefilter("ignore")  # Python warns about forks in a process with threads
@@ -430,21 +430,21 @@ def test_fork_while_leases_are_renewed_harms_neither_parent_nor_child(servers):
         """,
         *(server.url for server in servers),
     )
-    assert said == "[] 0\n"
+    assert output == "[] 0\n"
     nothing_left(servers)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(servers):
+def test_paused_process_detects_loss_on_resume(servers):
     """The first check after it resumes already reports the loss. `on_lost` is called without any check."""
     with Program(
         """
         import queue
         from redlock import LockLost
         dlm = Redlock(sys.argv[1:])
-        told = queue.Queue()
-        unchecked = take(dlm, "s", ttl=0.6, on_lost=lambda lost: told.put(lost.lost.reason))
+        notified = queue.Queue()
+        unchecked = take(dlm, "s", ttl=0.6, on_lost=lambda lost: notified.put(lost.lost.reason))
         try:
             with dlm.mutex("r", ttl=0.5) as lease:
                 say("held")
@@ -452,7 +452,7 @@ def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(s
                 say(lease.lost.is_set(), lease.remaining, lease.lost.reason)
         except LockLost as error:
             say(error.reason)
-        say(told.get())
+        say(notified.get())
         """,
         *(server.url for server in servers),
     ) as program:
@@ -468,7 +468,7 @@ def test_process_stopped_for_longer_than_the_ttl_sees_the_loss_when_it_resumes(s
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_interpreter_exit_releases_renewed_leases_and_does_not_wait_for_their_thread(servers):
+def test_interpreter_exit_releases_renewed_leases(servers):
     run(
         """
         dlm = Redlock(sys.argv[1:])
@@ -483,9 +483,9 @@ def test_interpreter_exit_releases_renewed_leases_and_does_not_wait_for_their_th
     nothing_left(servers)
 
 
-def test_exit_handler_can_hold_a_renewed_lease(servers):
+def test_exit_handler_can_hold_renewed_lease(servers):
     """Since Python 3.12, exit handlers cannot start threads. The lease then lasts for its TTL."""
-    said = run(
+    output = run(
         """
         import atexit
         dlm = Redlock(sys.argv[1:])
@@ -500,7 +500,7 @@ def test_exit_handler_can_hold_a_renewed_lease(servers):
         """,
         *(server.url for server in servers),
     )
-    assert said == "1\nTrue 0\n"
+    assert output == "1\nTrue 0\n"
     nothing_left(servers)
 
 
@@ -516,10 +516,10 @@ NO_THREADS = """
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="limits are the system's own")
-def test_acquire_releases_the_lock_if_the_renewer_thread_cannot_start(servers):
-    """No thread can be started, as when the limit of processes is reached."""
-    said = run(
+@pytest.mark.skipif(sys.platform != "linux", reason="resource limits are platform-specific")
+def test_lock_is_released_if_event_thread_cannot_start(servers):
+    """No thread can be started, as when the process limit is reached."""
+    output = run(
         """
         dlm = Redlock(sys.argv[1:])
         dlm.unlock(dlm.lock("r", 20_000))
@@ -536,13 +536,13 @@ def test_acquire_releases_the_lock_if_the_renewer_thread_cannot_start(servers):
         """,
         *(server.url for server in servers),
     )
-    assert said.splitlines() == ["can't start new thread", "0", "False"]
+    assert output.splitlines() == ["can't start new thread", "0", "False"]
     nothing_left(servers)
 
 
 @pytest.mark.timing
-@pytest.mark.skipif(sys.platform != "linux", reason="limits are the system's own")
-def test_loss_is_reported_without_starting_another_thread(servers):
+@pytest.mark.skipif(sys.platform != "linux", reason="resource limits are platform-specific")
+def test_loss_is_reported_if_no_thread_can_start(servers):
     with Program(
         """
         dlm = Redlock(sys.argv[1:])
@@ -564,7 +564,7 @@ def test_loss_is_reported_without_starting_another_thread(servers):
         assert program.finish() == (0, "", "")
 
 
-# Root has no limit of threads, so the programs become a user who has no other processes. That user cannot read modules,
+# Root has no thread limit, so the programs become a user who has no other processes. That user cannot read modules,
 # so the first call is made before.
 LIMITED = """
 import resource
@@ -584,9 +584,9 @@ can_be_limited = pytest.mark.skipif(
 
 
 @can_be_limited
-def test_lock_is_released_if_the_driver_cannot_be_started(masters):
+def test_lock_is_released_if_driver_cannot_start(masters):
     (server,) = masters(1)
-    said = run(
+    output = run(
         LIMITED
         + """
 limit_threads(1)
@@ -598,5 +598,5 @@ except RuntimeError as error:
 """,
         server.url,
     )
-    assert said.startswith("cannot start the lease renewal thread")
+    assert output.startswith("cannot start the lease renewal thread")
     nothing_left([server])

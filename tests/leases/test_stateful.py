@@ -35,7 +35,7 @@ CLIENTS = st.integers(0, 2)
 AGES = st.sampled_from([1, 1, 2, 3])  # 1 is the newest lease
 TTLS = st.sampled_from([30, 0.3]) | st.integers(20, 60_000).map(lambda ms: ms / 1000)
 PAUSES = st.sampled_from([0.02, 0.12, 0.35])
-TERMS = {"client": CLIENTS, "ttl": TTLS, "renews": st.booleans(), "max_hold": st.sampled_from([None, 0.3, 20])}
+OPTIONS = {"client": CLIENTS, "ttl": TTLS, "renews": st.booleans(), "max_hold": st.sampled_from([None, 0.3, 20])}
 
 
 @dataclass
@@ -48,14 +48,14 @@ class Holder:
     is_inside: bool = False
     is_released: bool = False
     is_forced: bool = False
-    is_overtaken: bool = False  # another lease was granted before this one was released
+    is_overtaken: bool = False  # another lease was acquired before this one was released
 
 
 class Clients(RuleBasedStateMachine):
     def __init__(self, servers, routes, loop):
         super().__init__()
         self.servers, self.routes, self.loop, self.name = servers, routes, loop, next(NAMES)
-        # With a long timeout, a client hears every answer, even on a busy machine.
+        # With a long timeout, a client receives every reply, even on a busy machine.
         urls = [[f"{proxy.url}?socket_timeout=20" for proxy in route] for route in routes]
         self.managers = [Redlock(urls[0]), Blocking(AsyncRedlock(urls[1]), loop.run), Redlock(urls[2])]
         self.holders = []
@@ -64,20 +64,20 @@ class Clients(RuleBasedStateMachine):
     def pick(self, age):
         return self.holders[-age:][0] if self.holders else None
 
-    @initialize(**TERMS)
-    def begin(self, **terms):
-        self.acquire(**terms)
+    @initialize(**OPTIONS)
+    def begin(self, **options):
+        self.acquire(**options)
 
-    @rule(**TERMS)
+    @rule(**OPTIONS)
     def acquire(self, client, ttl, renews, max_hold):
         calls = [] if renews else None
-        terms = {"max_hold": max_hold, "on_lost": lambda _: calls.append(None)} if renews else {}
+        options = {"max_hold": max_hold, "on_lost": lambda _: calls.append(None)} if renews else {}
         try:
-            lease = take(self.managers[client], self.name, ttl=ttl, timeout=0, renew=renews, **terms)
+            lease = take(self.managers[client], self.name, ttl=ttl, timeout=0, renew=renews, **options)
         except CannotObtainLock:
             pass
         except LockLost:  # on a busy machine, a short lease can expire before `acquire` returns it
-            assert min(ttl, terms.get("max_hold") or ttl) < 2, "a healthy lease was lost at its grant"
+            assert min(ttl, options.get("max_hold") or ttl) < 2, "a healthy lease was lost on acquisition"
         else:
             assert time.monotonic() >= self.dropped_until, "a dropped lease was released"
             for holder in self.holders:
@@ -106,10 +106,10 @@ class Clients(RuleBasedStateMachine):
             except LockLost:
                 assert holder.is_forced or remaining < 10, "a healthy block raised"
             else:
-                assert remaining, "a block outlasted its lease in silence"
+                assert remaining, "a block outlasted its lease without raising"
                 # Replies after the deadline prove nothing, because the key may have expired after the block exited.
                 if time.monotonic() < start + remaining:
-                    assert not holder.is_overtaken, "another client had the lock, and the block ended in silence"
+                    assert not holder.is_overtaken, "another client had the lock, and the block did not raise"
             holder.is_inside, holder.is_released = False, True
 
     @rule(age=AGES, ttl=TTLS)
@@ -118,7 +118,7 @@ class Clients(RuleBasedStateMachine):
             remaining = holder.lease.remaining
             with contextlib.suppress(LockLost):
                 holder.lease.extend(ttl)
-                assert remaining, "a lease came back"
+                assert remaining, "an invalid lease was extended"
 
     @rule(age=AGES)
     def release(self, age):
@@ -138,27 +138,27 @@ class Clients(RuleBasedStateMachine):
             if not holder.is_forced:
                 self.dropped_until = max(self.dropped_until, time.monotonic() + holder.lease.remaining)
 
-    @rule(takes_over=st.booleans(), **TERMS)
-    def force_release(self, takes_over, **terms):
+    @rule(takes_over=st.booleans(), **OPTIONS)
+    def force_release(self, takes_over, **options):
         self.dropped_until = 0.0
         for holder in self.holders:
             holder.is_forced = True
-        self.managers[terms["client"]].force_release(self.name)
+        self.managers[options["client"]].force_release(self.name)
         if takes_over:
-            self.acquire(**terms)
+            self.acquire(**options)
 
-    @rule(other=CLIENTS, **TERMS)
-    def take_over_during_a_block(self, other, **terms):
-        """Steps that chance seldom puts in a row."""
-        self.acquire(**terms)
+    @rule(other=CLIENTS, **OPTIONS)
+    def take_over_during_a_block(self, other, **options):
+        """A sequence that random steps rarely produce."""
+        self.acquire(**options)
         self.enter(1)
         before = len(self.holders)
-        self.force_release(takes_over=True, **terms | {"client": other})
+        self.force_release(takes_over=True, **options | {"client": other})
         self.leave(1 + len(self.holders) - before)
 
     @rule(seconds=PAUSES, ttl=st.none() | TTLS)
     def block_the_loop(self, seconds, ttl):
-        """Time passes with the loop blocked, perhaps while an extension is on its way."""
+        """Time passes with the loop blocked, perhaps while an extension is in flight."""
 
         async def block_soon():
             asyncio.get_running_loop().call_later(0.005, time.sleep, seconds)
@@ -184,7 +184,7 @@ class Clients(RuleBasedStateMachine):
             if remaining and not holder.is_forced:
                 found = [server.admin.pipeline().get(self.name).pttl(self.name).execute() for server in self.servers]
                 ttls = sorted(ttl / 1000 if key == holder.lease.key else 0 for key, ttl in found)
-                assert ttls[1] >= remaining - (time.monotonic() - start) - 0.001, "the masters end the lock too early"
+                assert ttls[1] >= remaining - (time.monotonic() - start) - 0.001, "the key expires too early"
                 assert start + remaining <= (holder.hold_until or float("inf")), "valid beyond max_hold"
 
     @invariant()
@@ -204,7 +204,7 @@ class Clients(RuleBasedStateMachine):
 
 
 class Thread:
-    """A thread that makes the calls that it is given."""
+    """A thread that runs submitted calls."""
 
     def __init__(self):
         self._pool = ThreadPoolExecutor(1)
@@ -216,7 +216,7 @@ class Thread:
         return self.call(lambda: mutex.lease)
 
     def begin_block(self, lock):
-        """Return the lease of a block, and the function that ends this block."""
+        """Return the lease of a block, and the function that exits the block."""
 
         def block():
             with lock as lease:
@@ -230,11 +230,11 @@ class Thread:
 
 
 class CallCancelledError(Exception):
-    """A task was cancelled during a call. The call is not repeated, since a cancelled release has ended its hold."""
+    """A task was canceled during a call. The call is not retried, since a canceled release has ended its hold."""
 
 
 class Task:
-    """A task that makes the calls that it is given. It outlives the cancellation that the loss of a block causes."""
+    """A task that runs submitted calls. It outlives the cancellation that the loss of a block causes."""
 
     def __init__(self, loop):
         self._loop, self._calls = loop, asyncio.Queue()
@@ -339,7 +339,7 @@ class Callers(RuleBasedStateMachine):
         except LockLost:
             assert outer[0] in self.lost, "a healthy lease could not be entered again"
         except CallCancelledError:
-            assert self.is_in_a_lost_block(worker), "a task was cancelled without a loss"
+            assert self.is_in_a_lost_block(worker), "a task was canceled without a loss"
         else:
             assert lease is outer[0] if outer else lease not in valid and len(valid) < self.permits, "too many holders"
             self.holds.append(Hold(caller, lease, end, is_block=how == "block"))
@@ -353,13 +353,13 @@ class Callers(RuleBasedStateMachine):
         try:
             hold.caller.call(hold.end)
         except LockLost:
-            assert hold.lease in self.lost, "a holder was told of the loss of another"
+            assert hold.lease in self.lost, "a holder was notified of another holder's loss"
         except CallCancelledError:
-            assert self.is_in_a_lost_block(hold.caller), "a task was cancelled without a loss"
+            assert self.is_in_a_lost_block(hold.caller), "a task was canceled without a loss"
         else:
-            assert hold.lease not in self.lost or not is_last, "a lost hold ended in silence"
+            assert hold.lease not in self.lost or not is_last, "releasing a lost hold did not raise"
         if is_last:
-            assert not hold.lease.remaining, "the hold has ended, but its lease goes on"
+            assert not hold.lease.remaining, "the hold has ended, but its lease is still valid"
             wait_until(lambda: hold.lease.key not in held(self.servers, hold.lease.name), what="the release")
 
     @rule(age=AGES, caller=CLIENTS, how=st.sampled_from([None, "block", "call", "child"]))
@@ -407,7 +407,7 @@ def explore(machine, loop):
 
 
 @pytest.mark.slow
-def test_no_sequence_of_calls_breaks_the_promises_of_a_lease(servers, through):
+def test_lease_invariants(servers, through):
     routes, loop = [[through(server) for server in servers] for _ in range(3)], LoopThread()
     explore(lambda: Clients(servers, routes, loop), loop)
 
@@ -415,6 +415,6 @@ def test_no_sequence_of_calls_breaks_the_promises_of_a_lease(servers, through):
 @pytest.mark.slow
 @pytest.mark.parametrize("lock", ["mutex", "reentrant", "semaphore"])
 @pytest.mark.parametrize("callers", ["threads", "tasks"])
-def test_callers_that_share_a_lock_end_only_their_own_holds(servers, lock, callers):
+def test_shared_lock_invariants(servers, lock, callers):
     loop = LoopThread()
     explore(lambda: Callers(servers, lock, loop if callers == "tasks" else None), loop)

@@ -23,7 +23,7 @@ SOON = 8.0  # seconds: usually one, but more on a slow machine
 
 
 def suspend(lease):
-    """Have it expire by the engine's clock, although no timer has fired."""
+    """Expire the lease by the engine's clock, without firing any timer."""
     lease._state.advance(3600)
 
 
@@ -32,7 +32,7 @@ def url_list(servers):
 
 
 @pytest.mark.timing
-def test_a_thread_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
+def test_suspend_wakes_thread_waiting_on_lost(servers):
     lease = take(Redlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
     waiter = threading.Thread(target=lease.lost.wait, daemon=True)
     waiter.start()
@@ -43,7 +43,7 @@ def test_a_thread_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers)
 
 
 @pytest.mark.timing
-def test_an_async_block_is_cancelled_at_once_after_a_suspend(servers):
+def test_suspend_cancels_async_block(servers):
     async def main():
         begin = time.monotonic()
         with pytest.raises(LockLost):
@@ -57,7 +57,7 @@ def test_an_async_block_is_cancelled_at_once_after_a_suspend(servers):
 
 
 @pytest.mark.timing
-def test_a_task_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
+def test_suspend_wakes_task_waiting_on_lost(servers):
     async def main():
         lease = await atake(AsyncRedlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
         waiting = asyncio.create_task(lease.lost.wait())
@@ -69,19 +69,19 @@ def test_a_task_that_waits_for_a_loss_is_told_at_once_after_a_suspend(servers):
 
 
 @pytest.mark.slow
-def test_event_loop_checks_the_engines_clock_at_least_once_a_second(servers):
+def test_event_loop_checks_engine_clock_every_second(servers):
     """The engine's deadlines are on its own clock, so the event loop's timers are set for at most one second."""
 
     async def main():
         loop = asyncio.get_running_loop()
         set_for, call_at = [], loop.call_at
 
-        def noting(when, callback, *args, **kwargs):
+        def record(when, callback, *args, **kwargs):
             if "redlock" in getattr(callback, "__module__", ""):
                 set_for.append(when - loop.time())
             return call_at(when, callback, *args, **kwargs)
 
-        loop.call_at = noting
+        loop.call_at = record
         # Without push messages, the next event is the next attempt.
         adlm = AsyncRedlock([f"{url}?protocol=2" for url in url_list(servers)], 1000, 600)
         assert await adlm.lock("r", TTL)

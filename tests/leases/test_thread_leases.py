@@ -32,7 +32,7 @@ def dlm(servers):
 # -- holding and releasing ---------------------------------------------------------------------------------------------
 
 
-def test_exception_in_the_with_block_is_not_masked_by_a_failing_release(servers):
+def test_failed_release_does_not_mask_exception(servers):
     class Own(Redlock):
         def unlock_instance(self, server, resource, val):
             raise redis.RedisError
@@ -48,9 +48,9 @@ def test_exception_in_the_with_block_is_not_masked_by_a_failing_release(servers)
 
 
 @pytest.mark.parametrize("down", [0, 2])
-def test_failed_acquire_keeps_no_reference_to_its_manager(servers, down):
+def test_failed_acquire_does_not_leak_manager(servers, down):
     """Otherwise, its connections would stay open until the garbage collector runs."""
-    occupy([] if down else servers)  # a refusal and the first error would decide the try as a conflict
+    occupy([] if down else servers)  # a refusal and the first error would decide the attempt as a conflict
     for server in servers[:down]:
         server.kill()
     dlm = manager(servers, retry_count=1)
@@ -65,7 +65,7 @@ def test_failed_acquire_keeps_no_reference_to_its_manager(servers, down):
         gc.enable()
 
 
-def test_timeout_ends_an_attempt_before_its_socket_timeout(servers):
+def test_timeout_overrides_longer_socket_timeout(servers):
     dlm = Redlock([f"{server.url}?socket_timeout=60" for server in servers])
     warm(dlm, servers)
     for server in servers:
@@ -76,7 +76,7 @@ def test_timeout_ends_an_attempt_before_its_socket_timeout(servers):
 
 
 @pytest.mark.timing
-def test_timeout_with_slow_servers_is_not_reported_as_an_outage(servers, through):
+def test_slow_servers_are_not_reported_as_outage(servers, through):
     proxies = [through(server) for server in servers]
     dlm = Redlock([proxy.url for proxy in proxies], retry_delay=0.001)
     warm(dlm, servers)
@@ -86,13 +86,13 @@ def test_timeout_with_slow_servers_is_not_reported_as_an_outage(servers, through
     assert refusal(dlm, timeout=1).reason == "timeout"
 
 
-def test_acquire_rejects_an_async_on_lost(servers, dlm):
+def test_async_on_lost_is_rejected(servers, dlm):
     with pytest.raises(TypeError):
         take(dlm, "r", ttl=TTL_SECONDS, timeout=0, on_lost=asyncio.sleep)
     nothing_left(servers)
 
 
-def test_wait_for_the_lost_event_ends_at_its_timeout(dlm):
+def test_lost_wait_times_out(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert lease.lost.wait(0.001) is False
 
@@ -100,7 +100,7 @@ def test_wait_for_the_lost_event_ends_at_its_timeout(dlm):
 # -- counting ----------------------------------------------------------------------------------------------------------
 
 
-def test_stats_work_for_a_manager_made_without_its_constructor(dlm):
+def test_stats_without_init(dlm):
     other = Redlock.__new__(Redlock)
     other.servers, other.quorum, other.retry_count, other.retry_delay = dlm.servers, 2, 1, 0.1
     other.unlock(other.lock("r", TTL))
@@ -116,16 +116,16 @@ from redlock import LockLost
 class Limit(Exception):
     pass
 
-def strike(*_):
+def interrupt(*_):
     raise Limit
 
-signal.signal(signal.SIGALRM, strike)
+signal.signal(signal.SIGALRM, interrupt)
 """
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("renew", [True, False])
-def test_release_interrupted_while_it_waits_for_an_extension_is_completed(servers, through, renew):
+def test_interrupted_release_during_extend_completes(servers, through, renew):
     proxies = [through(server) for server in servers]
     with Program(
         LIMIT
@@ -144,7 +144,7 @@ def test_release_interrupted_while_it_waits_for_an_extension_is_completed(server
             try:
                 lease.release()
             except Limit:
-                say("struck")
+                say("interrupted")
             hear()
             say(dlm.stats().held, lease.lost.is_set(), lease.remaining)
             """),
@@ -155,7 +155,7 @@ def test_release_interrupted_while_it_waits_for_an_extension_is_completed(server
         for proxy in proxies:
             proxy.delay = 0.15
         program.say()
-        assert program.hear() == "struck"
+        assert program.hear() == "interrupted"
         nothing_left(servers)
         program.say()
         assert program.hear() == "0 False 0.0"
@@ -164,15 +164,15 @@ def test_release_interrupted_while_it_waits_for_an_extension_is_completed(server
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_exception_from_a_signal_handler_during_a_renewal_leaves_no_keys(servers, through):
+def test_signal_during_renewal_leaves_no_keys(servers, through):
     proxies = [through(server) for server in servers]
     for proxy in proxies:
         proxy.delay = 0.05
-    said = run(
+    output = run(
         LIMIT
         + textwrap.dedent("""
             dlm = Redlock(sys.argv[1:])
-            struck = 0
+            interrupted = 0
             for turn in range(6):
                 try:
                     with dlm.mutex(f"r{turn}", ttl=0.9):
@@ -180,21 +180,21 @@ def test_exception_from_a_signal_handler_during_a_renewal_leaves_no_keys(servers
                         time.sleep(0.36)  # in the middle of its renewal
                     time.sleep(0.5)
                 except Limit:
-                    struck += 1
-            say(struck, dlm.stats().held)
+                    interrupted += 1
+            say(interrupted, dlm.stats().held)
             """),
         *(proxy.url for proxy in proxies),
     )
-    assert int(said.split()[0]) > 0
-    assert said.split()[1] == "0"
+    assert int(output.split()[0]) > 0
+    assert output.split()[1] == "0"
     nothing_left(servers)
 
 
 @pytest.mark.parametrize("renew", [True, False])
-def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(servers, dlm, renew):
+def test_release_interrupted_at_any_call_completes(servers, dlm, renew):
     """The interpreter runs handlers when a function begins. At the first call, `release` itself has not begun."""
 
-    def strike(_frame, event, _argument):
+    def interrupt(_frame, event, _argument):
         nonlocal calls
         calls += event == "call"
         if calls == moment:
@@ -204,7 +204,7 @@ def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(ser
     while calls >= moment:
         moment, calls = moment + 1, 0
         lease = take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
-        sys.settrace(strike)
+        sys.settrace(interrupt)
         try:
             lease.release()
         except KeyError:
@@ -217,9 +217,9 @@ def test_release_is_completed_if_a_signal_handler_raises_in_any_of_its_calls(ser
 
 
 @pytest.mark.slow
-def test_signal_handler_can_release_a_lease_while_its_thread_waits_for_the_loss(servers):
+def test_signal_handler_can_release_during_lost_wait(servers):
     """The handler runs in the waiting thread, at any moment of the wait."""
-    said = run(
+    output = run(
         """
         signal.signal(signal.SIGALRM, lambda *_: lease.release())
         dlm = Redlock(sys.argv[1:])
@@ -233,22 +233,22 @@ def test_signal_handler_can_release_a_lease_while_its_thread_waits_for_the_loss(
         """,
         *(server.url for server in servers),
     )
-    assert said == "done\n"
+    assert output == "done\n"
     nothing_left(servers)
 
 
 @pytest.mark.timing
-def test_signal_handler_can_release_a_lease_during_its_extension_and_raise(servers, through):
+def test_signal_handler_can_release_during_extend(servers, through):
     """One server has replied that it lost the lock. The extension would restore it there once a majority has agreed."""
     proxies = [through(server) for server in servers]
 
-    def strike(*_):
+    def interrupt(*_):
         for proxy in proxies:
             proxy.delay = 0.0
         lease.release()
         raise KeyError
 
-    before = signal.signal(signal.SIGALRM, strike)
+    before = signal.signal(signal.SIGALRM, interrupt)
     try:
         dlm = Redlock([proxy.url for proxy in proxies])
         warm(dlm, servers)
@@ -274,9 +274,9 @@ def test_signal_handler_can_release_a_lease_during_its_extension_and_raise(serve
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_forked_child_does_not_hold_the_leases_of_its_parent(servers):
-    """Every method and attribute tells the child that it does not hold the lease, and the child cannot release it."""
-    said = run(
+def test_forked_child_does_not_inherit_lease(servers):
+    """Every method and attribute reports the lease as lost in the child, and the child cannot release it."""
+    output = run(
         """
         from redlock import LockLost
         dlm = Redlock(sys.argv[1:])
@@ -306,7 +306,7 @@ def test_forked_child_does_not_hold_the_leases_of_its_parent(servers):
         """,
         *(server.url for server in servers),
     )
-    assert said.splitlines() == [
+    assert output.splitlines() == [
         "True forked 0.0 True forked forked forked",
         "own",
         "False True",
@@ -314,7 +314,7 @@ def test_forked_child_does_not_hold_the_leases_of_its_parent(servers):
     ]
 
 
-def test_ctrl_c_ends_a_waiting_acquire_and_leaves_no_keys(servers):
+def test_ctrl_c_interrupts_acquire(servers):
     occupy(servers, ttl=TTL)
     with Program(
         """
@@ -335,6 +335,6 @@ def test_ctrl_c_ends_a_waiting_acquire_and_leaves_no_keys(servers):
     assert held(servers) == [b"another"] * 3
 
 
-def test_lazily_imported_names_are_available():
+def test_lazy_imports():
     assert all(hasattr(redlock, name) for name in redlock.__all__)
     assert not hasattr(redlock, "nonsense")
