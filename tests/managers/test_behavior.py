@@ -16,7 +16,7 @@ from support.servers import wait_until
 SHORT = 1.5  # seconds
 
 
-@pytest.fixture(params=["URLs", "own methods", "mixed", "memory"])
+@pytest.fixture(params=["URLs", "custom clients", "mixed", "memory"])
 def how(request):
     return request.param
 
@@ -29,8 +29,10 @@ def stores(how, servers):
 
 @pytest.fixture
 def dlm(how, servers, stores, interface):
-    urls, own = [server.url for server in servers], interface.clients(servers, decode_responses=how == "mixed")
-    made = interface.redlock({"URLs": urls, "own methods": own, "mixed": [*urls[:2], own[2]], "memory": stores}[how])
+    urls, custom = [server.url for server in servers], interface.clients(servers, decode_responses=how == "mixed")
+    made = interface.redlock(
+        {"URLs": urls, "custom clients": custom, "mixed": [*urls[:2], custom[2]], "memory": stores}[how]
+    )
     assert is_native(made) == (how == "URLs")
     return made
 
@@ -44,7 +46,7 @@ def all_have(stores, key, name="r"):
     wait_until(lambda: set(held(stores, name)) == {key})
 
 
-def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
+def test_lock_is_exclusive_until_unlocked(dlm, stores):
     lock = dlm.lock("r", TTL)
     all_have(stores, lock.key)
     assert refusal(dlm, timeout=0).reason == "contended"
@@ -62,7 +64,7 @@ def test_lock_excludes_others_until_its_holder_unlocks(dlm, stores):
     assert [call.outcome for call in calls] == ["expired", "expired"]
 
 
-def test_lease_has_all_of_its_names_or_none(dlm, stores):
+def test_multi_name_lease_is_all_or_nothing(dlm, stores):
     with dlm.mutex(["a", "b"], ttl=TTL_SECONDS, renew=False) as lease:
         all_have(stores, lease.key, "b")
         assert dlm.status("b").holders[0].digest == digest(lease.key)
@@ -75,7 +77,7 @@ def test_lease_has_all_of_its_names_or_none(dlm, stores):
 
 
 @pytest.mark.parametrize("value, reason", [(None, "expired"), (b"another", "taken over")])
-def test_extension_does_not_bring_a_lost_lease_back(dlm, stores, value, reason):
+def test_extend_does_not_restore_lost_lease(dlm, stores, value, reason):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     all_have(stores, lease.key)
     for store in stores:
@@ -86,7 +88,7 @@ def test_extension_does_not_bring_a_lost_lease_back(dlm, stores, value, reason):
     assert all(store.get("r") == value and store.pttl("r") <= TTL for store in stores)
 
 
-def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
+def test_only_minority_failure_is_tolerated(dlm, stores, kill, caplog):
     kill(0)
     for _ in range(3):
         dlm.unlock(dlm.extend(dlm.lock("r", TTL), TTL))
@@ -101,19 +103,19 @@ def test_minority_may_be_down_but_no_majority(dlm, stores, kill, caplog):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_renewed_lease_survives_masters_that_forget_it_in_turn(dlm, how, stores):
+def test_renewed_lease_survives_rolling_data_loss(dlm, how, stores):
     with dlm.mutex("r", ttl=SHORT) as lease:
         for store in stores:
             store.delete("r")
             all_have(stores, lease.key)
             if how == "mixed":
-                time.sleep(SHORT / 2)  # the driver cannot ask a client's own methods, so the next renewal is the check
+                time.sleep(SHORT / 2)  # the driver cannot call a custom client, so the next renewal is the check
     all_have(stores, None)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_renewed_lease_is_lost_as_unavailable_without_a_majority(dlm, how, stores, kill):
+def test_renewed_lease_is_lost_without_majority(dlm, how, stores, kill):
     lease = take(dlm, "r", ttl=SHORT)
     kill(0)
     kill(2)
@@ -125,17 +127,17 @@ def test_renewed_lease_is_lost_as_unavailable_without_a_majority(dlm, how, store
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_lock_makes_the_pauses_of_redlock_py(dlm, stores):
+def test_retry_delays_match_redlock_py(dlm, stores):
     all_have(stores, dlm.lock("r", TTL).key)
     start = time.monotonic()
     assert dlm.lock("r", TTL) is False
     assert time.monotonic() - start >= dlm.retry_count * dlm.retry_delay
     for store in stores:
-        store.set("r", "another", px=380)  # the last try comes after 400 ms
+        store.set("r", "another", px=380)  # the last attempt comes after 400 ms
     assert dlm.lock("r", TTL)
 
 
-def test_waiting_callers_hold_the_lock_one_at_a_time(dlm):
+def test_mutual_exclusion_between_waiters(dlm):
     def work(number):
         with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT):
             steps.append(number)
@@ -149,7 +151,7 @@ def test_waiting_callers_hold_the_lock_one_at_a_time(dlm):
     assert steps[::2] == steps[1::2]
 
 
-def test_fencing_tokens_grow_or_are_refused(dlm, how):
+def test_fencing_tokens_increase_where_supported(dlm, how):
     def token():
         with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
             return lease.token
@@ -162,7 +164,7 @@ def test_fencing_tokens_grow_or_are_refused(dlm, how):
             token()
 
 
-def test_keys_and_unlock_script_of_the_caller_are_used(dlm, how, stores):
+def test_custom_lock_value_and_unlock_script(dlm, how, stores):
     dlm.get_unique_id = lambda: "mine"
     if how != "memory":
         dlm.unlock_script = 'return redis.call("append", KEYS[1], " no more")'

@@ -27,11 +27,11 @@ def ids(servers):
 
 
 def disconnected(servers, timeout=4):
-    wait_until(lambda: not ids(servers), timeout)  # after five seconds the driver would end anyway
+    wait_until(lambda: not ids(servers), timeout)  # after five seconds the driver would exit anyway
 
 
 @pytest.mark.timing
-def test_close_ends_the_connections_of_callers_waiters_and_renewals(interface, servers):
+def test_close_disconnects_callers_waiters_and_renewals(interface, servers):
     dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=1.5):
         refusal(dlm, timeout=0.1)
@@ -41,7 +41,7 @@ def test_close_ends_the_connections_of_callers_waiters_and_renewals(interface, s
     close(dlm)
 
 
-def test_connections_stay_until_the_last_manager_is_closed(interface, masters):
+def test_connections_stay_open_until_last_close(interface, masters):
     servers = masters(1)
     one, other, last = interface.manager(servers), interface.manager(servers), manager(servers)
     warm(one, servers)
@@ -58,7 +58,7 @@ def test_connections_stay_until_the_last_manager_is_closed(interface, masters):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_locks_outlive_close_and_can_be_released(interface, servers):
+def test_locks_outlive_close(interface, servers):
     dlm = interface.manager(servers)
     lock, lease = dlm.lock("plain", TTL), take(dlm, "r", ttl=1.5)
     with lease:
@@ -72,7 +72,7 @@ def test_locks_outlive_close_and_can_be_released(interface, servers):
 
 
 @pytest.mark.parametrize("method", ["lock", "new mutex", "old mutex", "old semaphore"])
-def test_a_closed_manager_connects_again(interface, servers, method):
+def test_closed_manager_reconnects(interface, servers, method):
     dlm = interface.manager(servers)
     calls = {
         "lock": lambda: dlm.lock("r", TTL),
@@ -86,7 +86,7 @@ def test_a_closed_manager_connects_again(interface, servers, method):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("is_released", [False, True])
-def test_a_slow_master_gets_what_is_pending(interface, servers, through, is_released):
+def test_close_flushes_commands_to_slow_master(interface, servers, through, is_released):
     slow = through(servers[0])
     dlm = interface.manager([slow, *servers[1:]])
     warm(dlm, servers)
@@ -99,7 +99,7 @@ def test_a_slow_master_gets_what_is_pending(interface, servers, through, is_rele
     assert held(servers) == [None if is_released else lock.key] * 3
 
 
-def test_a_frozen_master_gets_its_release_after_close(interface, servers):
+def test_frozen_master_receives_release_after_close(interface, servers):
     dlm = interface.manager(servers)
     warm(dlm, servers)
     servers[0].freeze()
@@ -111,20 +111,20 @@ def test_a_frozen_master_gets_its_release_after_close(interface, servers):
 
 
 @pytest.mark.timing
-def test_a_master_that_never_answers_loses_its_connection(interface, servers, through):
-    silent = through(servers[0])
-    dlm = interface.manager([silent, *servers[1:]], retry_count=1)
+def test_close_disconnects_unresponsive_master(interface, servers, through):
+    proxy = through(servers[0])
+    dlm = interface.manager([proxy, *servers[1:]], retry_count=1)
     warm(dlm, servers)
-    # The answer to the last release must have passed the proxy. Otherwise the manager goes on trying that release.
-    client = redis.Redis.from_url(silent.url)
+    # The reply to the last release must have passed the proxy. Otherwise the manager keeps retrying that release.
+    client = redis.Redis.from_url(proxy.url)
     client.ping()
     client.connection_pool.disconnect()
-    silent.mode = Mode.SWALLOW_REPLIES
-    is_at_once = dlm.lock("r", 1000)
-    assert is_at_once or dlm.lock("another", 1000)
+    proxy.mode = Mode.SWALLOW_REPLIES
+    is_first_attempt = dlm.lock("r", 1000)
+    assert is_first_attempt or dlm.lock("another", 1000)
     close(dlm)
-    # If a pause of the machine has made the try fail, the silent master is owed its release for a while.
-    disconnected(servers, 4 if is_at_once else 40)
+    # If a stall made the first attempt fail, its release is retried on the unresponsive master for a while.
+    disconnected(servers, 4 if is_first_attempt else 40)
 
 
 def test_async_with_closes(servers):
@@ -137,7 +137,7 @@ def test_async_with_closes(servers):
 
 
 @pytest.mark.parametrize("client_class", [redis.Redis, Own])
-def test_only_the_managers_own_clients_are_closed(servers, client_class):
+def test_close_leaves_caller_clients_open(servers, client_class):
     with client_class.from_url(servers[0].url) as mine:
         before = mine.client_id()
         with Redlock([mine, servers[1].url, {"port": servers[2].port}]) as dlm:
@@ -149,7 +149,7 @@ def test_only_the_managers_own_clients_are_closed(servers, client_class):
 
 @pytest.mark.linux("/proc")
 @pytest.mark.parametrize("closes", [False, True])
-def test_a_manager_for_each_block_needs_few_descriptors(interface, servers, closes):
+def test_manager_per_block_does_not_leak_descriptors(interface, servers, closes):
     counts = []
     for _ in range(60):
         dlm = interface.manager(servers)
@@ -160,17 +160,17 @@ def test_a_manager_for_each_block_needs_few_descriptors(interface, servers, clos
     assert max(counts) - counts[0] < 40
 
 
-def test_closed_managers_keep_to_max_connections(masters):
+def test_closed_managers_respect_max_connections(masters):
     (server,) = masters(1)
     counts = []
     for _ in range(60):
         with Redlock([f"{server.url}?max_connections=1"]) as dlm, dlm.mutex("r", ttl=TTL_SECONDS):
             counts.append(len(server.connections()))
-    assert statistics.median(counts) <= 2  # the driver may still be about to close that of the manager before
+    assert statistics.median(counts) <= 2  # the driver may still be about to close the previous manager's
 
 
 @pytest.mark.timing
-def test_closed_managers_leave_their_share_of_max_connections_to_the_next(masters):
+def test_close_frees_max_connections_slot(masters):
     (server,) = masters(1)
 
     async def main():
@@ -178,7 +178,7 @@ def test_closed_managers_leave_their_share_of_max_connections_to_the_next(master
             async with AsyncRedlock([f"{server.url}?max_connections=5"]) as dlm:
                 lock = asyncio.ensure_future(dlm.lock(name, TTL))
                 await asyncio.sleep(0)
-                time.sleep(0.05)  # noqa: ASYNC251 - only the driver, which serves a loop without a share, goes on
+                time.sleep(0.05)  # noqa: ASYNC251 - only the driver, which serves a loop without a slot, can run
                 assert not server.get(name)
                 assert await lock
 
@@ -186,7 +186,7 @@ def test_closed_managers_leave_their_share_of_max_connections_to_the_next(master
 
 
 @pytest.mark.timing
-def test_close_ends_the_connections_of_the_driver_after_a_burst_of_threads(masters):
+def test_close_disconnects_driver_after_burst(masters):
     (server,) = masters(1)
     dlm = manager([server])
     server.admin.client_pause(100)
@@ -200,7 +200,7 @@ def test_close_ends_the_connections_of_the_driver_after_a_burst_of_threads(maste
     wait_until(lambda: not ids([server]), 2)
 
 
-def test_a_lifespan_may_run_twice_and_keeps_its_connection_each_time(masters):
+def test_repeated_lifespan_reuses_connection(masters):
     (server,) = masters(1)
     dlm = amanager([server])
 

@@ -18,7 +18,7 @@ from support.servers import wait_until
 pytestmark = pytest.mark.once
 
 
-def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(interface, spawn, caplog):
+def test_rounds_votes_and_reconnects_are_logged(interface, spawn, caplog):
     server = spawn(password="hunter2")
     dlm = interface.manager([server])
     assert dlm.lock("before", TTL)
@@ -35,7 +35,7 @@ def test_rounds_votes_and_reconnects_are_logged_while_the_level_is_debug(interfa
 
 
 @pytest.mark.slow
-def test_renewals_and_repairs_are_logged_without_a_further_call(interface, servers, caplog):
+def test_background_renewals_and_repairs_are_logged(interface, servers, caplog):
     with interface.manager(servers).mutex("r", ttl=3):
         caplog.set_level(logging.DEBUG, "redlock")
         wait_until(lambda: 'renew "r"' in caplog.text and 'extend "r": extended' in caplog.text)
@@ -43,7 +43,7 @@ def test_renewals_and_repairs_are_logged_without_a_further_call(interface, serve
         wait_until(lambda: f'repair lock "r": server {servers[0].host}:{servers[0].port}' in caplog.text)
 
 
-def test_a_call_that_waits_logs_its_rounds(interface, masters, caplog):
+def test_waiting_call_logs_rounds(interface, masters, caplog):
     (server,) = masters(1)
     server.admin.set("r", "another")
     caplog.set_level(logging.DEBUG, "redlock")
@@ -57,15 +57,15 @@ def test_a_call_that_waits_logs_its_rounds(interface, masters, caplog):
 
 
 @pytest.mark.slow
-def test_records_behind_a_slow_handler_are_bounded_and_keep_their_time(masters, caplog, monkeypatch):
+def test_log_backlog_is_bounded_and_keeps_timestamps(masters, caplog, monkeypatch):
     dlm, names = Redlock([masters(1)[0].url]), list(range(3400))
 
-    def take_locks(_):
+    def acquire_locks(_):
         while names:
             assert dlm.lock(f"r{names.pop()}", TTL)
         return True
 
-    monkeypatch.setattr(caplog.handler, "filters", [take_locks])
+    monkeypatch.setattr(caplog.handler, "filters", [acquire_locks])
     caplog.set_level(logging.DEBUG, "redlock")
     dlm.lock("first", TTL)
     end = time.time()
@@ -75,7 +75,7 @@ def test_records_behind_a_slow_handler_are_bounded_and_keep_their_time(masters, 
     assert dropped.created < end
 
 
-def test_a_handler_that_raises_does_not_cost_the_lock(masters, caplog, monkeypatch):
+def test_handler_error_does_not_fail_lock(masters, caplog, monkeypatch):
     errors: list[object] = []
     monkeypatch.setattr("sys.unraisablehook", errors.append)
     monkeypatch.setattr(caplog.handler, "filters", [lambda _: 1 / 0])
@@ -84,7 +84,7 @@ def test_a_handler_that_raises_does_not_cost_the_lock(masters, caplog, monkeypat
     assert errors
 
 
-def test_a_forked_child_logs_only_its_own_records(masters):
+def test_forked_child_logs_only_own_records(masters):
     source = """
         import logging, os, sys, redlock
         dlm = redlock.Redlock(sys.argv[1:])
@@ -105,13 +105,13 @@ def test_a_forked_child_logs_only_its_own_records(masters):
 
 
 @pytest.mark.parametrize("level", ["DEBUG", "WARNING"])
-def test_a_process_ends_while_a_daemon_thread_is_in_a_log_handler(level):
+def test_exit_while_daemon_thread_is_logging(level):
     source = """
         import logging, sys, threading, time, redlock
-        class SlowEnd:
+        class SlowExit:
             def __del__(self, sleep=time.sleep):
                 sleep(0.5)
-        sys.slow_end, is_logging = SlowEnd(), threading.Event()
+        sys.slow_exit, is_logging = SlowExit(), threading.Event()
         logging.getLogger("redlock").setLevel(sys.argv.pop())
         logging.getLogger("redlock").addFilter(lambda _: is_logging.set() or time.sleep(0.2))
         threading.Thread(target=redlock.Redlock(sys.argv[1:]).lock, args=("r", 10_000), daemon=True).start()
@@ -120,7 +120,7 @@ def test_a_process_ends_while_a_daemon_thread_is_in_a_log_handler(level):
     run(source, "redis://127.0.0.1:1", level)
 
 
-def test_the_command_logs_to_stderr_with_verbose(servers):
+def test_cli_verbose_logs_to_stderr(servers):
     code, key, log = redlock_("-v", *urls(servers), "lock", "r", "60000")
     assert code == 0
     assert 'DEBUG lock "r": acquired' in log

@@ -17,7 +17,7 @@ def dlm(servers):
 
 
 @pytest.mark.every_kind
-def test_extending_renews_the_ttl_and_returns_the_new_validity(servers, dlm):
+def test_extend_updates_ttl_and_validity(servers, dlm):
     lock, before = dlm.lock("r", TTL), time.monotonic()
     longer = dlm.extend(lock, 40_000)
     assert longer.key == lock.key
@@ -26,7 +26,7 @@ def test_extending_renews_the_ttl_and_returns_the_new_validity(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_extending_does_not_recreate_a_lock_that_a_quorum_has_lost(servers, dlm):
+def test_extend_does_not_recreate_lost_lock(servers, dlm):
     lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     for server in servers[:2]:
         server.admin.delete("r")
@@ -37,7 +37,7 @@ def test_extending_does_not_recreate_a_lock_that_a_quorum_has_lost(servers, dlm)
 
 
 @pytest.mark.every_kind
-def test_extending_does_not_change_the_lock_of_another_holder(servers, dlm):
+def test_extend_does_not_affect_other_holder(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
     calls = []
@@ -48,17 +48,17 @@ def test_extending_does_not_change_the_lock_of_another_holder(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_extending_restores_a_valid_lock_on_a_master_that_lost_it(servers, dlm):
+def test_extend_restores_key_on_minority(servers, dlm):
     lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[0].admin.delete("r")
-    # The master's answer may come too late, after those of the quorum. So the test asks until it comes in time.
+    # Retry, because this master's reply may arrive after the quorum has decided.
     deadline = time.monotonic() + PROMPT
     while not held(servers)[0] and time.monotonic() < deadline:
         lock.extend()
     assert held(servers) == [lock.key] * 3
 
 
-def test_extending_does_not_restore_a_lock_that_may_have_expired(servers, dlm):
+def test_extend_does_not_restore_possibly_expired_lock(servers, dlm):
     lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[0].admin.delete("r")
     for _ in range(50):
@@ -66,7 +66,7 @@ def test_extending_does_not_restore_a_lock_that_may_have_expired(servers, dlm):
     assert held(servers)[0] is None
 
 
-def test_a_minority_that_is_down_does_not_stop_an_extension(servers, dlm):
+def test_extend_tolerates_minority_failure(servers, dlm):
     lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
     servers[2].kill()
     assert dlm.extend(Lock(0, "r", lock.key), TTL)
@@ -75,14 +75,14 @@ def test_a_minority_that_is_down_does_not_stop_an_extension(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_several_names_are_taken_together_and_released_together(servers, dlm):
+def test_multi_name_acquire_and_release(servers, dlm):
     lock = take(dlm, [b"a", b"b", b"c"], ttl=TTL_SECONDS, renew=False)
     wait_until(lambda: {server.get(name) for server in servers for name in "abc"} == {lock.key})
     lock.release()
     nothing_left(servers)
 
 
-def test_several_names_are_taken_all_or_none(servers, dlm):
+def test_multi_name_acquire_is_all_or_nothing(servers, dlm):
     for server in servers:
         server.admin.set("b", "another", px=TTL)
     with pytest.raises(LockContended):
@@ -90,7 +90,7 @@ def test_several_names_are_taken_all_or_none(servers, dlm):
     assert all(server.keys() == {b"b"} for server in servers)
 
 
-def test_several_names_are_extended_all_or_not_at_all(servers, dlm):
+def test_multi_name_extend_is_all_or_nothing(servers, dlm):
     lock = take(dlm, [b"a", b"b"], ttl=TTL_SECONDS, renew=False)
     for server in servers:
         server.admin.delete("b")
@@ -100,7 +100,7 @@ def test_several_names_are_extended_all_or_not_at_all(servers, dlm):
 
 
 @pytest.mark.timing
-def test_a_timeout_bounds_the_rounds_and_the_pauses(servers, dlm):
+def test_timeout_bounds_retries(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
     begin = time.monotonic()
@@ -108,7 +108,7 @@ def test_a_timeout_bounds_the_rounds_and_the_pauses(servers, dlm):
     assert 0.3 <= time.monotonic() - begin < PROMPT
 
 
-def test_a_lock_that_becomes_free_within_the_timeout_is_taken(servers, dlm):
+def test_acquire_succeeds_if_lock_expires_in_time(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=200)
     take(dlm, timeout=PROMPT).release()

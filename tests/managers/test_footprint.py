@@ -13,7 +13,7 @@ pytestmark = pytest.mark.once
 
 
 def use_everything(dlm, server, name):
-    """Make each public call, on names that begin with this one. Each kind of lock waits, and once in vain."""
+    """Make each public call, with ``name`` as a prefix. Each kind of lock waits twice, and times out once."""
     locks = {
         "mutex": dlm.mutex,
         "list": lambda first: dlm.mutex([first, f"{first}:other"]),
@@ -38,7 +38,7 @@ def use_everything(dlm, server, name):
 
 
 @pytest.mark.every_kind
-def test_no_call_leaves_keys_tracking_entries_or_connections(interface, spawn):
+def test_calls_leak_no_server_resources(interface, spawn):
     server = spawn()
     dlm = interface.redlock([server.url])
     for number in range(12):
@@ -49,7 +49,7 @@ def test_no_call_leaves_keys_tracking_entries_or_connections(interface, spawn):
     assert server.info("connected_clients") <= 3  # those of the caller, of the driver and of this test
 
 
-def test_a_release_that_overtakes_the_last_read_of_the_wait_leaves_no_tracking_entry(interface, spawn, through):
+def test_release_racing_last_read_leaves_no_tracking_entry(interface, spawn, through):
     server = spawn()
     slow = through(server)
     slow.delay_requests = 0.1

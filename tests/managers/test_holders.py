@@ -44,14 +44,14 @@ def hold_permits(dlm, name, permits, keep):
 @pytest.mark.timing
 @pytest.mark.every_kind
 @pytest.mark.parametrize("fencing", [False, True])
-def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(interface, servers, fencing):
+def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencing):
     dlm = interface.manager(servers)
     warm(dlm, servers)
     assert dlm.status("r") is None
     before = time.time()
     with dlm.mutex("r", ttl=0.9, fencing=fencing) as lease:
         after = time.time()
-        time.sleep(0.5)  # a renewal does not change the time
+        time.sleep(0.5)  # a renewal does not change the timestamp
         status = dlm.status("r")
         (holder,) = status.holders
         assert (status.name, status.owner, status.waiting, status.servers) == ("r", ME, 0, 3)
@@ -69,14 +69,14 @@ def test_a_lease_records_its_host_its_process_and_the_time_of_its_grant(interfac
 
 
 @pytest.mark.parametrize("owner", ["worker-7", "wörker: a/b", "x" * 256])
-def test_an_owner_is_recorded_besides_the_process(interface, servers, owner):
+def test_status_reports_owner_and_process(interface, servers, owner):
     with interface.manager(servers).mutex("r", owner=owner):
         status = manager(servers).status("r")
         assert (status.owner, str(status.holders[0])) == (owner, f"{owner} ({ME})")
 
 
 @pytest.mark.timing
-def test_the_time_is_that_of_the_grant_and_not_of_the_call(interface, servers):
+def test_acquisition_time_excludes_wait(interface, servers):
     manager(servers).lock("r", 500)
     start = datetime.now(timezone.utc)
     with interface.manager(servers).mutex("r"):
@@ -84,7 +84,7 @@ def test_the_time_is_that_of_the_grant_and_not_of_the_call(interface, servers):
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
-def test_a_forked_child_records_its_own_process(servers):
+def test_forked_child_records_own_pid(servers):
     source = """
         import warnings
         warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
@@ -101,14 +101,14 @@ def test_a_forked_child_records_its_own_process(servers):
     assert programs.run(source, *(server.url for server in servers)) == "True\n"
 
 
-def test_lock_keeps_its_keys_and_has_no_known_holder(interface, servers):
+def test_plain_lock_has_unverified_holder(interface, servers):
     dlm = interface.manager(servers)
     assert len(dlm.lock("r", TTL).key) == 22
     status = dlm.status("r")
     assert (status.owner, status.since, status.holders[0].state) == (None, None, "unverified")
 
 
-def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(interface, servers):
+def test_status_requires_possible_majority(interface, servers):
     dlm = interface.manager(servers)
     servers[0].admin.set("r", "k" * 22, px=TTL)
     assert dlm.status("r") is None
@@ -122,7 +122,7 @@ def test_a_holder_needs_a_majority_or_servers_that_do_not_answer(interface, serv
 
 
 @pytest.mark.timing
-def test_leftovers_that_block_a_name_are_shown_although_none_has_a_majority(servers):
+def test_status_reports_blocking_minority_keys(servers):
     for server, letter in zip(servers, "ab", strict=False):
         server.admin.set("r", letter * 22, px=TTL)
     dlm = manager(servers)
@@ -130,7 +130,7 @@ def test_leftovers_that_block_a_name_are_shown_although_none_has_a_majority(serv
     assert "it was held, or other waiters were ahead" in str(refusal(dlm, timeout=0.05))
 
 
-def test_the_remaining_time_is_that_of_a_majority(servers):
+def test_status_reports_majority_ttl(servers):
     for server, ttl in zip(servers, (10_000, 20_000, 30_000), strict=True):
         server.admin.set("r", "k" * 22, px=ttl)
     assert 15 < manager(servers).status("r").remaining <= 20
@@ -138,7 +138,7 @@ def test_the_remaining_time_is_that_of_a_majority(servers):
     assert 20 < manager(servers).status("r").remaining <= 30
 
 
-def test_the_waiting_threads_of_a_process_count_as_one(servers):
+def test_waiting_threads_count_as_one_process(servers):
     dlm = manager(servers)
     with ThreadPoolExecutor(5) as pool, dlm.mutex("r"):
         for _ in range(5):
@@ -148,7 +148,7 @@ def test_the_waiting_threads_of_a_process_count_as_one(servers):
 
 
 @pytest.mark.timing
-def test_a_name_that_only_min_hold_keeps_is_recognisable(interface, servers):
+def test_status_reports_min_hold(interface, servers):
     dlm = interface.manager(servers)
     with dlm.mutex("r", min_hold=60):
         assert dlm.status("r").holders[0].state == "held"
@@ -169,7 +169,7 @@ def test_a_name_that_only_min_hold_keeps_is_recognisable(interface, servers):
     ],
     ids=["Redisson", "redis-py", "empty", "IBAN", "mentions a key", "large"],
 )
-def test_a_foreign_key_is_held_and_contended_but_is_not_listed_or_deleted(interface, servers, write, found):
+def test_foreign_key_blocks_but_is_not_listed_or_deleted(interface, servers, write, found):
     for server in servers:
         server.admin.execute_command(*write)
     dlm = interface.manager(servers)
@@ -187,7 +187,7 @@ def test_a_foreign_key_is_held_and_contended_but_is_not_listed_or_deleted(interf
     assert all(server.admin.exists("r") for server in servers)
 
 
-def test_a_value_without_a_ttl_is_no_lock_whatever_its_form(servers):
+def test_key_without_ttl_is_not_a_lock(servers):
     for server in servers:
         server.admin.set("r", "k" * 22)
     with pytest.raises(ValueError, match="never expires"):
@@ -200,7 +200,7 @@ def test_a_value_without_a_ttl_is_no_lock_whatever_its_form(servers):
 
 
 @pytest.mark.parametrize("permits, keep", [(3, [2, 3]), (3, [1, 3]), (200, [150, 200])])
-def test_a_semaphore_is_one_entry_and_is_released_as_a_whole(interface, servers, permits, keep):
+def test_semaphore_is_listed_and_released_as_one(interface, servers, permits, keep):
     leases, dlm = hold_permits(manager(servers), "exports", permits, keep), interface.manager(servers)
     (listed,) = dlm.locks("exports")
     for status in (listed, dlm.status("exports")):
@@ -213,7 +213,7 @@ def test_a_semaphore_is_one_entry_and_is_released_as_a_whole(interface, servers,
 
 
 @pytest.mark.parametrize("permit", [1, 2])
-def test_one_permit_can_be_released_alone(servers, permit):
+def test_force_release_single_permit(servers, permit):
     dlm = manager(servers)
     leases = hold_permits(dlm, "exports", 2, [1, 2])
     assert dlm.force_release(f"exports::rlpermit:{permit}")
@@ -222,7 +222,7 @@ def test_one_permit_can_be_released_alone(servers, permit):
 
 
 @pytest.mark.slow
-def test_permits_that_cannot_be_read_are_not_passed_over_in_silence(kind):
+def test_unreadable_permits_raise(kind):
     cluster = Cluster(kind, node_timeout=60_000)
     try:
         dlm = manager([cluster.owner("s")])
@@ -239,7 +239,7 @@ def test_permits_that_cannot_be_read_are_not_passed_over_in_silence(kind):
         cluster.stop()
 
 
-def test_a_user_with_the_rights_to_some_permits_releases_these(spawn):
+def test_force_release_with_acl_limited_to_permits(spawn):
     server = spawn()
     leases = hold_permits(manager([server]), "s", 3, [1, 2, 3])
     server.admin.execute_command("ACL SETUSER u on >p ~s ~s::rlpermit:[23] +@all")
@@ -253,7 +253,7 @@ def test_a_user_with_the_rights_to_some_permits_releases_these(spawn):
 
 
 @pytest.mark.every_kind
-def test_the_locks_are_listed_among_other_keys_with_the_oldest_first(interface, servers):
+def test_locks_are_listed_oldest_first(interface, servers):
     for server in servers:
         pipeline = server.admin.pipeline(transaction=False)
         for number in range(2500):
@@ -273,7 +273,7 @@ def test_the_locks_are_listed_among_other_keys_with_the_oldest_first(interface, 
     [("a", ["a"]), ("a*", ["a", "a[1]", "ab"]), ("*b", ["ab", "b"]), ("?", ["a", "b"]), ("a[[]1]", ["a[1]"])],
 )
 @pytest.mark.parametrize("where", ["real", "memory"])
-def test_a_pattern_applies_to_the_names_without_the_prefix(servers, where, pattern, names):
+def test_pattern_matches_names_without_prefix(servers, where, pattern, names):
     items = MemoryServers() if where == "memory" else [server.url for server in servers]
     dlm = Redlock(items, prefix="[app*]:")
     assert all(dlm.lock(name, TTL) for name in ("a", "ab", "a[1]", "b"))
@@ -281,12 +281,12 @@ def test_a_pattern_applies_to_the_names_without_the_prefix(servers, where, patte
     assert [each.name for each in dlm.locks(pattern)] == names
 
 
-def test_a_pattern_of_another_type_is_refused():
+def test_invalid_pattern_type_is_rejected():
     with pytest.raises(TypeError, match=r"pattern must be a str.* not list"):
         Redlock(MemoryServers()).locks(["a"])
 
 
-def test_listing_goes_on_without_a_server_that_hangs(interface, servers):
+def test_listing_tolerates_frozen_server(interface, servers):
     dlm = interface.manager(servers)
     warm(dlm, servers)
     with dlm.mutex("r"):
@@ -297,7 +297,7 @@ def test_listing_goes_on_without_a_server_that_hangs(interface, servers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
-def test_all_shards_of_a_cluster_are_listed(interface, kind, shards):
+def test_listing_covers_all_cluster_shards(interface, kind, shards):
     cluster = Cluster(kind, shards)
     try:
         dlm, names = (
@@ -312,11 +312,11 @@ def test_all_shards_of_a_cluster_are_listed(interface, kind, shards):
         cluster.stop()
 
 
-@pytest.mark.parametrize("rights", ["+getrange", "+get"])
-def test_a_user_sees_the_locks_that_it_may_read(spawn, rights):
+@pytest.mark.parametrize("permission", ["+getrange", "+get"])
+def test_listing_respects_acl(spawn, permission):
     server = spawn()
     assert all(manager([server]).lock(name, TTL) for name in ("lock:a", "other"))
-    server.admin.execute_command("ACL SETUSER u on >p ~lock:* +set +eval +pttl", rights)
+    server.admin.execute_command("ACL SETUSER u on >p ~lock:* +set +eval +pttl", permission)
     dlm = Redlock([f"redis://u:p@{server.host}:{server.port}"])
     assert dlm.status("lock:a")
     with pytest.raises(QuorumUnavailable, match=r"NOPERM.*scan"):
@@ -325,7 +325,7 @@ def test_a_user_sees_the_locks_that_it_may_read(spawn, rights):
     assert [each.name for each in dlm.locks()] == ["lock:a"]
 
 
-def test_servers_in_memory_and_clients_with_their_own_methods_are_listed(interface, spawn):
+def test_listing_with_memory_servers_and_custom_clients(interface, spawn):
     memory = interface.redlock(in_memory := MemoryServers())
     with memory.mutex("r", owner="me"):
         assert [each.owner for each in (memory.status("r"), *memory.locks())] == ["me", "me"]
@@ -350,9 +350,9 @@ def test_servers_in_memory_and_clients_with_their_own_methods_are_listed(interfa
 
 @pytest.mark.timing
 @pytest.mark.parametrize("permits", [1, 3])
-def test_a_call_that_gives_up_names_the_holder_and_its_age(interface, servers, permits):
+def test_contended_error_reports_holder_and_age(interface, servers, permits):
     semaphore = manager(servers).semaphore("r", permits, owner="worker-7")
-    with ThreadPoolExecutor(1) as pool:  # this thread would be told that it waits for itself
+    with ThreadPoolExecutor(1) as pool:  # otherwise the error would report a self-deadlock
         leases = [pool.submit(semaphore.acquire).result() for _ in range(permits)]
     others = ", and by others" * (permits > 1)
     text = rf"lock 'r' is held by worker-7 \({ME}\), which acquired it \d+\.\d s ago{others}$"
@@ -363,7 +363,7 @@ def test_a_call_that_gives_up_names_the_holder_and_its_age(interface, servers, p
 
 
 @pytest.mark.timing
-def test_the_error_does_not_wait_for_a_server_that_has_fallen_silent(interface, masters, through):
+def test_contended_error_skips_unresponsive_server(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
     dlm = interface.manager([SimpleNamespace(url=f"{proxy.url}?socket_timeout=30")])

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.once
 
 @pytest.fixture
 def proxy(masters, through):
-    """A server that is a few milliseconds away, so that calls overlap."""
+    """A server with a few milliseconds of latency, so that calls overlap."""
     (server,) = masters(1)
     proxy = through(server)
     proxy.delay = 0.003
@@ -75,14 +75,14 @@ ITEMS = {
 
 
 @pytest.mark.parametrize("item", ITEMS.values(), ids=ITEMS)
-def test_the_limit_comes_from_any_kind_of_item(proxy, item):
+def test_limit_is_read_from_any_item_type(proxy, item):
     with at_most(4, proxy):
         lock_often(Redlock([item(proxy)], retry_count=1))
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_threads_loops_waiters_and_renewals_stay_within_the_limit_together(proxy, limit):
+def test_limit_covers_threads_loops_waiters_and_renewals(proxy, limit):
     url = f"{proxy.url}?max_connections={limit}"
 
     async def tasks(name):
@@ -104,14 +104,14 @@ def test_threads_loops_waiters_and_renewals_stay_within_the_limit_together(proxy
             in_threads(12, work)
 
 
-def test_managers_with_different_guards_share_the_limit(spawn, through):
-    proxy = through(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote at once
+def test_limit_is_shared_across_guard_settings(spawn, through):
+    proxy = through(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote immediately
     managers = [Redlock([f"{proxy.url}?max_connections=4"], 1, restart_guard=guard) for guard in (False, True)]
     with at_most(4, proxy):
         in_threads(2, lambda number: [lock_often(managers[number], f"m{number}") for _ in range(3)])
 
 
-def test_a_manager_for_each_request_stays_within_the_limit_with_a_credential_provider(proxy):
+def test_limit_is_shared_with_credential_provider(proxy):
     provider = redis.UsernamePasswordCredentialProvider("default", "any")
     client = redis.Redis(proxy.host, proxy.port, max_connections=4, credential_provider=provider)
     managers = [Redlock([client], 1) for _ in range(16)]
@@ -119,7 +119,7 @@ def test_a_manager_for_each_request_stays_within_the_limit_with_a_credential_pro
         in_threads(16, lambda number: managers[number].unlock(managers[number].lock(f"r{number}", TTL)))
 
 
-def test_the_limit_holds_for_a_manager_with_its_own_keys(proxy):
+def test_limit_applies_with_custom_get_unique_id(proxy):
     class Keyed(Redlock):
         def get_unique_id(self):
             return f"{threading.get_ident()}-{time.monotonic_ns()}"
@@ -128,7 +128,7 @@ def test_the_limit_holds_for_a_manager_with_its_own_keys(proxy):
         lock_often(Keyed([f"{proxy.url}?max_connections=3"], retry_count=1))
 
 
-def test_a_loop_without_a_connection_of_its_own_calls_the_other_clients(proxy, spawn):
+def test_loop_on_shared_connection_calls_custom_clients(proxy, spawn):
     other = spawn()
 
     class Own(redis.asyncio.Redis):
@@ -147,7 +147,7 @@ def test_a_loop_without_a_connection_of_its_own_calls_the_other_clients(proxy, s
 
 @pytest.mark.timing
 @pytest.mark.parametrize("end", ["cancel", "close"])
-def test_a_grant_over_the_shared_connection_is_released_if_its_task_is_gone(proxy, end):
+def test_abandoned_grant_on_shared_connection_is_released(proxy, end):
     adlm, loop = AsyncRedlock([f"{proxy.url}?max_connections=1"]), asyncio.new_event_loop()
     loop.run_until_complete(adlm.locked("r"))
     proxy.delay, sent = 0.2, proxy.sent
@@ -161,7 +161,7 @@ def test_a_grant_over_the_shared_connection_is_released_if_its_task_is_gone(prox
     task.get_coro().close()
 
 
-def test_a_release_needs_no_new_connection_because_a_thread_waits(spawn):
+def test_release_with_waiter_needs_no_new_connection(spawn):
     server = spawn()
     dlm = Redlock([server.url], retry_count=5)
     lock = dlm.lock("r", TTL)
@@ -174,14 +174,14 @@ def test_a_release_needs_no_new_connection_because_a_thread_waits(spawn):
 
 
 @pytest.mark.slow
-def test_idle_connections_are_given_back_after_a_burst(proxy):
+def test_idle_connections_close_after_burst(proxy):
     dlm = Redlock([proxy.url])
     lock_often(dlm)
     assert open_links(proxy) > 2
     wait_until(lambda: open_links(proxy) == 1, timeout=20)
 
 
-def test_a_limit_without_any_connection_is_refused():
+def test_zero_limit_is_rejected():
     pool = redis.ConnectionPool()
     pool.max_connections = 0
     with pytest.raises(Warning, match="max_connections 0: expected 1 or more"):

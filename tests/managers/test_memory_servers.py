@@ -52,12 +52,12 @@ def result():
         return loop.run_until_complete(outcome) if inspect.isawaitable(outcome) else outcome
 
     yield wait
-    run(asyncio.sleep(0), loop)  # ends the remaining tasks, and closes the loop
+    run(asyncio.sleep(0), loop)  # cancels the remaining tasks, and closes the loop
 
 
 @pytest.fixture
 def lease_of(result):
-    """Return a function that takes a mutex of either kind of manager, and returns its lease."""
+    """Return a function that acquires a mutex of either kind of manager, and returns its lease."""
     return lambda dlm, name, **options: result((take if isinstance(dlm, Redlock) else atake)(dlm, name, **options))
 
 
@@ -87,7 +87,7 @@ def test_memory_servers_reply_like_real_servers(clients):
 
 
 @pytest.mark.timing
-def test_keys_expire_by_themselves(clients):
+def test_keys_expire_in_real_time(clients):
     client = clients[0]
     client.set("r", "key", px=50)
     assert client.set("r", "another", nx=True, px=TTL) is None
@@ -98,7 +98,7 @@ def test_keys_expire_by_themselves(clients):
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_lock_expires_when_the_clock_is_moved(redlock_servers, manager, result):
+def test_advance_expires_lock(redlock_servers, manager, result):
     dlm = manager(redlock_servers, 1)
     assert result(dlm.lock("r", 10_000))
     redlock_servers.advance(9)
@@ -109,7 +109,7 @@ def test_a_lock_expires_when_the_clock_is_moved(redlock_servers, manager, result
         redlock_servers.advance(-1)
 
 
-def test_remaining_time_of_a_lease_shrinks_when_the_clock_is_moved(redlock_servers, manager, result, lease_of):
+def test_advance_reduces_remaining_time(redlock_servers, manager, result, lease_of):
     lease = lease_of(manager(redlock_servers), "r", ttl=10, renew=False)
     redlock_servers.advance(4)
     assert 1 < lease.remaining < 6
@@ -128,14 +128,14 @@ def test_remaining_time_of_a_lease_shrinks_when_the_clock_is_moved(redlock_serve
 
 
 @pytest.fixture
-def _no_second_look(monkeypatch):
+def _no_polling(monkeypatch):
     """Otherwise, a wait for a loss checks the clock each second."""
     monkeypatch.setattr("redlock._threads.lease.MAX_WAIT", AN_HOUR)
     monkeypatch.setattr("redlock._asyncio.lease.MAX_WAIT", AN_HOUR)
 
 
-@pytest.mark.usefixtures("_no_second_look")
-def test_moving_the_clock_ends_a_wait_for_the_loss(redlock_servers):
+@pytest.mark.usefixtures("_no_polling")
+def test_advance_wakes_loss_waiter(redlock_servers):
     lease = take(Redlock(redlock_servers), "r", ttl=60, renew=False)
     threading.Timer(0.05, redlock_servers.advance, (61,)).start()
     start = time.monotonic()
@@ -143,9 +143,9 @@ def test_moving_the_clock_ends_a_wait_for_the_loss(redlock_servers):
     assert time.monotonic() - start < PROMPT
 
 
-@pytest.mark.usefixtures("_no_second_look")
+@pytest.mark.usefixtures("_no_polling")
 @pytest.mark.parametrize("renew", [False, True])
-def test_the_block_of_a_lost_lease_is_cancelled(redlock_servers, renew, result):
+def test_lost_lease_cancels_block(redlock_servers, renew, result):
     async def work():
         async with AsyncRedlock(redlock_servers).mutex("r", ttl=60, renew=renew):
             for server in redlock_servers:
@@ -158,7 +158,7 @@ def test_the_block_of_a_lost_lease_is_cancelled(redlock_servers, renew, result):
     assert caught.value.reason == ("unavailable" if renew else "expired")
 
 
-def test_a_lease_is_renewed_while_the_clock_is_moved(redlock_servers, manager, result, lease_of):
+def test_advance_renews_lease(redlock_servers, manager, result, lease_of):
     dlm = manager(redlock_servers, 1)
     lease = lease_of(dlm, "r", ttl=10)
     redlock_servers[0].fail()
@@ -170,15 +170,15 @@ def test_a_lease_is_renewed_while_the_clock_is_moved(redlock_servers, manager, r
     assert not lease.lost
 
 
-@pytest.mark.parametrize("how", ["outage", "forgotten", "taken over"])
-def test_a_holder_is_told_of_its_loss(redlock_servers, manager, how, result, lease_of):
+@pytest.mark.parametrize("how", ["outage", "data loss", "taken over"])
+def test_holder_is_notified_of_loss(redlock_servers, manager, how, result, lease_of):
     lost = []
     lease = lease_of(manager(redlock_servers), "r", ttl=10, on_lost=lost.append)
     if how == "outage":
         for server in redlock_servers[:2]:
             server.fail()
         redlock_servers.advance(11)
-    elif how == "forgotten":
+    elif how == "data loss":
         redlock_servers.lose("r")
     else:
         for server in redlock_servers:
@@ -186,20 +186,20 @@ def test_a_holder_is_told_of_its_loss(redlock_servers, manager, how, result, lea
         redlock_servers.advance(0)
     with pytest.raises(LockLost) as caught:
         lease.ensure()
-    assert caught.value.reason == {"outage": "unavailable", "forgotten": "expired"}.get(how, how)
+    assert caught.value.reason == {"outage": "unavailable", "data loss": "expired"}.get(how, how)
     wait_until(lambda: result(asyncio.sleep(0)) or lost == [lease])
     with pytest.raises(LockLost):
         result(lease.release())
 
 
-def test_lock_of_a_manager_with_a_prefix_can_be_lost(redlock_servers, manager, result):
+def test_lose_applies_to_prefixed_lock(redlock_servers, manager, result):
     dlm = manager(redlock_servers, 1, prefix="app:")
     assert result(dlm.lock("r", TTL))
     redlock_servers.lose("r")
     assert result(dlm.lock("r", TTL))
 
 
-def test_lease_without_renewal_finds_its_loss_when_it_is_extended(redlock_servers, manager, result, lease_of):
+def test_extend_detects_loss_of_unrenewed_lease(redlock_servers, manager, result, lease_of):
     lease = lease_of(manager(redlock_servers), "r", ttl=10, renew=False)
     redlock_servers.lose("r")
     lease.ensure()
@@ -233,7 +233,7 @@ def test_renewed_lease_survives_skipped_waits(manager, result, lease_of):
     result(lease.release())
 
 
-def test_waiting_acquire_succeeds_after_the_release(redlock_servers):
+def test_waiter_acquires_after_release(redlock_servers):
     dlm = Redlock(redlock_servers, retry_delay=0.01)
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     threading.Timer(0.05, lease.release).start()
@@ -243,7 +243,7 @@ def test_waiting_acquire_succeeds_after_the_release(redlock_servers):
 # -- servers that are down ---------------------------------------------------------------------------------------------
 
 
-def test_locks_work_while_a_minority_of_masters_is_down(redlock_servers, manager, result, lease_of):
+def test_minority_failure_is_tolerated(redlock_servers, manager, result, lease_of):
     dlm = manager(redlock_servers, 1)
     redlock_servers[1].fail()
     assert result(dlm.lock("r", TTL))
@@ -258,7 +258,7 @@ def test_locks_work_while_a_minority_of_masters_is_down(redlock_servers, manager
     assert result(dlm.lock("s", TTL))
 
 
-def test_fencing_tokens_increase_from_holder_to_holder(redlock_servers, manager, result, lease_of):
+def test_fencing_tokens_increase(redlock_servers, manager, result, lease_of):
     tokens = []
     for down in (None, 0, 1, 2, None):
         if down is not None:
@@ -277,18 +277,18 @@ def test_fencing_tokens_increase_from_holder_to_holder(redlock_servers, manager,
 # -- what managers accept ----------------------------------------------------------------------------------------------
 
 
-def test_settings_for_real_masters_are_accepted(redlock_servers, manager, result):
+def test_guard_settings_are_accepted(redlock_servers, manager, result):
     dlm = manager(redlock_servers, restart_guard=True, min_replicas=1)
     assert result(dlm.lock("r", TTL))
     assert [server.name for server in dlm.stats().servers] == ["memory-1", "memory-2", "memory-3"]
 
 
-def test_memory_server_refuses_unknown_scripts(redlock_servers):
+def test_unknown_script_is_rejected(redlock_servers):
     with pytest.raises(NotImplementedError, match="only run redlock's own scripts"):
         redlock_servers[0].eval("return 1", 0)
 
 
-def test_memory_servers_from_different_lists_give_no_fencing_tokens():
+def test_fencing_is_unavailable_across_server_lists():
     dlm = Redlock([MemoryServers(1)[0], MemoryServers(1)[0]])
     assert dlm.lock("r", TTL)
     with pytest.raises(FencingUnavailable):
@@ -327,7 +327,7 @@ def test_unused_pytest_plugin_does_not_import_redis_py():
     assert "redis" not in loaded
 
 
-def test_program_can_import_redlock_before_it_starts_pytest(tmp_path):
+def test_import_before_pytest_starts(tmp_path):
     """pytest warns about plugins that were imported too early. This can fail only with an installed wheel."""
     code = "import redlock, pytest; pytest.main(['-W', 'error', '--fixtures', '-p', 'no:cacheprovider'])"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True, capture_output=True, text=True)
@@ -335,7 +335,7 @@ def test_program_can_import_redlock_before_it_starts_pytest(tmp_path):
 
 
 @pytest.mark.once
-def test_each_test_starts_empty_without_taking_the_fixture(tmp_path):
+def test_memory_url_is_reset_without_fixture(tmp_path):
     source = """if True:
         import pytest, redlock
         dlm = redlock.Redlock.from_url("memory://")
@@ -351,7 +351,7 @@ def test_each_test_starts_empty_without_taking_the_fixture(tmp_path):
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
 
 
-def test_options_for_connections_are_checked_in_memory_too(manager):
+def test_memory_url_validates_connection_options(manager):
     assert manager.from_url("memory://", password="secret", ssl_cert_reqs="none").quorum == 2
     with pytest.raises(ValueError, match="prefx"):
         manager.from_url("memory://", prefx="app:")

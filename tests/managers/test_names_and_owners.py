@@ -18,7 +18,7 @@ from support.servers import wait_until
 
 @also_through_delegates
 @pytest.mark.parametrize("prefix", ["", "app:"])
-def test_a_uuid_names_the_same_lock_as_its_text(interface, delegates, masters, prefix):
+def test_uuid_name_is_equivalent_to_str(interface, delegates, masters, prefix):
     (server,) = masters(1)
     dlm, name = interface.manager([server], delegates=delegates, prefix=prefix), uuid.uuid4()
     locks = [dlm.mutex(name), dlm.mutex([name, uuid.uuid4()]), dlm.semaphore(name, 1)]
@@ -41,7 +41,7 @@ def test_a_uuid_names_the_same_lock_as_its_text(interface, delegates, masters, p
     assert caught.value.name is name
 
 
-def test_a_decorator_accepts_a_uuid_as_its_name(masters):
+def test_decorator_accepts_uuid_name(masters):
     (server,) = masters(1)
     dlm, name = manager([server]), uuid.uuid4()
     assert dlm.mutex(name)(server.keys)() == dlm.skip_if_locked(name)(server.keys)() == {str(name).encode()}
@@ -57,7 +57,7 @@ def test_a_decorator_accepts_a_uuid_as_its_name(masters):
         (None, TypeError, "name must be .* UUID, not NoneType"),
     ],
 )
-def test_an_empty_name_is_rejected(interface, masters, name, error, text):
+def test_empty_name_is_rejected(interface, masters, name, error, text):
     dlm = interface.manager(masters(1), prefix="app:")
     for call in (
         *(dlm.mutex, dlm.rwlock, dlm.skip_if_locked, dlm.locked, dlm.status, dlm.force_release),
@@ -69,7 +69,7 @@ def test_an_empty_name_is_rejected(interface, masters, name, error, text):
             call(name)
 
 
-def test_lock_keeps_the_names_of_redlock_py(interface, masters):
+def test_lock_validates_names_like_redlock_py(interface, masters):
     dlm = interface.manager(masters(1))
     assert dlm.lock("", TTL)
     with pytest.raises(TypeError, match="not UUID"):
@@ -80,7 +80,7 @@ def test_lock_keeps_the_names_of_redlock_py(interface, masters):
 
 
 @also_through_delegates
-def test_each_acquire_with_an_owner_has_its_own_key(interface, delegates, servers):
+def test_lock_values_are_unique_for_same_owner(interface, delegates, servers):
     """Otherwise the release of one attempt could delete the lock of the next."""
 
     dlm = interface.manager(servers, delegates=delegates)
@@ -102,14 +102,14 @@ def test_each_acquire_with_an_owner_has_its_own_key(interface, delegates, server
     ],
 )
 @pytest.mark.parametrize("make", [Redlock, AsyncRedlock])
-def test_an_invalid_owner_is_rejected(make, owner, kind, text):
+def test_invalid_owner_is_rejected(make, owner, kind, text):
     with pytest.raises(kind, match=text):
         make(["redis://h"]).mutex("r", owner=owner)
 
 
 @also_through_delegates
-def test_a_mutex_excludes_callers_whose_get_unique_id_repeats(interface, delegates, servers):
-    """If they shared a key, the release after a refused try would delete the holder's lock."""
+def test_mutex_is_exclusive_if_get_unique_id_repeats(interface, delegates, servers):
+    """If callers shared a lock value, the release after a failed attempt would delete the holder's lock."""
 
     dlm = interface.manager(servers, delegates=delegates)
     dlm.get_unique_id = lambda: "host:1"
@@ -124,18 +124,18 @@ def test_a_mutex_excludes_callers_whose_get_unique_id_repeats(interface, delegat
     nothing_left(servers)
 
 
-def test_a_mutex_waits_in_the_queue_although_get_unique_id_is_overridden(masters):
+def test_mutex_joins_queue_with_custom_get_unique_id(masters):
     (server,) = masters(1)
     dlm = manager([server])
     dlm.get_unique_id = lambda: "host:1"
     with ThreadPoolExecutor() as threads, manager([server]).mutex("r"):
         waiter = threads.submit(lambda: take(dlm, "r", timeout=TTL_SECONDS).release())
-        wait_until(lambda: server.keys() - {b"r"}, what="the key of the queue")
+        wait_until(lambda: server.keys() - {b"r"}, what="the queue key")
     waiter.result()
 
 
 @pytest.mark.parametrize("interface", ["asyncio"], indirect=True)
-def test_asyncio_manager_uses_the_keys_of_an_overridden_get_unique_id(interface, masters):
+def test_asyncio_manager_uses_custom_get_unique_id(interface, masters):
     class Own(AsyncRedlock):
         def get_unique_id(self):
             self.made = getattr(self, "made", 0) + 1
@@ -176,7 +176,7 @@ def test_prefix_is_added_to_names_in_redis_only(interface, delegates, servers):
     nothing_left(servers)
 
 
-def test_a_subclass_may_set_the_prefix(servers):
+def test_subclass_can_set_prefix(servers):
     class App(Redlock):
         prefix = "app:"
 
@@ -185,7 +185,7 @@ def test_a_subclass_may_set_the_prefix(servers):
 
 
 @pytest.mark.parametrize("make", [Redlock, AsyncRedlock])
-def test_a_prefix_of_the_wrong_type_is_rejected(make):
+def test_invalid_prefix_type_is_rejected(make):
     with pytest.raises(TypeError, match=r"prefix must be str.* not list"):
         make(["redis://h"], prefix=["app"])
 
@@ -194,7 +194,7 @@ def test_a_prefix_of_the_wrong_type_is_rejected(make):
 
 
 @also_through_delegates
-def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(interface, delegates, servers):
+def test_force_release_frees_abandoned_lock(interface, delegates, servers):
     manager(servers).lock("r", TTL)
     wait_until(lambda: None not in held(servers))
 
@@ -205,9 +205,7 @@ def test_a_lock_of_a_dead_holder_can_be_released_by_anyone(interface, delegates,
 
 
 @also_through_delegates
-def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(
-    interface, delegates, servers, through, caplog
-):
+def test_force_release_waits_for_slow_server(interface, delegates, servers, through, caplog):
     manager(servers).lock("r", TTL)
     wait_until(lambda: None not in held(servers))
     slow = through(servers[2])
@@ -217,11 +215,11 @@ def test_a_forced_release_returns_when_a_slow_server_has_released_the_lock_too(
     assert dlm.force_release("r")
     keys = held(servers)
     assert keys[:2] == [None] * 2
-    # A pause of the machine can make the slow server miss its timeout. Then the call rightly goes on without it.
+    # A pause of the machine can make the slow server miss its timeout. Then the call rightly continues without it.
     assert keys[2] is None or " timed out; it cannot grant locks" in caplog.text
 
 
-def test_a_forced_release_spares_a_successor_with_the_same_key(masters):
+def test_force_release_spares_successor_with_same_value(masters):
     (server,) = masters(1)
     successors = [manager([server]).lock("r", TTL).key]
 
@@ -237,7 +235,7 @@ def test_a_forced_release_spares_a_successor_with_the_same_key(masters):
 
 
 @pytest.mark.parametrize("failures, is_left", [(1, False), (100, True)])
-def test_a_forced_release_of_a_lease_is_repeated_and_warns_if_it_has_no_effect(masters, caplog, failures, is_left):
+def test_ineffective_force_release_retries_then_warns(masters, caplog, failures, is_left):
     (server,) = masters(1)
     lease, calls = take(manager([server]), "r", renew=False), itertools.count()
 
@@ -252,7 +250,7 @@ def test_a_forced_release_of_a_lease_is_repeated_and_warns_if_it_has_no_effect(m
 
 
 @also_through_delegates
-def test_extend_raises_lock_lost_after_a_forced_release(interface, delegates, servers):
+def test_extend_after_force_release_raises(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     wait_until(lambda: None not in held(servers))
@@ -265,7 +263,7 @@ def test_extend_raises_lock_lost_after_a_forced_release(interface, delegates, se
 
 
 @pytest.mark.timing
-def test_renewal_does_not_restore_a_lock_after_a_forced_release(servers):
+def test_renewal_does_not_undo_force_release(servers):
     with pytest.raises(LockLost), manager(servers).mutex("r", ttl=0.6) as lease:
         wait_until(lambda: None not in held(servers), what="every master has it")
         assert manager(servers).force_release("r")
@@ -274,7 +272,7 @@ def test_renewal_does_not_restore_a_lock_after_a_forced_release(servers):
 
 
 @also_through_delegates
-def test_force_release_without_a_quorum_raises_quorum_unavailable(interface, delegates, servers):
+def test_force_release_without_quorum_raises(interface, delegates, servers):
     manager(servers).lock("r", TTL)
     for server in servers[1:]:
         server.kill()

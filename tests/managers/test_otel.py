@@ -57,13 +57,13 @@ def dlm(servers):
     return made
 
 
-def test_span_shows_the_outcome_of_an_acquire(servers, dlm):
+def test_span_records_acquire_outcome(servers, dlm):
     collected = Collected(dlm)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         (span,) = collected.spans()
         assert span.name == "redlock.acquire"
-        asked = {"redlock.name": "r", "redlock.ttl": TTL_SECONDS, "redlock.attempts": 1}
-        assert span.attributes == {**asked, "redlock.outcome": "acquired"}
+        expected = {"redlock.name": "r", "redlock.ttl": TTL_SECONDS, "redlock.attempts": 1}
+        assert span.attributes == {**expected, "redlock.outcome": "acquired"}
         assert span.status.is_ok or span.status.is_unset
         with pytest.raises(LockContended):
             take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
@@ -79,7 +79,7 @@ def test_span_shows_the_outcome_of_an_acquire(servers, dlm):
     assert [event.attributes["redlock.server"] for event in votes] == [f"127.0.0.1:{s.port}/0" for s in servers[1:]]
 
 
-def test_span_shows_how_often_the_masters_were_asked(scripted):
+def test_span_records_attempts(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     dlm = manager([server], retry_count=3, retry_delay=0.001)
     collected = Collected(dlm)
@@ -88,7 +88,7 @@ def test_span_shows_how_often_the_masters_were_asked(scripted):
     assert refused.attributes["redlock.attempts"] == len(server.named("SET")) == 3
 
 
-def test_span_and_hook_show_the_place_in_the_queue(servers, dlm):
+def test_span_and_hook_record_queue_position(servers, dlm):
     calls, collected = [], Collected(dlm)
     dlm.hooks = [*dlm.hooks, calls.append]
     other = manager(servers)
@@ -102,7 +102,7 @@ def test_span_and_hook_show_the_place_in_the_queue(servers, dlm):
     assert span.attributes["redlock.queue_place"] == calls[0].queue_place == 1
 
 
-def test_gauge_shows_how_many_leases_are_held(dlm):
+def test_gauge_counts_held_leases(dlm):
     collected = Collected(dlm)
     before = collected.metrics()
     assert before["redlock.held",] == 0
@@ -125,7 +125,7 @@ def test_instrumentation_does_not_keep_a_manager_alive(servers):
     assert collected.metrics()["redlock.held",] == 0
 
 
-def test_metrics_are_sums_over_all_managers_even_if_one_is_gone(servers):
+def test_metrics_include_garbage_collected_managers(servers):
     """Otherwise a counter would decrease."""
     first, second = manager(servers), manager(servers)
     collected = Collected(first, second)
@@ -148,12 +148,12 @@ with otel.hook()(Call("acquire", [b"r"])):
 """
 
 
-def test_bytes_name_can_be_traced_if_python_runs_with_bb():
+def test_bytes_name_does_not_raise_bytes_warning():
     assert subprocess.check_output([sys.executable, "-bb", "-c", BYTES], text=True) == "traced\n"
 
 
 def test_asyncio_manager_can_be_instrumented(masters):
-    adlm = amanager(masters(1))  # with more servers, a try whose votes may be split is repeated
+    adlm = amanager(masters(1))  # with more servers, a possible split vote causes a retry
     collected = Collected(adlm)
 
     async def main():
@@ -188,7 +188,7 @@ def raise_in(moment, dlm):
 
 @pytest.mark.parametrize("moment", ["on_start", "on_end"])
 @pytest.mark.parametrize("renew", [False, True])
-def test_exception_in_a_span_processor_leaves_no_lease(servers, dlm, moment, renew):
+def test_span_processor_error_leaves_no_lease(servers, dlm, moment, renew):
     raise_in(moment, dlm)
     with pytest.raises(KeyboardInterrupt):
         take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
@@ -198,7 +198,7 @@ def test_exception_in_a_span_processor_leaves_no_lease(servers, dlm, moment, ren
 
 @pytest.mark.parametrize("moment", ["on_start", "on_end"])
 @pytest.mark.parametrize("renew", [False, True])
-def test_exception_in_a_span_processor_leaves_no_asyncio_lease(servers, moment, renew):
+def test_span_processor_error_leaves_no_asyncio_lease(servers, moment, renew):
     adlm = amanager(servers)
     raise_in(moment, adlm)
 
@@ -213,7 +213,7 @@ def test_exception_in_a_span_processor_leaves_no_asyncio_lease(servers, moment, 
 
 @pytest.mark.parametrize("moment", ["on_start", "on_end"])
 @pytest.mark.parametrize("make", [manager, amanager])
-def test_exception_in_a_span_processor_leaves_no_plain_lock(servers, moment, make):
+def test_span_processor_error_leaves_no_plain_lock(servers, moment, make):
     plain, watched = make(servers), make(servers)
     raise_in(moment, watched)
 
@@ -283,7 +283,7 @@ def test_hook_is_called_for_every_operation(servers, make):
 
 
 @also_through_delegates
-def test_lock_that_expires_while_a_hook_runs_is_refused(servers, interface, delegates):
+def test_call_fails_if_lock_expires_during_hook(servers, interface, delegates):
     @contextlib.contextmanager
     def slow(call):
         yield
@@ -299,13 +299,13 @@ def test_lock_that_expires_while_a_hook_runs_is_refused(servers, interface, dele
 
 
 @also_through_delegates
-def test_hook_that_raises_before_a_release_leaves_no_lock(servers, interface, delegates):
+def test_release_hook_error_leaves_no_lock(servers, interface, delegates):
     def hook(call):
         if call.operation == "release":
             raise ZeroDivisionError
 
     dlm = interface.manager(servers, delegates=delegates)
-    dlm.hooks = [hook]  # a lease keeps the hooks of its grant
+    dlm.hooks = [hook]  # a lease keeps the hooks it was acquired with
     lock = dlm.lock("a", TTL)
     lease = take(dlm, "b", ttl=TTL_SECONDS, renew=False)
     kept = take(dlm, "c", ttl=TTL_SECONDS)
@@ -316,7 +316,7 @@ def test_hook_that_raises_before_a_release_leaves_no_lock(servers, interface, de
 
 
 @also_through_delegates
-def test_hook_cannot_swallow_an_exception_of_the_operation(servers, interface, delegates):
+def test_hook_cannot_suppress_exception(servers, interface, delegates):
     dlm = interface.manager(servers, delegates=delegates)
     dlm.hooks = [lambda _: contextlib.suppress(TypeError)]
     with pytest.raises(TypeError):
@@ -325,7 +325,7 @@ def test_hook_cannot_swallow_an_exception_of_the_operation(servers, interface, d
         dlm.unlock(Lock(0, None, b"key"))
 
 
-def test_hooks_of_the_class_apply_to_all_managers(servers, monkeypatch):
+def test_class_hooks_apply_to_all_managers(servers, monkeypatch):
     seen = []
     monkeypatch.setattr(Redlock, "hooks", [seen.append])
     manager(servers).lock("r", TTL)

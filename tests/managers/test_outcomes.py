@@ -18,13 +18,13 @@ def names(servers):
 
 
 def watch(dlm):
-    """Return a list that gets each further call of this manager."""
+    """Return a list that records each subsequent call of this manager."""
     seen = []
     dlm.hooks = [seen.append]
     return seen
 
 
-def ending(call):
+def summary(call):
     return call.outcome, list(call.failed)
 
 
@@ -33,7 +33,7 @@ def test_successful_lock_is_reported_and_counted(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     seen = watch(dlm)
     lock = dlm.lock("r", TTL)
-    assert ending(seen[-1]) == ("acquired", [])
+    assert summary(seen[-1]) == ("acquired", [])
     assert isinstance(lock, Lock)
     assert lock.resource == "r"
     assert 0 < lock.validity < TTL
@@ -44,7 +44,7 @@ def test_successful_lock_is_reported_and_counted(interface, delegates, servers):
 
 
 @also_through_delegates
-def test_mutex_reports_a_lock_held_by_others_as_contended(interface, delegates, servers):
+def test_held_lock_is_reported_as_contended(interface, delegates, servers):
     occupy(servers)
 
     dlm = interface.manager(servers, delegates=delegates)
@@ -54,13 +54,13 @@ def test_mutex_reports_a_lock_held_by_others_as_contended(interface, delegates, 
     assert (error.name, error.reason, list(error.failed)) == ("r", "contended", [])
     assert [server for server, _ in error.servers] == names(servers)
     votes = [vote for _, vote in error.servers]
-    # If the votes may have been split, another round follows, which ends with the refusal of its first server.
+    # If the votes may have been split, another round follows, which stops once its first server refuses.
     assert votes.count("refused") >= 2 or sorted(votes) == ["not asked", "not asked", "refused"]
     assert (dlm.stats().contended, dlm.stats().unavailable) == (1, 0)
 
 
 @also_through_delegates
-def test_lock_can_retry_until_the_lock_is_free(interface, delegates, servers):
+def test_lock_retries_until_free(interface, delegates, servers):
     occupy(servers)
 
     dlm = interface.manager(servers, delegates=delegates)
@@ -73,7 +73,7 @@ def test_lock_can_retry_until_the_lock_is_free(interface, delegates, servers):
 
 
 @also_through_delegates
-def test_calls_during_an_outage_name_the_failed_servers(interface, delegates, servers):
+def test_outage_reports_failed_servers(interface, delegates, servers):
     lock = Lock(0, "r", b"key")
     for server in servers[:2]:
         server.kill()
@@ -97,7 +97,7 @@ def test_calls_during_an_outage_name_the_failed_servers(interface, delegates, se
 
 
 @also_through_delegates
-def test_calls_succeed_while_a_minority_is_down(interface, delegates, servers):
+def test_calls_tolerate_minority_failure(interface, delegates, servers):
     servers[0].kill()
 
     dlm = interface.manager(servers, delegates=delegates)
@@ -113,7 +113,7 @@ def test_calls_succeed_while_a_minority_is_down(interface, delegates, servers):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("interface", ["threads"], indirect=True)  # otherwise the engine stops waiting earlier
-def test_mutex_reports_a_majority_that_grants_too_late(interface, scripted):
+def test_grant_after_ttl_is_reported(interface, scripted):
     server = scripted(lambda command: Late(0.2, b"+OK\r\n") if command.name == "SET" else None)
 
     dlm = interface.manager([server], delegates=True)
@@ -133,12 +133,12 @@ def test_unlock_reports_whether_the_lock_was_held(interface, delegates, servers)
     dlm.unlock(lock)
     nothing_left(servers)
     dlm.unlock(lock)
-    assert list(map(ending, seen)) == [("expired", []), ("released", []), ("expired", [])]
+    assert list(map(summary, seen)) == [("expired", []), ("released", []), ("expired", [])]
     assert dlm.stats().released == 1
 
 
 @also_through_delegates
-def test_unlock_succeeds_if_only_a_minority_had_the_lock(interface, delegates, servers):
+def test_unlock_of_minority_lock_succeeds(interface, delegates, servers):
     servers[0].admin.set("r", "key", px=TTL)
     servers[2].kill()  # the other two are now the majority, so the release waits for both
 
@@ -150,7 +150,7 @@ def test_unlock_succeeds_if_only_a_minority_had_the_lock(interface, delegates, s
 
 
 @also_through_delegates
-def test_extend_returns_the_lock_with_its_new_validity(interface, delegates, servers):
+def test_extend_returns_new_validity(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     lock = dlm.lock("r", TTL)
     longer = dlm.extend(lock, 2 * TTL)
@@ -160,13 +160,13 @@ def test_extend_returns_the_lock_with_its_new_validity(interface, delegates, ser
 
 
 @also_through_delegates
-def test_extend_reports_whether_the_lock_expired_or_was_taken(interface, delegates, servers):
+def test_extend_reports_expiry_or_takeover(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     seen = watch(dlm)
     assert dlm.extend(Lock(0, "r", b"key"), TTL) is False
     occupy(servers)
     assert dlm.extend(Lock(0, "r", b"key"), TTL) is False
-    assert list(map(ending, seen)) == [("expired", []), ("taken over", [])]
+    assert list(map(summary, seen)) == [("expired", []), ("taken over", [])]
     assert held(servers) == [b"another"] * 3
 
 

@@ -20,7 +20,7 @@ TTL_SECONDS = TTL / 1000
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_thousands_of_fenced_calls_at_once_keep_their_connection(masters, through):
+def test_burst_of_fenced_calls_keeps_connection(masters, through):
     """Their replies arrive together, and are longer than what a server may send without a request."""
     (server,) = masters(1)
     proxy = through(server)
@@ -43,7 +43,7 @@ def test_thousands_of_fenced_calls_at_once_keep_their_connection(masters, throug
 
 
 @pytest.mark.check
-def test_acquiring_100_000_names_in_one_call_leaves_no_key(masters):
+def test_acquiring_100_000_names_leaves_no_key(masters):
     """The call may fail. The manager is not used again after it has returned."""
     servers = masters(3)
     dlm = Redlock([server.url for server in servers], 1)
@@ -52,12 +52,12 @@ def test_acquiring_100_000_names_in_one_call_leaves_no_key(masters):
     with contextlib.suppress(CannotObtainLock):
         take(dlm, names, ttl=600, renew=False, timeout=0).release()
     # The call returns after a second, so the driver sends most of the 300,000 releases.
-    # If a server needs longer than a round, it gets its releases over a connection that the client has given up.
-    wait_until(lambda: [server.admin.dbsize() for server in servers] == [0, 0, 0], 60, what="the end of all keys")
+    # If a server needs longer than a round, it gets its releases over a connection that the client has abandoned.
+    wait_until(lambda: [server.admin.dbsize() for server in servers] == [0, 0, 0], 60, what="all keys deleted")
     nothing_left(servers)
 
 
-def test_unlocks_of_tasks_at_the_same_time_are_all_counted(masters):
+def test_concurrent_task_unlocks_are_counted(masters):
     adlm = AsyncRedlock([server.url for server in masters(1)])
 
     async def main():
@@ -68,7 +68,7 @@ def test_unlocks_of_tasks_at_the_same_time_are_all_counted(masters):
     assert adlm.stats().released == 10
 
 
-def test_unlocks_of_threads_at_the_same_time_are_all_counted(masters):
+def test_concurrent_thread_unlocks_are_counted(masters):
     dlm = Redlock([server.url for server in masters(1)])
     first, second = dlm.lock("first", TTL), dlm.lock("second", TTL)
     with ThreadPoolExecutor(1) as other:

@@ -24,7 +24,7 @@ def ids(servers):
     return [[each["id"] for each in server.connections()] for server in servers]
 
 
-def pair(dlm, resource="r"):
+def lock_and_unlock(dlm, resource="r"):
     lock = dlm.lock(resource, TTL)
     assert lock
     dlm.unlock(lock)
@@ -40,10 +40,10 @@ def three(masters):
     return servers, ids(servers)
 
 
-def test_new_manager_for_each_call_reuses_the_connections(three):
+def test_manager_per_call_reuses_connections(three):
     servers, first = three
     for _ in range(20):
-        pair(manager(servers))
+        lock_and_unlock(manager(servers))
     assert ids(servers) == first
 
 
@@ -57,13 +57,13 @@ def test_new_manager_for_each_call_reuses_the_connections(three):
     ],
     ids=["clients", "mappings", "bytes"],
 )
-def test_managers_share_connections_for_all_forms_of_items(three, make):
+def test_connections_are_shared_across_item_types(three, make):
     servers, first = three
-    pair(make([server.url for server in servers]))
+    lock_and_unlock(make([server.url for server in servers]))
     assert ids(servers) == first
 
 
-def test_an_outage_is_logged_once_for_all_managers(masters, caplog):
+def test_outage_is_logged_once_for_all_managers(masters, caplog):
     servers = masters(1)
     servers[0].kill()
     assert [manager(servers, 1).lock("r", TTL) for _ in range(3)] == [False] * 3
@@ -71,10 +71,10 @@ def test_an_outage_is_logged_once_for_all_managers(masters, caplog):
 
 
 @pytest.mark.parametrize("options", ["client_name=other", "socket_timeout=3", "db=1", "protocol=2"])
-def test_managers_with_other_settings_have_their_own_connections(three, options):
+def test_different_settings_use_separate_connections(three, options):
     servers, first = three
     other = Redlock([f"{server.url}?{options}" for server in servers])
-    warm(other, servers) if options != "db=1" else pair(other)
+    warm(other, servers) if options != "db=1" else lock_and_unlock(other)
     wait_until(lambda: all(len(each) == 2 for each in ids(servers)))
     assert all(set(one) < set(both) for one, both in zip(first, ids(servers), strict=True))
 
@@ -93,30 +93,30 @@ def test_connections_are_not_shared_between_users(three):
     assert first == [each[:1] for each in ids(servers)]
 
 
-def test_failure_of_a_master_is_known_to_all_its_managers(masters):
+def test_master_failure_is_shared_between_managers(masters):
     servers = masters(3)
     one, other = manager(servers), manager(servers)
     warm(one, servers)
     servers[0].kill()
-    pair(one)
+    lock_and_unlock(one)
     wait_until(lambda: one.stats().servers[0].failure)
     failure = one.stats().servers[0].failure
     assert [dlm.stats().servers[0].failure for dlm in (other, manager(servers))] == [failure, failure]
     assert manager(servers).stats().servers[0].errors == 0, "a new manager counts its own errors"
 
 
-def test_close_unused_closes_connections_that_no_manager_uses(three):
+def test_close_unused_spares_connections_in_use(three):
     servers, _ = three
     kept = Redlock([f"{server.url}?client_name=kept" for server in servers])
     warm(kept, servers)
     close_unused()
     wait_until(lambda: [[each["name"] for each in server.connections()] for server in servers] == [["kept"]] * 3)
-    pair(kept)
+    lock_and_unlock(kept)
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # fork warns about the tests' threads
 @pytest.mark.linux("an inode for each TCP socket")
-def test_forked_child_does_not_keep_unused_connections_open(three):
+def test_forked_child_closes_unused_connections(three):
     servers, first = three
     reads, writes = os.pipe()
     pid = os.fork()
@@ -127,7 +127,7 @@ def test_forked_child_does_not_keep_unused_connections_open(three):
     try:
         os.close(reads)
         wait_until(lambda: ids(servers) == [[], [], []])
-        pair(manager(servers))
+        lock_and_unlock(manager(servers))
     finally:
         os.close(writes)
         os.waitpid(pid, 0)
@@ -135,28 +135,28 @@ def test_forked_child_does_not_keep_unused_connections_open(three):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # fork warns about the tests' threads
-def test_forked_child_closes_its_own_connections_when_it_drops_the_manager(three):
+def test_forked_child_disconnects_on_manager_deletion(three):
     servers, _ = three
     dlm = manager(servers)
-    pair(dlm)
-    (hears, tells), (heard, told) = os.pipe(), os.pipe()
+    lock_and_unlock(dlm)
+    (child_in, parent_out), (parent_in, child_out) = os.pipe(), os.pipe()
     pid = os.fork()
     if not pid:
-        pair(dlm)
-        os.write(told, b"used")
-        os.read(hears, 1)
+        lock_and_unlock(dlm)
+        os.write(child_out, b"used")
+        os.read(child_in, 1)
         del dlm
         time.sleep(60)  # the parent kills the child before that
         os._exit(0)
     try:
-        os.read(heard, 4)
+        os.read(parent_in, 4)
         assert any(len(each) > 1 for each in ids(servers))
-        os.write(tells, b"!")
+        os.write(parent_out, b"!")
         wait_until(lambda: all(len(each) == 1 for each in ids(servers)))
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        for end in (hears, tells, heard, told):
+        for end in (child_in, parent_out, parent_in, child_out):
             os.close(end)
 
 
@@ -166,18 +166,18 @@ def test_forked_child_closes_its_own_connections_when_it_drops_the_manager(three
 def test_clients_are_created_on_first_access(three):
     servers, _ = three
     dlm = manager(servers)
-    pair(dlm)
+    lock_and_unlock(dlm)
     assert "servers" not in vars(dlm)
     with mock.patch("redlock._clients.servers.Engine", side_effect=AssertionError("the masters are the same")):
         assert [type(client) for client in dlm.servers] == [redis.Redis] * 3
         assert dlm.servers is dlm.servers
-        pair(dlm)
+        lock_and_unlock(dlm)
     assert dlm.servers[0].get("r") is None
     for client in dlm.servers:
         client.close()
 
 
-def test_method_patched_on_a_client_is_called(three):
+def test_patched_client_method_is_called(three):
     servers, _ = three
     dlm = manager(servers)
     dlm.servers[1].set = mock.Mock(return_value=True)
@@ -187,7 +187,7 @@ def test_method_patched_on_a_client_is_called(three):
         client.close()
 
 
-def test_patched_redis_class_is_used_even_if_the_url_is_known(three):
+def test_patched_redis_class_is_used_for_cached_url(three):
     servers, _ = three
     with mock.patch("redis.StrictRedis") as fake:
         dlm = manager(servers)
@@ -205,13 +205,13 @@ def test_lock_can_be_released_by_another_manager(three):
     wait_until(lambda: held(servers) == [None] * 3)
 
 
-def test_replaced_servers_are_used_only_until_they_are_removed(three):
+def test_servers_can_be_replaced_and_restored(three):
     servers, _ = three
     dlm, fakes = manager(servers), [mock.Mock(), mock.Mock(), mock.Mock()]
     with mock.patch.object(dlm, "servers", fakes):
         assert dlm.lock("r", TTL)
     assert fakes[0].set.called
-    pair(dlm)
+    lock_and_unlock(dlm)
     dlm.servers = fakes
     assert dlm.lock("r", TTL)
     del dlm.servers
@@ -220,7 +220,7 @@ def test_replaced_servers_are_used_only_until_they_are_removed(three):
     dlm.unlock(lock)
 
 
-def test_clients_ignore_changes_made_after_the_manager_was_created(three):
+def test_lazy_clients_ignore_later_changes(three):
     servers, _ = three
     options = [{"host": server.host, "port": server.port} for server in servers]
     manager(servers), Redlock(options)  # so that the masters are known
@@ -233,7 +233,7 @@ def test_clients_ignore_changes_made_after_the_manager_was_created(three):
     assert [client.connection_pool.connection_kwargs.get("db", 0) for client in found] == [0] * 6
 
 
-def test_manager_that_is_initialised_again_uses_its_new_masters(three, spawn):
+def test_reinitialized_manager_uses_new_masters(three, spawn):
     servers, _ = three
     dlm = manager(servers)
     assert len(dlm.servers) == 3
@@ -265,13 +265,13 @@ class ByProperty(Redlock):
 
 
 @pytest.mark.parametrize("subclass", [Before, InClass, ByProperty])
-def test_subclass_may_define_servers_itself(three, subclass):
+def test_subclass_can_define_servers(three, subclass):
     servers, _ = three
     urls = [server.url for server in servers]
     for _ in range(2):
         dlm = subclass(urls)
         assert len(dlm.servers) == 3
-        pair(dlm)
+        lock_and_unlock(dlm)
         for client in dlm.servers:
             client.close()
 
@@ -301,12 +301,12 @@ def test_equal_credential_providers_do_not_share_connections(masters):
     assert login("wrong").lock("other", TTL) is False
 
 
-def test_outage_logged_by_a_manager_with_client_objects_is_logged_again(masters, caplog):
+def test_custom_client_manager_logs_outage_separately(masters, caplog):
     pytest.importorskip("lupa")
     servers = masters(2)
     mixed = Redlock([servers[0].url, fakeredis.FakeRedis()], 1)
     alone = manager(servers[:1])
-    pair(mixed)
+    lock_and_unlock(mixed)
     servers[0].kill()
     mixed.lock("r", TTL)
     caplog.clear()
@@ -329,8 +329,8 @@ def test_event_loop_keeps_few_unused_connections(masters):
 
 @pytest.mark.slow
 @pytest.mark.once
-def test_manager_can_be_deleted_during_a_slow_login(masters, through):
-    """The destructor holds the GIL and must not block, because the driver may wait for the GIL to look for answers."""
+def test_manager_deletion_during_slow_authentication(masters, through):
+    """The destructor holds the GIL and must not block, because the driver may wait for the GIL to poll for replies."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
 
@@ -352,10 +352,10 @@ def test_manager_can_be_deleted_during_a_slow_login(masters, through):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_locks_that_are_left_to_expire_share_a_few_connections_to_a_distant_master(servers, through, interface):
-    far = through(servers[0])
-    far.delay = 0.1
-    dlm, locks = interface.manager([far, *servers[1:]]), []
+def test_unreleased_locks_share_high_latency_connections(servers, through, interface):
+    slow = through(servers[0])
+    slow.delay = 0.1
+    dlm, locks = interface.manager([slow, *servers[1:]]), []
     before = len(servers[1].connections())
     end = time.monotonic() + 4
     while time.monotonic() < end:

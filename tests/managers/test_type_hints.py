@@ -39,21 +39,21 @@ def run(*arguments):
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_annotations_of_a_public_class_can_be_evaluated(name):
+def test_class_hints_resolve(name):
     assert run(HINTS, name) == "evaluated"
 
 
 @pytest.mark.parametrize("names", [CLASSES, CLASSES[::-1]], ids=["forwards", "backwards"])
-def test_annotations_of_all_classes_can_be_evaluated_in_any_order(names):
+def test_class_hints_resolve_in_any_order(names):
     assert run(HINTS, " ".join(names)) == "evaluated"
 
 
 @pytest.mark.parametrize("name", ["lock", "mutex", "semaphore", "skip_if_locked", "status", "locks"])
-def test_annotations_of_one_method_can_be_evaluated_first(name):
+def test_method_hints_resolve_first(name):
     assert run(HINTS, "Redlock", name) == "evaluated"
 
 
-def test_evaluated_annotations_name_the_public_types():
+def test_hints_resolve_to_public_types():
     program = """
 import typing, redlock
 from redlock import Lease, Lock, Mutex, Redlock
