@@ -14,7 +14,7 @@ from support.locks import amanager, nothing_left
 from support.loops import run
 
 
-def test_release_and_locked_need_no_await(servers):
+def test_release_and_locked_without_await(servers):
     mutex = amanager(servers).mutex("r", timeout=0)
 
     async def main():
@@ -36,7 +36,7 @@ def test_release_and_locked_need_no_await(servers):
 
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("in_memory", [False, True])
-def test_tasks_share_one_object(servers, permits, in_memory):
+def test_tasks_share_semaphore(servers, permits, in_memory):
     dlm = AsyncRedlock(MemoryServers(), retry_delay=0.01) if in_memory else amanager(servers)
     semaphore, inside, counts, full = dlm.semaphore("r", permits), set(), [], asyncio.Event()
 
@@ -57,7 +57,7 @@ def test_tasks_share_one_object(servers, permits, in_memory):
     assert (len(counts), max(counts)) == (20, permits)
 
 
-def test_a_child_task_does_not_reenter(servers):
+def test_child_task_does_not_reenter(servers):
     mutex = amanager(servers).mutex("r", reentrant=True)
 
     async def main():
@@ -70,7 +70,7 @@ def test_a_child_task_does_not_reenter(servers):
     nothing_left(servers)
 
 
-def test_an_inner_release_without_await_does_not_hide_a_loss(masters):
+def test_unawaited_inner_release_does_not_hide_loss(masters):
     (server,) = masters(1)
     mutex = amanager([server]).mutex("r", reentrant=True)
 
@@ -85,7 +85,7 @@ def test_an_inner_release_without_await_does_not_hide_a_loss(masters):
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_a_loss_cancels_the_block(is_nested):
+def test_loss_cancels_block(is_nested):
     masters = MemoryServers()
     mutex = AsyncRedlock(masters).mutex("r", reentrant=True)
 
@@ -106,7 +106,7 @@ def test_a_loss_cancels_the_block(is_nested):
 
 
 @pytest.mark.timing
-def test_a_loss_that_an_inner_block_finds_at_its_end_is_no_cancellation(servers):
+def test_loss_on_inner_exit_does_not_cancel_task(servers):
     mutex = amanager(servers).mutex("r", reentrant=True, ttl=0.3, renew=False)
 
     async def main():
@@ -119,7 +119,7 @@ def test_a_loss_that_an_inner_block_finds_at_its_end_is_no_cancellation(servers)
 
 
 @pytest.mark.parametrize("permits", [1, 3])
-def test_a_cancellation_at_any_turn_leaves_no_hold(servers, permits):
+def test_cancellation_at_any_step_leaks_no_permit(servers, permits):
     dlm = amanager(servers)
     semaphore = dlm.semaphore("r", permits)
 

@@ -31,7 +31,7 @@ NOT_APPLICABLE = {
     ],
 )
 @pytest.mark.slow
-def test_a_mutex_passes(suite, case, servers):
+def test_mutex_passes_cpython_suite(suite, case, servers):
     if case in NOT_APPLICABLE:
         pytest.skip(NOT_APPLICABLE[case])
     dlm, names = manager(servers), itertools.count()

@@ -13,7 +13,7 @@ from redlock import AsyncRedlock, Redlock
 from support.locks import amanager, manager, nothing_left
 from support.loops import run
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations at once")
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations eagerly")
 
 if sys.version_info >= (3, 14):
 
@@ -32,7 +32,7 @@ DECORATORS = {
 
 
 @pytest.mark.parametrize("make", DECORATORS.values(), ids=DECORATORS)
-def test_a_decorated_method_can_name_its_own_class(servers, make):
+def test_decorated_method_with_forward_reference(servers, make):
     class Account:
         @make(manager(servers))
         def merge(self, other: Account):
@@ -47,7 +47,7 @@ def test_a_decorated_method_can_name_its_own_class(servers, make):
     nothing_left(servers)
 
 
-def test_a_decorator_runs_no_code_of_an_annotation(servers):
+def test_decorator_does_not_evaluate_annotations(servers):
     evaluated = []
 
     def job(order: evaluated.append("order")): ...
@@ -56,7 +56,7 @@ def test_a_decorator_runs_no_code_of_an_annotation(servers):
     assert not evaluated
 
 
-def test_a_template_is_refused_for_each_kind_of_callable(servers):
+def test_name_template_is_rejected_for_any_callable(servers):
     def job(order: Undefined): ...
 
     class Job:
@@ -68,7 +68,7 @@ def test_a_template_is_refused_for_each_kind_of_callable(servers):
 
 
 @pytest.mark.parametrize("base", [Redlock, AsyncRedlock])
-def test_from_url_passes_the_arguments_of_a_subclass(servers, base):
+def test_from_url_passes_subclass_arguments(servers, base):
     class Manager(base):
         def __init__(self, connection_list, app: Undefined):
             super().__init__(connection_list)
@@ -77,7 +77,7 @@ def test_from_url_passes_the_arguments_of_a_subclass(servers, base):
     assert Manager.from_url(servers[0].url, app="shop", socket_timeout=1).app == "shop"
 
 
-def test_hooks_and_callbacks_can_have_undefined_annotations(servers):
+def test_hooks_and_callbacks_with_undefined_annotations(servers):
     seen = []
 
     def hook(call: Undefined):

@@ -29,7 +29,7 @@ CAUSES = {"max_hold": {"max_hold": 0.5}, "no renewal": {"ttl": 0.5, "renew": Fal
 
 @contextlib.contextmanager
 def hung_in(lock):
-    """Have another thread stay in a block. Give its lease, and a function that runs code there."""
+    """Keep another thread inside a `with` block. Yield its lease, and a function that runs code in that thread."""
     with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as block:
 
         def there(function):
@@ -43,7 +43,7 @@ def hung_in(lock):
 @pytest.mark.timing
 @pytest.mark.parametrize("cause", CAUSES)
 @pytest.mark.parametrize("lock", KINDS)
-def test_the_next_thread_gets_the_lock(masters, lock, cause):
+def test_next_thread_acquires_after_loss(masters, lock, cause):
     dlm = manager(masters(1))
     lock = KINDS[lock](dlm, timeout=3, **CAUSES[cause])
     with hung_in(lock) as (lost, _):
@@ -57,7 +57,7 @@ def test_the_next_thread_gets_the_lock(masters, lock, cause):
 @pytest.mark.timing
 @pytest.mark.parametrize("cause", CAUSES)
 @pytest.mark.parametrize("lock", KINDS)
-def test_the_next_task_gets_the_lock_although_the_lost_one_ignores_its_cancellation(masters, lock, cause):
+def test_next_task_acquires_when_lost_task_ignores_cancel(masters, lock, cause):
     dlm = amanager(masters(1))
     lock = KINDS[lock](dlm, timeout=3, **CAUSES[cause])
 
@@ -102,7 +102,7 @@ def test_skip_if_locked_runs_again_after_max_hold(masters):
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_a_lost_call_sees_and_releases_nothing_of_its_successor(masters, reentrant):
+def test_lost_block_is_isolated_from_successor(masters, reentrant):
     (server,) = masters(1)
     dlm = manager([server])
     mutex = dlm.mutex("r", fencing=True, reentrant=reentrant, timeout=1)
@@ -128,7 +128,7 @@ def test_a_lost_call_sees_and_releases_nothing_of_its_successor(masters, reentra
     assert held([server]) == [None]
 
 
-def test_a_lost_task_and_its_children_never_see_the_lease_of_their_successor(masters):
+def test_lost_task_and_children_never_see_next_lease(masters):
     dlm = amanager(masters(1))
     report = dlm.mutex("r", timeout=1)
 
@@ -160,7 +160,7 @@ def test_a_lost_task_and_its_children_never_see_the_lease_of_their_successor(mas
     assert seen == [(True, True, False), (True, True, True)]
 
 
-def test_a_thread_that_outlives_its_lost_call_never_sees_the_lease_of_the_successor(masters):
+def test_thread_outliving_lost_block_never_sees_next_lease(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r", timeout=3)
     with contextlib.suppress(LockLost), mutex as lease:
@@ -174,7 +174,7 @@ def test_a_thread_that_outlives_its_lost_call_never_sees_the_lease_of_the_succes
             assert contextvars.Context().run(lambda: mutex.lease) is successor, "a new thread can help the successor"
 
 
-def test_after_the_loss_of_a_bare_acquire_each_caller_still_sees_the_lease(masters):
+def test_lease_is_visible_after_lost_bare_acquire(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r", timeout=3)
     mutex.acquire()
@@ -187,7 +187,7 @@ def test_after_the_loss_of_a_bare_acquire_each_caller_still_sees_the_lease(maste
     mutex.release()
 
 
-def test_a_lost_block_keeps_its_own_caller_out_since_both_would_have_one_context(masters, caplog):
+def test_lost_block_keeps_own_context_out(masters, caplog):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r")
     with pytest.raises(LockLost), mutex as lost:
@@ -209,7 +209,7 @@ def lose_a_block(dlm, mutex):
     return inherited
 
 
-def test_an_abandoned_generator_does_not_block_the_next_request_in_its_thread(masters):
+def test_abandoned_generator_does_not_block_next_request(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r", max_hold=0.3, timeout=3)
 
@@ -226,7 +226,7 @@ def test_an_abandoned_generator_does_not_block_the_next_request_in_its_thread(ma
     contextvars.Context().run(next_request)
 
 
-def test_a_health_check_sees_the_current_lease_after_a_loss(masters):
+def test_health_check_sees_current_lease_after_loss(masters):
     dlm = manager(masters(1))
     leader = dlm.mutex("r")
 
@@ -241,7 +241,7 @@ def test_a_health_check_sees_the_current_lease_after_a_loss(masters):
                 assert health_check.submit(check).result() == (lease, True)
 
 
-def test_a_health_check_task_sees_the_current_lease_after_a_loss(masters):
+def test_health_check_task_sees_current_lease_after_loss(masters):
     dlm = amanager(masters(1))
     leader = dlm.mutex("r")
 
@@ -263,7 +263,7 @@ def test_a_health_check_task_sees_the_current_lease_after_a_loss(masters):
     run(main())
 
 
-def test_the_caller_of_a_lost_block_sees_the_current_lease_after_it_exits(masters):
+def test_caller_sees_current_lease_after_lost_block_exits(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r")
     lose_a_block(dlm, mutex)
@@ -272,7 +272,7 @@ def test_the_caller_of_a_lost_block_sees_the_current_lease_after_it_exits(master
     mutex.release()
 
 
-def test_code_started_by_any_lost_block_never_sees_a_later_lease(masters):
+def test_context_of_lost_block_never_sees_later_lease(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r")
     inherited = [lose_a_block(dlm, mutex) for _ in range(3)]
@@ -287,7 +287,7 @@ def test_code_started_by_any_lost_block_never_sees_a_later_lease(masters):
         assert [context.run(lambda: (mutex.lease, mutex.owned())) for context in inherited] == [(None, False)] * 3
 
 
-def test_code_started_by_a_lost_block_sees_the_lease_of_another_mutex(masters):
+def test_context_of_lost_block_sees_other_mutex_lease(masters):
     dlm = manager(masters(1))
     inherited = lose_a_block(dlm, lost := dlm.mutex("r"))
     with (other := dlm.mutex(lost.name)) as lease:
@@ -295,7 +295,7 @@ def test_code_started_by_a_lost_block_sees_the_lease_of_another_mutex(masters):
 
 
 @pytest.mark.parametrize("use", ["block", "acquire", "lost block", "lost acquire", "inherited", "new mutexes"])
-def test_the_ownership_record_does_not_grow(use, caplog):
+def test_ownership_record_is_bounded(use, caplog):
     caplog.set_level("ERROR", "redlock")
     dlm = Redlock(MemoryServers(1))
     mutex, context = dlm.mutex("r"), contextvars.Context()
@@ -325,7 +325,7 @@ def test_the_ownership_record_does_not_grow(use, caplog):
 
 
 @pytest.mark.timing
-def test_a_task_without_renewal_is_cancelled_as_its_successor_enters(masters):
+def test_unrenewed_task_is_canceled_when_successor_enters(masters):
     dlm = amanager(masters(1))
     mutex = dlm.mutex("r", renew=False)
 
@@ -347,7 +347,7 @@ def test_a_task_without_renewal_is_cancelled_as_its_successor_enters(masters):
 
 
 @pytest.mark.timing
-def test_a_thread_without_renewal_is_notified_as_its_successor_enters(masters):
+def test_unrenewed_thread_is_notified_when_successor_enters(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r", renew=False)
     with hung_in(mutex) as (lost, _), ThreadPoolExecutor(1) as pool:
@@ -358,7 +358,7 @@ def test_a_thread_without_renewal_is_notified_as_its_successor_enters(masters):
             assert is_lost.result(0.4)
 
 
-def test_a_lost_manual_enter_keeps_the_next_caller_out_until_its_exit(interface, masters):
+def test_lost_manual_enter_blocks_next_caller_until_exit(interface, masters):
     """A manual `__exit__` cannot tell which hold is its own, so there must be only one candidate."""
     dlm = interface.manager(masters(1))
     mutex = dlm.mutex("r", timeout=0.1)
@@ -372,7 +372,7 @@ def test_a_lost_manual_enter_keeps_the_next_caller_out_until_its_exit(interface,
     contextvars.Context().run(mutex.__exit__, None, None, None)
 
 
-def test_a_manual_exit_does_not_end_a_lost_with_block(masters):
+def test_manual_exit_does_not_release_lost_with_block(masters):
     dlm = manager(masters(1))
     mutex = dlm.mutex("r", timeout=3)
     with hung_in(mutex):

@@ -18,12 +18,12 @@ pytestmark = pytest.mark.once
 
 
 def left(servers):
-    """Seconds for which a majority keeps the name."""
+    """Seconds until the lock expires on a majority."""
     return sorted(server.admin.pttl("r") for server in servers)[len(servers) // 2] / 1000
 
 
 @pytest.mark.parametrize("ttl", [3, 600])
-def test_a_release_leaves_the_rest_of_the_time(servers, interface, ttl):
+def test_release_keeps_remaining_min_hold(servers, interface, ttl):
     dlm, start = interface.manager(servers), time.monotonic()
     lease = take(dlm, ttl=ttl, min_hold=100)
     lease.extend()
@@ -37,7 +37,7 @@ def test_a_release_leaves_the_rest_of_the_time(servers, interface, ttl):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_an_outage_at_the_release_does_not_lengthen_min_hold(masters, through):
+def test_outage_during_release_does_not_lengthen_min_hold(masters, through):
     (server,) = masters(1)
     proxy = through(server)
     with manager([proxy]).mutex("r", min_hold=100):
@@ -51,27 +51,27 @@ def test_an_outage_at_the_release_does_not_lengthen_min_hold(masters, through):
     assert time.monotonic() + left([server]) < end + 1
 
 
-def test_a_forced_release_ends_a_min_hold_that_begins_just_before_it(servers):
+def test_force_release_clears_concurrent_min_hold(servers):
     lease, operator = take(manager(servers), "r", min_hold=100), manager(servers)
     operator.hooks = [lambda _: lease.release()]
     assert operator.force_release("r")
     nothing_left(servers)
 
 
-def test_a_forced_release_spares_the_next_holder(servers):
+def test_force_release_spares_next_holder(servers):
     mutex, operator = manager(servers).mutex("r"), manager(servers)
     mutex.acquire()
 
-    def take_anew(_):
+    def reacquire(_):
         mutex.release()
         mutex.acquire()
 
-    operator.hooks = [take_anew]
+    operator.hooks = [reacquire]
     assert operator.force_release("r")
     mutex.release()
 
 
-def test_a_renewal_that_arrives_after_the_release_extends_nothing(servers):
+def test_renewal_after_release_has_no_effect(servers):
     with manager(servers).mutex("r", min_hold=100) as lease:
         pass
     assert manager(servers).extend(Lock(0, "r", lease.key), 600_000) is False
@@ -79,7 +79,7 @@ def test_a_renewal_that_arrives_after_the_release_extends_nothing(servers):
 
 
 @pytest.mark.timing
-def test_a_longer_grant_is_renewed_as_often_and_not_shortened(servers):
+def test_renewal_follows_ttl_and_keeps_min_hold(servers):
     dlm = manager(servers)
     with dlm.mutex("r", ttl=0.3, min_hold=100):
         wait_until(lambda: dlm.stats().extended > 1)
@@ -87,28 +87,28 @@ def test_a_longer_grant_is_renewed_as_often_and_not_shortened(servers):
 
 
 @pytest.mark.parametrize("ttl, end", [(3, "os.kill(os.getpid(), 9)"), (3, ""), (600, "")])
-def test_the_end_of_the_process_does_not_free_the_name(servers, ttl, end):
+def test_min_hold_survives_process_exit(servers, ttl, end):
     source = f"mutex = Redlock(sys.argv[1:]).mutex('r', ttl={ttl}, min_hold=100)\nmutex.acquire()\n{end}"
     with Program(source, *(server.url for server in servers)) as program:
         program.finish()
     assert 80 < left(servers) < 102
 
 
-def test_the_release_still_finds_a_loss(masters):
+def test_release_detects_loss(masters):
     (server,) = masters(1)
     with pytest.raises(LockLost), manager([server]).mutex("r", min_hold=100):
         server.admin.set("r", "another", px=600_000)
     assert left([server]) > 500
 
 
-def test_a_grant_that_no_caller_got_is_released_at_once(servers, monkeypatch):
+def test_aborted_acquisition_ignores_min_hold(servers, monkeypatch):
     monkeypatch.setattr(Lease, "_activate", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         manager(servers).mutex("r", min_hold=100).acquire()
     nothing_left(servers)
 
 
-def test_a_job_runs_once_in_a_period_of_the_masters_in_memory():
+def test_job_runs_once_per_period_in_memory():
     masters = MemoryServers()
     dlm = Redlock(masters)
     job = dlm.mutex("r", timeout=0, min_hold=100)(masters.advance)
@@ -121,5 +121,5 @@ def test_a_job_runs_once_in_a_period_of_the_masters_in_memory():
     assert not dlm.locked("r")
 
 
-def test_the_command_runs_once(servers):
+def test_cli_min_hold_blocks_second_run(servers):
     assert [redlock_(*urls(servers), "run", "--min-hold", "5m", "r", "--", "true")[0] for _ in range(2)] == [0, 75]

@@ -27,7 +27,7 @@ def in_thread(function, *arguments):
         return pool.submit(function, *arguments).result()
 
 
-def test_a_mutex_renews_itself_and_takes_the_options_of_a_lease(servers):
+def test_mutex_renews_and_accepts_lease_options(servers):
     dlm = manager(servers)
     with dlm.mutex("r", owner="me", fencing=True) as lease:
         assert (round(lease.remaining, -1), lease.key[:3], bool(lease.token)) == (30, b"me:", True)
@@ -37,7 +37,7 @@ def test_a_mutex_renews_itself_and_takes_the_options_of_a_lease(servers):
     assert not dlm.locked("r")
 
 
-def test_false_means_held_and_an_outage_raises(servers):
+def test_contention_returns_false_and_outage_raises(servers):
     mutex = manager(servers).mutex("r", timeout=0.05)
     occupy(servers)
     assert [mutex.acquire(blocking=False), mutex.acquire(timeout=1e-6)] == [False] * 2
@@ -55,9 +55,9 @@ def test_false_means_held_and_an_outage_raises(servers):
 
 
 @pytest.mark.parametrize("options", [{}, {"min_hold": 60, "renew": False}])
-def test_a_split_vote_is_no_reason_to_give_up(monkeypatch, options):
+def test_split_vote_is_retried(monkeypatch, options):
     masters = MemoryServers()
-    for rival, master in enumerate(masters[1:]):  # each gives its vote back while this caller does
+    for rival, master in enumerate(masters[1:]):  # each rival releases its vote when this caller does
         master.set("r", rival)
         monkeypatch.setattr(master, "eval", lambda *_, master=master: master.delete("r"))
     with Redlock(masters).mutex("r", timeout=0, **options) as lease:
@@ -65,17 +65,17 @@ def test_a_split_vote_is_no_reason_to_give_up(monkeypatch, options):
 
 
 @pytest.mark.parametrize("options", [{"ttl": 0}, {"timeout": -2}, {"min_hold": -1}, {"min_hold": 2, "max_hold": 1}])
-def test_bad_options_are_refused_at_once(options):
+def test_invalid_options_are_rejected(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         Redlock(MemoryServers()).mutex("r", **options)
 
 
-def test_an_unknown_option_is_refused_with_the_known_ones():
+def test_unknown_option_error_lists_valid_options():
     with pytest.raises(TypeError, match=r"'blocking_timeout'.* timeout"):
         Redlock(MemoryServers()).mutex("r", blocking_timeout=5)
 
 
-def test_only_its_end_releases_a_block(servers):
+def test_with_block_is_released_only_on_exit(servers):
     mutex = manager(servers).mutex("r")
     for release in (mutex.release, lambda: in_thread(mutex.release)):
         with mutex as lease:
@@ -94,7 +94,7 @@ def test_only_its_end_releases_a_block(servers):
     nothing_left(servers)
 
 
-def test_a_mutex_that_is_dropped_while_held_expires(caplog):
+def test_garbage_collected_mutex_expires(caplog):
     masters = MemoryServers()
     dlm = Redlock(masters)
     assert dlm.mutex("r").acquire()
@@ -104,7 +104,7 @@ def test_a_mutex_that_is_dropped_while_held_expires(caplog):
     assert not dlm.locked("r")
 
 
-def test_each_level_of_a_reentrant_mutex_learns_of_a_loss():
+def test_every_reentrant_level_raises_on_loss():
     masters = MemoryServers()
     mutex = Redlock(masters).mutex("r", reentrant=True)
     mutex.acquire()
@@ -118,7 +118,7 @@ def test_each_level_of_a_reentrant_mutex_learns_of_a_loss():
     assert mutex.lease is None
 
 
-def test_a_later_thread_or_another_greenlet_does_not_reenter():
+def test_later_thread_or_other_greenlet_does_not_reenter():
     greenlet = pytest.importorskip("greenlet").greenlet
     mutex = Redlock(MemoryServers()).mutex("r", reentrant=True)
     with mutex:
@@ -126,7 +126,7 @@ def test_a_later_thread_or_another_greenlet_does_not_reenter():
     assert [in_thread(lambda: mutex.acquire(blocking=False)) for _ in range(2)] == [True, False]
 
 
-def test_a_direct_call_of_exit_does_not_end_the_hold_of_another_greenlet(monkeypatch):
+def test_manual_exit_spares_other_greenlet_hold(monkeypatch):
     greenlet = pytest.importorskip("greenlet").greenlet
     masters, leases = MemoryServers(1), []
     mutex, release = Redlock(masters).mutex("r"), masters[0].eval
@@ -165,7 +165,7 @@ except LockLost as error:
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_a_forked_child_inherits_no_hold(servers, reentrant):
+def test_forked_child_does_not_inherit_hold(servers, reentrant):
     assert run(FORK, str(reentrant), *(server.url for server in servers)).split() == ["False", "forked", "True"]
 
 
@@ -177,7 +177,7 @@ def is_in_finalizer(frame):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2])
-def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
+def test_interrupt_at_any_point_leaks_no_lock(masters, depth):
     servers = masters(1)
     mutex = manager(servers).mutex("r", reentrant=depth > 1, timeout=5)
 
@@ -216,7 +216,7 @@ def test_an_interrupt_at_any_call_or_return_leaves_no_hold(masters, depth):
     assert moment > 20
 
 
-def test_a_single_try_at_a_held_lock_is_one_round(interface, servers):
+def test_single_attempt_on_held_lock_takes_one_round(interface, servers):
     occupy(servers)
     mutex = interface.manager(servers).mutex("r")
     for server in servers:
@@ -225,7 +225,7 @@ def test_a_single_try_at_a_held_lock_is_one_round(interface, servers):
     assert max(each.admin.info("commandstats").get("cmdstat_set", {"calls": 0})["calls"] for each in servers) <= 30
 
 
-SINGLE_TRIES = {
+SINGLE_ATTEMPTS = {
     "blocking=False": lambda dlm: dlm.mutex("r").acquire(blocking=False),
     "timeout=0": lambda dlm: dlm.rwlock("r").write.acquire(timeout=0),
     "lock": lambda dlm: dlm.lock("r", 100 * TTL),
@@ -233,21 +233,21 @@ SINGLE_TRIES = {
 
 
 @pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize("call", SINGLE_TRIES)
-def test_a_refusal_sends_its_release_but_does_not_wait_for_the_answer(interface, scripted, call, count):
+@pytest.mark.parametrize("call", SINGLE_ATTEMPTS)
+def test_failed_attempt_releases_without_awaiting_reply(interface, scripted, call, count):
     def script(command):
         return NIL if command.name == "SET" else Late(10 * PROMPT, NIL) if b"r" in command.words else None
 
     servers = [scripted(script) for _ in range(count)]
     dlm = interface.redlock([f"{server.url}?socket_timeout={10 * PROMPT}" for server in servers], 1, 0.01)
     start = time.monotonic()
-    assert SINGLE_TRIES[call](dlm) is False
+    assert SINGLE_ATTEMPTS[call](dlm) is False
     assert time.monotonic() - start < PROMPT
     asked = [server for server in servers if server.named("SET")]
     wait_until(lambda: all(b"r" in server.named("EVAL")[-1].words for server in asked))
 
 
-def test_a_refusal_of_one_name_waits_for_the_release_of_the_other(interface, masters, through):
+def test_failed_multi_name_attempt_waits_for_rollback(interface, masters, through):
     (server,) = masters(1)
     proxy = through(server)
     proxy.delay_requests = 0.05

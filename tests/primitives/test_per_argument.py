@@ -24,7 +24,7 @@ def dlm(request):
 
 
 def decorated(dlm, decorator):
-    """Return a blocking function under this decorator. It returns the keys that the server has meanwhile."""
+    """Return a blocking function under this decorator. It returns the server's keys during the call."""
 
     def handle(order_id):
         return dlm._items[0].scan()[1]
@@ -39,7 +39,7 @@ def decorated(dlm, decorator):
 
 
 @pytest.mark.parametrize("make", DECORATORS.values(), ids=DECORATORS)
-def test_each_call_takes_the_lock_of_its_argument(dlm, make):
+def test_each_call_locks_its_argument(dlm, make):
     handle = decorated(dlm, make(dlm, "order", per=lambda order_id: order_id))
     assert handle(7) == handle(order_id="7") == handle(enum.IntEnum("Id", {"A": 7}).A) == [b"order:7"]
     assert handle(number := uuid.uuid4()) == [f"order:{number}".encode()]
@@ -48,19 +48,19 @@ def test_each_call_takes_the_lock_of_its_argument(dlm, make):
             handle(unstable)
 
 
-def test_only_a_repeated_argument_is_skipped(dlm):
+def test_only_repeated_argument_is_skipped(dlm):
     handle = decorated(dlm, dlm.skip_if_locked("order", per=lambda order_id: order_id, min_hold=60))
     assert [handle(number) is not None for number in (1, 2, 3, 2)] == [True, True, True, False]
 
 
 @pytest.mark.parametrize("make", DECORATORS.values(), ids=DECORATORS)
-def test_a_template_is_refused_but_a_hash_tag_is_not(dlm, make):
+def test_name_template_is_rejected_but_hash_tag_is_not(dlm, make):
     with pytest.raises(ValueError, match='"order", per=lambda order_id: order_id'):
         decorated(dlm, make(dlm, "order:{order_id}"))
     assert decorated(dlm, make(dlm, "{orders}:all"))(7) == [b"{orders}:all"]
 
 
-def test_such_a_lock_is_only_a_decorator(dlm):
+def test_per_lock_is_decorator_only(dlm):
     lock = dlm.mutex("order", per=str)
     with pytest.raises(TypeError, match="only be used as a decorator"), lock:
         pass
@@ -81,13 +81,13 @@ def test_such_a_lock_is_only_a_decorator(dlm):
         (lambda dlm: dlm.semaphore("job", 2, per=str), "omit per= and pass the full name, 'job:<value>'"),
     ],
 )
-def test_a_decorator_used_as_a_lock_suggests_the_equivalent_lock(dlm, make, advice):
+def test_decorator_used_as_lock_suggests_equivalent(dlm, make, advice):
     decorator = make(dlm)
     for method in ("__enter__", "__aenter__", "__bool__", "acquire", "release", "locked"):
         with pytest.raises(TypeError, match=advice):
             getattr(decorator, method)()
 
 
-def test_the_remedy_for_a_template_has_all_fields_and_defaults():
+def test_template_hint_includes_all_fields_and_defaults():
     with pytest.raises(ValueError, match=r"per=lambda i, j=1, \*\*more: f'{i}:{j}'"):
         Redlock.from_url("memory://").mutex("order:{i}:{j}")(lambda i, j=1, **more: None)

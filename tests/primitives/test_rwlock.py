@@ -33,7 +33,7 @@ NUMBERS = itertools.count()
 
 @pytest.fixture(params=["real", "memory"])
 def client(request, masters):
-    """Makes managers of the same three servers. Each acts as another process."""
+    """Creates managers for the same three servers. Each acts as another process."""
     if request.param == "memory":
         memory = MemoryServers()
         return lambda kind=Redlock: kind(memory, 3, 0.02)
@@ -42,13 +42,13 @@ def client(request, masters):
 
 
 def process(places, kind=Redlock):
-    """A manager that shares neither its connections nor its place in a queue with another."""
+    """A manager that shares neither its connections nor its queue position with another."""
     number = next(NUMBERS)
     return kind([f"{place.url}?client_name=process-{number}" for place in places], 3, 0.02)
 
 
-class Strangers(ThreadPoolExecutor):
-    """Its threads are callers of their own. Without the GIL, they would inherit the context of the test's reads."""
+class IsolatedPool(ThreadPoolExecutor):
+    """Starts threads in an empty context. Without the GIL, they would inherit the context of the test's reads."""
 
     def submit(self, *arguments, **keywords):
         return contextvars.Context().run(super().submit, *arguments, **keywords)
@@ -56,12 +56,12 @@ class Strangers(ThreadPoolExecutor):
 
 @pytest.fixture
 def pool():
-    with Strangers(32) as threads:
+    with IsolatedPool(32) as threads:
         yield threads
 
 
 def can_read(dlm):
-    """Whether a caller outside all blocks can."""
+    """Whether a caller outside any `with` block can acquire the read lock."""
     lease = contextvars.Context().run(dlm.rwlock("r").read.acquire, blocking=False)
     return bool(lease) and not lease.release()
 
@@ -77,7 +77,7 @@ def write(dlm, seconds=0.0, timeout=10):
 
 
 def waiting_writer(pool, client, **terms):
-    """Start a writer, and return its future when it stops new readers."""
+    """Start a writer, and return its future once it blocks new readers."""
     writer, other = pool.submit(write, client(), **terms), client()
     wait_until(lambda: not can_read(other))
     return writer
@@ -86,7 +86,7 @@ def waiting_writer(pool, client, **terms):
 # -- exclusion ---------------------------------------------------------------------------------------------------------
 
 
-def test_readers_share_the_lock_and_exclude_all_writers(interface, servers):
+def test_readers_share_lock_and_exclude_writers(interface, servers):
     other = manager(servers)
     with interface.manager(servers).rwlock("r").read as first, interface.manager(servers).rwlock("r").read as second:
         assert (first.name, first._token) == ("r", None)
@@ -98,8 +98,8 @@ def test_readers_share_the_lock_and_exclude_all_writers(interface, servers):
     nothing_left(servers)
 
 
-def test_a_writer_excludes_everybody(client):
-    """Symfony 65116: the store in memory let a reader in."""
+def test_writer_excludes_readers_and_writers(client):
+    """Symfony 65116: the in-memory store let a reader in."""
     with client().rwlock("r").write:
         assert not can_read(client())
         assert not can_write(client())
@@ -108,7 +108,7 @@ def test_a_writer_excludes_everybody(client):
 
 
 @pytest.mark.parametrize("command", [("SET", "r", "another"), ("HSET", "r", "redisson", 1)])
-def test_the_lock_of_another_library_excludes_readers(masters, command):
+def test_foreign_lock_excludes_readers(masters, command):
     (server,) = masters(1)
     server.admin.execute_command(*command)
     with pytest.raises(LockContended, match="held by another program"), manager([server]).rwlock("r", timeout=0.1).read:
@@ -118,7 +118,7 @@ def test_the_lock_of_another_library_excludes_readers(masters, command):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_a_block_sends_no_script_text_after_the_first_on_its_connection(interface, masters, through, side):
+def test_script_text_is_sent_once_per_connection(interface, masters, through, side):
     (server,) = masters(1)
     proxy = through(server)
     lock = getattr(interface.manager([proxy]).rwlock("r"), side)
@@ -136,7 +136,7 @@ def test_a_block_sends_no_script_text_after_the_first_on_its_connection(interfac
     nothing_left([server])
 
 
-def test_the_lock_is_free_only_after_the_last_reader(client):
+def test_lock_is_free_only_after_last_reader(client):
     leases = [client().rwlock("r").read.acquire() for _ in range(3)]
     for index in (2, 0, 1):
         assert not can_write(client())
@@ -144,7 +144,7 @@ def test_the_lock_is_free_only_after_the_last_reader(client):
     assert can_write(client())
 
 
-def test_nobody_overlaps_a_writer_and_nobody_starves(client, pool):
+def test_writers_are_exclusive_under_contention(client, pool):
     inside, most, end = [], [], time.monotonic() + 2
 
     def work(side):
@@ -167,14 +167,14 @@ def test_nobody_overlaps_a_writer_and_nobody_starves(client, pool):
 # -- deadlines ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_read_is_renewed(interface, servers):
+def test_read_lock_is_renewed(interface, servers):
     """Redisson 1604."""
     with interface.manager(servers).rwlock("r", ttl=1.5).read:
         time.sleep(2)
         assert not can_write(manager(servers))
 
 
-def test_a_short_read_does_not_cut_a_long_one(client):
+def test_short_read_does_not_shorten_long_read(client):
     """Redisson 3.11.1."""
     with client().rwlock("r", renew=False).read:
         short = client().rwlock("r", ttl=1, renew=False).read.acquire()
@@ -184,7 +184,7 @@ def test_a_short_read_does_not_cut_a_long_one(client):
 
 
 @pytest.mark.timing
-def test_a_dead_reader_expires_while_another_renews(client):
+def test_dead_reader_expires_while_another_renews(client):
     """Redisson 7098, and DistributedLock."""
     with client().rwlock("r", ttl=0.6).read:
         dead = client().rwlock("r", ttl=0.3, renew=False).read.acquire()
@@ -196,21 +196,21 @@ def test_a_dead_reader_expires_while_another_renews(client):
 
 
 @pytest.mark.timing
-def test_a_long_read_that_ends_does_not_leave_its_deadline_to_a_dead_one(client):
+def test_dead_reader_does_not_inherit_longer_deadline(client):
     with client().rwlock("r").read:
         dead = client().rwlock("r", ttl=0.3, renew=False).read.acquire()
     write(client(), timeout=3)
     assert dead.lost
 
 
-def test_a_deadline_depends_on_no_clock(masters):
-    """So it stays right on a server with another clock, to which a cluster moves the keys with their TTLs."""
+def test_reader_deadline_is_clock_independent(masters):
+    """A cluster may migrate the keys, with their TTLs, to a server with a different clock."""
     (server,) = masters(1)
     with manager([server]).rwlock("r", ttl=20).read as lease:
         assert server.admin.zscore(READERS, lease.key) == 20_000
 
 
-def test_time_passes_for_readers_in_memory():
+def test_in_memory_readers_renew_and_expire():
     servers = MemoryServers()
     with Redlock(servers).rwlock("r").read as renewed:
         other = Redlock(servers).rwlock("r", renew=False).read.acquire()
@@ -222,8 +222,8 @@ def test_time_passes_for_readers_in_memory():
 
 
 @pytest.mark.slow
-def test_servers_in_memory_do_what_the_script_does(masters):
-    """The times are far apart, so that the duration of this test makes no difference."""
+def test_in_memory_servers_match_lua_script(masters):
+    """The TTLs are far apart, so that the duration of this test makes no difference."""
     (real,), (memory,), chance = masters(1), MemoryServers(1), random.Random(1)
 
     def step(client, action, key, ttl, waited):
@@ -246,7 +246,7 @@ def test_servers_in_memory_do_what_the_script_does(masters):
 
 
 @pytest.mark.slow
-def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
+def test_waiting_writer_blocks_new_readers_but_not_renewal(client, pool):
     """Redisson 5379, and Symfony."""
     with client().rwlock("r", ttl=1.5).read:
         writer = waiting_writer(pool, client)
@@ -257,7 +257,7 @@ def test_a_waiting_writer_stops_new_readers_but_no_renewal(client, pool):
     assert can_read(client())
 
 
-def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(servers, pool):
+def test_writer_queued_behind_mutexes_blocks_new_readers(servers, pool):
     with manager(servers).rwlock("r").read:
         ahead = [pool.submit(process(servers).mutex("r", timeout=10)(lambda: None)) for _ in range(2)]
         wait_until(lambda: manager(servers).status("r").waiting == 2)
@@ -270,7 +270,7 @@ def test_a_writer_stops_new_readers_although_two_plain_mutexes_wait_ahead_of_it(
 
 
 @pytest.mark.timing
-def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool):
+def test_reads_handed_to_threads_do_not_starve_writer(client, pool):
     read, writer, end = client().rwlock("r").read, None, time.monotonic() + 5
     while not (writer and writer.done()):
         pool.submit(lambda lease: time.sleep(0.1) or lease.release(), read.acquire())
@@ -282,7 +282,7 @@ def test_a_caller_that_hands_its_reads_to_others_does_not_starve_a_writer(client
 
 @pytest.mark.timing
 @pytest.mark.parametrize("pause", [0, 0.02])
-def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, pool, pause):
+def test_reads_handed_to_tasks_do_not_starve_writer(client, pool, pause):
     async def work(lease):
         async with lease:
             await asyncio.sleep(0.1)
@@ -301,7 +301,7 @@ def test_a_task_that_hands_its_reads_to_others_does_not_starve_a_writer(client, 
 
 
 @pytest.mark.timing
-def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
+def test_writer_timeout_unblocks_readers(client, pool):
     with client().rwlock("r").read:
         writer = waiting_writer(pool, client, timeout=0.5)
         reader = pool.submit(client().rwlock("r").read.acquire, timeout=1.3)  # before the gate would expire
@@ -310,7 +310,7 @@ def test_a_writer_that_gives_up_lets_the_readers_in(client, pool):
 
 
 @pytest.mark.timing
-def test_a_dead_waiting_writer_stops_readers_only_briefly(servers):
+def test_dead_waiting_writer_blocks_readers_briefly(servers):
     code = "import sys, redlock; redlock.Redlock(sys.argv[1:]).rwlock('r').write.acquire()"
     with manager(servers).rwlock("r").read:
         with Program(code, *(server.url for server in servers)) as writer:
@@ -320,7 +320,7 @@ def test_a_dead_waiting_writer_stops_readers_only_briefly(servers):
 
 
 @pytest.mark.parametrize("processes", [1, 8])
-def test_readers_that_waited_enter_together_and_before_a_later_writer(servers, pool, processes):
+def test_queued_readers_enter_together_before_later_writer(servers, pool, processes):
     """Redisson 1542 and 3891."""
     together, managers, order = threading.Barrier(8, timeout=5), [process(servers) for _ in range(processes)], []
 
@@ -342,7 +342,7 @@ def test_readers_that_waited_enter_together_and_before_a_later_writer(servers, p
 
 
 @pytest.mark.timing
-def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through):
+def test_readers_of_one_process_enter_in_few_round_trips(masters, through):
     (server,) = masters(1)
     proxy = through(server)
     proxy.delay = 0.02
@@ -366,7 +366,7 @@ def test_readers_of_one_process_enter_within_a_few_round_trips(masters, through)
     [("write", "read", setting) for setting in ("queue", "fencing")]
     + [("read", "write", setting) for setting in ("queue", "fencing", "no tracking", "RESP2", "memory")],
 )
-def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting):
+def test_neither_side_starves(masters, pool, busy, other, setting):
     """Readers need the queue for that. Writers have their gate on each server."""
     (server,), memory, done = masters(1), MemoryServers(1), threading.Event()
     acl = ["-client"] if setting == "no tracking" else []
@@ -400,7 +400,7 @@ def test_one_side_does_not_starve_the_other(masters, pool, busy, other, setting)
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_a_wait_leaves_no_tracked_gate_on_the_server(masters, side):
+def test_wait_leaks_no_tracking_entries(masters, side):
     (server,) = masters(1)
     dlm = manager([server])
     for name in map(str, range(10)):
@@ -411,7 +411,7 @@ def test_a_wait_leaves_no_tracked_gate_on_the_server(masters, side):
 
 
 @pytest.mark.timing
-def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):
+def test_reader_behind_waiting_writer_does_not_poll(masters, pool):
     (server,) = masters(1)
     with manager([server]).rwlock("r").read:
         writer = waiting_writer(pool, lambda: manager([server]))
@@ -428,8 +428,8 @@ def test_a_reader_behind_a_waiting_writer_does_not_keep_asking(masters, pool):
 # -- nesting -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_nested_read_passes_a_waiting_writer_and_ends_by_itself(client, pool):
-    """Redisson 7251: renewal went on after nested reads."""
+def test_nested_read_bypasses_waiting_writer(client, pool):
+    """Redisson 7251: renewal continued after nested reads."""
     dlm = client()
     with dlm.rwlock("r").read as outer:
         writer = waiting_writer(pool, client)
@@ -442,8 +442,8 @@ def test_a_nested_read_passes_a_waiting_writer_and_ends_by_itself(client, pool):
     assert dlm.stats().held == 0
 
 
-@pytest.mark.parametrize("block", ["of a lease that was handed on", "exit stack", "decorator"])
-def test_a_read_inside_any_kind_of_block_passes_at_once(client, pool, block):
+@pytest.mark.parametrize("block", ["of a lease that was handed off", "exit stack", "decorator"])
+def test_read_nested_in_any_block_bypasses_writer(client, pool, block):
     read = client().rwlock("r").read
     pool.submit(lambda lease: time.sleep(0.3) or lease.release(), read.acquire()).result()
 
@@ -464,7 +464,7 @@ def test_a_read_inside_any_kind_of_block_passes_at_once(client, pool, block):
     assert reads._BLOCKS.get() == ()
 
 
-def test_a_read_outside_a_block_waits_behind_the_writer_and_says_why(client, pool, caplog):
+def test_read_outside_block_waits_for_writer_and_warns(client, pool, caplog):
     read = client().rwlock("r").read
     with read:
         outlives_block = contextvars.copy_context()
@@ -480,7 +480,7 @@ def test_a_read_outside_a_block_waits_behind_the_writer_and_says_why(client, poo
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_a_read_is_renewed_at_maxmemory(spawn):
+def test_read_lock_is_renewed_at_maxmemory(spawn):
     server = spawn("--maxmemory-policy", "noeviction")
     with manager([server]).rwlock("r", ttl=1.5).read as lease:
         server.admin.config_set("maxmemory", 1)
@@ -489,7 +489,7 @@ def test_a_read_is_renewed_at_maxmemory(spawn):
     nothing_left([server])
 
 
-def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
+def test_nested_read_in_child_task_bypasses_writer(client, pool):
     async def main():
         lock = client(AsyncRedlock).rwlock("r", timeout=5)
 
@@ -505,13 +505,13 @@ def test_a_nested_read_in_a_child_task_passes_a_waiting_writer(client, pool):
     run(main())
 
 
-def test_a_read_works_while_another_thread_imports_asyncio(client, monkeypatch):
+def test_read_while_asyncio_is_partially_imported(client, monkeypatch):
     monkeypatch.setitem(sys.modules, "asyncio", SimpleNamespace())
     assert can_read(client())
 
 
-def test_a_reader_cannot_write(servers):
-    """Redisson 4796 blocks for ever, and Symfony deletes the read lock."""
+def test_upgrade_raises(servers):
+    """Redisson 4796 blocks forever, and Symfony deletes the read lock."""
     dlm = manager(servers)
     with dlm.rwlock("r").read:
         with pytest.raises(RuntimeError, match="cannot acquire write lock 'r': this thread or task holds a read lock"):
@@ -524,7 +524,7 @@ def test_a_reader_cannot_write(servers):
     nothing_left(servers)
 
 
-def test_a_caller_may_write_after_it_has_handed_its_read_to_a_worker(servers, caplog):
+def test_write_after_handing_off_read(servers, caplog):
     rw, has_entered = manager(servers).rwlock("r", timeout=PROMPT), threading.Event()
 
     def work(lease):
@@ -538,7 +538,7 @@ def test_a_caller_may_write_after_it_has_handed_its_read_to_a_worker(servers, ca
         assert "already holds the lock" not in caplog.text
 
 
-def test_a_task_that_a_reader_starts_may_wait_to_write(client):
+def test_child_task_of_reader_may_wait_to_write(client):
     async def main():
         lock = client(AsyncRedlock).rwlock("r", timeout=5)
 
@@ -556,7 +556,7 @@ def test_a_task_that_a_reader_starts_may_wait_to_write(client):
     assert run(main()) == "written"
 
 
-def test_a_reader_that_takes_the_mutex_is_told_although_another_read_has_ended(client, pool):
+def test_reader_self_deadlock_detected_after_other_read(client, pool):
     dlm = client()
     with dlm.rwlock("r").read:
         assert pool.submit(can_read, dlm).result()
@@ -565,7 +565,7 @@ def test_a_reader_that_takes_the_mutex_is_told_although_another_read_has_ended(c
 
 
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_a_long_wait_for_a_read_of_the_same_process_is_logged(client, pool, caplog, monkeypatch, side):
+def test_possible_deadlock_with_reader_is_logged(client, pool, caplog, monkeypatch, side):
     """FastAPI runs a plain dependency and its handler as two callers, so the library cannot see the nesting."""
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.1)
     lock = client().rwlock("r", timeout=10)
@@ -579,7 +579,7 @@ def test_a_long_wait_for_a_read_of_the_same_process_is_logged(client, pool, capl
     assert handler.result() == "done"
 
 
-def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
+def test_downgrade_reports_self_deadlock(client, caplog):
     """There is no downgrade, so no renewal can stop after one, as in Redisson 4217."""
     lock = client().rwlock("r", timeout=0.1)
     with lock.read, lock.read:
@@ -589,7 +589,7 @@ def test_a_writer_that_reads_is_told_that_it_waits_for_itself(client, caplog):
 
 
 @pytest.mark.timing
-def test_a_read_that_is_dropped_expires(servers, caplog):
+def test_garbage_collected_read_expires(servers, caplog):
     manager(servers).rwlock("r", ttl=0.5).read.acquire()
     gc.collect()
     assert "garbage-collected without being released" in caplog.text
@@ -601,7 +601,7 @@ def test_a_read_that_is_dropped_expires(servers, caplog):
 
 @pytest.mark.parametrize("block", [0, 0.3])
 @pytest.mark.parametrize("then", ["nothing", "a writer", "another reader"])
-def test_a_reader_learns_that_the_lock_was_deleted(interface, masters, then, block):
+def test_reader_detects_deleted_lock(interface, masters, then, block):
     (server,) = masters(1)
     with contextlib.ExitStack() as others, pytest.raises(LockLost), interface.manager([server]).rwlock("r").read:
         server.admin.delete("r")
@@ -614,7 +614,7 @@ def test_a_reader_learns_that_the_lock_was_deleted(interface, masters, then, blo
 
 
 @pytest.mark.timing
-def test_a_server_that_has_forgotten_a_reader_gets_it_again_although_a_writer_waits(servers, pool):
+def test_reader_is_backfilled_despite_waiting_writer(servers, pool):
     dlm = manager(servers)
     warm(dlm, servers)
     with dlm.rwlock("r", ttl=1.5).read as lease:
@@ -624,13 +624,13 @@ def test_a_server_that_has_forgotten_a_reader_gets_it_again_although_a_writer_wa
     writer.result()
 
 
-def test_a_reader_that_gets_only_a_minority_leaves_nothing(servers):
+def test_minority_read_is_rolled_back(servers):
     occupy(servers[:2])
     assert not can_read(manager(servers))
     nothing_left(servers[2:])
 
 
-def test_reads_and_writes_go_on_while_a_minority_is_down(servers, pool):
+def test_rwlock_works_with_minority_down(servers, pool):
     servers[0].kill()
     with manager(servers).rwlock("r").read:
         writer = waiting_writer(pool, lambda: manager(servers))
@@ -638,7 +638,7 @@ def test_reads_and_writes_go_on_while_a_minority_is_down(servers, pool):
     nothing_left(servers[1:])
 
 
-# -- on call -----------------------------------------------------------------------------------------------------------
+# -- status and force_release ------------------------------------------------------------------------------------------
 
 
 def test_status_and_locks_show_each_reader(client, pool):
@@ -655,7 +655,7 @@ def test_status_and_locks_show_each_reader(client, pool):
             pool.submit(write, dlm, timeout=0.1).result()
 
 
-def test_force_release_ends_all_reads(servers):
+def test_force_release_removes_all_readers(servers):
     leases = [manager(servers).rwlock("r").read.acquire() for _ in range(3)]
     assert manager(servers).force_release("r")
     nothing_left(servers)
@@ -664,7 +664,7 @@ def test_force_release_ends_all_reads(servers):
             lease.release()
 
 
-def test_force_release_deletes_a_marker_whose_readers_are_gone(masters):
+def test_force_release_deletes_orphaned_marker(masters):
     (server,) = masters(1)
     server.admin.set("r", SHARED_MARKER, px=TTL)
     assert [str(holder) for holder in manager([server]).status("r").holders] == ["readers"]
@@ -672,11 +672,11 @@ def test_force_release_deletes_a_marker_whose_readers_are_gone(masters):
     nothing_left([server])
 
 
-# -- what cannot work --------------------------------------------------------------------------------------------------
+# -- restrictions and misuse -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("option", [{"fencing": True}, {"min_hold": 0.1}])
-def test_some_options_are_only_for_writers(interface, servers, option):
+def test_writer_only_options(interface, servers, option):
     lock = interface.manager(servers).rwlock("r", **option)
     with pytest.raises(ValueError, match=f"{next(iter(option))} is only for writers"):
         _ = lock.read
@@ -685,7 +685,7 @@ def test_some_options_are_only_for_writers(interface, servers, option):
 
 
 @pytest.mark.parametrize("denied", ["-@scripting", "-@sortedset", "-zadd", "-set"])
-def test_a_reader_fails_at_once_without_the_commands_that_it_needs(masters, denied):
+def test_read_fails_fast_without_acl_permissions(masters, denied):
     (server,) = masters(1)
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", denied)
     with pytest.raises(QuorumUnavailable, match=r"needs scripts|NOPERM"):
@@ -693,7 +693,7 @@ def test_a_reader_fails_at_once_without_the_commands_that_it_needs(masters, deni
     nothing_left([server])
 
 
-def test_a_user_without_evalsha_leaves_no_read_on_a_server_that_stalls_until_the_process_has_ended(masters):
+def test_release_without_evalsha_reaches_frozen_server(masters):
     (server,) = masters(1)
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-evalsha")
     code = """
@@ -711,7 +711,7 @@ def test_a_user_without_evalsha_leaves_no_read_on_a_server_that_stalls_until_the
     nothing_left([server])
 
 
-def test_a_right_to_a_prefix_is_enough(masters, pool):
+def test_acl_for_key_prefix_is_sufficient(masters, pool):
     (server,) = masters(1)
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~lock:*", "+@all", "-time")
 
@@ -723,13 +723,13 @@ def test_a_right_to_a_prefix_is_enough(masters, pool):
     writer.result()
 
 
-def test_clients_with_their_own_methods_are_refused(masters):
+def test_custom_clients_are_rejected(masters):
     (server,) = masters(1)
     with pytest.raises(NotImplementedError, match="cannot create read-write lock 'r': custom clients are not"):
         Redlock([Own(port=server.port)]).rwlock("r")
 
 
-def test_no_writer_can_have_the_key_of_readers(servers):
+def test_writer_cannot_use_shared_marker(servers):
     """Symfony 65721."""
     dlm = manager(servers)
     dlm.get_unique_id = lambda: SHARED_MARKER
@@ -739,7 +739,7 @@ def test_no_writer_can_have_the_key_of_readers(servers):
         assert not can_read(manager(servers))
 
 
-def test_readers_do_not_share_a_key_although_the_manager_has_only_one(servers, pool):
+def test_reader_values_differ_with_constant_unique_id(servers, pool):
     def client():
         dlm = manager(servers)
         dlm.get_unique_id = lambda: "always the same"
@@ -753,7 +753,7 @@ def test_readers_do_not_share_a_key_although_the_manager_has_only_one(servers, p
     nothing_left(servers, timeout=0.5)
 
 
-def test_other_mistakes_are_refused(client):
+def test_misuse_is_rejected(client):
     with pytest.raises(TypeError, match="one name"):
         client().rwlock(["a", "b"])
     with pytest.raises(TypeError, match="tuple"):

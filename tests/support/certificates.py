@@ -81,7 +81,7 @@ def make(
         uses: the allowed uses of the key; if empty, the extension is left out.
         purposes: the extended key usage.
         names: DNS names.
-        days: from when and until when, counted from today.
+        days: the validity period, in days from today.
         key_ids: whether to add the identifiers of the key and of the signer's key.
         unknown: whether to add an unknown critical extension.
         curve: the curve of the key.
@@ -145,7 +145,7 @@ def leaf(issuer: Made | None, **changes: Any) -> Made:
 
 
 def _version_1(made: x509.Certificate, signer: ec.EllipticCurvePrivateKey) -> bytes:
-    """The same certificate without version and extensions, as ``openssl x509 -req`` made them for decades."""
+    """The same certificate without version and extensions, as ``openssl x509 -req`` generated them for decades."""
     body = b"".join(part for part in _parts(made.tbs_certificate_bytes) if part[0] not in (0xA0, 0xA3))
     body = _sequence(0x30, body)
     _, algorithm, _ = _parts(made.public_bytes(serialization.Encoding.DER))

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from .locks import Place
 
 
-# Runs a test on the engine's own connections, and through such clients. See `Interface.manager`.
+# Runs a test on the engine's own connections, and through custom clients. See `Interface.manager`.
 also_through_delegates = pytest.mark.parametrize("delegates", [False, True], ids=["native", "delegates"])
 
 
@@ -40,7 +40,7 @@ class AsyncOwn(_OwnSet, redis.asyncio.Redis):  # type: ignore[misc]
 
 
 def own_client(place: Place, *, is_async: bool, **options: Any) -> Any:
-    """Such a client without retries. By default, redis-py retries for many seconds."""
+    """A custom client without retries. By default, redis-py retries for many seconds."""
     if is_async:
         return AsyncOwn.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
     return Own.from_url(place.url, retry=Retry(NoBackoff(), 0), **options)

@@ -34,7 +34,7 @@ class Command(subprocess.Popen[str]):
 
 
 def command(*words: str, env: Mapping[str, str] | None = None, stdin: int = subprocess.DEVNULL) -> Command:
-    """Start the command."""
+    """Start the CLI."""
     return Command(
         [*WORDS, *words],
         env=environment(env),
@@ -46,7 +46,7 @@ def command(*words: str, env: Mapping[str, str] | None = None, stdin: int = subp
 
 
 def redlock_(*words: str, env: Mapping[str, str] | None = None) -> tuple[int, str, str]:
-    """Run the command; return its exit code, standard output and standard error."""
+    """Run the CLI; return its exit code, standard output and standard error."""
     with command(*words, env=env) as process:
         out, err = process.communicate(timeout=60)
     return process.returncode, out, err

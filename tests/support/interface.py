@@ -22,7 +22,7 @@ BLOCKED = AsyncLease, AsyncLoss, AsyncMutex, AsyncRWLock, AsyncSemaphore
 
 
 class Blocking:
-    """A manager, lock or lease of asyncio whose methods block: the loop runs each coroutine to its end.
+    """Wraps an asyncio manager, lock or lease so that its methods block until the coroutine completes.
 
     Args:
         own: the manager, the lock, the lease, or its `lost`.
@@ -62,7 +62,7 @@ class Blocking:
 
 
 class Interface:
-    """Makes blocking managers, and clients for them.
+    """Creates blocking managers, and clients for them.
 
     Args:
         kind: "threads", or the kind of an event loop, which then runs in a thread.
@@ -80,7 +80,7 @@ class Interface:
             self._loop._started().set_exception_handler(lambda _, context: self._errors.append(context))
 
     def clients(self, places: Iterable[Place], **options: Any) -> list[Any]:
-        """Clients whose own methods are called."""
+        """Custom clients, which the library uses as delegates."""
         clients = [own_client(place, is_async=self.is_async, **options) for place in places]
         self._clients += clients
         return clients
@@ -100,12 +100,12 @@ class Interface:
         delegates: bool = False,
         **options: Any,
     ) -> Any:
-        """A manager of these masters, with short pauses. With ``delegates``, it calls `clients`."""
+        """A manager for these masters, with a short retry delay. With ``delegates``, it uses custom clients."""
         items = self.clients(places) if delegates else [place.url for place in places]
         return self.redlock(items, retry_count, retry_delay, **options)
 
     def close(self) -> None:
-        """Close all that was made. Errors that have reached only the loop's exception handler fail the test."""
+        """Close all managers and clients. Errors that reached only the loop's exception handler fail the test."""
         for each in [*self._managers, *self._clients]:
             close = getattr(each, "aclose", None) or each.close  # the clients of redis-py 5.0.0 have no aclose
             self._loop.run(close()) if self.is_async else close()

@@ -29,7 +29,7 @@ class LoopThread:
     """An asyncio loop that runs in a daemon thread. Both are started at the first use.
 
     Attributes:
-        new_loop: makes the loop. It can be changed before the first use.
+        new_loop: creates the loop. It can be changed before the first use.
     """
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(work, self._started()).result(timeout)
 
     def stop(self) -> None:
-        """Cancel all tasks and end the thread. A later `run` starts a new one."""
+        """Cancel all tasks and stop the thread. A later `run` starts a new one."""
         loop, thread = self._loop, self._thread
         if loop is None or thread is None:
             return
@@ -84,7 +84,7 @@ class Listener:
     """
 
     def __init__(self, serve: Serve, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
-        self._reservation = reserve_port(host)  # otherwise another session may take the port while this refuses
+        self._reservation = reserve_port(host)  # otherwise another session may take the port while not listening
         self.port: int = self._reservation.getsockname()[1]
         self._serve, self._host, self.tls = serve, host, tls
         self._server: asyncio.Server | None = None
@@ -147,7 +147,7 @@ class Listener:
 
 
 def _bound(host: str, port: int, kind: socket.SocketKind) -> socket.socket | None:
-    """Return a socket that has this port, or `None` if another one has it."""
+    """Return a socket bound to this port, or `None` if the port is in use."""
     bound = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind)
     try:
         bound.bind((host, port))

@@ -76,12 +76,12 @@ class Turns:
         self._patch.stop()
 
     async def cancel_at(self, turn: int, work: Coroutine[Any, Any, object], *, after: bool) -> bool:
-        """Run ``work`` to its end, and cancel it at the given turn.
+        """Run ``work`` to completion, and cancel it at the given turn.
 
         Args:
             turn: the number of the turn, counted from 1.
             work: the coroutine to run.
-            after: cancel after that turn, when its outcomes are there, and not before it.
+            after: cancel after that turn, when its results are available, instead of before it.
 
         Returns:
             Whether the work took at least ``turn`` turns.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 AVAILABLE = sys.platform == "linux" and shutil.which("cc") is not None
 
-# A name like "700.ms.127.0.0.2.and.127.0.0.3.test" gives the duration of the look-up, and the addresses in order.
+# A name like "700.ms.127.0.0.2.and.127.0.0.3.test" gives the duration of the lookup, and the addresses in order.
 _SOURCE = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>

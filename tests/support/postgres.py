@@ -84,7 +84,7 @@ class Postgres:
         return False
 
     def stop(self) -> None:
-        """End the process and remove its files."""
+        """Stop the process and remove its files."""
         self._process.send_signal(signal.SIGINT)  # a fast shutdown
         self._process.wait()
         shutil.rmtree(self.directory, ignore_errors=True)

@@ -85,7 +85,7 @@ class Program:
         return self._process.pid
 
     def hear(self) -> str:
-        """The next line of its standard output without the newline, or an empty string if it has ended."""
+        """The next line of its standard output without the newline, or an empty string if it has exited."""
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
@@ -118,7 +118,7 @@ class Program:
         os.kill(self.pid, signal.SIGCONT)
 
     def finish(self) -> tuple[int, str, str]:
-        """Wait until the program ends.
+        """Wait until the program exits.
 
         Returns:
             The exit code (-9 after the timeout), the rest of the standard output, and the standard error.
@@ -128,7 +128,7 @@ class Program:
 
 
 def run(source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE) -> str:
-    """Run a program to its end. It must succeed and write nothing to standard error.
+    """Run a program to completion. It must succeed and write nothing to standard error.
 
     Returns:
         Its standard output.

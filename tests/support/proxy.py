@@ -30,7 +30,7 @@ class Mode(Enum):
     SWALLOW_REPLIES = auto()  # the server receives and executes commands, but its replies are lost
     DRIP = auto()  # a byte at a time, `drip` seconds apart
     DRIP_REPLIES = auto()  # like `DRIP`, but requests pass unchanged
-    HALF_OPEN = auto()  # the server's side is closed, but the client is never told
+    HALF_OPEN = auto()  # the server's side is closed, but the client is never notified
 
 
 @dataclass(eq=False)
@@ -59,7 +59,7 @@ class Proxy:
         delay_requests: seconds by which requests are delayed.
         jitter: the longest random extra delay, in seconds. The order is kept.
         drip: seconds between bytes in `Mode.DRIP`.
-        alerts: how many of the next connections get the TLS alert ``handshake_failure`` in place of the server.
+        alerts: how many of the next connections get the TLS alert ``handshake_failure`` instead of reaching the server.
         links: all connections so far, in order.
     """
 
@@ -86,7 +86,7 @@ class Proxy:
         return sum(len(link.sent) for link in self.links)
 
     def refuse(self) -> None:
-        """Answer new connection attempts with RST (ECONNREFUSED). Open connections stay open."""
+        """Reject new connection attempts with RST (ECONNREFUSED). Open connections stay open."""
         self._listener.refuse()
 
     def accept(self) -> None:
@@ -102,12 +102,12 @@ class Proxy:
         RIG.run(self._end_links(rst=False))
 
     def forget(self) -> None:
-        """Lose all further data on the open connections, as a NAT does with idle ones. New connections work."""
+        """Drop all subsequent data on the open connections, as a NAT does with idle ones. New connections work."""
         for link in self.links:
             link.forgotten = True
 
     def stop(self) -> None:
-        """Refuse new connections and cut the open ones."""
+        """Refuse new connections and close the open ones."""
         self._listener.stop()
 
     async def _serve(self, client_in: asyncio.StreamReader, client_out: asyncio.StreamWriter) -> None:
@@ -138,7 +138,7 @@ class Proxy:
             server_out.close()
 
     async def _pump(self, link: Link, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, up: bool) -> None:
-        """Read without pause and deliver each chunk when it is due. So a delay costs latency, not throughput."""
+        """Read continuously and deliver each chunk when it is due, so that a delay does not limit throughput."""
         queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
         delivery = asyncio.create_task(self._deliver(queue, link, sink, up=up))
         try:

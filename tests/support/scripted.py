@@ -21,8 +21,8 @@ PUSH = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$7\r\nforeign\r\n"
 class Act(Enum):
     """An action that the server takes instead of sending bytes."""
 
-    SILENCE = auto()  # send no reply, but go on reading
-    END = auto()  # close the sending side, but go on reading
+    SILENCE = auto()  # send no reply, but keep reading
+    END = auto()  # close the sending side, but keep reading
     CLOSE = auto()
     RESET = auto()
 
@@ -56,7 +56,7 @@ Script: TypeAlias = Callable[[Command], Reply | list[Reply] | None]
 
 
 class Scripted:
-    """Answers as ``script`` says. If that returns ``None``, answers like a Redis that started with an empty database.
+    """Sends the replies that ``script`` returns. For ``None``, responds like an initially empty Redis.
 
     Args:
         script: returns one reply to a command, or a list of replies to send in order. May be replaced at any time.
@@ -107,7 +107,7 @@ class Scripted:
         writer.write(self.greeting)
         arrived: asyncio.Queue[Command | None] = asyncio.Queue()
 
-        # Like a real server, execute every received command, even if the client closes the connection meanwhile.
+        # Like a real server, execute every received command, even if the client closes the connection first.
         async def read() -> None:
             with suppress(OSError, EOFError):
                 while True:
@@ -159,10 +159,10 @@ async def _send(writer: asyncio.StreamWriter, reply: Reply) -> None:
 
 
 class _Store:
-    """Answers the few commands that a lock needs, as Redis does."""
+    """Implements the few commands that a lock needs, as Redis does."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # tests read the keys while the loop's thread answers
+        self._lock = threading.Lock()  # tests read the keys while the loop's thread responds
         self._keys: dict[bytes, tuple[bytes, float]] = {}
 
     def live(self) -> dict[bytes, bytes]:
@@ -225,6 +225,6 @@ class _Store:
 
 
 def address_of(*server: Any) -> bytes:
-    """A sentinel's answer that names this server as the master, or nil if no server is given."""
+    """A sentinel's reply that names this server as the master, or nil if no server is given."""
     words = [part.encode() for each in server for part in (each.host, str(each.port))]
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) if words else NIL

@@ -194,7 +194,7 @@ with ExitStack() as stack:
 
 
 def ends_in_its_block() -> int:
-    """A block swallows no exception, so nothing comes after it."""
+    """A `with` block does not suppress exceptions, so the code after it is unreachable."""
     with mutex:
         return 1
 
@@ -268,7 +268,7 @@ assert_type(Service().try_to_run(5), int | None)
 manager.skip_if_locked(report)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 manager.skip_if_locked("name", reentrant=True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
 
-# -- questions, hooks and exceptions -----------------------------------------------------------------------------------
+# -- queries, hooks and exceptions -------------------------------------------------------------------------------------
 
 assert_type(manager.locked("name"), bool)
 assert_type(manager.force_release("name"), bool)
@@ -374,7 +374,7 @@ async def semaphores(adlm: AsyncRedlock) -> int:
             assert_type(permit, AsyncLease)
     async with semaphore as permit:
         assert_type(permit, AsyncLease)
-        return 1  # a block swallows no exception, so nothing comes after it
+        return 1  # the block does not suppress exceptions, so the code after it is unreachable
 
 
 async def decorators(adlm: AsyncRedlock) -> None:
@@ -422,7 +422,7 @@ class Own(Redlock):
 Own(["redis://a"]).lock("resource", 1000)
 assert_type(Own.from_url("redis://a"), Own)
 
-# -- servers in memory -------------------------------------------------------------------------------------------------
+# -- in-memory servers -------------------------------------------------------------------------------------------------
 
 memory = MemoryServers(3, skip_waits=True)
 Redlock(memory).lock("resource", 1000)
@@ -434,7 +434,7 @@ assert_type(MemoryServers.shared(), MemoryServers)
 memory[0].fail(redis.TimeoutError())
 assert_type(memory[0].get("resource"), bytes | None)
 
-# -- errors and the command --------------------------------------------------------------------------------------------
+# -- errors and the CLI ------------------------------------------------------------------------------------------------
 
 error = MultipleRedlockException([redis.ConnectionError()])
 for each in error.errors:
