@@ -101,7 +101,7 @@ sys.stdin.read()
 done.set()
 for thread in threads:
     thread.join()
-time.sleep(1)  # releases may still be on their way
+time.sleep(1)  # releases may still be in flight
 """
 
 
@@ -118,7 +118,7 @@ def is_master(node: Server) -> bool:
 
 
 class Operated(Cluster):
-    """A cluster that is made and changed with the commands that operators use."""
+    """A cluster that is created and reconfigured with the commands that operators use."""
 
     def _join(self, shards: int) -> None:
         cli("create", *self.nodes, "--cluster-replicas", 1)
@@ -196,7 +196,7 @@ def contending(name: str, cluster: Cluster) -> Iterator[list]:
 
 
 def judge(calls: list, keys: set[bytes]) -> tuple[int, list[int], bool]:
-    """Return the number of grants, the number of each of the `FAULTS`, and whether the tokens have increased."""
+    """Return the number of acquisitions, the number of each of the `FAULTS`, and whether the tokens have increased."""
     grants = sorted(((name, hold) for name, _, hold in calls if hold), key=lambda each: (each[0], each[1]["since"]))
     overlaps, increased = 0, True
     for _, group in itertools.groupby(grants, key=lambda each: each[0]):
@@ -210,7 +210,7 @@ def judge(calls: list, keys: set[bytes]) -> tuple[int, list[int], bool]:
 
 
 def run(phase: str, seconds: float) -> list[str]:
-    """Run one phase on a new cluster, print its table, and return what is wrong."""
+    """Run one phase on a new cluster, print its table, and return the failures."""
     with contextlib.ExitStack() as outer:
         cluster = Operated(ServerKind.VALKEY91, replicas=3, node_timeout=3000)
         outer.callback(cluster.stop)
@@ -243,7 +243,7 @@ def run(phase: str, seconds: float) -> list[str]:
 
 
 def main() -> int:
-    """Run the phases, and say what is wrong."""
+    """Run the phases, and report the failures."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60, help="of each phase, or until every node is replaced")
     parser.add_argument("--phase", choices=PHASES, help="run only this phase")

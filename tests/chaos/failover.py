@@ -100,7 +100,7 @@ def is_calm(group: Watched) -> bool:
 
 
 def planned(group: Watched) -> None:
-    """`SENTINEL FAILOVER`. The old master takes writes until the sentinels demote it."""
+    """`SENTINEL FAILOVER`. The old master accepts writes until the sentinels demote it."""
     new = group.replica
     eventually(lambda: group.master is new or not group.sentinels[0].ask("FAILOVER", SERVICE))
 
@@ -115,7 +115,7 @@ def killed(group: Watched) -> None:
 
 
 def cut(group: Watched) -> None:
-    """The replica cannot log in at the master for two seconds, and then the master is killed."""
+    """The replica cannot authenticate with the master for two seconds, and then the master is killed."""
     replica = group.replica.admin
     replica.config_set("masterauth", "wrong")
     replica.client_kill_filter(_type="master")
@@ -139,7 +139,7 @@ def measure(holds: list[Interval], start: float, end: float) -> tuple[int, float
 
 @contextlib.contextmanager
 def contending(name: str, group: Watched) -> Iterator[list[Interval]]:
-    """Run the processes of one contender. After the block, the list says when they held the lock."""
+    """Run the processes of one contender. On exit, the list has the intervals in which they held the lock."""
     python = REDLOCK_PY if name == "redlock-py" else sys.executable
     arguments = [str(TTL), group.url, *(str(port) for _, port in group.places)]
     holds: list[Interval] = []

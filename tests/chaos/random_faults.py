@@ -81,7 +81,7 @@ while now() < float(until):
     dlm.unlock(lock)
 """
 
-# Each line of the file for a kind of lock is a time in which it could rely on such a lock.
+# Writes one file per kind of lock. Each line is an interval in which the worker held a valid lease.
 LEASE_WORKER = f"""
 import contextlib, random, sys, time
 from redlock import CannotObtainLock, LockLost, Redlock
@@ -106,7 +106,7 @@ while now() < float(until):
 SEMAPHORE_WORKER = f"KINDS = ['permit']{LEASE_WORKER}"
 RWLOCK_WORKER = f"KINDS = ['read', 'read', 'read', 'write']{LEASE_WORKER}"
 
-# Each line has the seconds that the end of a block took, and whether it raised.
+# Each line has the seconds that exiting a `with` block took, and whether the exit raised.
 BLOCK_WORKER = """
 import random, sys, time
 from redlock import LockLost, Redlock
@@ -125,7 +125,7 @@ while time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) 
 
 
 def most_at_once(holds: list[str]) -> int:
-    """The greatest number of these times that overlap."""
+    """The maximum number of these intervals that overlap."""
     steps = sorted((float(at), step) for hold in holds for at, step in zip(hold.split(), (1, -1), strict=True))
     return max(itertools.accumulate(step for _, step in steps), default=0)
 
@@ -294,7 +294,7 @@ class Chaos:
         return lambda: [proxy.accept() for proxy in self.proxies]
 
     def _stop_worker(self) -> Callable[[], object]:
-        worker = self._chance.choice(self.workers[:-1])  # not the one that measures the ends of its blocks
+        worker = self._chance.choice(self.workers[:-1])  # not the one that times its releases
         if worker.poll() is not None:
             return lambda: None
         worker.send_signal(signal.SIGSTOP)
@@ -338,7 +338,7 @@ class Chaos:
 
 
 def main() -> int:
-    """Run once. Return 1 if it has shown a bug."""
+    """Run once. Return 1 if the run found a bug."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120.0)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))

@@ -28,13 +28,13 @@ PATIENT = {"retry_count": 400, "retry_delay": 0.05}  # longer than a failover, w
 
 
 def moved(server):
-    """How many commands this node has answered with MOVED."""
+    """The number of MOVED replies that this node has sent."""
     found = server.admin.info("errorstats").get("errorstat_MOVED", {"count": 0})
     return int(found.removeprefix("count=")) if isinstance(found, str) else found["count"]  # text in redis-py 5.0
 
 
 @pytest.mark.every_kind
-def test_a_lock_in_a_cluster_is_on_the_node_that_has_the_key(cluster):
+def test_lock_is_stored_on_slot_owner(cluster):
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
     for node in cluster.nodes:
         key = cluster.key_at(node)
@@ -49,7 +49,7 @@ def test_a_lock_in_a_cluster_is_on_the_node_that_has_the_key(cluster):
 
 
 @pytest.mark.every_kind
-def test_a_fence_in_a_cluster_is_in_the_slot_of_its_lock(cluster):
+def test_fence_key_shares_slot_with_lock(cluster):
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
     tokens = []
     for node in cluster.nodes:
@@ -64,13 +64,13 @@ def test_a_fence_in_a_cluster_is_in_the_slot_of_its_lock(cluster):
     assert tokens == sorted(set(tokens))
 
 
-def test_fencing_is_refused_if_the_fence_cannot_share_the_slot_of_the_lock(cluster):
+def test_fencing_fails_on_cross_slot_name(cluster):
     with pytest.raises(QuorumUnavailable, match="CROSSSLOT"):
         take(manager([cluster]), "a{b", ttl=TTL_SECONDS, timeout=0, fencing=True, renew=False)
     nothing_left(cluster.nodes)
 
 
-def test_the_cluster_node_of_a_slot_is_remembered(cluster):
+def test_slot_owner_is_cached(cluster):
     """This includes keys with the same hash tag, which share one slot."""
     seed, node = cluster.nodes[:2]
     key, dlm, before = cluster.key_at(node), manager([cluster]), moved(seed)
@@ -81,7 +81,7 @@ def test_the_cluster_node_of_a_slot_is_remembered(cluster):
     assert moved(seed) == before + 1
 
 
-def test_a_manager_has_one_connection_to_each_cluster_node(cluster):
+def test_one_connection_per_node(cluster):
     """On a single connection, a release cannot overtake its SET."""
     dlm = manager([cluster])
     others = [{client["id"] for client in node.connections()} for node in cluster.nodes]
@@ -92,8 +92,8 @@ def test_a_manager_has_one_connection_to_each_cluster_node(cluster):
     nothing_left(cluster.nodes)
 
 
-def test_nodes_of_one_cluster_that_are_listed_as_servers_are_a_mistake_with_a_name(interface, cluster, caplog):
-    """They have only one vote together, and would never reach a majority."""
+def test_listing_several_nodes_of_one_cluster_is_an_error(interface, cluster, caplog):
+    """The nodes share one vote, and would never reach a majority."""
     dlm = interface.redlock([node.url for node in cluster.nodes])
     with pytest.raises(QuorumUnavailable, match="a cluster counts as one server, so list only one node"):
         dlm.mutex("r").acquire()
@@ -102,7 +102,7 @@ def test_nodes_of_one_cluster_that_are_listed_as_servers_are_a_mistake_with_a_na
     nothing_left(cluster.nodes)
 
 
-def test_a_user_with_a_prefix_gets_fencing_tokens_without_the_map_of_the_slots(cluster):
+def test_fencing_works_if_acl_denies_slot_map(cluster):
     for node in cluster.nodes:
         node.admin.execute_command(
             "ACL SETUSER fenced reset on >p ~lock:* +set +get +del +eval +evalsha +pexpire +time"
@@ -115,7 +115,7 @@ def test_a_user_with_a_prefix_gets_fencing_tokens_without_the_map_of_the_slots(c
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [0, 5])
-def test_a_semaphore_has_the_permits_of_the_shards_that_answer(interface, kind, timeout):
+def test_semaphore_uses_permits_of_responsive_shards(interface, kind, timeout):
     cluster = Cluster(kind, node_timeout=60_000)
     try:
         semaphore = interface.manager([cluster]).semaphore("r", 12)
@@ -130,7 +130,7 @@ def test_a_semaphore_has_the_permits_of_the_shards_that_answer(interface, kind, 
 # -- restart_guard -----------------------------------------------------------------------------------------------------
 
 
-def test_restart_guard_refuses_a_cluster_at_once_and_says_why(cluster, caplog):
+def test_restart_guard_rejects_cluster(cluster, caplog):
     dlm = Redlock([cluster.url], 1, restart_guard=0.1)
     for node in cluster.nodes:
         name = cluster.key_at(node)
@@ -141,10 +141,10 @@ def test_restart_guard_refuses_a_cluster_at_once_and_says_why(cluster, caplog):
     assert "restart_guard cannot protect a cluster" in caplog.text
 
 
-# -- nodes and slots that change ---------------------------------------------------------------------------------------
+# -- topology changes --------------------------------------------------------------------------------------------------
 
 
-def test_idle_connections_that_nodes_have_closed_are_replaced(cluster):
+def test_reconnects_after_nodes_close_idle_connections(cluster):
     dlm, key = manager([cluster], retry_count=1), cluster.key_at(cluster.nodes[1])
     assert dlm.lock(key, TTL)
     for node in cluster.nodes:
@@ -153,8 +153,8 @@ def test_idle_connections_that_nodes_have_closed_are_replaced(cluster):
     assert dlm.lock(key, TTL)
 
 
-def test_a_lock_follows_its_slot_to_another_cluster_node(cluster):
-    """The lock moves with its slot. Its holder can release it there, and others are refused."""
+def test_lock_follows_migrated_slot(cluster):
+    """The lock moves with its slot. Its holder can release it there, and other clients stay locked out."""
     first, second, third = cluster.nodes
     dlm, key = manager([cluster]), cluster.key_at(second)
     lock = dlm.lock(key, TTL)
@@ -169,8 +169,8 @@ def test_a_lock_follows_its_slot_to_another_cluster_node(cluster):
 
 
 @pytest.mark.every_kind
-def test_locks_work_on_both_sides_of_an_open_slot(interface, cluster):
-    """One key stays, one has moved, and one is new. Each is in one place only, so others are refused."""
+def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster):
+    """One key stays, one has moved, and one is new. Each is on one node only, and keeps other clients out."""
     target, source, _ = cluster.nodes
     tag, dlm, other = cluster.key_at(source), interface.manager([cluster]), manager([cluster], retry_count=1)
     names = [f"{{{tag}}}.{word}" for word in ("stays", "moved", "new")]
@@ -179,7 +179,7 @@ def test_locks_work_on_both_sides_of_an_open_slot(interface, cluster):
     try:
         source.admin.migrate(target.host, target.port, names[1], 0, 5000)
         leases.append(take(dlm, names[2], ttl=1.5, timeout=0))
-        time.sleep(1.8)  # they are renewed
+        time.sleep(1.8)  # longer than the TTL, so the leases must be renewed
         assert [other.lock(name, TTL) for name in names] == [False] * 3
         assert target.keys() == {name.encode() for name in names[1:]}
         with ThreadPoolExecutor() as pool:
@@ -195,7 +195,7 @@ def test_locks_work_on_both_sides_of_an_open_slot(interface, cluster):
 
 
 @pytest.mark.timing
-def test_a_semaphore_with_a_hash_tag_works_while_its_slot_is_open(cluster):
+def test_semaphore_with_hash_tag_works_during_migration(cluster):
     target, source, _ = cluster.nodes
     tag = cluster.key_at(source)
     semaphore = manager([cluster]).semaphore(f"{{{tag}}}", 3, timeout=0.3)
@@ -209,7 +209,7 @@ def test_a_semaphore_with_a_hash_tag_works_while_its_slot_is_open(cluster):
 
 
 @pytest.mark.every_kind
-def test_a_read_write_lock_works_on_each_shard(cluster):
+def test_rwlock_works_on_every_shard(cluster):
     """Redisson's was broken in a cluster in 2.2.4 and 3.5.5."""
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
     for name in (form.format(cluster.key_at(node)) for node in cluster.nodes for form in ("{}", "x.{{{}}}")):
@@ -226,7 +226,7 @@ def test_a_read_write_lock_works_on_each_shard(cluster):
 
 
 @pytest.mark.every_kind
-def test_the_last_reader_frees_the_lock_while_its_slot_is_open(cluster):
+def test_last_reader_releases_during_migration(cluster):
     """A script must not touch a key that it has just deleted there."""
     target, source, _ = cluster.nodes
     key = cluster.key_at(source)
@@ -240,7 +240,7 @@ def test_the_last_reader_frees_the_lock_while_its_slot_is_open(cluster):
 
 
 @pytest.mark.timing
-def test_a_redirection_is_followed_although_it_comes_late(cluster):
+def test_late_redirect_is_followed(cluster):
     seed, owner, _ = cluster.nodes
     dlm, key = manager([seed], retry_count=1), cluster.key_at(owner)
     seed.admin.client_pause(700)
@@ -248,7 +248,7 @@ def test_a_redirection_is_followed_although_it_comes_late(cluster):
 
 
 @pytest.mark.timing
-def test_a_read_outlasts_the_move_of_its_slot(cluster):
+def test_read_lock_survives_slot_migration(cluster):
     target, source, _ = cluster.nodes
     key, dlm = cluster.key_at(source), manager([cluster])
     with dlm.rwlock(key).read as lease:
@@ -262,7 +262,7 @@ def test_a_read_outlasts_the_move_of_its_slot(cluster):
     cluster.migrate(key, source)
 
 
-def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
+def test_fenced_lock_waits_for_migration_to_finish(cluster):
     """A script with two keys gets TRYAGAIN, unless both exist on one side."""
     target, source, _ = cluster.nodes
     key, dlm = cluster.key_at(source), manager([cluster])
@@ -277,26 +277,26 @@ def test_a_fenced_lock_waits_for_an_open_slot_to_close(cluster):
 
 
 @pytest.mark.slow
-def test_a_lease_survives_the_death_of_the_seed_although_no_node_has_ever_redirected(kind):
+def test_lease_survives_seed_failover_without_prior_redirect(kind):
     cluster = Cluster(kind, replicas=1)
     try:
-        seed, *_, heir = cluster.nodes
+        seed, *_, replica = cluster.nodes
         key = cluster.key_at(seed)
         with manager([seed]).mutex(key, ttl=20) as lease:
-            wait_until(lambda: heir.admin.dbsize() == 1)
+            wait_until(lambda: replica.admin.dbsize() == 1)
             seed.kill()
             wait_until(
-                lambda: heir.info("role") == "master" and heir.admin.cluster("INFO")["cluster_state"] == "ok", 30
+                lambda: replica.info("role") == "master" and replica.admin.cluster("INFO")["cluster_state"] == "ok", 30
             )
             lease.extend()
-        nothing_left([heir])
+        nothing_left([replica])
     finally:
         cluster.stop()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 0.3])
-def test_the_loss_of_one_name_is_found_although_the_shard_of_another_is_dead(kind, block):
+def test_lost_name_is_detected_while_other_shard_is_down(kind, block):
     cluster = Cluster(kind)
     try:
         names = [cluster.key_at(node) for node in cluster.nodes[:2]]
@@ -309,32 +309,32 @@ def test_the_loss_of_one_name_is_found_although_the_shard_of_another_is_dead(kin
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_down_has_no_vote(kind, masters, caplog):
+def test_clusterdown_costs_one_vote(kind, masters, caplog):
     cluster, servers = Cluster(kind), masters(2)
     try:
-        alone, amid = manager([cluster], retry_count=1), manager([cluster, *servers])
+        alone, combined = manager([cluster], retry_count=1), manager([cluster, *servers])
         key = cluster.key_at(cluster.nodes[0])
         cluster.nodes[1].kill()
         wait_until(lambda: cluster.nodes[0].admin.cluster("INFO")["cluster_state"] == "fail")
         assert alone.lock(key, TTL) is False
         assert "CLUSTERDOWN" in caplog.text
-        assert amid.lock(key, TTL)
+        assert combined.lock(key, TTL)
     finally:
         cluster.stop()
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_frozen_node_delays_no_other_shard_after_its_failover(kind):
-    """It has a lock unanswered, and all nodes say for a moment that the cluster is down."""
+def test_frozen_node_does_not_delay_other_shards_after_failover(kind):
+    """A SET is pending on the frozen node, and all nodes briefly reply with CLUSTERDOWN."""
     cluster = Cluster(kind, replicas=1)
-    frozen, healthy, _, heir = cluster.nodes
+    frozen, healthy, _, replica = cluster.nodes
     stuck, name = cluster.key_at(frozen), cluster.key_at(healthy)
 
     async def main():
         adlm = AsyncRedlock([f"{healthy.url}?socket_timeout=60"], 1)
         await adlm.unlock(await adlm.lock(stuck, TTL))
-        await asyncio.to_thread(wait_until, lambda: heir.info("master_link_status") == "up")
+        await asyncio.to_thread(wait_until, lambda: replica.info("master_link_status") == "up")
         frozen.freeze()
         pending = asyncio.create_task(adlm.lock(stuck, 600_000))
         while cluster.owner(stuck) is frozen or healthy.admin.cluster("INFO")["cluster_state"] != "ok":
@@ -354,31 +354,31 @@ def test_a_frozen_node_delays_no_other_shard_after_its_failover(kind):
 
 
 @pytest.mark.slow
-def test_a_replica_that_takes_over_a_dead_node_is_found_through_the_seed(kind):
+def test_promoted_replica_is_discovered_through_seed(kind):
     """The redirected connections need the password, too. The second manager's seed is the replica itself."""
     cluster = Cluster(kind, replicas=1, password="secret")
     try:
-        dead, seed, _, heir = cluster.nodes
+        dead, seed, _, replica = cluster.nodes
         key, dlm = cluster.key_at(dead), Redlock([seed.url], **PATIENT)
-        through_heir = manager([heir], retry_count=1)
+        through_replica = manager([replica], retry_count=1)
         lock = dlm.lock(key, TTL)
-        assert through_heir.lock(key, TTL) is False
-        assert through_heir.lock(cluster.key_at(seed), TTL)  # a replica knows the owner of a key, too
-        wait_until(lambda: heir.admin.dbsize() == 1)
+        assert through_replica.lock(key, TTL) is False
+        assert through_replica.lock(cluster.key_at(seed), TTL)  # a replica knows the owner of a key, too
+        wait_until(lambda: replica.admin.dbsize() == 1)
         dead.kill()
         assert dlm.lock(f"{{{key}}}.after", TTL)
         dlm.unlock(lock)
-        assert heir.keys() == {f"{{{key}}}.after".encode()}
-        assert through_heir.lock(key, TTL)
+        assert replica.keys() == {f"{{{key}}}.after".encode()}
+        assert through_replica.lock(key, TTL)
     finally:
         cluster.stop()
 
 
-# -- redirections that a real cluster does not send on demand ---------------------------------------------------------
+# -- redirects that a real cluster does not send on demand -------------------------------------------------------------
 
 
 def redirecting(scripted, reply):
-    """A node that answers every SET with ``reply``, or with the result of ``reply`` if that is a function."""
+    """A node that responds to every SET with ``reply``, or with the result of ``reply`` if that is a function."""
 
     def answer(command):
         if command.name != "SET":
@@ -392,23 +392,25 @@ def moved_to(host, port):
     return f"-MOVED 1 {host}:{port}\r\n".encode()
 
 
-def test_a_redirection_without_a_host_means_the_same_host(scripted):
+def test_redirect_without_host_uses_same_host(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("", target.port))
     lock = manager([seed], retry_count=1).lock("r", TTL)
     assert target.keys == {b"r": lock.key}
 
 
-def test_a_redirection_is_followed_with_tls(scripted, encrypted, authority):
+def test_redirect_is_followed_over_tls(scripted, encrypted, authority):
     target = scripted()
     seed = encrypted(redirecting(scripted, moved_to("127.0.0.1", encrypted(target).port)))
     lock = Redlock([f"{seed.url}?ssl_ca_certs={authority.ca}"], 1).lock("r", TTL)
     assert target.keys == {b"r": lock.key}
 
 
-@pytest.mark.parametrize("is_known", [False, True], ids=["at the first call", "later"])
-def test_a_cluster_url_is_not_left_to_redis_py(interface, scripted, encrypted, through, authority, caplog, is_known):
-    """A client for one node follows no redirection."""
+@pytest.mark.parametrize("is_known", [False, True], ids=["first call", "later call"])
+def test_cluster_url_does_not_stay_on_redis_py_fallback(
+    interface, scripted, encrypted, through, authority, caplog, is_known
+):
+    """A single-node client does not follow redirects."""
     target = scripted()
     seed = through(encrypted(redirecting(scripted, moved_to("127.0.0.1", (node := through(encrypted(target))).port))))
     dlm = interface.redlock([f"rediss://127.0.0.1:{seed.port}?ssl_ca_certs={authority.ca}"], 20, 0.05)
@@ -421,7 +423,7 @@ def test_a_cluster_url_is_not_left_to_redis_py(interface, scripted, encrypted, t
     assert not (is_known and "falling back to redis-py" in caplog.text)
 
 
-def test_a_loop_of_redirections_ends_after_five_requests(scripted, caplog):
+def test_redirect_loop_stops_after_five_requests(scripted, caplog):
     first, second = scripted(), scripted()
     for one, other in [(first, second), (second, first)]:
         one.script = lambda command, port=other.port: moved_to("127.0.0.1", port) if command.name == "SET" else None
@@ -431,13 +433,13 @@ def test_a_loop_of_redirections_ends_after_five_requests(scripted, caplog):
 
 
 @pytest.mark.parametrize("code", ["TRYAGAIN Multiple keys", "CLUSTERDOWN Hash slot not served", "MOVED 1", "ASK 1"])
-def test_cluster_errors_that_last_or_name_no_node_are_no_vote(scripted, code):
+def test_persistent_error_or_malformed_redirect_fails_lock(scripted, code):
     seed = redirecting(scripted, f"-{code}\r\n".encode())
     assert manager([seed], retry_count=1).lock("r", TTL) is False
 
 
 @pytest.mark.timing
-def test_no_command_is_sent_to_a_node_that_hangs_after_the_cluster_was_down(scripted):
+def test_hung_node_is_not_retried_after_clusterdown(scripted):
     hanging = scripted()
     owner = redirecting(scripted, moved_to("127.0.0.1", hanging.port))
     dlm = Redlock([f"{owner.url}?socket_timeout=20"], 1, 0.01)
@@ -450,7 +452,7 @@ def test_no_command_is_sent_to_a_node_that_hangs_after_the_cluster_was_down(scri
     assert time.monotonic() - start < 5
 
 
-def test_ask_holds_for_one_command(scripted):
+def test_ask_redirect_is_not_cached(scripted):
     target = scripted(lambda command: OK if command.name == "ASKING" else None)
     seed = scripted(lambda command: f"-ASK 1 127.0.0.1:{target.port}\r\n".encode() if b"r" in command.words else None)
     dlm = manager([seed], retry_count=1)
@@ -459,14 +461,14 @@ def test_ask_holds_for_one_command(scripted):
     assert [command.name for command in seed.commands][-2:] == ["SET", "EVAL"]
 
 
-def test_a_set_that_is_given_up_after_ask_is_released_after_asking(scripted):
+def test_timed_out_set_after_ask_is_released_with_asking(scripted):
     target = scripted(lambda command: {"ASKING": OK, "SET": Act.SILENCE}.get(command.name))
     seed = redirecting(scripted, f"-ASK 1 127.0.0.1:{target.port}\r\n".encode())
     assert Redlock([f"{seed.url}?socket_timeout=0.2"], 1).lock("r", TTL) is False
     wait_until(lambda: [command.name for command in target.commands][-3:] == ["SET", "ASKING", "EVAL"])
 
 
-def test_a_redirection_to_a_dead_node_is_no_vote(scripted, spawn, caplog):
+def test_redirect_to_dead_node_fails_lock(scripted, spawn, caplog):
     dead = spawn()
     dead.kill()
     seed = redirecting(scripted, moved_to(dead.host, dead.port))
@@ -476,7 +478,7 @@ def test_a_redirection_to_a_dead_node_is_no_vote(scripted, spawn, caplog):
 
 
 @pytest.mark.timing
-def test_a_redirection_is_not_followed_after_the_round_is_decided(scripted, masters):
+def test_redirect_is_ignored_after_round_is_decided(scripted, masters):
     """The round is over, so a late SET could leave a key behind."""
     servers, target = masters(2), scripted()
     seed = redirecting(scripted, Late(0.2, moved_to("127.0.0.1", target.port)))
@@ -487,12 +489,12 @@ def test_a_redirection_is_not_followed_after_the_round_is_decided(scripted, mast
     assert held(servers) == [lock.key] * 2
     wait_until(lambda: any(command.words[1] == b"r" for command in seed.named("SET")))
     time.sleep(0.3)
-    dlm.unlock(dlm.lock("other", TTL))  # makes the session read the replies that arrived meanwhile
+    dlm.unlock(dlm.lock("other", TTL))  # makes the session read the replies that arrived in the meantime
     assert not [command for command in target.named("SET") if command.words[1] == b"r"]
 
 
 @pytest.mark.timing
-def test_a_redirected_set_of_a_failed_round_is_released_where_it_was_set(scripted):
+def test_failed_round_releases_on_redirect_target(scripted):
     """The release follows the SET on the same connection, so that no key is left behind."""
     target, held_late = scripted(), redirecting(scripted, Late(0.3, NIL))
     seed = scripted(lambda command: moved_to("127.0.0.1", target.port) if b"r" in command.words else None)
@@ -504,7 +506,7 @@ def test_a_redirected_set_of_a_failed_round_is_released_where_it_was_set(scripte
 
 
 @pytest.mark.slow
-def test_the_seed_is_asked_again_when_a_remembered_node_hangs(scripted):
+def test_falls_back_to_seed_when_cached_node_hangs(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("127.0.0.1", target.port))
     dlm = Redlock([seed.url], 20, 0.1)
@@ -515,7 +517,7 @@ def test_the_seed_is_asked_again_when_a_remembered_node_hangs(scripted):
     assert seed.keys == {b"r": lock.key}
 
 
-def test_the_seed_is_asked_at_once_when_a_remembered_node_is_gone(scripted):
+def test_falls_back_to_seed_immediately_when_cached_node_dies(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("127.0.0.1", target.port))
     dlm = Redlock([seed.url], 1)
@@ -541,13 +543,13 @@ def test_sentinel_and_cluster_clients_get_native_connections(watched, cluster, l
         of_cluster.close()
 
 
-def test_a_cluster_client_does_not_depend_on_its_first_node(cluster):
+def test_cluster_client_skips_dead_startup_node(cluster):
     places = [("127.0.0.1", 1), (cluster.nodes[0].host, cluster.nodes[0].port)]
     client = redis.asyncio.RedisCluster(startup_nodes=[redis.asyncio.cluster.ClusterNode(*each) for each in places])
     assert run(AsyncRedlock([client], 1).lock("r", TTL)).key == cluster.get("r")
 
 
-def test_a_redis_py_cluster_client_follows_a_moved_slot(cluster):
+def test_cluster_client_follows_migrated_slot(cluster):
     client = redis.RedisCluster(host=cluster.nodes[0].host, port=cluster.nodes[0].port)
     try:
         dlm, key = Redlock([client]), cluster.key_at(cluster.nodes[1])
@@ -562,7 +564,7 @@ def test_a_redis_py_cluster_client_follows_a_moved_slot(cluster):
 
 
 @pytest.mark.slow
-def test_a_redis_py_client_of_a_dead_cluster_costs_only_one_vote(kind, masters):
+def test_client_of_dead_cluster_costs_one_vote(kind, masters):
     cluster, servers = Cluster(kind), masters(2)
     client = None
     try:
@@ -584,7 +586,7 @@ def test_a_redis_py_client_of_a_dead_cluster_costs_only_one_vote(kind, masters):
 
 
 @pytest.mark.every_kind
-def test_two_managers_exclude_each_other_over_masters_of_different_types(cluster, watched, masters):
+def test_mutual_exclusion_across_mixed_master_types(cluster, watched, masters):
     """The masters are a cluster, a service and a plain server. The lock's slot keeps moving through the cluster."""
     (server,) = masters(1)
     sections, inside, overlaps, entered = 25, set(), [], []
@@ -623,14 +625,14 @@ def test_two_managers_exclude_each_other_over_masters_of_different_types(cluster
 
 @pytest.mark.timing
 @pytest.mark.parametrize("place", ["watched", "cluster"])
-def test_waiters_are_served_in_order_on_a_sentinel_service_and_a_cluster(request, place):
+def test_waiters_are_served_in_order(request, place):
     places, order = [request.getfixturevalue(place)], []
     lock = manager(places).lock("r", TTL)
 
     def wait(name):
         with manager(places).mutex("r", ttl=TTL_SECONDS, renew=False):
             order.append(name)
-            time.sleep(0.05)  # the next waiters move up meanwhile
+            time.sleep(0.05)  # the next waiters move up in the meantime
 
     threads = []
     for name in range(4):

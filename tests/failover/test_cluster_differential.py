@@ -14,7 +14,7 @@ from support.topology import Cluster
 
 pytestmark = pytest.mark.once
 
-# It reads one call from each line, and answers with one line. It uses only the interface of redlock-py.
+# Reads one call per line, and replies with one line. Uses only the redlock-py API.
 WORKER = """
 import faulthandler, json, sys
 from concurrent.futures import ThreadPoolExecutor
@@ -23,13 +23,13 @@ from redlock import Redlock
 
 faulthandler.dump_traceback_later(100, exit=True)
 TTL = 200_000  # longer than the program can run, so a missing key was released
-port, tries, max_connections = json.loads(sys.argv[1])
+port, attempts, max_connections = json.loads(sys.argv[1])
 options = {"host": "127.0.0.1", "port": port, "socket_timeout": 10, "socket_connect_timeout": 10}
 if max_connections:
     client = redis.Redis(connection_pool=redis.BlockingConnectionPool(max_connections=max_connections, **options))
 else:
     client = redis.RedisCluster(**options)
-dlm, held = Redlock([client], tries, 0.2), {}
+dlm, held = Redlock([client], attempts, 0.2), {}
 
 def lock(name):
     if granted := dlm.lock(name, TTL):
@@ -44,7 +44,7 @@ def job(name):
         unlock(name)
     return granted
 
-def count_refusals(names, threads=1):
+def count_failures(names, threads=1):
     with ThreadPoolExecutor(threads) as pool:
         return list(pool.map(job, names)).count(False)
 
@@ -59,9 +59,9 @@ for line in sys.stdin:
 """
 
 
-def answer(process):
+def read_reply(process):
     line = process.stdout.readline()
-    assert line, "the worker has ended"
+    assert line, "the worker has exited"
     return json.loads(line)
 
 
@@ -71,15 +71,15 @@ def start_worker(request):
     python = request.getfixturevalue("redlock_py") if request.param == "redlock-py" else sys.executable
     processes = []
 
-    def start(place, tries=3, max_connections=None):
-        command = [python, "-E", "-c", WORKER, json.dumps([place.port, tries, max_connections])]
+    def start(place, attempts=3, max_connections=None):
+        command = [python, "-E", "-c", WORKER, json.dumps([place.port, attempts, max_connections])]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         processes.append(process)
-        answer(process)
+        read_reply(process)
 
         def call(*words):
             print(json.dumps(words), file=process.stdin, flush=True)
-            return answer(process)
+            return read_reply(process)
 
         return call
 
@@ -91,7 +91,7 @@ def start_worker(request):
 
 @pytest.fixture
 def cluster(kind):
-    """A cluster for this test only. Its nodes do not take a slow machine for a failure."""
+    """A cluster for this test only. Its nodes do not mistake a slow machine for a failure."""
     cluster = Cluster(kind, node_timeout=30_000)
     yield cluster
     cluster.stop()
@@ -103,9 +103,9 @@ def names(count):
 
 
 @pytest.mark.slow
-def test_a_lock_is_released_after_its_key_has_moved_out_of_an_open_slot(start_worker, cluster):
+def test_release_after_key_moves_during_migration(start_worker, cluster):
     source, target, _ = cluster.nodes
-    name, worker = cluster.key_at(source), start_worker(source, tries=1)
+    name, worker = cluster.key_at(source), start_worker(source, attempts=1)
     assert worker("lock", name)
     cluster.move_keys(name, target)
     assert target.keys() == {name.encode()}
@@ -117,9 +117,9 @@ def test_a_lock_is_released_after_its_key_has_moved_out_of_an_open_slot(start_wo
 
 
 @pytest.mark.slow
-def test_an_open_slot_grants_free_locks_and_refuses_held_ones(start_worker, cluster):
+def test_migrating_slot_grants_only_free_locks(start_worker, cluster):
     source, target, _ = cluster.nodes
-    old, worker = cluster.key_at(source), start_worker(source, tries=1)
+    old, worker = cluster.key_at(source), start_worker(source, attempts=1)
     new = f"{{{old}}}.new"
     assert worker("lock", old)
     cluster.begin_migration(old, target)
@@ -142,45 +142,45 @@ def replace_all_nodes(cluster):
 
 
 @pytest.mark.slow
-def test_threads_get_free_locks_after_all_nodes_were_replaced(start_worker, cluster):
+def test_threads_acquire_after_all_nodes_are_replaced(start_worker, cluster):
     """Only one thread works during the replacement, so the others cannot have learned of it by themselves."""
     worker = start_worker(cluster.nodes[0])
-    assert worker("count_refusals", names(10)) == 0
+    assert worker("count_failures", names(10)) == 0
     for _ in replace_all_nodes(cluster):
-        assert worker("count_refusals", names(10)) == 0
-    assert worker("count_refusals", names(160), 8) == 0
+        assert worker("count_failures", names(10)) == 0
+    assert worker("count_failures", names(160), 8) == 0
     nothing_left(cluster.nodes, PROMPT)
 
 
 @pytest.mark.slow
-def test_an_idle_manager_gets_free_locks_after_its_client_has_seen_all_nodes_replaced(start_worker, cluster):
+def test_idle_manager_acquires_after_all_nodes_are_replaced(start_worker, cluster):
     worker = start_worker(cluster.nodes[0])
-    assert worker("count_refusals", names(10)) == 0
+    assert worker("count_failures", names(10)) == 0
     nothing_left(cluster.nodes, PROMPT)
     for _ in replace_all_nodes(cluster):
         worker("read", names(10))
-    assert worker("count_refusals", names(10), 8) == 0
+    assert worker("count_failures", names(10), 8) == 0
     nothing_left(cluster.nodes, PROMPT)
 
 
 @pytest.mark.slow
-def test_one_try_is_enough_after_a_node_was_removed_and_keeps_running(start_worker, cluster):
-    removed, heir, _ = cluster.nodes
-    worker = start_worker(removed, tries=1)
+def test_first_attempt_succeeds_after_node_removal(start_worker, cluster):
+    removed, successor, _ = cluster.nodes
+    worker = start_worker(removed, attempts=1)
     everywhere = [cluster.key_at(node) for node in cluster.nodes]
-    assert worker("count_refusals", everywhere) == 0
+    assert worker("count_failures", everywhere) == 0
     nothing_left(cluster.nodes, PROMPT)
-    cluster.remove_node(removed, heir)
-    assert worker("count_refusals", everywhere * 3) == 0
+    cluster.remove_node(removed, successor)
+    assert worker("count_failures", everywhere * 3) == 0
     nothing_left(cluster.nodes, PROMPT)
 
 
-def test_many_threads_stay_within_max_connections_and_get_free_locks(start_worker, spawn, through):
-    """The server has room only for the pool and the test, so it counts each further connection, however brief."""
+def test_threads_acquire_within_max_connections(start_worker, spawn, through):
+    """The server has room only for the pool and the test, so it counts each additional connection, however brief."""
     server = spawn()
     server.admin.config_set("maxclients", 4 + 1)
     proxy = through(server)
     proxy.delay = 0.001
-    refused = start_worker(proxy, max_connections=4)("count_refusals", names(640), 32)
-    assert {"locks": refused, "connections": server.info("rejected_connections")} == {"locks": 0, "connections": 0}
+    failed = start_worker(proxy, max_connections=4)("count_failures", names(640), 32)
+    assert {"locks": failed, "connections": server.info("rejected_connections")} == {"locks": 0, "connections": 0}
     nothing_left([server], PROMPT)

@@ -85,7 +85,7 @@ say(*turns)
 """
 
 
-def test_processes_that_loop_on_a_mutex_get_equal_shares(urls):
+def test_looping_processes_get_equal_shares(urls):
     dlm = Redlock(urls)
     with contextlib.ExitStack() as stack:
         with dlm.mutex("r"):
@@ -97,7 +97,7 @@ def test_processes_that_loop_on_a_mutex_get_equal_shares(urls):
     assert 5 <= max(shares) <= 1.2 * min(shares), shares
 
 
-def test_waiters_that_arrive_250_ms_apart_are_served_in_order(request, urls):
+def test_staggered_waiters_are_served_in_order(request, urls):
     """The waiters alternate between threads and asyncio. Without tracking, `lock()` does not queue."""
     has_tracking = request.node.callspec.params["urls"] in WITH_TRACKING
     served = {name: [] for name in [*LOCKS, *(["lock()"] if has_tracking else [])]}
@@ -139,7 +139,7 @@ def test_waiters_that_arrive_250_ms_apart_are_served_in_order(request, urls):
 
 
 @pytest.mark.parametrize("callers", [["permit"] * 6, ["read"] * 4 + ["write"], ["read"] + ["write"] * 4], ids=" ".join)
-def test_no_caller_of_a_semaphore_or_a_read_write_lock_starves(urls, callers):
+def test_semaphore_and_rwlock_callers_do_not_starve(urls, callers):
     turns, done = Counter(), threading.Event()
 
     def loop(number):
@@ -162,7 +162,7 @@ def test_no_caller_of_a_semaphore_or_a_read_write_lock_starves(urls, callers):
     assert min(turns[number] for number in range(len(callers))) >= 15, turns
 
 
-def test_waiters_poll_while_the_slot_of_the_queue_migrates(cluster, caplog):
+def test_waiters_poll_while_queue_slot_migrates(cluster, caplog):
     caplog.set_level(logging.WARNING, "redlock")
     dlm, source = Redlock([cluster.url]), cluster.owner("r")
     target = next(node for node in cluster.nodes if node is not source)

@@ -16,7 +16,7 @@ from support.topology import replicate
 
 pytestmark = pytest.mark.once
 
-LONG_AGO = 3  # seconds of uptime: longer than the short guard times in these tests
+MIN_UPTIME = 3  # seconds of uptime: longer than the short guard times in these tests
 
 
 def guarded(servers, guard, **options):
@@ -25,11 +25,11 @@ def guarded(servers, guard, **options):
 
 def age(servers):
     """Wait until the servers have been up long enough to vote under a guard of one second."""
-    wait_until(lambda: all(server.info("uptime_in_seconds") >= LONG_AGO for server in servers))
+    wait_until(lambda: all(server.info("uptime_in_seconds") >= MIN_UPTIME for server in servers))
 
 
 @pytest.mark.every_kind
-def test_recently_started_masters_have_no_vote_with_restart_guard(masters):
+def test_recently_started_masters_are_quarantined(masters):
     servers = masters(3)
     holder = guarded(servers, 86_400)
     first = [server.info("run_id") for server in servers]
@@ -41,7 +41,7 @@ def test_recently_started_masters_have_no_vote_with_restart_guard(masters):
 
 
 @pytest.mark.every_kind
-def test_restarted_master_votes_again_after_the_guard_time(spawn):
+def test_restarted_master_votes_again_after_quarantine(spawn):
     server = spawn()
     dlm = guarded([server], 1)
     age([server])
@@ -54,17 +54,17 @@ def test_restarted_master_votes_again_after_the_guard_time(spawn):
 
 
 @pytest.mark.slow
-def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(spawn, caplog):
+def test_minority_restart_is_tolerated_and_logged_once(spawn, caplog):
     servers = [spawn() for _ in range(3)]
     age(servers)
     dlm = guarded(servers, 1)
     assert dlm.lock("a", 500)
     servers[0].restart()
-    said = []
+    votes = []
     for _ in range(20):
         dlm.quorum = 3
-        said += [vote for _, vote in refusal(dlm, "b", ttl=0.5, timeout=0, renew=False).servers]
-    assert "quarantined by restart_guard: the server restarted and may have lost locks" in map(str, said)
+        votes += [vote for _, vote in refusal(dlm, "b", ttl=0.5, timeout=0, renew=False).servers]
+    assert "quarantined by restart_guard: the server restarted and may have lost locks" in map(str, votes)
     assert guarded(servers, 1).lock("c", 500)
     records = [record for record in caplog.records if "the server restarted" in record.getMessage()]
     assert 1 <= len(records) <= 2  # one for each manager that noticed it
@@ -72,7 +72,7 @@ def test_other_masters_still_vote_and_the_restart_is_reported_and_logged_once(sp
 
 
 @pytest.mark.slow
-def test_restart_guard_lasts_for_the_longest_requested_ttl(spawn):
+def test_quarantine_lasts_for_longest_requested_ttl(spawn):
     server = spawn()
     age([server])
     dlm = guarded([server], True)
@@ -81,7 +81,7 @@ def test_restart_guard_lasts_for_the_longest_requested_ttl(spawn):
 
 
 @pytest.mark.slow
-def test_master_without_a_vote_still_releases_locks(spawn):
+def test_quarantined_master_still_releases_locks(spawn):
     server = spawn()
     age([server])
     dlm = guarded([server], 0.5)
@@ -94,7 +94,7 @@ def test_master_without_a_vote_still_releases_locks(spawn):
     assert held([server], "a") == [None]
 
 
-def test_restarted_master_with_appendfsync_always_keeps_its_vote(spawn):
+def test_appendfsync_always_skips_quarantine(spawn):
     server = spawn(aof=True)
     dlm = guarded([server], 600)
     lock = dlm.lock("r", TTL)
@@ -104,13 +104,13 @@ def test_restarted_master_with_appendfsync_always_keeps_its_vote(spawn):
     assert dlm.lock("other", TTL)
 
 
-def test_recently_started_master_with_appendfsync_everysec_has_no_vote(spawn):
+def test_appendfsync_everysec_is_quarantined(spawn):
     server = spawn(aof=True)
     server.admin.config_set("appendfsync", "everysec")
     assert guarded([server], 600).lock("r", TTL) is False
 
 
-def test_master_that_was_a_replica_has_no_vote_for_the_guard_time(spawn):
+def test_promoted_replica_is_quarantined(spawn):
     server, other = spawn(), spawn()
     age([server])
     dlm = guarded([server], 1.5)
@@ -131,7 +131,7 @@ def lock_in_new_process(url, name):
 
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_new_processes_know_of_each_failover_and_how_long_ago_it_was(spawn):
+def test_new_processes_share_failover_time(spawn):
     old, new = spawn(aof=True), spawn(aof=True)
     assert lock_in_new_process(old.url, "r")
     assert old.keys() <= {b"r"}
@@ -156,10 +156,10 @@ def forward(server, command):
 
 @pytest.mark.parametrize("fencing", [False, True])
 @pytest.mark.parametrize("fault", ["failover", "restart", "role", "no INFO"])
-def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn, scripted, fault, fencing):
+def test_data_loss_behind_proxy_does_not_grant_lock_twice(spawn, scripted, fault, fencing):
     server, other = spawn(), spawn()
     server.admin.config_set("appendfsync", "always")
-    server.admin.config_set("appendonly", "yes")  # it votes at once, but restarts empty
+    server.admin.config_set("appendonly", "yes")  # votes immediately, but restarts empty
     wait_until(lambda: not server.info("aof_rewrite_in_progress"))  # its child would keep connections open
     proxy = scripted(lambda command: forward(server, command))
     dlm = guarded([proxy], True)
@@ -179,7 +179,7 @@ def test_a_lost_lock_is_not_granted_again_on_a_connection_that_stays_open(spawn,
 
 
 @pytest.mark.slow
-def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):
+def test_quarantine_is_per_process_if_acl_denies_marker(spawn):
     server = spawn(aof=True)
     replicate(spawn(), server)
     server.admin.replicaof("NO", "ONE")
@@ -190,7 +190,7 @@ def test_without_the_right_to_the_marker_each_process_waits_for_itself(spawn):
 
 
 @pytest.mark.slow
-def test_the_guard_time_is_not_cut_short_by_an_uptime_in_whole_seconds(spawn):
+def test_uptime_rounding_does_not_shorten_quarantine(spawn):
     time.sleep((0.7 - time.time()) % 1)
     begin, server = time.monotonic(), spawn()
     wait_until(lambda: server.info("uptime_in_seconds") >= 1)
@@ -198,7 +198,7 @@ def test_the_guard_time_is_not_cut_short_by_an_uptime_in_whole_seconds(spawn):
     assert time.monotonic() - begin > 0.9
 
 
-def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):
+def test_restart_guard_raises_if_acl_denies_info(spawn):
     server = spawn()
     server.admin.acl_setuser("app", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-info"])
     url = server.url.replace("//", "//app:any@")
@@ -216,13 +216,13 @@ def test_restart_guard_raises_an_error_if_the_user_may_not_call_info(spawn):
         ({"min_replicas": True}, "min_replicas: expected an int, not bool: True"),
     ],
 )
-def test_guards_of_a_wrong_type_are_rejected(wrong, error):
+def test_guard_of_wrong_type_is_rejected(wrong, error):
     with pytest.raises(TypeError, match=error):
         Redlock(["redis://127.0.0.1:1"], **wrong)
 
 
 @pytest.mark.parametrize("guard", [{"restart_guard": True}, {"min_replicas": 1}])
-def test_guards_with_custom_clients_give_a_warning(guard):
+def test_guards_reject_custom_clients(guard):
     class Custom:
         def set(self, *_, **__):
             return True

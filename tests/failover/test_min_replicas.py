@@ -33,7 +33,7 @@ def manager(*places):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("fencing", [False, True])
-def test_a_grant_counts_only_if_the_replica_has_it(pair, interface, fencing):
+def test_grant_requires_replica_ack(pair, interface, fencing):
     master, replica = pair
 
     dlm = interface.manager([master], min_replicas=1)
@@ -47,7 +47,7 @@ def test_a_grant_counts_only_if_the_replica_has_it(pair, interface, fencing):
     assert master.admin.mget("a", "b") == [None, None]
 
 
-def test_a_refusal_needs_no_replica(spawn):
+def test_contention_is_reported_without_replica(spawn):
     master = spawn()
     occupy([master])
     with pytest.raises(LockContended):
@@ -57,7 +57,7 @@ def test_a_refusal_needs_no_replica(spawn):
 @pytest.mark.parametrize(
     "options", [("--rename-command", "WAIT", ""), ["--user", "default", "on", "nopass", "~*", "+@all", "-wait"]]
 )
-def test_a_server_without_wait_gives_no_vote(spawn, options):
+def test_server_without_wait_cannot_vote(spawn, options):
     master = spawn(*options)
     with pytest.raises(QuorumUnavailable, match="min_replicas requires WAIT"):
         take(manager(master), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
@@ -67,7 +67,7 @@ def test_a_server_without_wait_gives_no_vote(spawn, options):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
+def test_renewal_requires_replica_ack(pair):
     master, replica = pair
     lease = take(manager(master), "r", ttl=1.5)
     assert not lease.lost.wait(2)
@@ -77,7 +77,7 @@ def test_a_lease_is_renewed_only_while_the_replica_follows(pair):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_master_that_got_the_lock_later_does_not_count_without_its_replica(pair, spawn):
+def test_backfilled_master_requires_replica_ack(pair, spawn):
     second, late = spawn(), spawn()
     replicate(second, spawn())
     lease = take(manager(pair[0], second, late), "r", ttl=1.5)
@@ -88,7 +88,7 @@ def test_a_master_that_got_the_lock_later_does_not_count_without_its_replica(pai
 
 
 @pytest.mark.every_kind
-def test_the_command_does_not_count_time_that_only_the_master_has(pair):
+def test_cli_requires_replica_ack(pair):
     """The second extension adds no time, and has a new connection. `WAIT` would confirm it if it wrote nothing."""
     master, replica = pair
     options = ("--redis", master.url, "--min-replicas", "1")
@@ -102,7 +102,7 @@ def test_the_command_does_not_count_time_that_only_the_master_has(pair):
     assert master.keys() == {b"r"}
 
 
-def test_a_grant_whose_connection_died_does_not_count(scripted):
+def test_grant_on_closed_connection_does_not_count(scripted):
     def script(command):
         if command.name == "SET":
             keys.append(command.words[2])
@@ -117,7 +117,7 @@ def test_a_grant_whose_connection_died_does_not_count(scripted):
 
 
 @pytest.mark.parametrize("replicas", [0, 1])
-def test_a_token_of_the_second_round_needs_the_replica_too(scripted, replicas):
+def test_second_fencing_round_requires_replica_ack(scripted, replicas):
     def script(command):
         if b"r::rlfence" in command.words:
             return b"*3\r\n:1\r\n:%d\r\n$1\r\n7\r\n" % next(accepted)
@@ -129,7 +129,7 @@ def test_a_token_of_the_second_round_needs_the_replica_too(scripted, replicas):
 
 
 @pytest.mark.slow
-def test_wait_is_sent_before_the_grant_arrives(pair, through):
+def test_wait_is_pipelined_with_set(pair, through):
     proxy = through(pair[0])
     dlm = manager(proxy)
     assert dlm.lock("a", TTL)
@@ -142,7 +142,7 @@ def test_wait_is_sent_before_the_grant_arrives(pair, through):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_renewals_that_are_due_together_share_a_wait(pair):
+def test_concurrent_renewals_share_one_wait(pair):
     master, _ = pair
 
     async def hold():
@@ -157,18 +157,18 @@ def test_renewals_that_are_due_together_share_a_wait(pair):
     asyncio.run(hold())
 
 
-def test_the_doctor_suggests_it_for_a_single_master_with_replicas(pair):
+def test_doctor_suggests_min_replicas(pair):
     assert "min_replicas=1" in redlock_("doctor", "--read-only", pair[0].url)[1]
 
 
-def test_a_negative_number_is_refused():
+def test_negative_min_replicas_is_rejected():
     with pytest.raises(ValueError, match="min_replicas: expected a number from 0 to 1000, not -1"):
         Redlock(["redis://a"], min_replicas=-1)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("caller", ["idle thread", "blocked loop"])
-def test_renewals_on_a_shared_connection_do_not_depend_on_the_other_session(pair, through, caller):
+def test_idle_session_does_not_block_renewals_on_shared_connection(pair, through, caller):
     """A failed attempt returns before its `WAIT` has a reply, and the caller's session then stops running."""
     master, _ = pair
     proxy = through(master)

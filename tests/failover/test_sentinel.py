@@ -27,10 +27,10 @@ def sentinel_url(*sentinels, service=SERVICE, query=""):
     return f"redis+sentinel://{','.join(f'{each.host}:{each.port}' for each in sentinels)}/{service}{query}"
 
 
-# -- sentinels: where the master is ------------------------------------------------------------------------------------
+# -- sentinels: master discovery ---------------------------------------------------------------------------------------
 
 
-def test_a_lock_is_on_the_master_that_the_sentinels_name(watched):
+def test_lock_is_stored_on_discovered_master(watched):
     dlm = manager([watched])
     lock = dlm.lock("r", TTL)
     assert watched.master.get("r") == lock.key
@@ -39,7 +39,7 @@ def test_a_lock_is_on_the_master_that_the_sentinels_name(watched):
     assert watched.master.get("r") is None
 
 
-def test_sentinels_are_not_contacted_before_the_first_lock(naming, masters):
+def test_discovery_is_lazy(naming, masters):
     (server,) = masters(1)
     sentinel = naming(server)
     dlm = Redlock([sentinel_url(sentinel)])
@@ -48,14 +48,14 @@ def test_sentinels_are_not_contacted_before_the_first_lock(naming, masters):
     assert dlm.lock("r", TTL)
 
 
-def test_servers_contains_a_redis_py_client_for_a_sentinel_service(watched):
+def test_servers_attribute_has_redis_py_client(watched):
     dlm = manager([watched])
     lock = dlm.lock("r", TTL)
     assert dlm.servers[0].get("r") == lock.key
 
 
 @pytest.mark.every_kind
-def test_a_sentinel_is_not_asked_for_each_lock(watched, through):
+def test_master_address_is_cached(watched, through):
     sentinel = through(watched.sentinels[0])
     dlm = Redlock([sentinel_url(sentinel)])
     assert all(dlm.lock(number, TTL) for number in range(100))
@@ -63,7 +63,7 @@ def test_a_sentinel_is_not_asked_for_each_lock(watched, through):
 
 
 @pytest.mark.parametrize("sentinel_can", ["announce", "not subscribe", "not speak RESP3"])
-def test_the_grant_of_a_master_that_was_replaced_meanwhile_does_not_count(scripted, masters, sentinel_can):
+def test_grant_from_replaced_master_does_not_count(scripted, masters, sentinel_can):
     def script(command):
         if command.name == "HELLO" and sentinel_can == "not speak RESP3":
             return b"-ERR unknown command 'HELLO'\r\n"
@@ -80,7 +80,7 @@ def test_the_grant_of_a_master_that_was_replaced_meanwhile_does_not_count(script
 
 
 @pytest.mark.slow
-def test_a_master_has_a_vote_only_while_a_sentinel_answers(watched, through):
+def test_master_votes_only_while_a_sentinel_responds(watched, through):
     first, second = map(through, watched.sentinels[:2])
     dlm = Redlock([sentinel_url(first, second)])
     assert dlm.lock("a", TTL)
@@ -93,7 +93,7 @@ def test_a_master_has_a_vote_only_while_a_sentinel_answers(watched, through):
     assert watched.master.get("c") is None
 
 
-def test_a_sentinel_that_names_a_replica_is_ignored(naming, watched):
+def test_sentinel_reporting_replica_is_skipped(naming, watched):
     """A replica must not grant locks. A sentinel names one if it missed a failover or the master's demotion."""
     behind, right = naming(watched.replica), naming(watched.master)
     lock = Redlock([sentinel_url(behind, right)], 1).lock("r", TTL)
@@ -101,13 +101,13 @@ def test_a_sentinel_that_names_a_replica_is_ignored(naming, watched):
     assert behind.named("SENTINEL")
 
 
-def test_a_service_has_no_vote_if_all_its_sentinels_name_a_replica(naming, watched, caplog):
+def test_lock_fails_if_all_sentinels_report_replica(naming, watched, caplog):
     assert Redlock([sentinel_url(naming(watched.replica))], 1).lock("r", TTL) is False
     assert "is a replica, not a master" in caplog.text
 
 
 @pytest.mark.parametrize("fault", [Act.SILENCE, Act.CLOSE, NIL, b"-ERR no\r\n", b"*1\r\n$1\r\nx\r\n", b"*0\r\n"])
-def test_the_next_sentinel_is_asked_when_one_gives_no_usable_answer(scripted, naming, masters, fault):
+def test_sentinel_without_usable_reply_is_skipped(scripted, naming, masters, fault):
     (server,) = masters(1)
     bad = scripted(lambda command: fault if command.name == "SENTINEL" else None)
     dlm = Redlock([sentinel_url(bad, naming(server))], 3, 0.02)
@@ -115,7 +115,7 @@ def test_the_next_sentinel_is_asked_when_one_gives_no_usable_answer(scripted, na
     assert bad.named("SENTINEL")
 
 
-def test_the_next_sentinel_is_asked_when_one_is_dead(spawn, naming, masters):
+def test_dead_sentinel_is_skipped(spawn, naming, masters):
     (server,) = masters(1)
     dead = spawn()
     dead.kill()
@@ -123,7 +123,7 @@ def test_the_next_sentinel_is_asked_when_one_is_dead(spawn, naming, masters):
 
 
 @pytest.mark.slow
-def test_hung_sentinels_delay_a_lock_only_briefly(masters, kind):
+def test_hung_sentinels_do_not_hang_lock(masters, kind):
     """All sentinels of a service share one deadline. The other masters decide without the service."""
     servers, watched = masters(2), Watched(kind)  # not the shared ones, which would then refuse a failover (TILT)
     try:
@@ -140,21 +140,21 @@ def test_hung_sentinels_delay_a_lock_only_briefly(masters, kind):
 
 
 @pytest.mark.parametrize(
-    "answer, text",
+    "reply, text",
     [(NIL, f'unknown master name "{SERVICE}"'), (None, "master lookup failed"), (OK, "invalid master address")],
 )
-def test_an_unusable_answer_of_a_sentinel_is_logged_with_its_address(scripted, caplog, answer, text):
-    sentinel = scripted(lambda command: answer if command.name == "SENTINEL" else None)
+def test_unusable_sentinel_reply_is_logged_with_address(scripted, caplog, reply, text):
+    sentinel = scripted(lambda command: reply if command.name == "SENTINEL" else None)
     assert Redlock([sentinel_url(sentinel)], 1).lock("r", TTL) is False
     assert f"sentinel {sentinel.host}:{sentinel.port}: {text}" in caplog.text
 
 
-def test_a_sentinel_behind_a_plain_url_is_not_accepted_as_a_master(watched, caplog):
+def test_plain_url_to_sentinel_is_rejected(watched, caplog):
     assert manager(watched.sentinels[:1], retry_count=1).lock("r", TTL) is False
     assert "is a sentinel, not a Redis server" in caplog.text
 
 
-# -- sentinels: the login ----------------------------------------------------------------------------------------------
+# -- sentinels: authentication -----------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -172,7 +172,7 @@ def guarded(kind):
 
 
 @pytest.mark.every_kind
-def test_master_and_sentinels_can_have_different_passwords(guarded):
+def test_separate_master_and_sentinel_passwords(guarded):
     master, sentinel = guarded
     place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
     dlm = Redlock([f"redis+sentinel://:canary-master@{place}?sentinel_password=canary-sentinel"], 1)
@@ -185,7 +185,7 @@ def test_master_and_sentinels_can_have_different_passwords(guarded):
     "password, sentinel_password",
     [("canary-master", "canary-wrong"), ("canary-wrong", "canary-sentinel"), ("canary-master", "")],
 )
-def test_a_wrong_master_or_sentinel_login_is_logged_without_the_password(guarded, caplog, password, sentinel_password):
+def test_auth_failure_is_logged_without_password(guarded, caplog, password, sentinel_password):
     _, sentinel = guarded
     place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
     dlm = Redlock([f"redis+sentinel://:{password}@{place}?sentinel_password={sentinel_password}"], 1)
@@ -195,7 +195,7 @@ def test_a_wrong_master_or_sentinel_login_is_logged_without_the_password(guarded
 
 
 @pytest.mark.timing
-def test_a_sentinel_that_refuses_the_login_does_not_end_the_wait_for_a_full_master(naming, scripted, spawn):
+def test_sentinel_auth_failure_does_not_abort_wait_for_full_master(naming, scripted, spawn):
     server = spawn()
     wait_until(lambda: server.info("connected_clients") == 1)
     server.admin.config_set("maxclients", 1)
@@ -209,7 +209,7 @@ def test_a_sentinel_that_refuses_the_login_does_not_end_the_wait_for_a_full_mast
     assert "NOAUTH" not in str(caught.value)
 
 
-def test_the_masters_login_is_not_sent_to_the_sentinels(naming, masters):
+def test_master_credentials_are_not_sent_to_sentinels(naming, masters):
     (server,) = masters(1)
     sentinel = naming(server)
     place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
@@ -221,7 +221,7 @@ def test_the_masters_login_is_not_sent_to_the_sentinels(naming, masters):
 # -- sentinels: the URL ------------------------------------------------------------------------------------------------
 
 
-def test_a_sentinel_url_accepts_the_options_of_redis_py(naming, spawn):
+def test_url_accepts_redis_py_options(naming, spawn):
     server = spawn(password="secret")
     sentinel = naming(server)
     query = "?client_name=locks&protocol=2&socket_timeout=0.4&socket_connect_timeout=0.4&socket_keepalive=yes"
@@ -233,7 +233,7 @@ def test_a_sentinel_url_accepts_the_options_of_redis_py(naming, spawn):
     assert [(client["db"], client.get("resp", "2")) for client in ours] == [("3", "2")]
 
 
-def test_tls_is_used_for_the_master_and_for_the_sentinels(naming, masters, encrypted, authority):
+def test_tls_applies_to_master_and_sentinels(naming, masters, encrypted, authority):
     (server,) = masters(1)
     master = encrypted(server)
     sentinel = encrypted(naming(master))
@@ -243,7 +243,7 @@ def test_tls_is_used_for_the_master_and_for_the_sentinels(naming, masters, encry
     assert Redlock([url], 1).lock("other", TTL) is False  # the authority is not trusted by default
 
 
-def test_the_log_names_a_service_together_with_its_sentinels(caplog, naming, spawn):
+def test_log_names_service_and_sentinels(caplog, naming, spawn):
     server = spawn()
     sentinel = naming(server)
     server.kill()
@@ -269,7 +269,7 @@ def test_the_log_names_a_service_together_with_its_sentinels(caplog, naming, spa
         "redis+sentinel://host:1/main?ssl_cert_reqs=none",
     ],
 )
-def test_an_invalid_sentinel_url_raises_a_warning(url):
+def test_invalid_url_raises_warning(url):
     with pytest.raises(Warning):
         Redlock([url])
 
@@ -281,13 +281,13 @@ def test_an_invalid_sentinel_url_raises_a_warning(url):
         "redis+sentinel://user:canary@host:1/main/x",
     ],
 )
-def test_the_warning_for_an_invalid_sentinel_url_contains_no_password(url):
+def test_invalid_url_warning_omits_password(url):
     with pytest.raises(Warning) as caught:
         Redlock([url])
     assert "canary" not in repr(caught.value)
 
 
-def test_listing_the_same_sentinel_service_twice_raises_a_warning():
+def test_duplicate_service_raises_warning():
     url = "redis+sentinel://a:1,b:2/main"
     with pytest.raises(Warning, match="listed twice"):
         Redlock([url, url, "redis://localhost:1"])
@@ -299,7 +299,7 @@ def test_listing_the_same_sentinel_service_twice_raises_a_warning():
 
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, through):
+def test_idle_managers_leave_stale_writable_master(watched, through):
     old, deaf = watched.master, through(watched.sentinels[1])
     with contextlib.closing(Interface("asyncio")) as in_loop:
         releasing = Redlock([sentinel_url(watched.sentinels[2])])
@@ -317,7 +317,7 @@ def test_idle_managers_leave_a_replaced_master_that_still_takes_writes(watched, 
         assert watched.master.get("before") is None
 
 
-def test_locks_follow_a_failover_after_the_master_was_killed(kind):
+def test_locks_follow_failover_after_master_is_killed(kind):
     watched = Watched(kind, down_after=700)
     try:
         old, dlm = watched.master, Redlock([watched.url], **PATIENT)
@@ -336,15 +336,17 @@ def test_locks_follow_a_failover_after_the_master_was_killed(kind):
         watched.stop()
 
 
-def test_a_failover_can_lose_a_lock_unless_other_masters_hold_it_too(watched, masters):
+def test_failover_loses_lock_unless_other_masters_hold_it(watched, masters):
     """Replication is asynchronous, so a promoted replica may lack the key. The test deletes it to cause this."""
     servers = masters(2)
-    alone, amid = manager([watched]), manager([watched, *servers])
+    alone, combined = manager([watched]), manager([watched, *servers])
     assert alone.lock("alone", TTL)
-    amid.unlock(amid.lock("amid", TTL))  # connects to all three masters, so that the next lock asks all three
-    assert amid.lock("amid", TTL)
-    wait_until(lambda: all(server.get("amid") for server in (*servers, watched.replica)))
+    combined.unlock(
+        combined.lock("combined", TTL)
+    )  # connects to all three masters, so that the next lock reaches all three
+    assert combined.lock("combined", TTL)
+    wait_until(lambda: all(server.get("combined") for server in (*servers, watched.replica)))
     watched.failover()
-    watched.master.admin.delete("alone", "amid")
+    watched.master.admin.delete("alone", "combined")
     assert manager([watched], retry_count=1).lock("alone", TTL)  # a second holder
-    assert manager([watched, *servers], retry_count=1).lock("amid", TTL) is False
+    assert manager([watched, *servers], retry_count=1).lock("combined", TTL) is False

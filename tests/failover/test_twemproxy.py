@@ -13,7 +13,7 @@ from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
 pytestmark = [pytest.mark.once, pytest.mark.check]
 
 
-def test_a_release_reaches_a_server_that_restarts_with_its_data(spawn, twemproxy):
+def test_release_reaches_restarted_backend(spawn, twemproxy):
     server = spawn(aof=True)
     dlm = Redlock([twemproxy(server)])
     lock = dlm.lock("r", TTL)
@@ -25,7 +25,7 @@ def test_a_release_reaches_a_server_that_restarts_with_its_data(spawn, twemproxy
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["timeout", "close", "reset"])
-def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, twemproxy, fault):
+def test_dropped_release_is_resent(spawn, through, twemproxy, fault):
     server = spawn()
     network = through(server)
     dlm = Redlock([twemproxy(network)])
@@ -39,8 +39,8 @@ def test_a_release_that_is_lost_behind_the_proxy_is_sent_again(spawn, through, t
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("stall", [0.15, 0.4])  # the proxy gives up after 0.3 seconds
-def test_a_stall_behind_the_proxy_at_the_release_is_no_loss(spawn, twemproxy, stall):
+@pytest.mark.parametrize("stall", [0.15, 0.4])  # the proxy times out after 0.3 seconds
+def test_backend_stall_on_release_does_not_lose_lease(spawn, twemproxy, stall):
     server = spawn()
     with Redlock([twemproxy(server)]).mutex("r") as lease:
         time.sleep(1.1)  # so that the lock is read before its release
@@ -52,18 +52,18 @@ def test_a_stall_behind_the_proxy_at_the_release_is_no_loss(spawn, twemproxy, st
 
 
 @pytest.mark.timing
-def test_a_stall_behind_the_proxy_at_the_release_hides_no_loss(spawn, twemproxy):
+def test_backend_stall_on_release_does_not_hide_loss(spawn, twemproxy):
     server = spawn()
     with pytest.raises(LockLost), Redlock([twemproxy(server)]).mutex("r"):
         time.sleep(1.1)
         server.admin.delete("r")
         server.freeze()
-        (thaw := threading.Timer(0.4, server.thaw)).start()  # the proxy gives up the read, but not the release
+        (thaw := threading.Timer(0.4, server.thaw)).start()  # the read times out in the proxy, but not the release
     thaw.join()
 
 
 @pytest.mark.timing
-def test_a_dead_server_behind_the_proxy_does_not_hold_up_a_block_that_has_raised(spawn, twemproxy):
+def test_dead_backend_does_not_delay_exception(spawn, twemproxy):
     server = spawn()
     with pytest.raises(KeyError), Redlock([twemproxy(server)]).mutex("r"):
         time.sleep(0.3)
@@ -73,7 +73,7 @@ def test_a_dead_server_behind_the_proxy_does_not_hold_up_a_block_that_has_raised
     assert time.monotonic() - start < 4  # a stalled server has five seconds
 
 
-def test_min_replicas_says_what_the_proxy_lacks(spawn, twemproxy):
+def test_min_replicas_reports_unsupported_wait(spawn, twemproxy):
     server = spawn()
     with pytest.raises(QuorumUnavailable, match="WAIT"):
         take(Redlock([twemproxy(server)], min_replicas=1), "r", ttl=TTL_SECONDS, timeout=0, renew=False)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SERVICE = "main"
-NEVER_MS = 60_000  # a timeout with which sentinels begin no failover by themselves during a test
+NEVER_MS = 60_000  # long enough that sentinels never start a failover on their own during a test
 GOSSIP = 30.0  # seconds: the limit for sentinels or nodes to agree; they need two to five
 TILT = 30.0  # seconds for which a sentinel does nothing after the machine has paused it for two
 SLOTS = 16_384
@@ -43,7 +43,7 @@ class Sentinel(Server):
         return [str(self.kind.binary()), str(path), "--sentinel"]
 
     def ask(self, *words: str) -> Any:
-        """The answer to one SENTINEL command."""
+        """The reply to one SENTINEL command."""
         return _ask(self, "SENTINEL", *words)
 
     def sees_all(self) -> bool:
@@ -71,7 +71,7 @@ class Watched:
         kind: the kind of all five servers.
         password: the password of master and replica.
         sentinel_password: the password of the sentinels.
-        down_after: the milliseconds of silence after which they begin a failover. If that is short, a pause of a busy
+        down_after: how many milliseconds the master may be unresponsive before a failover. If short, a stall of a busy
             machine causes one.
     """
 
@@ -106,8 +106,8 @@ class Watched:
     def wait_for_calm(self) -> None:
         """Wait until all sentinels know all servers, and the replica is in sync. Then a failover can start."""
         self.demote()
-        wait_until(lambda: all(each.sees_all() for each in self.sentinels), GOSSIP, "sentinels know all there is")
-        wait_until(lambda: self.replica.info("master_link_status") == "up", GOSSIP, "a replica in step")
+        wait_until(lambda: all(each.sees_all() for each in self.sentinels), GOSSIP, "sentinel discovery")
+        wait_until(lambda: self.replica.info("master_link_status") == "up", GOSSIP, "a replica in sync")
 
     @property
     def url(self) -> str:
@@ -143,7 +143,7 @@ class Watched:
         promoted, leader = self.replica, self.sentinels[0]
 
         def has_switched() -> bool:
-            """A sentinel gives up a failover that takes too long, or that another one has undone. Then ask it again."""
+            """A sentinel aborts a failover that takes too long, or that another one has undone. If so, retry."""
             state: Any = leader.admin.sentinel_master(SERVICE)
             if state["port"] != promoted.port and "failover_in_progress" not in state["flags"]:
                 with contextlib.suppress(redis.ResponseError):  # it may not have seen a good replica yet
@@ -153,7 +153,7 @@ class Watched:
         wait_until(has_switched, TILT + 2 * GOSSIP, f"the failover to {promoted}")
 
     def wait_for_master(self, server: Server) -> None:
-        """Wait until all sentinels name ``server``, and it takes writes."""
+        """Wait until all sentinels name ``server``, and it accepts writes."""
         wait_until(lambda: all(self.named_by(each) is server for each in self.sentinels), GOSSIP, f"{server} is named")
         wait_until(lambda: _is_master(server), GOSSIP, f"{server} is promoted")
 
@@ -172,7 +172,7 @@ class Cluster:
         replicas: the number of additional nodes, all replicas of the first shard.
         password: the password of all nodes.
         spread: whether the replicas are divided among all shards instead.
-        node_timeout: the milliseconds of silence after which a node counts as failed.
+        node_timeout: how many milliseconds a node may be unresponsive before it counts as failed.
 
     Attributes:
         nodes: the members of the cluster.
@@ -210,7 +210,7 @@ class Cluster:
         replicas = self.nodes[shards:]
         for number, node in enumerate(replicas):
             _run(node, "REPLICATE", self.identity(self.nodes[number % shards if self._spread else 0]))
-        wait_until(lambda: {each.info("master_link_status") for each in replicas} <= {"up"}, GOSSIP, "replicas in step")
+        wait_until(lambda: {each.info("master_link_status") for each in replicas} <= {"up"}, GOSSIP, "replicas in sync")
 
     def _meet(self, newcomers: list[Server]) -> None:
         for node in newcomers:
@@ -268,7 +268,7 @@ class Cluster:
         """Move the slot of ``key``, and the keys in it, to ``target``, and wait until all nodes know its new epoch.
 
         A node that gets the slot before it knows that epoch may not choose a higher one. A late message of ``target``
-        then takes the slot from it, and the two nodes redirect to each other for ever.
+        then takes the slot from it, and the two nodes redirect to each other forever.
         """
         slots = [key_slot(key.encode())]
         self.move_slots(slots, self.owner(key), target)
@@ -284,7 +284,7 @@ class Cluster:
 
     def _assign(self, slots: list[int], target: Server, nodes: list[Server]) -> None:
         for node in nodes:
-            with contextlib.suppress(redis.ResponseError):  # a replica refuses this
+            with contextlib.suppress(redis.ResponseError):  # a replica rejects this
                 _set_slots(node, slots, "NODE", self.identity(target))
 
     def _open(self, slots: list[int], source: Server, target: Server) -> None:
@@ -298,27 +298,31 @@ class Cluster:
                 _ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, *auth, "KEYS", *keys)
 
     def add_nodes(self, count: int = 1) -> list[Server]:
-        """Add masters without slots. Adding several at once saves time, since a new master waits for two seconds."""
+        """Add masters without slots. Adding several together saves time, since a new master waits for two seconds."""
         newcomers = [self._start_node() for _ in range(count)]
         self._meet(newcomers)
         return newcomers
 
-    def remove_node(self, node: Server, heir: Server) -> None:
-        """Move all slots of a master without replicas to ``heir``, and remove it as ``--cluster del-node`` does.
+    def remove_node(self, node: Server, successor: Server) -> None:
+        """Move all slots of a master without replicas to ``successor``, and remove it as ``--cluster del-node`` does.
 
-        The node keeps running, and answers commands for keys with CLUSTERDOWN.
+        The node keeps running, and responds to key commands with CLUSTERDOWN.
         """
-        node.admin.config_set("cluster-allow-replica-migration", "no")  # otherwise it becomes a replica of the heir
+        node.admin.config_set(
+            "cluster-allow-replica-migration", "no"
+        )  # otherwise it becomes a replica of the successor
         slots = self.slots(node)
-        self.move_slots(slots, node, heir)
+        self.move_slots(slots, node, successor)
         self.nodes.remove(node)
         self.removed.append(node)
         for other in self.nodes:
-            with contextlib.suppress(redis.ResponseError):  # newer servers tell each other what they have forgotten
+            with contextlib.suppress(redis.ResponseError):  # newer servers propagate FORGET themselves
                 _run(other, "FORGET", self.identity(node))
         _run(node, "RESET", "SOFT")
         wait_until(
-            lambda: all(self._is_complete(each) and set(slots) <= set(self.slots(heir, each)) for each in self.nodes),
+            lambda: all(
+                self._is_complete(each) and set(slots) <= set(self.slots(successor, each)) for each in self.nodes
+            ),
             GOSSIP,
             f"a cluster without {node}",
         )
@@ -343,7 +347,7 @@ def _epoch(node: Server, according_to: Server) -> int:
 
 def _set_slots(node: Server, slots: list[int], state: str, identity: str) -> None:
     pipeline: Any = node.admin.pipeline(transaction=False)
-    for first in range(0, len(slots), 1000):  # a slow machine must answer each batch within the client's timeout
+    for first in range(0, len(slots), 1000):  # a slow machine must respond to each batch within the client's timeout
         for slot in slots[first : first + 1000]:
             pipeline.execute_command("CLUSTER", "SETSLOT", slot, state, identity)
         pipeline.execute()
@@ -358,8 +362,8 @@ def _ask(server: Server, *words: object) -> Any:
     return admin.execute_command(*words)
 
 
-def _text(answer: bytes | str) -> str:
-    return answer.decode() if isinstance(answer, bytes) else answer
+def _text(reply: bytes | str) -> str:
+    return reply.decode() if isinstance(reply, bytes) else reply
 
 
 def _is_master(server: Server) -> bool:
