@@ -16,8 +16,8 @@ def run(capsys):
     def call(*words):
         with pytest.raises(SystemExit) as caught:
             main(list(words))
-        said = capsys.readouterr()
-        return caught.value.code, said.out, said.err
+        captured = capsys.readouterr()
+        return caught.value.code, captured.out, captured.err
 
     return call
 

@@ -91,7 +91,7 @@ def test_fish_completes(script):
         assert done.stderr == ""
 
 
-def test_completion_without_shtab_says_what_to_install():
+def test_missing_shtab_prints_install_hint():
     code = "import sys; sys.modules['shtab'] = None; from redlock.cli import main; main(['completion', 'zsh'])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (2, "")

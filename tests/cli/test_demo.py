@@ -10,13 +10,13 @@ from support.command import redlock_
 pytestmark = pytest.mark.once
 
 
-def test_demo_reads_its_own_arguments():
+def test_demo_parses_its_own_arguments():
     code, out, _ = redlock_("demo", "--help")
     assert code == 0
     assert "redlock demo" in out
 
 
-def test_no_two_servers_of_the_demo_get_the_same_port():
-    """The system may name a port again as soon as it is closed. Among so many ports, it nearly always does."""
+def test_demo_ports_are_unique():
+    """The system may reuse a port as soon as it is closed. Among so many ports, it nearly always does."""
     for _ in range(50):
         assert len(set(_free_ports(100))) == 100

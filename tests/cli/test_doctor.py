@@ -20,7 +20,7 @@ QUIET = ("same-machine", "persistence", "latency")  # checks that can fail for a
 def doctor(capsys):
     """Run the doctor; return its exit code and its bad findings, each as check, level and server."""
 
-    def ask(*words, ignore=QUIET):
+    def call(*words, ignore=QUIET):
         ignored = [word for name in ignore for word in ("--ignore", name)]
         with pytest.raises(SystemExit) as caught:
             main(["--json", "doctor", *words, *ignored])
@@ -30,10 +30,10 @@ def doctor(capsys):
         assert all(each["why"] for each in bad if each["level"] != "unknown")
         return caught.value.code, [(each["check"], each["level"], each["server"]) for each in bad]
 
-    return ask
+    return call
 
 
-def places(servers):
+def urls_of(servers):
     return [server.url for server in servers]
 
 
@@ -42,98 +42,98 @@ def name(server):
 
 
 @pytest.mark.every_kind
-def test_doctor_finds_no_problem_with_three_good_servers(masters, kind, doctor):
+def test_healthy_servers_pass(masters, kind, doctor):
     servers = masters(3)
-    code, found = doctor(*places(servers))
+    code, found = doctor(*urls_of(servers))
     assert (code, found) == (0, [])
     assert all(server.keys() == set() for server in servers)
 
 
-def test_doctor_reads_urls_from_standard_input(masters, doctor, monkeypatch):
-    monkeypatch.setattr("sys.stdin", io.StringIO(" ".join(places(masters(3)))))
+def test_urls_from_stdin(masters, doctor, monkeypatch):
+    monkeypatch.setattr("sys.stdin", io.StringIO(" ".join(urls_of(masters(3)))))
     assert doctor("--urls-file=-") == (0, [])
 
 
 @pytest.mark.slow
-def test_doctor_can_ask_the_nodes_of_a_cluster(doctor):
-    """A node refuses names that belong to another node. The only mistake is to list all of them."""
+def test_cluster_nodes_count_as_one_server(doctor):
+    """A node redirects keys that belong to another node. That must not be reported as an error."""
     cluster = Cluster(ServerKind.VALKEY91)
     try:
-        _, found = doctor(*places(cluster.nodes), ignore=("same-machine", "persistence"))
+        _, found = doctor(*urls_of(cluster.nodes), ignore=("same-machine", "persistence"))
     finally:
         cluster.stop()
     others = [each for each in found if each[:2] != ("latency", "warning")]  # this machine may be busy
     assert others == [("same-server", "error", None)]
 
 
-def test_doctor_with_read_only_writes_nothing(masters, doctor):
+def test_read_only_does_not_write(masters, doctor):
     servers = masters(3)
     before = [server.info("rdb_changes_since_last_save") for server in servers]
-    assert doctor(*places(servers), "--read-only", ignore=(*QUIET, "acl")) == (0, [])
+    assert doctor(*urls_of(servers), "--read-only", ignore=(*QUIET, "acl")) == (0, [])
     assert before == [server.info("rdb_changes_since_last_save") for server in servers]
-    doctor(*places(servers))
+    doctor(*urls_of(servers))
     assert before != [server.info("rdb_changes_since_last_save") for server in servers]
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_doctor_warns_of_an_even_number_of_servers(masters, doctor, count):
-    assert doctor(*places(masters(count))) == (1, [("count", "warning", None)])
+def test_even_server_count_warns(masters, doctor, count):
+    assert doctor(*urls_of(masters(count))) == (1, [("count", "warning", None)])
 
 
-def test_doctor_treats_one_server_as_the_ordinary_case(masters, run):
+def test_single_server_passes_with_singular_wording(masters, run):
     code, out, _ = run("doctor", masters(1)[0].url, "--ignore=persistence", "--ignore=latency")
     assert code == 0
     assert "ok connectivity: the server is reachable" in out
     assert [word for word in ("servers", " each ", "machines", "twice") if word in out] == []
 
 
-def test_doctor_finds_one_server_under_two_names(masters, doctor):
+def test_duplicate_server_is_error(masters, doctor):
     first, second = masters(2)
     code, found = doctor(first.url, f"{first.url}/1", second.url)
     assert (code, found) == (2, [("same-server", "error", None)])
 
 
-def test_doctor_warns_of_servers_on_one_machine(masters, doctor):
-    code, found = doctor(*places(masters(3)), ignore=QUIET[1:])
+def test_colocated_servers_warn(masters, doctor):
+    code, found = doctor(*urls_of(masters(3)), ignore=QUIET[1:])
     assert (code, found) == (1, [("same-machine", "warning", None)])
 
 
-def test_doctor_finds_a_server_that_is_down(masters, doctor):
+def test_unreachable_server_is_error(masters, doctor):
     servers = masters(3)
     servers[1].kill()
-    assert doctor(*places(servers)) == (2, [("connectivity", "error", name(servers[1]))])
+    assert doctor(*urls_of(servers)) == (2, [("connectivity", "error", name(servers[1]))])
 
 
-def test_doctor_finds_that_the_only_server_is_down(masters, doctor):
+def test_unreachable_single_server_is_error(masters, doctor):
     (server,) = masters(1)
     server.kill()
     assert doctor(server.url, ignore=()) == (2, [("connectivity", "error", name(server))])
 
 
 @pytest.mark.slow
-def test_doctor_finds_a_server_that_hangs(masters, doctor):
+def test_unresponsive_server_is_error(masters, doctor):
     servers = masters(3)
     servers[1].freeze()
-    assert doctor(*places(servers)) == (2, [("connectivity", "error", name(servers[1]))])
+    assert doctor(*urls_of(servers)) == (2, [("connectivity", "error", name(servers[1]))])
 
 
-def test_doctor_finds_a_wrong_password(spawn, doctor):
+def test_wrong_password_is_error(spawn, doctor):
     server = spawn(password="right")
     code, found = doctor(f"redis://:wrong@127.0.0.1:{server.port}", ignore=())
     assert (code, found) == (2, [("connectivity", "error", name(server))])
 
 
-def test_doctor_finds_a_server_that_is_a_replica(masters, doctor):
+def test_replica_is_error(masters, doctor):
     servers = masters(3)
     servers[2].admin.replicaof(servers[1].host, str(servers[1].port))
-    code, found = doctor(*places(servers), ignore=(*QUIET, "failover", "connectivity"))
+    code, found = doctor(*urls_of(servers), ignore=(*QUIET, "failover", "connectivity"))
     assert code == 2
     assert ("role", "error", name(servers[2])) in found
     assert ("test-lock", "error", name(servers[2])) in found  # read-only
 
 
 @pytest.mark.slow
-def test_doctor_warns_of_replicas_that_sentinels_promote(capsys):
+def test_sentinel_failover_warns(capsys):
     watched = Watched(ServerKind.VALKEY91)
     try:
         master = name(watched.master)
@@ -151,47 +151,47 @@ def test_doctor_warns_of_replicas_that_sentinels_promote(capsys):
     )
 
 
-def test_doctor_warns_of_replicas_without_sentinels(spawn, doctor):
+def test_replication_without_sentinel_warns(spawn, doctor):
     master, replica = spawn(), spawn()
     replica.admin.replicaof(master.host, str(master.port))
     wait_until(lambda: master.info("connected_slaves") == 1)
     assert doctor(master.url) == (1, [("failover", "warning", name(master))])
 
 
-def test_doctor_finds_an_eviction_policy_if_memory_is_limited(masters, doctor):
+def test_eviction_policy_with_maxmemory_is_error(masters, doctor):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory-policy", "allkeys-lru")
-    assert doctor(*places(servers)) == (0, [])  # without a memory limit, nothing is evicted
+    assert doctor(*urls_of(servers)) == (0, [])  # without a memory limit, nothing is evicted
     servers[0].admin.config_set("maxmemory", "1gb")
-    assert doctor(*places(servers)) == (2, [("eviction", "error", name(servers[0]))])
+    assert doctor(*urls_of(servers)) == (2, [("eviction", "error", name(servers[0]))])
 
 
-def test_doctor_warns_of_memory_that_is_nearly_full(masters, doctor):
+def test_nearly_full_memory_warns(masters, doctor):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory", str(int(servers[0].info("used_memory") * 1.05)))
-    code, found = doctor(*places(servers), "--read-only", ignore=(*QUIET, "acl"))
+    code, found = doctor(*urls_of(servers), "--read-only", ignore=(*QUIET, "acl"))
     assert (code, found) == (1, [("eviction", "warning", name(servers[0]))])
 
 
-def test_doctor_warns_of_servers_that_lose_keys_in_a_restart(spawn, doctor):
+def test_weak_persistence_warns(spawn, doctor):
     servers = [spawn(), spawn(aof=True), spawn("--appendonly", "yes", "--appendfsync", "everysec")]
-    code, found = doctor(*places(servers), ignore=("same-machine", "latency"))
+    code, found = doctor(*urls_of(servers), ignore=("same-machine", "latency"))
     expected = [("persistence", "warning", name(server)) for server in (servers[0], servers[2])]
     assert (code, found) == (1, expected)
 
 
 @pytest.mark.slow
-def test_doctor_finds_a_slow_server(masters, doctor, through):
+def test_high_latency_is_error(masters, doctor, through):
     servers = masters(3)
     proxy = through(servers[2])
     proxy.delay = 0.15
-    words = ["--samples=3", "--ttl=200ms", "--read-only", *places([*servers[:2], proxy])]
+    words = ["--samples=3", "--ttl=200ms", "--read-only", *urls_of([*servers[:2], proxy])]
     code, found = doctor(*words, ignore=("same-machine", "persistence", "same-server", "clock", "acl"))
     assert code == 2
     assert ("latency", "error", name(proxy)) in found
 
 
-def test_doctor_finds_a_user_without_rights(spawn, doctor):
+def test_missing_acl_commands_fail_test_lock(spawn, doctor):
     server = spawn(password="pw")
     server.admin.acl_setuser("few", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=["+set", "+get"])
     code, found = doctor(f"redis://few:pw@127.0.0.1:{server.port}", "--name=lock:doctor", ignore=())
@@ -208,7 +208,7 @@ def test_doctor_finds_a_user_without_rights(spawn, doctor):
     }
 
 
-def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
+def test_acl_key_pattern_mismatch_fails_test_lock(spawn, doctor):
     server = spawn(password="pw")
     server.admin.acl_setuser("some", enabled=True, passwords=["+pw"], keys=["lock:*"], categories=["+@all"])
     url = f"redis://some:pw@127.0.0.1:{server.port}"
@@ -230,7 +230,7 @@ def test_doctor_finds_a_user_with_rights_for_other_names_only(spawn, doctor):
         ("zcount", "warning"),
     ],
 )
-def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, level):
+def test_read_only_finds_missing_acl_permissions(doctor, missing, level):
     server = Server(ServerKind.VALKEY91, password="pw")
     try:
         server.admin.acl_setuser(
@@ -244,26 +244,26 @@ def test_doctor_finds_missing_rights_without_trying_a_lock(doctor, missing, leve
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_doctor_finds_commands_that_the_provider_disabled(spawn, doctor):
+def test_disabled_command_is_error(spawn, doctor):
     server = spawn("--rename-command", "EVAL", "")
     code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "acl"))
     assert (code, found) == (2, [("commands", "error", name(server))])
 
 
-def test_doctor_reports_unknown_persistence_if_config_is_denied(spawn, doctor):
+def test_persistence_is_unknown_without_config(spawn, doctor):
     server = spawn("--rename-command", "CONFIG", "", aof=True)
     code, found = doctor(server.url, ignore=("latency",))
     assert (code, found) == (1, [("persistence", "unknown", name(server))])
 
 
-def test_doctor_finds_a_certificate_that_is_not_verified(masters, fronts, authority, doctor):
+def test_unverified_certificate_is_error(masters, fronts, authority, doctor):
     front = fronts(masters(1)[0], authority.server)
     assert doctor(f"{front.url}?ssl_ca_certs={authority.ca}") == (0, [])
     code, found = doctor(f"{front.url}?ssl_cert_reqs=none")
     assert (code, found) == (2, [("tls", "error", name(front))])
 
 
-# -- problems that no server on this machine has: the checks get invented facts ----------------------------------------
+# -- problems that no server on this machine has: the checks get synthetic facts ---------------------------------------
 
 
 def judged(check, *masters, ttl=10_000):
@@ -272,32 +272,32 @@ def judged(check, *masters, ttl=10_000):
 
 
 @pytest.mark.parametrize("check", ["same-server", "role", "failover", "eviction", "persistence"])
-def test_doctor_reports_what_info_does_not_contain_as_unknown(check):
+def test_missing_info_fields_are_unknown(check):
     """Some providers remove fields."""
     assert judged(check, Facts("a", info={"redis_version": "99.0.0"}), Facts("b", error="down")) == [("unknown", "a")]
 
 
 @pytest.mark.parametrize("offset, level", [(500, None), (-5_000, "warning"), (3_600_000, "error")])
-def test_clock_check_reports_a_server_with_a_wrong_clock(offset, level):
+def test_clock_check_reports_skewed_server(offset, level):
     good = [Facts("a", offset_ms=1.0), Facts("b", offset_ms=-3.0)]
     bad = Facts("c", offset_ms=float(offset))
     assert judged("clock", *good, bad) == ([(level, "c")] if level else [])
 
 
 @pytest.mark.parametrize("slowest, found", [(90, []), (110, [("warning", "a")]), (510, [("error", "a")])])
-def test_latency_check_compares_with_the_time_of_a_round(slowest, found):
+def test_latency_check_compares_with_round_timeout(slowest, found):
     assert judged("latency", Facts("a", round_trips_ms=[1, 1, slowest])) == found
 
 
-def test_clock_check_blames_this_machine_if_the_servers_agree():
+def test_clock_check_blames_local_clock_if_servers_agree():
     assert judged("clock", *(Facts(name, offset_ms=7_200_000.0) for name in "abc")) == [("error", "this machine")]
 
 
-def test_clock_check_compares_a_single_server_with_this_machine():
+def test_clock_check_compares_single_server_with_local_clock():
     assert judged("clock", Facts("a", offset_ms=90_000.0)) == [("error", "a")]
 
 
-def test_clock_check_does_not_mistake_a_slow_network_for_a_wrong_clock():
+def test_clock_check_allows_for_latency():
     assert judged("clock", Facts("a", offset_ms=1_500.0, offset_error_ms=1_600.0), Facts("b", offset_ms=0.0)) == []
 
 
@@ -316,7 +316,7 @@ def test_tls_check_warns_of_unencrypted_remote_connections(facts, found):
     assert judged("tls", facts) == found
 
 
-def test_doctor_finds_redlock_py_installed_beside_this_library(tmp_path, monkeypatch):
+def test_redlock_py_installation_is_error(tmp_path, monkeypatch):
     other = tmp_path / "redlock_py-1.0.8.dist-info"
     other.mkdir()
     (other / "METADATA").write_text("Metadata-Version: 2.1\nName: redlock-py\nVersion: 1.0.8\n")
@@ -328,11 +328,11 @@ def test_doctor_finds_redlock_py_installed_beside_this_library(tmp_path, monkeyp
 # -- output ------------------------------------------------------------------------------------------------------------
 
 
-def test_doctor_prints_a_readable_report(masters, capsys, monkeypatch):
+def test_text_report(masters, capsys, monkeypatch):
     servers = masters(3)
     servers[2].kill()
     with pytest.raises(SystemExit) as caught:
-        main(["doctor", *places(servers)])
+        main(["doctor", *urls_of(servers)])
     assert caught.value.code == 2
     out = capsys.readouterr().out
     lines = out.splitlines()
@@ -346,7 +346,7 @@ def test_doctor_prints_a_readable_report(masters, capsys, monkeypatch):
     assert "\x1b" not in out
 
 
-def test_ignoring_an_unknown_check_is_a_usage_error(capsys):
+def test_ignoring_unknown_check_is_usage_error(capsys):
     with pytest.raises(SystemExit) as caught:
         main(["doctor", "redis://localhost:1", "--ignore", "everything"])
     assert caught.value.code == 2

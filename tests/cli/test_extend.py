@@ -14,7 +14,7 @@ TTL = "20s"
 # -- extend ------------------------------------------------------------------------------------------------------------
 
 
-def test_extend_makes_a_lock_last_longer(masters, run):
+def test_extend_increases_ttl(masters, run):
     servers = masters(3)
     _, key, _ = run(*urls(servers), "lock", "r", "5s")
     key = key.strip()
@@ -24,7 +24,7 @@ def test_extend_makes_a_lock_last_longer(masters, run):
     assert run(*urls(servers), "extend", "r", key, "1h") == (1, "", "failed: the lock is no longer held\n")
 
 
-def test_extend_never_shortens_a_lock_and_its_help_says_so(masters, run):
+def test_extend_never_shortens_lock(masters, run):
     servers = masters(1)
     key = run(*urls(servers), "lock", "r", "1h")[1].strip()
     assert run(*urls(servers), "extend", "r", key, TTL) == (0, "", "ok\n")
@@ -34,13 +34,13 @@ def test_extend_never_shortens_a_lock_and_its_help_says_so(masters, run):
     assert "TTL keep the lock for at least this long" in manual
 
 
-def test_extend_exits_with_1_if_another_client_holds_the_lock(masters, run):
+def test_extend_with_wrong_key_exits_1(masters, run):
     servers = masters(1)
     run(*urls(servers), "lock", "r", TTL)
     assert run(*urls(servers), "extend", "r", "wrong", "1h") == (1, "", "failed: another client holds the lock\n")
 
 
-def test_extend_exits_with_3_in_an_outage(masters, run):
+def test_extend_exits_3_in_outage(masters, run):
     servers = masters(3)
     _, key, _ = run(*urls(servers), "lock", "r", TTL)
     for server in servers[:2]:

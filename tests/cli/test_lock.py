@@ -26,7 +26,7 @@ pytestmark = pytest.mark.once
 TTL = "20000"
 
 
-def test_lock_prints_the_key_and_unlock_takes_it(masters):
+def test_lock_prints_key_that_unlock_accepts(masters):
     servers = masters(3)
     code, out, err = redlock_(*urls(servers), "lock", "r", TTL)
     assert (code, err) == (0, "ok\n")
@@ -37,7 +37,7 @@ def test_lock_prints_the_key_and_unlock_takes_it(masters):
     nothing_left(servers)
 
 
-def test_quiet_hides_conflicts_but_no_errors(masters):
+def test_quiet_hides_conflicts_but_not_errors(masters):
     servers = masters(3)
     code, out, err = redlock_(*urls(servers), "--quiet", "lock", "r", TTL)
     assert (code, len(out), err) == (0, 23, "")
@@ -47,7 +47,7 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     assert redlock_(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
     servers[0].kill()
     servers[1].kill()
-    # For a name that is held, one refusal and one error would decide the try, which then counts as a conflict.
+    # For a held lock, one "refused" vote and one error would decide the attempt, which then counts as a conflict.
     for words in (
         ["lock", "free", TTL, "--retry-count=0"],
         ["run", "free", "--", "echo", "no"],
@@ -61,14 +61,14 @@ def test_quiet_hides_conflicts_but_no_errors(masters):
     assert err.startswith("error: ")
 
 
-def test_lock_exits_with_1_if_another_client_holds_the_lock(masters):
+def test_lock_conflict_exits_1(masters):
     servers = masters(3)
     assert redlock_(*urls(servers), "lock", "r", TTL)[0] == 0
     assert redlock_(*urls(servers), "lock", "r", TTL, "--retry-count=1", "--retry-delay=10") == (1, "", "failed\n")
 
 
 @pytest.mark.parametrize("words", [["lock", "r", TTL, "--retry-count=0"], ["unlock", "r", "key"]])
-def test_lock_and_unlock_exit_with_3_in_an_outage_and_list_each_server(masters, words):
+def test_outage_exits_3_and_lists_servers(masters, words):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
@@ -81,7 +81,7 @@ def test_lock_and_unlock_exit_with_3_in_an_outage_and_list_each_server(masters, 
     nothing_left(servers[2:])
 
 
-def test_lock_and_unlock_succeed_if_a_minority_of_servers_is_down(masters):
+def test_lock_and_unlock_tolerate_dead_minority(masters):
     servers = masters(3)
     servers[0].kill()
     code, out, err = redlock_(*urls(servers), "lock", "r", TTL)
@@ -90,7 +90,7 @@ def test_lock_and_unlock_succeed_if_a_minority_of_servers_is_down(masters):
     nothing_left(servers[1:])
 
 
-def test_names_do_not_depend_on_the_locale(masters):
+def test_lock_names_are_locale_independent(masters):
     """Otherwise two machines could hold the same lock."""
     (server,) = masters(1)
     ascii_only = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
@@ -100,7 +100,7 @@ def test_names_do_not_depend_on_the_locale(masters):
 
 
 @pytest.mark.parametrize("key", ["wrong", "b'wrong'"])
-def test_unlock_exits_with_1_if_no_server_has_the_key(masters, key):
+def test_unlock_with_wrong_key_exits_1(masters, key):
     servers = masters(3)
     _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
     assert redlock_(*urls(servers), "unlock", "r", key) == (
@@ -112,7 +112,7 @@ def test_unlock_exits_with_1_if_no_server_has_the_key(masters, key):
 
 
 @pytest.mark.parametrize("separator", [" ", ",", "\n", ", \n"])
-def test_servers_are_read_from_the_environment(masters, separator):
+def test_urls_from_environment(masters, separator):
     servers = masters(3)
     env = {"REDLOCK_URLS": separator.join(server.url for server in servers)}
     code, out, _ = redlock_("lock", "r", TTL, env=env)
@@ -123,26 +123,26 @@ def test_servers_are_read_from_the_environment(masters, separator):
 
 
 @pytest.mark.parametrize("scheme", ["redis", "rediss", "valkey", "valkeys"])
-def test_a_sentinel_url_keeps_its_commas(scheme):
+def test_sentinel_url_is_not_split_at_commas(scheme):
     env = {"REDLOCK_URLS": f"{scheme}+sentinel://127.0.0.1:1,127.0.0.1:2/service,{scheme}://127.0.0.1:3"}
     code, out, _ = redlock_("--json", "status", "r", env=env)
     names = [each["server"] for each in json.loads(out)["servers"]]
     assert (code, names) == (3, ["sentinel(service)@127.0.0.1:1,127.0.0.1:2/0", "127.0.0.1:3/0"])
 
 
-def test_restart_guard_reaches_the_manager_in_seconds():
+def test_restart_guard_is_converted_to_seconds():
     options = parser.build().parse_args(["--redis=redis://h", "lock", "r", TTL, "--restart-guard=1500ms"])
     assert manager(options)._guards == redlock.Redlock(["redis://h"], restart_guard=1.5)._guards
 
 
-def test_redis_options_win_over_the_environment(masters):
+def test_redis_option_overrides_environment(masters):
     servers = masters(2)
     assert redlock_(*urls(servers[:1]), "lock", "r", TTL, env={"REDLOCK_URLS": servers[1].url})[0] == 0
     assert [server.keys() for server in servers] == [{b"r"}, set()]
 
 
 @pytest.mark.parametrize("words", [["lock", "r", TTL], ["run", "r", "--", "echo", "no"], ["doctor"]])
-def test_no_servers_is_a_usage_error(words):
+def test_no_servers_is_usage_error(words):
     """Otherwise a cron job without its environment would run on each machine, with a lock on its own localhost."""
     code, out, err = redlock_(*words)
     assert (code, out) == (2, "")
@@ -150,14 +150,14 @@ def test_no_servers_is_a_usage_error(words):
 
 
 @pytest.mark.parametrize("empty", ["", "  ", " , "])
-def test_empty_redlock_urls_is_a_usage_error(empty):
+def test_empty_redlock_urls_is_usage_error(empty):
     code, out, err = redlock_("lock", "r", TTL, env={"REDLOCK_URLS": empty})
     assert (code, out) == (2, "")
     assert err == "error: REDLOCK_URLS is set but contains no URLs\n"
 
 
 @pytest.mark.parametrize("second", ["redis://127.0.0.1:{}/1", "redis://localhost:{}"], ids=["databases", "names"])
-def test_lock_warns_if_two_servers_are_the_same_server(masters, second):
+def test_duplicate_server_warns_once(masters, second):
     (server,) = masters(1)
     words = ["--redis", server.url, "--redis", second.format(server.port), "lock", "r", TTL]
     warnings = [line for line in redlock_(*words)[2].splitlines() if line.startswith("warning: ")]
@@ -165,7 +165,7 @@ def test_lock_warns_if_two_servers_are_the_same_server(masters, second):
     assert f"127.0.0.1:{server.port}" in warnings[0]
 
 
-def test_retry_count_of_0_tries_once(scripted):
+def test_retry_count_0_makes_one_attempt(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     assert redlock_("--redis", server.url, "lock", "r", TTL, "--retry-count=0", "--retry-delay=1")[0] == 1
     assert len(server.named("SET")) == 1
@@ -180,7 +180,7 @@ def test_lock_retries_for_retry_count_times_retry_delay(scripted, run):
     assert len(server.named("SET")) >= 2
 
 
-def test_retry_count_of_minus_1_waits_forever(masters):
+def test_negative_retry_count_waits_forever(masters):
     servers = masters(3)
     _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
     with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=10") as waiting:
@@ -191,7 +191,7 @@ def test_retry_count_of_minus_1_waits_forever(masters):
     assert held(servers).count(key.strip().encode()) >= 2
 
 
-def test_lock_with_endless_retries_survives_an_outage(masters):
+def test_unlimited_retries_survive_outage(masters):
     (server,) = masters(1)
     server.kill()
     with command(*urls([server]), "lock", "r", TTL, "--retry-count", "-1", "--retry-delay=10") as waiting:
@@ -202,7 +202,7 @@ def test_lock_with_endless_retries_survives_an_outage(masters):
     assert held([server]) == [key.strip().encode()]
 
 
-def test_ctrl_c_ends_the_wait(scripted):
+def test_ctrl_c_interrupts_wait(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     with command("--redis", server.url, "lock", "r", TTL, "--retry-count=-1", "--retry-delay=60000") as waiting:
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
@@ -214,7 +214,7 @@ def test_ctrl_c_ends_the_wait(scripted):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_while_waiting_leaves_no_key(masters, number):
+def test_signal_while_waiting_leaves_no_key(masters, number):
     servers = masters(3)
     for server in servers[:2]:
         server.freeze()
@@ -230,7 +230,7 @@ def test_a_signal_while_waiting_leaves_no_key(masters, number):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_before_the_key_is_read_releases_the_lock(masters, number):
+def test_signal_while_printing_key_releases_lock(masters, number):
     servers = masters(3)
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
@@ -248,7 +248,7 @@ def test_a_signal_before_the_key_is_read_releases_the_lock(masters, number):
     os.close(writer)
 
 
-def test_an_ignored_signal_does_not_end_the_wait(masters):
+def test_ignored_signal_does_not_interrupt_wait(masters):
     servers = masters(1)
     _, out, _ = redlock_(*urls(servers), "lock", "r", "60s")
     words = [*WORDS, *urls(servers), "lock", "r", "60s", "--retry-count=-1", "--retry-delay=10"]
@@ -314,7 +314,7 @@ sys.exit(codes[0])
         ),
     ],
 )
-def test_usage_errors_exit_with_2(words, text):
+def test_usage_errors_exit_2(words, text):
     code, out, err = redlock_(*words)
     assert (code, out) == (2, "")
     assert text in err
@@ -338,7 +338,7 @@ def test_help_lists_exit_codes_and_environment_variables():
     assert "REDLOCK_URLS" in out
 
 
-def test_main_takes_arguments_and_always_exits(masters, capsys):
+def test_main_accepts_argv_and_raises_system_exit(masters, capsys):
     (server,) = masters(1)
     with pytest.raises(SystemExit) as caught:
         main(["--redis", server.url, "lock", "r", TTL])

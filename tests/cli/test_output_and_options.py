@@ -20,12 +20,12 @@ pytestmark = pytest.mark.once
 TTL = "20s"
 
 
-def place(server):
+def address(server):
     return f"127.0.0.1:{server.port}/0"
 
 
 def redirected(redirection, *words):
-    """Run the command with a shell redirection; return its exit code, standard output and standard error."""
+    """Run the CLI with a shell redirection; return its exit code, standard output and standard error."""
     done = subprocess.run(
         ["sh", "-c", f'exec "$@" {redirection}', "sh", *WORDS, *words],
         capture_output=True,
@@ -41,7 +41,7 @@ def redirected(redirection, *words):
 @pytest.mark.parametrize(
     "words", [["lock", "r"], ["extend", "r", "key"], ["run", "r", "--ttl"]], ids=lambda words: words[0]
 )
-def test_a_ttl_that_leaves_no_validity_is_a_usage_error(run, words, ttl):
+def test_too_short_ttl_is_usage_error(run, words, ttl):
     code, out, err = run("--redis", "redis://h", *words, ttl, *(["--", "true"] if words[0] == "run" else []))
     assert (code, out) == (2, "")
     assert f": {ttl}: expected at least 3ms" in err
@@ -50,14 +50,14 @@ def test_a_ttl_that_leaves_no_validity_is_a_usage_error(run, words, ttl):
 @pytest.mark.parametrize("target, why", [("/dev/full", "No space left on device"), ("&-", "Bad file descriptor")])
 @pytest.mark.parametrize("words", [[], ["--json"]])
 @pytest.mark.linux("/dev/full")
-def test_lock_is_released_if_its_key_cannot_be_written(masters, words, target, why):
+def test_unwritable_stdout_releases_lock(masters, words, target, why):
     servers = masters(1)
-    said = redirected(f">{target}", *words, *urls(servers), "lock", "r", TTL)
-    assert said == (1, "", f"error: cannot write to standard output: {why}\n")
+    result = redirected(f">{target}", *words, *urls(servers), "lock", "r", TTL)
+    assert result == (1, "", f"error: cannot write to standard output: {why}\n")
     nothing_left(servers)
 
 
-def test_messages_to_a_closed_stderr_are_dropped(masters):
+def test_messages_to_closed_stderr_are_dropped(masters):
     servers = masters(1)
     code, key, _ = redirected("2>&-", *urls(servers), "lock", "r", TTL)
     assert (code, held(servers)) == (0, [key.strip().encode()])
@@ -67,7 +67,7 @@ def test_messages_to_a_closed_stderr_are_dropped(masters):
 
 @pytest.mark.parametrize("options", [[], ["--json"]])
 @pytest.mark.linux("/dev/full")
-def test_unwritable_stderr_changes_neither_the_job_nor_the_exit_code(masters, options):
+def test_unwritable_stderr_does_not_affect_run(masters, options):
     servers = masters(1)
 
     def run_waiting(wait):
@@ -82,13 +82,13 @@ def test_unwritable_stderr_changes_neither_the_job_nor_the_exit_code(masters, op
 
 
 @pytest.mark.linux("/proc")
-def test_sockets_do_not_reuse_the_descriptors_of_closed_streams(masters):
+def test_sockets_do_not_reuse_closed_stdio_descriptors(masters):
     script = "readlink /proc/$PPID/fd/0 /proc/$PPID/fd/2"
     words = [*urls(masters(3)), "run", "r", "--", "sh", "-c", script]
     assert redirected("<&- 2>&-", *words) == (0, "/dev/null\n/dev/null\n", "")
 
 
-def test_urls_from_a_closed_stdin_are_a_usage_error():
+def test_urls_from_closed_stdin_is_usage_error():
     assert redirected("<&-", "--urls-file=-", "lock", "r", TTL) == (2, "", "error: --urls-file: no URLs in -\n")
 
 
@@ -100,7 +100,7 @@ def test_urls_from_a_closed_stdin_are_a_usage_error():
         (["lock", "r", "1s", "extra"], "unrecognized arguments: extra"),
     ],
 )
-def test_a_usage_error_shows_the_subcommands_usage(run, words, text):
+def test_usage_error_shows_subcommand_usage(run, words, text):
     code, out, err = run(*words)
     assert (code, out) == (2, "")
     assert err.startswith(f"usage: redlock {words[0]} ")
@@ -108,13 +108,13 @@ def test_a_usage_error_shows_the_subcommands_usage(run, words, text):
 
 
 @pytest.mark.parametrize("options", [["-n"], ["-w", "100ms"]])
-def test_run_has_the_short_options_of_flock(masters, run, options):
+def test_run_accepts_flock_short_options(masters, run, options):
     servers = masters(1)
     run(*urls(servers), "lock", "r", TTL)
     assert redlock_(*urls(servers), "--quiet", "run", *options, "r", "--", "echo", "no") == (75, "", "")
 
 
-def test_examples_in_the_help_of_doctor_name_existing_checks(run):
+def test_doctor_help_examples_use_existing_checks(run):
     _, out, _ = run("doctor", "--help")
     named = re.findall(r"redlock doctor .*--ignore (\S+)", out)
     assert named
@@ -124,7 +124,7 @@ def test_examples_in_the_help_of_doctor_name_existing_checks(run):
 # -- JSON, files, and options in any position --------------------------------------------------------------------------
 
 
-def test_json_of_lock_and_unlock(masters, decoded):
+def test_json_for_lock_and_unlock(masters, decoded):
     servers = masters(3)
     code, facts = decoded(*urls(servers), "lock", "r", TTL)
     assert code == 0
@@ -138,19 +138,19 @@ def test_json_of_lock_and_unlock(masters, decoded):
     assert (code, released["released"]) == (0, True)
 
 
-def test_json_of_an_outage_and_of_a_bad_url(masters, decoded):
+def test_json_for_outage_and_invalid_url(masters, decoded):
     servers = masters(3)
     for server in servers:
         server.kill()
     code, facts = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
     assert (code, facts["error"]) == (3, "cannot use a majority of the Redis servers")
-    assert [each["server"] for each in facts["servers"]] == [place(server) for server in servers]
+    assert [each["server"] for each in facts["servers"]] == [address(server) for server in servers]
     code, facts = decoded("--redis", "http://h", "status", "r")
     assert code == 2
     assert facts["error"].startswith("server 1 of 1: unsupported URL scheme; expected one of")
 
 
-def test_urls_are_read_from_a_file(masters, tmp_path, decoded):
+def test_urls_from_file(masters, tmp_path, decoded):
     servers = masters(3)
     path = tmp_path / "urls"
     path.write_text("# the servers\n" + "\n".join(server.url for server in servers))
@@ -160,7 +160,7 @@ def test_urls_are_read_from_a_file(masters, tmp_path, decoded):
     assert facts["servers"] >= 2
 
 
-def test_urls_are_read_from_standard_input(masters):
+def test_urls_from_stdin(masters):
     servers = masters(3)
     done = subprocess.run(
         [*WORDS, "--urls-file=-", "lock", "r", TTL],
@@ -176,7 +176,7 @@ def test_urls_are_read_from_standard_input(masters):
 
 
 @pytest.mark.parametrize("text", [None, "", "# nothing\n"])
-def test_a_file_without_urls_is_a_usage_error(tmp_path, run, text):
+def test_missing_or_empty_urls_file_is_usage_error(tmp_path, run, text):
     path = tmp_path / "urls"
     if text is not None:
         path.write_text(text)
@@ -185,7 +185,7 @@ def test_a_file_without_urls_is_a_usage_error(tmp_path, run, text):
     assert err.startswith("error: --urls-file: ")
 
 
-def test_servers_before_and_after_the_subcommand_are_combined(masters, decoded):
+def test_redis_options_around_subcommand_are_combined(masters, decoded):
     servers = masters(3)
     for server in servers:
         server.admin.set("r", "key")
@@ -193,13 +193,13 @@ def test_servers_before_and_after_the_subcommand_are_combined(masters, decoded):
     assert (code, facts["servers"]) == (0, 3)
 
 
-def test_options_may_follow_the_subcommand(masters):
+def test_options_may_follow_subcommand(masters):
     servers = masters(1)
     code, out, err = redlock_("lock", *urls(servers), "--quiet", "r", TTL)
     assert (code, len(out), err) == (0, 23, "")
 
 
-def test_list_prints_no_traceback_if_its_output_is_closed(masters):
+def test_list_exits_quietly_on_broken_pipe(masters):
     with command(*urls(masters(1)), "list") as process:
         process.stdout.close()
         assert process.wait(timeout=60) == 141
@@ -249,7 +249,7 @@ def test_durations_are_formatted(ms, text):
 
 
 @pytest.mark.parametrize("env, colorful", [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)])
-def test_colors_are_used_only_if_the_environment_allows_them(monkeypatch, env, colorful):
+def test_color_honors_no_color_and_term(monkeypatch, env, colorful):
     for name in ("NO_COLOR", "TERM"):
         monkeypatch.delenv(name, raising=False)
     for name, value in env.items():
@@ -260,7 +260,7 @@ def test_colors_are_used_only_if_the_environment_allows_them(monkeypatch, env, c
     os.close(controller)
 
 
-def test_every_subcommand_has_a_help_text(run):
+def test_every_subcommand_has_help(run):
     commands = parser.subcommands(parser.build())
     assert set(commands) == {
         "run",
@@ -282,7 +282,7 @@ def test_every_subcommand_has_a_help_text(run):
 
 
 @pytest.mark.check
-def test_every_subcommand_has_a_man_page(run, tmp_path):
+def test_every_subcommand_has_man_page(run, tmp_path):
     root = Path(__file__).parents[2]
     subprocess.run([sys.executable, root / "docs" / "scripts" / "man.py", tmp_path], check=True)
     for name in parser.subcommands(parser.build()):
@@ -310,8 +310,8 @@ CANARY = "canary-7b1e"
 )
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["right", "wrong", "no hello", "down", "bad"])
-def test_no_subcommand_prints_a_password(spawn, words, state):
-    # Without HELLO, the server's error quotes the arguments, and the login is among them.
+def test_subcommands_never_print_password(spawn, words, state):
+    # Without HELLO, the server's error quotes the arguments, including the credentials.
     options = ["--rename-command", "HELLO", ""] if state == "no hello" else []
     server = spawn(*options, password="another" if state == "wrong" else CANARY)
     if state == "down":
@@ -324,7 +324,7 @@ def test_no_subcommand_prints_a_password(spawn, words, state):
     assert CANARY not in out + err
 
 
-def test_url_instead_of_a_file_is_not_printed(run):
+def test_url_passed_as_urls_file_is_not_printed(run):
     code, _, err = run("--urls-file", f"redis://user:{CANARY}@h", "status", "r")
     assert (code, err) == (2, "error: --urls-file: No such file or directory\n")
 
@@ -348,7 +348,7 @@ def test_url_instead_of_a_file_is_not_printed(run):
 )
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [["lock", "r", TTL], ["list"]], ids=lambda words: words[0])
-def test_error_for_a_bad_url_does_not_contain_its_password(url, words):
+def test_invalid_url_error_omits_password(url, words):
     """The error names a bad item by its position in the list and quotes nothing from it."""
     code, out, err = redlock_(*words, env={"REDLOCK_URLS": f"redis://127.0.0.1:1 {url}"})
     assert (code, out) == (2, "")
@@ -358,7 +358,7 @@ def test_error_for_a_bad_url_does_not_contain_its_password(url, words):
 
 
 @pytest.mark.parametrize("source", ["before", "after", "environment"])
-def test_every_subcommand_applies_the_prefix(masters, run, decoded, monkeypatch, source):
+def test_every_subcommand_applies_prefix(masters, run, decoded, monkeypatch, source):
     (server,) = masters(1)
     server.admin.set("other", "k" * 22, px=20_000)
     monkeypatch.setenv("REDLOCK_URLS", server.url)
@@ -382,7 +382,7 @@ def test_every_subcommand_applies_the_prefix(masters, run, decoded, monkeypatch,
     assert server.keys() == {b"other"}
 
 
-def test_the_prefix_option_of_run_does_not_change_which_locks_its_child_process_uses(masters):
+def test_child_does_not_inherit_prefix_option(masters):
     (server,) = masters(1)
     server.admin.set("backup", "k" * 22, px=20_000)
     script = '"$@" --prefix=app: extend "$REDLOCK_NAME" "$REDLOCK_KEY" 1m && "$@" status backup'
@@ -391,7 +391,7 @@ def test_the_prefix_option_of_run_does_not_change_which_locks_its_child_process_
     assert (code, out.partition(": held")[0]) == (0, "backup")
 
 
-def test_doctor_puts_its_test_keys_under_the_prefix(spawn, decoded):
+def test_doctor_applies_prefix_to_test_keys(spawn, decoded):
     server = spawn("--user", "locker", "on", ">pw", "~app:*", "+@all")
     url = server.url.replace("//", "//locker:pw@")
 
@@ -408,7 +408,7 @@ def test_doctor_puts_its_test_keys_under_the_prefix(spawn, decoded):
     "password, db, cause",
     [("wrong", 0, "authentication failed"), ("right", 99, "connection setup failed: ERR DB index is out of range")],
 )
-def test_a_server_that_rejects_the_client_is_not_called_unresponsive(spawn, words, password, db, cause):
+def test_rejected_connection_reports_cause(spawn, words, password, db, cause):
     server = spawn(password="right")
     code, _, err = redlock_("--redis", f"redis://:{password}@127.0.0.1:{server.port}/{db}", *words)
     assert code == 3

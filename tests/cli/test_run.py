@@ -25,7 +25,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-KEPT = 600  # ms: a TTL that is extended several times within a test
+SHORT_TTL = 600  # ms: a TTL that is renewed several times within a test
 
 # This polls, since dash misses a signal that comes just before a `read`. It hides the report of a killed `sleep`.
 AWAIT_SIGNAL = "exec 2>/dev/null; while :; do sleep 0.05; done"
@@ -35,14 +35,14 @@ AS_JOB = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execv(sys.
 
 
 def run_script(servers, script, *options, name="r"):
-    """The words of a `redlock run` of a shell script."""
+    """Return the argv that runs a shell script under `redlock run`."""
     return [*WORDS, *urls(servers), "run", *options, name, "--", "sh", "-c", script]
 
 
 class Run:
     """A `redlock run` of a shell script. The test and the script exchange lines.
 
-    It is killed after a while, so that a test that waits for a missing line fails.
+    The process is killed after a timeout, so that a test fails instead of hanging on a missing line.
     """
 
     def __init__(self, servers, script, *options, name="r", prefix=()):
@@ -69,7 +69,7 @@ class Run:
     def hear(self):
         return self.process.stdout.readline().strip()
 
-    def complaint(self):
+    def stderr_line(self):
         return self.process.stderr.readline()
 
     def say(self, line=""):
@@ -95,14 +95,14 @@ def state(pid):
 
 
 def is_gone(pid):
-    """Whether a process has ended. It may still be a zombie: its new parent may be slow to reap it."""
+    """Whether a process has exited. It may still be a zombie: its new parent may be slow to reap it."""
     return state(pid) in ("", "Z")
 
 
-# -- what the command gets from `redlock run` and returns to it --------------------------------------------------------
+# -- the child's stdio, environment, signals and exit code -------------------------------------------------------------
 
 
-def test_run_passes_on_input_output_environment_and_exit_code(masters):
+def test_run_forwards_stdio_environment_and_exit_code(masters):
     servers = masters(3)
     script = 'echo "$REDLOCK_NAME $REDLOCK_KEY ${REDLOCK_TOKEN-none}"; echo oops >&2; read line; echo $line; exit 7'
     with Run(servers, script, name="my lock") as run:
@@ -115,11 +115,11 @@ def test_run_passes_on_input_output_environment_and_exit_code(masters):
 
 
 @pytest.mark.timing
-def test_the_lock_is_kept_while_the_command_runs(masters):
+def test_lock_is_renewed_while_child_runs(masters):
     servers = masters(3)
-    with Run(servers, "echo $REDLOCK_KEY; read line", f"--ttl={KEPT}ms") as run:
+    with Run(servers, "echo $REDLOCK_KEY; read line", f"--ttl={SHORT_TTL}ms") as run:
         key = run.hear().encode()
-        time.sleep(KEPT * 3 / 1000)
+        time.sleep(SHORT_TTL * 3 / 1000)
         assert held(servers).count(key) >= 2
         run.say()
         assert run.finish() == (0, "", "")
@@ -127,7 +127,7 @@ def test_the_lock_is_kept_while_the_command_runs(masters):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGWINCH])
-def test_signals_reach_the_command(masters, number):
+def test_signals_are_forwarded_to_child(masters, number):
     servers = masters(1)
     script = f"trap 'echo got it; exit 5' {number.name[3:]}; echo ready; {AWAIT_SIGNAL}"
     with Run(servers, script) as run:
@@ -137,7 +137,7 @@ def test_signals_reach_the_command(masters, number):
     nothing_left(servers)
 
 
-def test_signals_reach_all_processes_of_the_command(masters):
+def test_signals_reach_whole_process_group(masters):
     servers = masters(1)
     with Run(servers, "sleep 60 & echo $!; wait") as run:
         pid = int(run.hear())
@@ -148,14 +148,14 @@ def test_signals_reach_all_processes_of_the_command(masters):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL, signal.SIGSEGV])
-def test_run_ends_by_the_signal_that_has_ended_its_command(masters, number):
-    """Otherwise Ctrl-C would not end a loop in a shell, and systemd would call a stopped service failed."""
+def test_run_reraises_signal_that_killed_child(masters, number):
+    """Otherwise Ctrl-C would not break out of a shell loop, and systemd would mark a stopped service as failed."""
     servers = masters(1)
     assert redlock_(*urls(servers), "run", "r", "--", "sh", "-c", f"kill -{number:d} $$") == (-number, "", "")
     nothing_left(servers)
 
 
-def test_main_with_arguments_raises_system_exit_after_a_signal(masters):
+def test_main_with_argv_raises_system_exit_after_signal(masters):
     code = "import sys; from redlock.cli import main; main(sys.argv[1:])"
     words = [*urls(masters(1)), "run", "r", "--", "sh", "-c", "kill $$"]
     assert subprocess.run([sys.executable, "-c", code, *words], check=False).returncode == 128 + signal.SIGTERM
@@ -170,7 +170,7 @@ def test_ignored_signals_stay_ignored(masters):
         assert run.finish()[0] == 0
 
 
-def test_a_stopped_run_stops_its_command(masters):
+def test_sigtstp_stops_run_and_child(masters):
     servers = masters(1)
     with Run(servers, "echo $$; read line", prefix=AS_JOB) as run:
         pid = int(run.hear())
@@ -183,7 +183,7 @@ def test_a_stopped_run_stops_its_command(masters):
 
 
 @pytest.mark.parametrize("program, code", [("/nonexistent", 127), ("/etc/passwd", 126)])
-def test_a_command_that_cannot_run_leaves_no_lock(masters, program, code):
+def test_exec_failure_releases_lock(masters, program, code):
     servers = masters(1)
     found, out, err = redlock_(*urls(servers), "run", "r", "--", program)
     assert (found, out) == (code, "")
@@ -191,7 +191,7 @@ def test_a_command_that_cannot_run_leaves_no_lock(masters, program, code):
     nothing_left(servers)
 
 
-def test_run_starts_a_script_without_an_interpreter_line(masters, tmp_path):
+def test_run_starts_script_without_shebang(masters, tmp_path):
     """As cron's shell and flock do."""
     (tmp_path / "job").write_text("echo $1\n")
     (tmp_path / "job").chmod(0o755)
@@ -206,21 +206,21 @@ def test_fencing_tokens_increase(masters):
     assert 0 < int(first) < int(second)
 
 
-def test_command_does_not_inherit_the_token_of_another_lock(masters):
+def test_child_does_not_inherit_outer_token(masters):
     servers = masters(1)
     words = [*urls(servers), "run", "r", "--", "sh", "-c", "echo ${REDLOCK_TOKEN-none}"]
     assert redlock_(*words, env={"REDLOCK_TOKEN": "5"}) == (0, "none\n", "")
 
 
 @pytest.mark.parametrize("options, seen", [([], True), (["--hide-urls"], False)])
-def test_command_gets_the_urls_of_the_servers_unless_they_are_hidden(masters, options, seen):
+def test_child_inherits_urls_unless_hidden(masters, options, seen):
     (server,) = masters(1)
     words = ["run", *options, "r", "--", "sh", "-c", "echo ${REDLOCK_URLS-none}"]
     expected = server.url if seen else "none"
     assert redlock_(*words, env={"REDLOCK_URLS": server.url}) == (0, f"{expected}\n", "")
 
 
-def test_command_does_not_start_without_the_requested_token(spawn):
+def test_child_does_not_start_if_fencing_is_unavailable(spawn):
     server = spawn(password="pw")
     server.admin.acl_setuser("u", enabled=True, passwords=["+pw"], keys=["*"], categories=["+@all"], commands=["-time"])
     url = f"redis://u:pw@127.0.0.1:{server.port}"
@@ -229,11 +229,11 @@ def test_command_does_not_start_without_the_requested_token(spawn):
     assert err.startswith("error: fencing tokens are unavailable\n")
 
 
-# -- when `redlock run` does not get the lock --------------------------------------------------------------------------
+# -- conflicts, waiting and outages ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("options, code", [([], 75), (["-E", "9"], 9), (["--wait=0"], 75)])
-def test_run_exits_with_75_or_the_chosen_code_if_others_hold_the_lock(masters, options, code):
+def test_conflict_exit_code(masters, options, code):
     servers = masters(3)
     redlock_(*urls(servers), "lock", "r", "60s")
     words = [*urls(map(patient, servers)), "run", *options, "r", "--", "echo", "no"]
@@ -242,7 +242,7 @@ def test_run_exits_with_75_or_the_chosen_code_if_others_hold_the_lock(masters, o
     assert re.fullmatch(r"r: held by lock\(\) or other data \(unverified, \w{16}\)\n", stderr)
 
 
-def test_run_names_the_holder_without_waiting(masters):
+def test_conflict_reports_holder(masters):
     servers = masters(1)
     words = [*urls(servers), "run", "r", "--", "true"]
     with manager(servers).mutex("r", owner="worker-7"):
@@ -254,7 +254,7 @@ def test_run_names_the_holder_without_waiting(masters):
 WAITING = "r: the lock is already held; waiting\n"
 
 
-def test_run_exits_with_75_if_its_wait_times_out(masters):
+def test_wait_timeout_exits_75(masters):
     servers = masters(3)
     redlock_(*urls(servers), "lock", "r", "60s")
     words = [*urls(map(patient, servers)), "run", "--wait=100ms", "r", "--", "echo", "no"]
@@ -264,7 +264,7 @@ def test_run_exits_with_75_if_its_wait_times_out(masters):
     assert redlock_("--quiet-conflict", *words) == (75, "", "")
 
 
-def test_commands_with_shared_run_side_by_side_and_a_waiting_one_without_it_comes_next(masters):
+def test_shared_admits_readers_until_writer_waits(masters):
     servers = masters(3)
     words = [*urls(servers), "run"]
     with manager(servers).rwlock("r", owner="first").read:
@@ -280,7 +280,7 @@ def test_commands_with_shared_run_side_by_side_and_a_waiting_one_without_it_come
     assert redlock_(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
 
 
-def test_run_names_only_holders_that_are_in_its_way(masters):
+def test_conflict_reports_only_blocking_holders(masters):
     servers = masters(1)
     for name, owner in [("r::rlpermit:2", "other"), ("r", "blocker")]:
         servers[0].admin.set(name, f"{owner}:redlock/host/1/{len(owner)}/key", px=60_000)
@@ -289,12 +289,12 @@ def test_run_names_only_holders_that_are_in_its_way(masters):
 
 
 @pytest.mark.parametrize("wait", ["30s", "forever"])
-def test_run_waits_for_its_turn_and_reports_it_once(masters, wait):
+def test_run_waits_for_lock_and_reports_wait_once(masters, wait):
     servers = masters(3)
     with Run(servers, "echo first; read line") as first:
         assert first.hear() == "first"
         with Run(servers, "echo second", "--wait", wait) as second:
-            assert second.complaint() == WAITING
+            assert second.stderr_line() == WAITING
             first.say()
             assert second.finish() == (0, "second\n", "")
             assert first.finish()[0] == 0
@@ -302,12 +302,12 @@ def test_run_waits_for_its_turn_and_reports_it_once(masters, wait):
 
 
 @pytest.mark.parametrize("quiet", [[], ["--quiet"]])
-def test_run_reports_that_it_waits_for_the_servers(masters, quiet):
+def test_run_warns_while_waiting_out_outage(masters, quiet):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
     with Run(servers, "echo done", "--wait=forever", *quiet) as run:
-        warning = run.complaint()
+        warning = run.stderr_line()
         assert warning.endswith("; still waiting for lock 'r'\n")
         for server in servers[:2]:
             assert f"cannot connect to Redis at 127.0.0.1:{server.port}/0: " in warning
@@ -318,13 +318,13 @@ def test_run_reports_that_it_waits_for_the_servers(masters, quiet):
 
 
 @pytest.mark.parametrize("names", [["r", "r"], ["r", "between", "r"]])
-def test_run_inside_a_run_with_the_same_name_reports_the_conflict(masters, names):
+def test_nested_run_reports_enclosing_holder(masters, names):
     servers = masters(3)
     words = [word for name in names for word in (*WORDS, *urls(servers), "run", name, "--")]
     assert redlock_(*words[len(WORDS) :], "true") == (75, "", "r: held by an enclosing `redlock run`\n")
 
 
-def test_run_exits_with_3_in_an_outage_and_lists_each_server(masters):
+def test_outage_exits_3_and_lists_servers(masters):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
@@ -336,21 +336,21 @@ def test_run_exits_with_3_in_an_outage_and_lists_each_server(masters):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
-def test_a_signal_ends_the_wait(masters, number):
+def test_signal_interrupts_wait(masters, number):
     servers = masters(3)
     _, key, _ = redlock_(*urls(servers), "lock", "r", "60s")
     with Run(servers, "echo no", "--wait=forever") as run:
-        assert run.complaint() == WAITING
+        assert run.stderr_line() == WAITING
         run.send(number)
         assert run.finish() == (-number, "", "")
     assert set(held(servers)) <= {key.strip().encode(), None}
 
 
-def test_sigtstp_while_waiting_stops_run_at_once_but_not_the_command(masters):
+def test_sigtstp_while_waiting_stops_only_run(masters):
     servers = masters(3)
     _, key, _ = redlock_(*urls(servers), "lock", "r", "60s")
     with Run(servers, "echo $$; read line", "--wait=forever", prefix=AS_JOB) as run:
-        assert run.complaint() == WAITING
+        assert run.stderr_line() == WAITING
         run.send(signal.SIGTSTP)
         wait_until(lambda: state(run.process.pid) == "T")
         run.send(signal.SIGCONT)
@@ -364,7 +364,7 @@ def test_sigtstp_while_waiting_stops_run_at_once_but_not_the_command(masters):
     nothing_left(servers)
 
 
-# -- when `redlock run` loses the lock ---------------------------------------------------------------------------------
+# -- lost locks --------------------------------------------------------------------------------------------------------
 
 
 def lose_by_deletion(servers):
@@ -381,9 +381,11 @@ def lose_by_outage(servers):
 @pytest.mark.timing
 @pytest.mark.parametrize("quiet", [[], ["--quiet"]])
 @pytest.mark.parametrize("lose, reason", [(lose_by_deletion, "taken over"), (lose_by_outage, "unavailable")])
-def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reason, quiet):
+def test_lost_lock_terminates_child_and_exits_76(masters, lose, reason, quiet):
     servers = masters(3)
-    with Run(servers, f"trap 'echo told; exit 4' TERM; echo ready; {AWAIT_SIGNAL}", f"--ttl={KEPT}ms", *quiet) as run:
+    with Run(
+        servers, f"trap 'echo told; exit 4' TERM; echo ready; {AWAIT_SIGNAL}", f"--ttl={SHORT_TTL}ms", *quiet
+    ) as run:
         assert run.hear() == "ready"
         lose(servers)
         code, out, err = run.finish()
@@ -393,13 +395,13 @@ def test_a_lost_lock_ends_the_command_and_run_exits_with_76(masters, lose, reaso
 
 
 @pytest.mark.timing
-def test_a_lost_lock_kills_processes_that_ignore_sigterm(masters):
+def test_lost_lock_kills_processes_that_ignore_sigterm(masters):
     servers = masters(1)
     script = """
         sh -c 'trap "" TERM; echo $$; while :; do sleep 0.05; done' &
         trap "exit 4" TERM; wait; wait
     """
-    with Run(servers, script, f"--ttl={KEPT}ms", "--kill-after=300ms") as run:
+    with Run(servers, script, f"--ttl={SHORT_TTL}ms", "--kill-after=300ms") as run:
         pid = int(run.hear())
         lose_by_deletion(servers)
         assert run.finish()[0] == 76
@@ -407,9 +409,9 @@ def test_a_lost_lock_kills_processes_that_ignore_sigterm(masters):
 
 
 @pytest.mark.timing
-def test_a_lost_lock_kills_the_command_at_once_if_kill_after_is_0(masters):
+def test_kill_after_0_skips_sigterm(masters):
     servers = masters(1)
-    with Run(servers, "trap 'echo told' TERM; echo ready; read line", f"--ttl={KEPT}ms", "--kill-after=0") as run:
+    with Run(servers, "trap 'echo told' TERM; echo ready; read line", f"--ttl={SHORT_TTL}ms", "--kill-after=0") as run:
         assert run.hear() == "ready"
         lose_by_deletion(servers)
         code, out, err = run.finish()
@@ -417,8 +419,8 @@ def test_a_lost_lock_kills_the_command_at_once_if_kill_after_is_0(masters):
     assert err.endswith("the command exited with code 137\n")
 
 
-# Only root can start a program as another user. So the system refuses all signals instead.
-REFUSED = """
+# Only root can start a program as another user, so simulate that by denying all signals.
+DENY_SIGNALS = """
 import os, sys
 from redlock.cli import main
 
@@ -431,21 +433,21 @@ main()
 
 
 @pytest.mark.timing
-def test_run_reports_processes_of_another_user_that_outlive_the_lock(masters):
+def test_lost_lock_reports_unkillable_processes(masters):
     servers = masters(1)
     script = "exec 2>&-; echo ready; read line"  # without stderr, which would stay open if `run` was killed
-    options = [f"--ttl={KEPT}ms", "--kill-after=100ms"]
-    with Run(servers, script, *options, prefix=(sys.executable, "-c", REFUSED)) as run:
+    options = [f"--ttl={SHORT_TTL}ms", "--kill-after=100ms"]
+    with Run(servers, script, *options, prefix=(sys.executable, "-c", DENY_SIGNALS)) as run:
         assert run.hear() == "ready"
         lose_by_deletion(servers)
         expected = "error: r: another user's processes are still running without the lock; use `sudo redlock run`\n"
-        assert run.complaint() == expected
+        assert run.stderr_line() == expected
         run.say()
         assert run.finish()[0] == 76
 
 
-# macOS refuses signals to a group of zombies. Here, SIGTERM returns only when the command has become a zombie.
-ZOMBIES_REFUSE = """
+# macOS denies signals to a group of zombies. Here, SIGTERM returns only when the child has become a zombie.
+DENY_SIGNALS_TO_ZOMBIES = """
 import os, signal, sys
 from redlock.cli import main
 
@@ -462,17 +464,19 @@ main()
 
 
 @pytest.mark.linux("os.waitid")
-def test_run_does_not_mistake_a_zombie_for_a_process_of_another_user(masters):
-    with Run(masters(1), "exec sleep 60", "--max-hold=500ms", prefix=(sys.executable, "-c", ZOMBIES_REFUSE)) as run:
+def test_zombie_is_not_reported_as_unkillable(masters):
+    with Run(
+        masters(1), "exec sleep 60", "--max-hold=500ms", prefix=(sys.executable, "-c", DENY_SIGNALS_TO_ZOMBIES)
+    ) as run:
         code, _, err = run.finish()
     assert (code, err) == (76, "error: r: the lock was lost (--max-hold elapsed); the command exited with code 143\n")
 
 
 @pytest.mark.timing
-def test_a_lost_lock_ends_a_stopped_command(masters):
+def test_lost_lock_terminates_stopped_child(masters):
     servers = masters(1)
     with Run(
-        servers, "trap 'exit 4' TERM; echo $$; kill -STOP $$; read line", f"--ttl={KEPT}ms", "--kill-after=1h"
+        servers, "trap 'exit 4' TERM; echo $$; kill -STOP $$; read line", f"--ttl={SHORT_TTL}ms", "--kill-after=1h"
     ) as run:
         pid = int(run.hear())
         wait_until(lambda: state(pid) == "T")
@@ -483,22 +487,24 @@ def test_a_lost_lock_ends_a_stopped_command(masters):
 
 @pytest.mark.timing
 @pytest.mark.linux("prlimit")
-def test_handling_a_lost_lock_starts_no_thread(masters):
+def test_loss_handling_does_not_start_thread(masters):
     """A limit on processes also counts threads. Here memory is limited instead: another thread's stack does not fit."""
     servers = masters(3)
-    with Run(servers, "echo ready; read line", f"--ttl={KEPT}ms") as run:
+    with Run(servers, "echo ready; read line", f"--ttl={SHORT_TTL}ms") as run:
         assert run.hear() == "ready"
-        time.sleep(KEPT / 2000)  # until the lease was extended
+        time.sleep(SHORT_TTL / 2000)  # until the lease is renewed
         size = int(Path(f"/proc/{run.process.pid}/statm").read_text().split()[0]) * resource.getpagesize()
         resource.prlimit(run.process.pid, resource.RLIMIT_AS, (size + (4 << 20), resource.RLIM_INFINITY))
         lose_by_deletion(servers)
         assert run.finish()[0] == 76
 
 
-WRITER = 'echo $$; while :; do echo x >> "$OUT"; done'  # after a loss, it would write beside the next holder
+WRITER = (
+    'echo $$; while :; do echo x >> "$OUT"; done'  # after a loss, this would write concurrently with the next holder
+)
 
 
-def test_command_stopped_beyond_its_ttl_is_ended_before_it_continues(masters, tmp_path, monkeypatch):
+def test_child_stopped_past_ttl_never_resumes(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
     with Run(servers, WRITER, "--ttl=1500ms", prefix=AS_JOB) as run:
@@ -517,7 +523,7 @@ def test_command_stopped_beyond_its_ttl_is_ended_before_it_continues(masters, tm
     assert out.stat().st_size == size
 
 
-def test_command_continues_after_a_short_stop(masters, tmp_path, monkeypatch):
+def test_child_resumes_after_short_stop(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
     with Run(servers, WRITER, "--ttl=20s", prefix=AS_JOB) as run:
@@ -534,7 +540,7 @@ def test_command_continues_after_a_short_stop(masters, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_command_is_ended_before_its_lock_expires_if_only_run_is_stopped(masters, tmp_path, monkeypatch):
+def test_guard_terminates_child_if_run_is_stopped(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
     with Run(servers, WRITER, "--ttl=1500ms") as run:
@@ -544,7 +550,7 @@ def test_command_is_ended_before_its_lock_expires_if_only_run_is_stopped(masters
         run.send(signal.SIGSTOP)
         wait_until(lambda: is_gone(pid))
         size = out.stat().st_size
-        # The lease may have been extended after the guard was last told when it ends.
+        # The lease may have been renewed after the guard received its last deadline.
         wait_until(lambda: not any(server.keys() for server in servers))
         run.send(signal.SIGCONT)
         assert run.finish()[0] == 76
@@ -552,13 +558,13 @@ def test_command_is_ended_before_its_lock_expires_if_only_run_is_stopped(masters
 
 
 @pytest.mark.timing
-def test_command_that_ignores_sigterm_is_killed_if_only_run_is_stopped(masters):
+def test_guard_kills_child_that_ignores_sigterm(masters):
     servers = masters(1)
     with Run(
-        servers, "trap '' TERM; echo $$; while :; do sleep 0.05; done", f"--ttl={KEPT}ms", "--kill-after=300ms"
+        servers, "trap '' TERM; echo $$; while :; do sleep 0.05; done", f"--ttl={SHORT_TTL}ms", "--kill-after=300ms"
     ) as run:
         pid = int(run.hear())
-        time.sleep(KEPT / 1000)  # `run` may not have told the guard about the new command yet
+        time.sleep(SHORT_TTL / 1000)  # `run` may not have armed the guard yet
         run.send(signal.SIGSTOP)
         wait_until(lambda: is_gone(pid))
         run.send(signal.SIGCONT)
@@ -566,10 +572,10 @@ def test_command_that_ignores_sigterm_is_killed_if_only_run_is_stopped(masters):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("longest", ["500ms", f"{KEPT + 500}ms"])
-def test_max_hold_ends_the_command(masters, longest):
+@pytest.mark.parametrize("longest", ["500ms", f"{SHORT_TTL + 500}ms"])
+def test_max_hold_terminates_child(masters, longest):
     servers = masters(1)
-    with Run(servers, "sleep 60", f"--ttl={KEPT}ms", f"--max-hold={longest}") as run:
+    with Run(servers, "sleep 60", f"--ttl={SHORT_TTL}ms", f"--max-hold={longest}") as run:
         code, out, err = run.finish()
     assert (code, out) == (76, "")
     assert err == "error: r: the lock was lost (--max-hold elapsed); the command exited with code 143\n"
@@ -577,7 +583,7 @@ def test_max_hold_ends_the_command(masters, longest):
 
 
 @pytest.mark.parametrize("fault, expected", [("kill", 0), ("freeze", 3)])
-def test_run_keeps_the_exit_code_and_warns_if_the_release_gets_no_answer(masters, fault, expected):
+def test_unconfirmed_release_warns_and_keeps_exit_code(masters, fault, expected):
     (server,) = masters(1)
     with Run([server], "echo ready; read code; exit $code", "--ttl=1h") as run:
         assert run.hear() == "ready"
@@ -587,7 +593,7 @@ def test_run_keeps_the_exit_code_and_warns_if_the_release_gets_no_answer(masters
         assert run.finish()[0] == expected
 
 
-def test_run_exits_with_76_if_the_lock_was_gone_when_the_command_ended(masters):
+def test_loss_detected_on_release_exits_76(masters):
     servers = masters(1)
     with Run(servers, "echo ready; read line; exit 3") as run:
         assert run.hear() == "ready"
@@ -598,16 +604,16 @@ def test_run_exits_with_76_if_the_lock_was_gone_when_the_command_ended(masters):
     assert "the command exited with code 3" in err
 
 
-def test_killing_run_ends_the_command(masters):
+def test_guard_terminates_child_if_run_is_killed(masters):
     servers = masters(1)
-    # The script waits first: a `run` that is killed while it starts the command has not told the guard about it yet.
+    # The script waits first: a `run` that is killed while it starts the child has not armed the guard yet.
     with Run(servers, "sleep 60 & sleep 0.5; echo $$ $!; wait", "--kill-after=100ms") as run:
         pids = list(map(int, run.hear().split()))
         run.send(signal.SIGKILL)
         wait_until(lambda: all(map(is_gone, pids)))
 
 
-# -- as the parent of orphans, and at a terminal -----------------------------------------------------------------------
+# -- orphans and terminals ---------------------------------------------------------------------------------------------
 
 SUBREAPER = """
 import ctypes, os, sys
@@ -627,12 +633,12 @@ def test_run_reaps_orphans_like_init(masters):
     nothing_left(servers)
 
 
-SHELL = ("bash", "--norc", "--noediting", "-i", "-b")  # -b: it reports at once that a job was stopped
+SHELL = ("bash", "--norc", "--noediting", "-i", "-b")  # -b: report stopped jobs immediately
 
 
 @contextlib.contextmanager
-def at_a_terminal(*words):
-    """Start a program at a terminal of its own. Its output is read from the descriptor."""
+def in_terminal(*words):
+    """Start a program in a new pseudo-terminal. Yield its PID and the terminal's descriptor."""
     pid, terminal = pty.fork()
     if pid == 0:
         os.execvpe(words[0], words, environment())
@@ -653,10 +659,10 @@ def read_until(terminal, pattern):
     return found
 
 
-def test_command_can_read_from_the_terminal(masters):
+def test_child_can_read_terminal(masters):
     servers = masters(1)
     script = "printf 'password: ' > /dev/tty; read word < /dev/tty; echo got $word"
-    with at_a_terminal(*run_script(servers, script)) as (pid, terminal):
+    with in_terminal(*run_script(servers, script)) as (pid, terminal):
         read_until(terminal, b"password: ")
         os.write(terminal, b"secret\n")
         read_until(terminal, b"got secret")
@@ -664,10 +670,10 @@ def test_command_can_read_from_the_terminal(masters):
     nothing_left(servers)
 
 
-def test_ctrl_c_at_the_terminal_ends_the_command_and_releases_the_lock(masters):
+def test_ctrl_c_interrupts_child_and_releases_lock(masters):
     servers = masters(1)
     script = "trap 'exit 8' INT; echo ready; while :; do sleep 0.05; done"
-    with at_a_terminal(*run_script(servers, script)) as (pid, terminal):
+    with in_terminal(*run_script(servers, script)) as (pid, terminal):
         read_until(terminal, b"ready")
         start = time.monotonic()
         os.write(terminal, b"\x03")
@@ -676,36 +682,36 @@ def test_ctrl_c_at_the_terminal_ends_the_command_and_releases_the_lock(masters):
     nothing_left(servers)
 
 
-def test_ctrl_z_is_ignored_if_no_shell_could_continue_the_command(masters):
-    """As with `ssh -t host redlock run …`. Nothing would end the stop."""
-    with at_a_terminal(*run_script(masters(1), "echo ready; read line; echo got $line")) as (_, terminal):
+def test_ctrl_z_is_ignored_without_job_control(masters):
+    """As with `ssh -t host redlock run …`. No shell could resume the child."""
+    with in_terminal(*run_script(masters(1), "echo ready; read line; echo got $line")) as (_, terminal):
         read_until(terminal, b"ready")
         os.write(terminal, b"\x1ahello\n")
         read_until(terminal, b"got hello")
 
 
-def test_command_in_the_background_stops_when_it_reads_from_the_terminal(masters):
-    """Otherwise it would get what the user types for the shell."""
+def test_background_child_stops_on_terminal_read(masters):
+    """Otherwise the child would steal the shell's input."""
     line = shlex.join(run_script(masters(1), "read line; echo got=$line"))
-    with at_a_terminal(*SHELL) as (_, terminal):
+    with in_terminal(*SHELL) as (_, terminal):
         os.write(terminal, f"{line} &\n".encode())
         read_until(terminal, b"Stopped")
         os.write(terminal, b"fg\nhello\n")
         read_until(terminal, b"got=hello")
 
 
-def test_command_in_a_background_pipeline_has_no_input(masters, tmp_path):
+def test_child_in_background_pipeline_has_no_stdin(masters, tmp_path):
     line = shlex.join(run_script(masters(1), "read line || echo none"))
-    with at_a_terminal(*SHELL) as (_, terminal):
+    with in_terminal(*SHELL) as (_, terminal):
         os.write(terminal, f"{line} | cat > {tmp_path}/out &\n".encode())
         wait_until(lambda: (tmp_path / "out").exists() and (tmp_path / "out").read_text() == "none\n")
 
 
-def test_command_that_was_in_the_background_can_read_from_the_terminal(masters, tmp_path):
+def test_child_can_read_terminal_after_fg(masters, tmp_path):
     os.mkfifo(tmp_path / "go")  # not a loop: Ctrl-Z does not stop a shell that is about to start a program
     script = f"echo run=$PPID pid=$$; read go < {tmp_path}/go; read line; echo got=$line"
     line = shlex.join(run_script(masters(1), script))
-    with at_a_terminal(*SHELL) as (_, terminal):
+    with in_terminal(*SHELL) as (_, terminal):
         os.write(terminal, f"{line}\n".encode())
         run, pid = map(int, read_until(terminal, rb"run=(\d+) pid=(\d+)\s").groups())
         os.write(terminal, b"\x1a")
@@ -738,20 +744,20 @@ def test_command_that_was_in_the_background_can_read_from_the_terminal(masters, 
         (["r", "--kill-after", "200000d", "--", "true"], "200000d: expected at most 1000d"),
     ],
 )
-def test_usage_errors_exit_with_2(words, text):
+def test_usage_errors_exit_2(words, text):
     code, out, err = redlock_("run", *words)
     assert (code, out) == (2, "")
     assert text in err
     assert "Traceback" not in err
 
 
-def test_arguments_after_the_dashes_belong_to_the_command(masters):
+def test_arguments_after_double_dash_go_to_child(masters):
     servers = masters(1)
     words = ["run", "r", "--ttl=20s", "--", "printf", "%s,", "--help", "--", "--ttl"]
     assert redlock_(*urls(servers), *words) == (0, "--help,--,--ttl,", "")
 
 
-def test_the_crontab_lines_of_the_help_run_in_the_environment_of_cron(masters, tmp_path):
+def test_crontab_example_in_help_works(masters, tmp_path):
     (tmp_path / "redlock").symlink_to(Path(sys.executable).parent / "redlock")
     (tmp_path / "poll").write_text("#!/bin/sh\necho polled\n")
     (tmp_path / "poll").chmod(0o755)
@@ -768,7 +774,7 @@ def test_the_crontab_lines_of_the_help_run_in_the_environment_of_cron(masters, t
     assert sorted((host.communicate()[0], host.returncode) for host in hosts) == [("", 75), ("", 75), ("polled\n", 0)]
 
 
-def test_run_tries_once_unless_it_is_asked_to_wait(masters):
+def test_run_makes_one_attempt_by_default(masters):
     (server,) = masters(1)
     assert redlock_(*urls([server]), "lock", "--owner=worker-7", "r", "60s")[0] == 0
     server.admin.config_resetstat()
@@ -795,18 +801,18 @@ def test_run_writes_json_to_stderr(masters):
         (["--redis=http://h", "run", "r", "--", "true"], "server 2 of 2: unsupported URL scheme; expected one of"),
     ],
 )
-def test_run_writes_one_json_object_to_stderr_after_an_error(masters, words, error):
+def test_json_error_is_single_object_on_stderr(masters, words, error):
     _, out, err = redlock_("--json", *urls(masters(1)), *words)
     assert out == ""
     assert json.loads(err)["error"].startswith(error)
 
 
-def test_json_is_valid_if_stderr_has_no_unicode(masters):
+def test_json_is_valid_on_non_utf8_stderr(masters):
     words = ["--json", *urls(masters(1)), "run", "🔒", "--", "true"]
     assert json.loads(redlock_(*words, env={"PYTHONIOENCODING": "latin-1"})[2])["name"] == "🔒"
 
 
-def test_run_succeeds_with_an_empty_stdin(masters):
+def test_run_succeeds_with_empty_stdin(masters):
     servers = masters(1)
     with command(*urls(servers), "run", "r", "--", "cat") as process:
         assert process.communicate(timeout=60) == ("", "")

@@ -30,7 +30,7 @@ def dlm(servers):
     return made
 
 
-def test_status_shows_the_process_and_since_when_it_holds_the_lock(servers, dlm, run, decoded):
+def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
     with dlm.mutex("r", owner="worker-7") as lease:
         code, facts = decoded(*urls(servers), "status", "r")
         assert (code, facts["name"], facts["held"], facts["owner"], facts["servers"]) == (0, "r", True, "worker-7", 3)
@@ -44,7 +44,7 @@ def test_status_shows_the_process_and_since_when_it_holds_the_lock(servers, dlm,
     assert run(*urls(servers), "status", "r") == (1, "r: free\n", "")
 
 
-def test_the_number_of_waiters_says_what_it_counts(servers, run):
+def test_waiter_count_is_labeled_as_processes(servers, run):
     _, key, _ = run(*urls(servers), "lock", "r", "20s")
     with command(*urls(servers), "lock", "r", "20s", "--retry-count=-1") as waiting:
         wait_until(lambda: run(*urls(servers), "status", "r")[1].endswith("; 1 process waiting\n"))
@@ -54,7 +54,7 @@ def test_the_number_of_waiters_says_what_it_counts(servers, run):
 
 
 @pytest.mark.parametrize("words", [["status", "r"], ["list"]])
-def test_an_outage_exits_with_3_but_a_dead_minority_does_not(servers, dlm, run, words):
+def test_outage_exits_3_but_dead_minority_does_not(servers, dlm, run, words):
     assert dlm.lock("r", TTL)
     servers[0].kill()
     assert run(*urls(servers), *words)[0] == 0
@@ -64,7 +64,7 @@ def test_an_outage_exits_with_3_but_a_dead_minority_does_not(servers, dlm, run, 
     assert err.startswith("error: cannot use a majority of the Redis servers\n  127.0.0.1:")
 
 
-def test_list_shows_the_locks_and_only_those(servers, dlm, run, decoded):
+def test_list_shows_only_locks(servers, dlm, run, decoded):
     assert run(*urls(servers), "list") == (0, "no locks\n", "")
     for server in servers:
         server.admin.set("cache", "data", px=TTL)
@@ -83,7 +83,7 @@ def test_list_shows_the_locks_and_only_those(servers, dlm, run, decoded):
     assert re.match(rf"done: released by {ME}, kept by min_hold {SINCE}", run(*urls(servers), "status", "done")[1])
 
 
-def test_data_that_looks_like_a_lock_value_is_marked_as_unverified(servers, dlm, run, decoded):
+def test_ambiguous_value_is_marked_unverified(servers, dlm, run, decoded):
     for server in servers:
         server.admin.set("session:1", "Zq3hVnXw8TkLmB0aYcR7sA", px=TTL)  # from secrets.token_urlsafe(16)
     assert dlm.lock("plain", TTL)
@@ -96,14 +96,14 @@ def test_data_that_looks_like_a_lock_value_is_marked_as_unverified(servers, dlm,
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_list_shows_its_progress_only_on_a_terminal(servers, run, monkeypatch, is_terminal):
+def test_list_shows_progress_only_on_terminal(servers, run, monkeypatch, is_terminal):
     monkeypatch.setattr(status, "PROGRESS_DELAY", 0)
     monkeypatch.setattr(type(sys.stderr), "isatty", lambda _: is_terminal, raising=False)
     err = run(*urls(servers), "list")[2]
     assert re.fullmatch(r"\rscanning: 3,000 keys so far\r +\r" if is_terminal else "", err)
 
 
-def test_unlock_with_force_lists_and_releases_the_permits(servers, dlm, run):
+def test_force_unlock_lists_and_releases_permits(servers, dlm, run):
     semaphore = dlm.semaphore("exports", 3, renew=False)
     leases = {lease.name: lease for lease in (semaphore.acquire() for _ in range(3))}
     leases["exports"].release()
@@ -113,7 +113,7 @@ def test_unlock_with_force_lists_and_releases_the_permits(servers, dlm, run):
     nothing_left(servers)
 
 
-def test_unlock_with_force_spares_a_holder_that_came_after_the_question(servers, dlm, run, monkeypatch):
+def test_force_unlock_aborts_if_holder_changes_during_prompt(servers, dlm, run, monkeypatch):
     old, new = dlm.lock("r", TTL), []
 
     def answer():
@@ -127,7 +127,7 @@ def test_unlock_with_force_spares_a_holder_that_came_after_the_question(servers,
     assert dlm.extend(new[0], TTL)
 
 
-def test_unlock_with_force_deletes_no_data(servers, run):
+def test_force_unlock_does_not_delete_other_data(servers, run):
     for server in servers:
         server.admin.set("orders", "data")
     code, out, err = run(*urls(servers), "unlock", "--force", "orders")
@@ -139,7 +139,7 @@ def test_unlock_with_force_deletes_no_data(servers, run):
 
 @pytest.mark.parametrize("subcommand", ["list", "status"])
 @pytest.mark.parametrize("scheme", ["redis", "valkeys", "redis+sentinel"])
-def test_a_servers_url_is_not_taken_for_a_name(servers, dlm, run, monkeypatch, subcommand, scheme):
+def test_server_url_is_rejected_as_lock_name(servers, dlm, run, monkeypatch, subcommand, scheme):
     monkeypatch.setenv("REDLOCK_URLS", " ".join(server.url for server in servers))
     with dlm.mutex("https://example.org/"):
         code, out, err = run(subcommand, f"{scheme}://:Secret@host")

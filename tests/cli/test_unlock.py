@@ -17,7 +17,7 @@ TTL = "20s"
 # -- unlock --force ----------------------------------------------------------------------------------------------------
 
 
-def test_unlock_with_force_needs_no_key(masters, run):
+def test_force_unlock_without_key(masters, run):
     servers = masters(3)
     run(*urls(servers), "lock", "r", TTL)
     assert run(*urls(servers), "unlock", "--force", "r") == (0, "", "ok\n")
@@ -26,7 +26,7 @@ def test_unlock_with_force_needs_no_key(masters, run):
 
 
 @pytest.mark.parametrize("answer, code, end", [("y", 0, "ok\n"), ("", 1, "failed\n")])
-def test_unlock_with_force_asks_first_on_a_terminal(masters, run, monkeypatch, answer, code, end):
+def test_force_unlock_prompts_on_terminal(masters, run, monkeypatch, answer, code, end):
     servers = masters(3)
     run(*urls(servers), "lock", "r", TTL, "--owner=worker-7")
     terminal = io.StringIO(f"{answer}\n")
@@ -39,7 +39,7 @@ def test_unlock_with_force_asks_first_on_a_terminal(masters, run, monkeypatch, a
     assert any(held(servers)) == bool(code)
 
 
-def test_unlock_with_force_wakes_a_waiting_client(masters, run):
+def test_force_unlock_wakes_waiter(masters, run):
     servers = masters(3)
     run(*urls(servers), "lock", "r", "1h")
     with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=3600000") as waiting:

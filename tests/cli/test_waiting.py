@@ -14,7 +14,7 @@ from support.servers import wait_until
 
 WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "--wait=forever", "--", "true"]}
 CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "Redis at 127.0.0.1:{}/0 timed out"}
-LIMIT = 1.5  # the second that is promised, and some time for a busy machine
+LIMIT = 1.5  # the guaranteed second, plus a margin for a busy machine
 
 pytestmark = [pytest.mark.once, pytest.mark.timing, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
 
@@ -32,7 +32,7 @@ def check_warning(line, failed, fault):
 
 
 @pytest.mark.parametrize("fault", CAUSES)
-def test_a_wait_that_begins_in_an_outage_says_so(masters, words, fault):
+def test_outage_at_start_of_wait_is_reported(masters, words, fault):
     servers = masters(3)
     for server in servers[:2]:
         getattr(server, fault)()
@@ -48,7 +48,7 @@ def test_a_wait_that_begins_in_an_outage_says_so(masters, words, fault):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", CAUSES)
-def test_an_outage_that_begins_during_a_wait_is_reported(masters, words, fault):
+def test_outage_during_wait_is_reported(masters, words, fault):
     servers = masters(3)
     occupy(servers, ttl=60_000)
     with command(*urls(servers), *words) as waiting:
@@ -56,24 +56,24 @@ def test_an_outage_that_begins_during_a_wait_is_reported(masters, words, fault):
         time.sleep(1)
         for server in servers[:2]:
             getattr(server, fault)()
-        # An idle waiter asks the servers only once a second, so it may notice a freeze that much later.
+        # An idle waiter polls the servers only once a second, so it may notice a freeze that much later.
         check_warning(next_line(waiting, LIMIT + (fault == "freeze")), servers[:2], fault)
         assert waiting.poll() is None
         waiting.terminate()
 
 
-def test_with_json_the_warning_is_a_line_of_json(words):
+def test_json_outage_warning(words):
     with command("--json", "--redis=redis://127.0.0.1:1", *words) as waiting:
         assert json.loads(next_line(waiting, 60))["warning"].endswith("; still waiting for lock 'r'")
         waiting.terminate()
 
 
-@pytest.mark.parametrize("login", ["", ":wrong@"])
-def test_a_refused_login_exits_with_3_at_once(spawn, words, login):
+@pytest.mark.parametrize("credentials", ["", ":wrong@"])
+def test_authentication_failure_exits_3_without_waiting(spawn, words, credentials):
     servers = [spawn(password="secret"), spawn(password="secret"), spawn()]
-    given = [f"redis://{login}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]
+    given = [f"redis://{credentials}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]
     code, out, err = redlock_(*words, env={"REDLOCK_URLS": " ".join(given)})
     assert (code, out) == (3, "")
     assert err.startswith("error: cannot use a majority of the Redis servers\n")
-    assert err.count("WRONGPASS" if login else "NOAUTH") == 2
+    assert err.count("WRONGPASS" if credentials else "NOAUTH") == 2
     assert "still waiting" not in err

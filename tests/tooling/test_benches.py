@@ -15,7 +15,7 @@ pytestmark = pytest.mark.once
 WORKER = Path(__file__).parents[2] / "benches" / "worker.py"
 
 
-def ask(worker, *command):
+def send(worker, *command):
     print(json.dumps(command), file=worker.stdin, flush=True)
     return json.loads(worker.stdout.readline())
 
@@ -26,15 +26,15 @@ def start(adapter, server):
 
 
 @pytest.mark.parametrize("adapter", ["mutex", "async_mutex", "lock", "async_lock", "redis_py"])
-def test_a_block_of_the_benchmark_takes_the_lock_and_releases_it(masters, adapter):
+def test_adapter_acquires_and_releases_lock(masters, adapter):
     (server,) = masters(1)
     with start(adapter, server) as worker:
-        ask(worker, "prepare", 1, "r", 5)
-        ((call,),) = ask(worker, "offer", [0])
+        send(worker, "prepare", 1, "r", 5)
+        ((call,),) = send(worker, "offer", [0])
         assert call == sorted(call)
-        ask(worker, "enter")
+        send(worker, "enter")
         assert server.get("r")
-        _, has_raised = ask(worker, "exit")
+        _, has_raised = send(worker, "exit")
         assert not has_raised
         assert not server.get("r")
 
@@ -42,15 +42,15 @@ def test_a_block_of_the_benchmark_takes_the_lock_and_releases_it(masters, adapte
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["mutex", "async_mutex"])
-def test_benchmark_load_keeps_its_rates_and_its_timeout_while_nobody_is_served(masters, adapter):
+def test_load_keeps_rate_and_timeout_while_lock_is_held(masters, adapter):
     (server,) = masters(1)
     server.admin.set("r", "another holder")
     with start(adapter, server) as worker:
-        ask(worker, "prepare", 30, "r", 1)
+        send(worker, "prepare", 30, "r", 1)
         begin = time.perf_counter() + 2  # the worker first has to start a thread for each caller
         due = [begin + number / 25 for number in range(25)]
-        calls = sorted(call for calls in ask(worker, "offer", due) for call in calls)
-    for at, (asked, held, ended) in zip(due, calls, strict=True):
+        calls = sorted(call for calls in send(worker, "offer", due) for call in calls)
+    for at, (requested, held, ended) in zip(due, calls, strict=True):
         assert held is None
-        assert at - 0.01 < asked < at + 0.9  # A request that waited for an earlier one would be a timeout late.
-        assert 0.9 < ended - asked < 3
+        assert at - 0.01 < requested < at + 0.9  # A request that waited for an earlier one would be a timeout late.
+        assert 0.9 < ended - requested < 3

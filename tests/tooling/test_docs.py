@@ -39,7 +39,7 @@ def addresses(servers):
 
 
 @pytest.mark.parametrize("name", [name for name, found in BLOCKS.items() if any(not each.reason for each in found)])
-def test_the_examples_of_a_page_run(name, masters):
+def test_page_examples_run(name, masters):
     for module in NEEDS.get(name, ()):
         if importlib.util.find_spec(module) is None:
             pytest.skip(f"{module} is in the group `check`, and not in this environment")
@@ -51,7 +51,7 @@ def test_the_examples_of_a_page_run(name, masters):
     [block for found in BLOCKS.values() for block in found if block.reason],
     ids=lambda block: f"{block.page}:{block.line}",
 )
-def test_an_example_that_is_not_run_says_why(block):
+def test_skipped_example_reports_reason(block):
     pytest.skip(block.reason)
 
 
@@ -69,14 +69,14 @@ def test_an_example_that_is_not_run_says_why(block):
         "<!-- not run: there is no such example -->",
     ],
 )
-def test_a_page_with_an_error_fails(wrong, tmp_path):
+def test_broken_page_fails(wrong, tmp_path):
     page = tmp_path / "page.md"
     page.write_text(f"{wrong}\n")
     with pytest.raises(AssertionError):
         run(page, [])
 
 
-def test_blocks_continue_earlier_blocks_and_use_the_masters_they_name(masters, tmp_path):
+def test_blocks_share_state_and_use_named_servers(masters, tmp_path):
     page = tmp_path / "page.md"
     page.write_text(
         "```python\nfrom redlock import Redlock\ndlm = Redlock(['redis://b:6379'])\n```\n"
@@ -88,18 +88,18 @@ def test_blocks_continue_earlier_blocks_and_use_the_masters_they_name(masters, t
     assert [server.get("r") is None for server in servers] == [True, False]
 
 
-def test_the_readme_has_no_hidden_code():
+def test_readme_has_no_hidden_code():
     """A reader can paste its examples and run them."""
     assert not [block for block in BLOCKS["README.md"] if block.hidden]
 
 
 def links(page):
-    """The targets of a page's links and pictures."""
+    """The targets of a page's links and images."""
     return re.findall(r'(?:\]\(|^\[[^\]]+\]: |(?:src|href)=")([^\s")]+)', page.read_text(), re.MULTILINE)
 
 
 @pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "SECURITY.md"])
-def test_links_work_in_a_checkout(name):
+def test_relative_links_resolve(name):
     """mkdocs checks the pages of the site."""
     relative = [link.partition("#") for link in links(ROOT / name) if not link.startswith("https://")]
     assert relative
@@ -108,7 +108,7 @@ def test_links_work_in_a_checkout(name):
         assert not anchor or anchor in [re.sub(r"[^\w-]", "", each.lower().replace(" ", "-")) for each in headings]
 
 
-def test_the_page_for_pypi_installs_from_there_and_has_absolute_links(tmp_path):
+def test_pypi_readme_has_pip_install_and_absolute_links(tmp_path):
     readme = tmp_path / "README.md"
     readme.write_text(PAGES["README.md"].read_text())
     project = tmp_path / "pyproject.toml"
@@ -144,19 +144,19 @@ def reference(tmp_path_factory):
     """The articles of all pages of the reference, as HTML."""
     mkdocs, site = ROOT / ".venvs" / "docs" / "bin" / "mkdocs", tmp_path_factory.mktemp("site")
     if not mkdocs.exists():
-        pytest.skip("`make docs-site` makes the environment that builds the site")
+        pytest.skip("`make docs-site` creates the environment that builds the site")
     subprocess.run([mkdocs, "build", "--quiet", "--site-dir", site], cwd=ROOT, check=True)
     return "".join(page.read_text().partition("<article")[2] for page in (site / "reference").glob("*.html"))
 
 
-def test_the_reference_has_every_public_name(reference):
+def test_reference_covers_public_api(reference):
     shown = re.findall(r'<h\d id="(redlock[\w.]+)"', reference)
     modules = (redlock, instrumentation, otel, testing)
     missing = {name for module in modules for name in public_names(module)} - set(shown)
     assert {name.replace(".AsyncRedlock.", ".Redlock.") for name in missing} - set(shown) == set()
 
 
-def test_the_reference_shows_each_method_of_the_managers_once(reference):
+def test_reference_lists_manager_methods_once(reference):
     shown = re.findall(r'<h\d id="redlock\.(?:Async)?Redlock\.(\w+)"', reference)
     assert "mutex" in shown
     assert sorted(shown) == sorted(set(shown))
@@ -171,7 +171,7 @@ def texts(reference):
     return {name: " ".join(re.sub(r"<[^>]+>", "", html).split()) for name, html in entries}
 
 
-def test_the_reference_says_which_methods_to_await(texts):
+def test_reference_marks_coroutines(texts):
     coroutines = {
         f"redlock.{kind.__name__}.{name}"
         for kind in (redlock.AsyncRedlock, redlock.AsyncLease, redlock.AsyncMutex)
@@ -184,13 +184,13 @@ def test_the_reference_says_which_methods_to_await(texts):
     assert {name for name in coroutines - listed if "await" not in texts[name]} == set()
 
 
-def test_each_entry_of_the_reference_explains_itself(texts):
+def test_reference_has_no_stub_entries(texts):
     assert {"redlock.Mutex", "redlock.Mutex.__enter__", "redlock.AsyncLease.extend"} <= set(texts)
     stub = re.compile(r"The same|Async version of|\S+ for asyncio\.$")
     assert {name for name, text in texts.items() if not text or stub.match(text)} == set()
 
 
-def test_the_reference_defines_each_type_that_it_shows(reference):
+def test_reference_defines_all_signature_types(reference):
     signatures = re.findall(r'<div class="doc-signature.*?</div>', reference, re.DOTALL)
     shown = {name for html in signatures for name in re.findall(r'class="n">(_?[A-Z]\w*)<', html)}
     defined = re.findall(r'<h\d id="redlock[\w.]*\.(\w+)"', reference) + re.findall(
@@ -201,7 +201,7 @@ def test_the_reference_defines_each_type_that_it_shows(reference):
     assert shown - set(defined) - standard == set()
 
 
-def test_the_figures_match_the_output_of_their_script(tmp_path):
+def test_figures_are_up_to_date(tmp_path):
     subprocess.run([sys.executable, ROOT / "docs" / "scripts" / "figures.py", tmp_path], check=True)
     made = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert made

@@ -44,7 +44,7 @@ def test_imports_have_no_cycle():
 
 
 @pytest.mark.parametrize("name", [each for each in MODULES if each != "redlock" and "cli" not in each])
-def test_no_function_imports_a_module(name):
+def test_no_function_level_imports(name):
     """A child that is forked while another thread imports a module would wait for that import forever."""
     nodes = ast.walk(ast.parse(MODULES[name].read_text()))
     functions = [node for node in nodes if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))]
@@ -84,7 +84,7 @@ def test_rust_modules_use_only_lower_layers():
 @pytest.mark.parametrize(
     "folder", ["python", "host", "host/driver", "engine", "engine/waiting", "master", "wire", "net/tls", "runtime"]
 )
-def test_rust_files_of_a_folder_have_no_cycle(folder):
+def test_rust_sibling_modules_have_no_cycle(folder):
     files = {path.stem: rust_code(path) for path in (REPOSITORY / "src" / folder).glob("*.rs")}
     for module in (REPOSITORY / "src" / folder).glob("*/mod.rs"):  # a subfolder counts as one file
         name, code = module.parent.name, "".join(map(rust_code, module.parent.glob("*.rs")))

@@ -12,7 +12,7 @@ import pytest
 import redlock
 
 WHEELS = sorted((Path(__file__).parents[2] / "target" / "wheels").glob("*.whl"))
-MOST = 3_000_000  # bytes
+MAX_SIZE = 3_000_000  # bytes
 
 pytestmark = [
     pytest.mark.check,
@@ -21,11 +21,11 @@ pytestmark = [
 ]
 
 
-def test_a_wheel_is_small(wheel):
-    assert wheel.stat().st_size <= MOST
+def test_wheel_size(wheel):
+    assert wheel.stat().st_size <= MAX_SIZE
 
 
-def test_a_wheel_has_all_that_is_needed_and_nothing_else(wheel):
+def test_wheel_contents(wheel):
     names = set(ZipFile(wheel).namelist())
     assert {"redlock/__init__.py", "redlock/py.typed", "redlock/_redlock.pyi"} <= names
     assert len([name for name in names if re.fullmatch(r"redlock/_redlock\.(abi3|cpython-\w+-[\w-]+)\.so", name)]) == 1
@@ -34,11 +34,11 @@ def test_a_wheel_has_all_that_is_needed_and_nothing_else(wheel):
     assert not [name for name in names if "__pycache__" in name]
 
 
-def test_a_wheel_has_the_right_metadata(wheel):
+def test_wheel_metadata(wheel):
     with ZipFile(wheel) as opened:
         (name,) = (name for name in opened.namelist() if name.endswith(".dist-info/METADATA"))
-        told = Parser().parsestr(opened.read(name).decode())
-    assert (told["Name"], told["Version"]) == ("redlock-rs", redlock.__version__)
-    assert told["Requires-Python"] == ">=3.10"
-    assert "redis>=5.0" in told.get_all("Requires-Dist")
-    assert told["License-Expression"] == "MIT"
+        metadata = Parser().parsestr(opened.read(name).decode())
+    assert (metadata["Name"], metadata["Version"]) == ("redlock-rs", redlock.__version__)
+    assert metadata["Requires-Python"] == ">=3.10"
+    assert "redis>=5.0" in metadata.get_all("Requires-Dist")
+    assert metadata["License-Expression"] == "MIT"

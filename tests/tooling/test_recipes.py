@@ -40,7 +40,7 @@ import os, time, redis
 record = redis.Redis.from_url(os.environ["REDIS_URL"])
 
 def work(*_):
-    record.rpush("at once", record.incr("running"))
+    record.rpush("concurrency", record.incr("running"))
     record.rpush("begun", os.getpid())
     while not record.exists("enough"):
         time.sleep(0.01)
@@ -71,7 +71,7 @@ def module(path, *parts):
 
 def runs_and_overlaps(server):
     """Return how many times the workload started, and how many of those runs overlapped an earlier one."""
-    counts = [int(count) for count in server.admin.lrange("at once", 0, -1)]
+    counts = [int(count) for count in server.admin.lrange("concurrency", 0, -1)]
     return len(counts), sum(count > 1 for count in counts)
 
 
@@ -100,7 +100,7 @@ def serving(directory, *words):
             yield browser
 
 
-def told(server, event):
+def wait_for_event(server, event):
     """Wait until a process reports `event`, and return its process ID."""
     found = server.client(socket_timeout=None).blpop(event, timeout=LONG)
     assert found, f"no process reported {event!r}"
@@ -124,7 +124,7 @@ task_success.connect(lambda **_: record.rpush("succeeded", os.getpid()), weak=Fa
 
 
 @pytest.mark.parametrize("pool, is_killed", [("prefork", False), ("prefork", True), ("gevent", False)])
-def test_celery_charges_an_order_once_although_its_task_is_sent_four_times(server, tmp_path, pool, is_killed):
+def test_celery_deduplicates_task(server, tmp_path, pool, is_killed):
     module(tmp_path / "shop.py", example("celery.md", "def charge_order"), ORDERS)
     worker = ("celery", "--app=shop", "worker", "--concurrency=2", "--loglevel=warning", f"--pool={pool}")
     with (
@@ -134,26 +134,26 @@ def test_celery_charges_an_order_once_although_its_task_is_sent_four_times(serve
     ):
         for _ in range(4):
             app.send_task("shop.charge_order", (7,))
-        first = told(server, "begun")
-        told(server, "retried")
+        first = wait_for_event(server, "begun")
+        wait_for_event(server, "retried")
         if is_killed:
             kill(server, first, "order:7")
         server.admin.set("enough", 1)
         for _ in range(4):
-            told(server, "succeeded")
+            wait_for_event(server, "succeeded")
     assert runs_and_overlaps(server) == (1 + is_killed, 0)
     assert server.admin.llen("done") == 1
 
 
 @pytest.mark.parametrize("endpoint", ["send", "print"])
-def test_fastapi_lets_one_request_work_even_for_longer_than_the_ttl(server, tmp_path, endpoint):
+def test_fastapi_request_holds_lock_past_ttl(server, tmp_path, endpoint):
     work = "import asyncio\nprint_invoice = work\nasync def send(order): await asyncio.to_thread(work)"
     code = example("fastapi.md", "def send_order") + example("fastapi.md", "def print_order")
     module(tmp_path / "api.py", code.replace("timeout=0", "timeout=0, ttl=3"), work)
     uvicorn, path = ("uvicorn", "--fd={}", "api:app"), f"/orders/7/{endpoint}"
     with ThreadPoolExecutor() as threads, serving(tmp_path, *uvicorn) as one, serving(tmp_path, *uvicorn) as other:
         slow = threads.submit(one.post, path)
-        told(server, "begun")
+        wait_for_event(server, "begun")
         end = time.monotonic() + 4
         while time.monotonic() < end:
             assert [browser.post(path).status_code for browser in (one, other)] == [409, 409]
@@ -190,7 +190,7 @@ async def read_state():
 """
 
 
-def test_fastapi_keeps_serving_through_an_outage_longer_than_the_ttl_of_its_lifespan_lock(server, tmp_path):
+def test_fastapi_lifespan_lock_survives_long_outage(server, tmp_path):
     ttl = 3
     module(tmp_path / "api.py", example("fastapi.md", "def lifespan").replace("ttl=10", f"ttl={ttl}"), MAILER)
     with serving(tmp_path, "uvicorn", "--fd={}", "api:app") as browser:
@@ -219,7 +219,7 @@ def test_fastapi_keeps_serving_through_an_outage_longer_than_the_ttl_of_its_life
         wait_until(lambda: server.get("mailer") is None, LONG)
 
 
-def test_cron_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
+def test_cron_job_runs_on_one_host(server, tmp_path):
     (tmp_path / "redlock").symlink_to(Path(sys.executable).with_name("redlock"))
     (tmp_path / "make-report").write_text("#!/bin/sh\necho done\n")
     (tmp_path / "make-report").chmod(0o755)
@@ -233,7 +233,7 @@ def test_cron_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
     assert [(host.returncode, host.stdout + host.stderr) for host in hosts] == [(0, "done\n"), (75, ""), (75, "")]
 
 
-def test_django_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
+def test_django_command_runs_on_one_host(server, tmp_path):
     server.admin.set("enough", 1)
     module(tmp_path / "settings.py", "INSTALLED_APPS = ['books']")
     command = example("scheduling.md", "class Command")
@@ -261,7 +261,7 @@ assert ran.wait(60)
 """
 
 
-def test_apscheduler_runs_a_short_job_on_one_of_three_hosts(server, tmp_path):
+def test_apscheduler_job_runs_on_one_host(server, tmp_path):
     server.admin.set("enough", 1)
     module(tmp_path / "jobs.py", "make_report = work", example("scheduling.md", "BackgroundScheduler"))
     module(tmp_path / "host.py", HOST)
@@ -284,7 +284,7 @@ task_success.connect(lambda sender, **_: record.rpush(sender.name, os.getpid()),
 """
 
 
-def test_celery_runs_a_job_from_three_schedulers_once_and_retries_it_after_a_failure(server, tmp_path):
+def test_celery_beat_job_is_deduplicated_and_retried(server, tmp_path):
     server.admin.set("enough", 1)
     module(tmp_path / "reports.py", example("scheduling.md", "beat_schedule"), FLAKY_REPORT)
     worker = ("celery", "--app=reports", "worker", "--concurrency=2", "--loglevel=warning")
@@ -292,26 +292,26 @@ def test_celery_runs_a_job_from_three_schedulers_once_and_retries_it_after_a_fai
         for _ in range(3):
             app.send_task("start_report")
         for _ in range(3):
-            told(server, "start_report")
-        told(server, "reports.build_report")
+            wait_for_event(server, "start_report")
+        wait_for_event(server, "reports.build_report")
     assert server.get("attempts") == b"2"
     assert runs_and_overlaps(server) == (1, 0)
 
 
-def test_forked_workers_take_turns_around_a_django_transaction(server, tmp_path):
+def test_forked_workers_serialize_django_transactions(server, tmp_path):
     settings = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}}"
     settings += "\nDATABASES['default']['ATOMIC_REQUESTS'] = True"
     module(tmp_path / "settings.py", settings, "ALLOWED_HOSTS, ROOT_URLCONF = ['*'], 'shop'")
     module(tmp_path / "shop.py", SHOP.format(example("timeouts.md", "transaction.atomic")))
     words = ("gunicorn", "--workers=2", "--preload", "--no-control-socket", "--bind=fd://{}", "shop:application")
     with ThreadPoolExecutor() as threads, serving(tmp_path, *words) as browser:
-        answers = [threads.submit(browser.get, "/ship")]
-        first = told(server, "begun")
-        answers.append(threads.submit(browser.get, "/ship"))
+        responses = [threads.submit(browser.get, "/ship")]
+        first = wait_for_event(server, "begun")
+        responses.append(threads.submit(browser.get, "/ship"))
         wait_until(lambda: manager([server]).status("order:7").waiting, LONG)
         server.admin.set("enough", 1)
-        assert [answer.result().status_code for answer in answers] == [200, 200]
-    assert told(server, "begun") != first
+        assert [response.result().status_code for response in responses] == [200, 200]
+    assert wait_for_event(server, "begun") != first
     assert runs_and_overlaps(server) == (2, 0)
 
 
@@ -333,18 +333,18 @@ application = get_wsgi_application()
 """
 
 
-def test_one_of_three_processes_leads_and_another_takes_over_when_it_is_killed(server, tmp_path):
+def test_killed_leader_is_replaced(server, tmp_path):
     module(tmp_path / "leader.py", example("leader.md", "do_one_step").replace("time.sleep(1)", "work()"))
     with running(tmp_path, "leader"), running(tmp_path, "leader"), running(tmp_path, "leader"):
-        first = told(server, "begun")
+        first = wait_for_event(server, "begun")
         wait_until(lambda: manager([server]).status("leader").waiting == 2, LONG)
         kill(server, first, "leader")
-        assert told(server, "begun") != first
+        assert wait_for_event(server, "begun") != first
         wait_until(lambda: manager([server]).status("leader").waiting == 1, LONG)
         assert runs_and_overlaps(server) == (2, 0)
 
 
-def test_a_leader_that_is_terminated_releases_its_lock(server):
+def test_leader_releases_lock_on_sigterm(server):
     with running(DOCS.parent / "examples", "leader", stdout=subprocess.PIPE) as leader:
         assert b"is the leader" in leader.stdout.readline()
         leader.terminate()
@@ -361,7 +361,7 @@ application = make_wsgi_app(registry)
 """
 
 
-def test_prometheus_gets_the_locks_of_all_workers(server, tmp_path, monkeypatch):
+def test_prometheus_aggregates_all_workers(server, tmp_path, monkeypatch):
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
     module(tmp_path / "shop.py", example("monitoring.md", "prometheus_client"), METRICS)
     words = ("gunicorn", "--workers=3", "--no-control-socket", "--bind=fd://{}", "shop:application")
@@ -369,7 +369,7 @@ def test_prometheus_gets_the_locks_of_all_workers(server, tmp_path, monkeypatch)
         wait_until(lambda: 'redlock_calls_total{outcome="acquired"} 3.0' in browser.get("/").text, LONG)
 
 
-def test_the_unit_tests_of_the_guide_pass_without_a_server(tmp_path, monkeypatch):
+def test_testing_guide_passes_without_server(tmp_path, monkeypatch):
     monkeypatch.setenv("REDIS_URL", "memory://")
     code = [block.code for block in SHOWN if block.page == "testing.md" and "fakeredis" not in block.code]
     (tmp_path / "test_orders.py").write_text("\n".join(code))
@@ -377,7 +377,7 @@ def test_the_unit_tests_of_the_guide_pass_without_a_server(tmp_path, monkeypatch
         assert "4 passed" in process.communicate(timeout=LONG)[0]
 
 
-def test_the_key_of_django_redis_in_the_migration_guide_excludes_its_lock(server, tmp_path):
+def test_documented_key_interoperates_with_django_redis(server, tmp_path):
     (key,) = re.findall(r"django-redis `cache.lock` \| `(\S+)`", (DOCS / "from-redis-py.md").read_text())
     caches = {"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": server.url}}
     code = "from django.core.cache import cache\nraise SystemExit(cache.lock('invoices').acquire(blocking=False))"

@@ -31,7 +31,7 @@ def client_of(place, **options) -> redis.Redis:
 
 
 @pytest.mark.every_kind
-def test_each_kind_of_server_starts_with_the_expected_version(masters, kind):
+def test_server_has_expected_version(masters, kind):
     (server,) = masters(1)
     field = "valkey_version" if kind is ServerKind.VALKEY91 else "redis_version"
     assert tuple(map(int, server.info(field).split("."))) >= VERSIONS[kind]
@@ -45,7 +45,7 @@ def test_masters_are_separate_servers(masters):
 
 
 @pytest.mark.every_kind
-def test_server_from_the_pool_is_reset_for_the_next_test(masters):
+def test_pool_resets_server(masters):
     (server,) = masters(1)
     server.admin.set("k", "v")
     server.admin.config_set("maxmemory", "1mb")
@@ -60,16 +60,16 @@ def test_server_from_the_pool_is_reset_for_the_next_test(masters):
     assert client_of(again).set("k", "v")
 
 
-@pytest.mark.parametrize("harm", ["kill", "freeze"])
-def test_killed_or_frozen_server_works_again_in_the_next_test(masters, harm):
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_pool_revives_killed_or_frozen_server(masters, fault):
     (server,) = masters(1)
-    getattr(server, harm)()
+    getattr(server, fault)()
     (again,) = masters(1)
     assert again is server
     assert client_of(again).ping()
 
 
-def test_frozen_server_does_not_answer_until_it_is_thawed(masters):
+def test_frozen_server_is_unresponsive_until_thawed(masters):
     (server,) = masters(1)
     client = client_of(server)
     server.freeze()
@@ -79,7 +79,7 @@ def test_frozen_server_does_not_answer_until_it_is_thawed(masters):
     assert client_of(server).ping()
 
 
-def test_killed_server_refuses_connections_and_restarts_empty_on_its_port(masters):
+def test_killed_server_restarts_empty_on_same_port(masters):
     (server,) = masters(1)
     server.admin.set("k", "v")
     port = server.port
@@ -147,7 +147,7 @@ def test_proxy_delays_requests_and_replies(proxied, attribute):
     assert time.monotonic() - start > 0.05  # the sum of the seeded jitter is larger, too
 
 
-def test_proxy_can_lose_data_in_both_directions(proxied):
+def test_proxy_can_drop_all_traffic(proxied):
     server, proxy, client = proxied
     proxy.mode = Mode.SWALLOW
     with pytest.raises(redis.TimeoutError):
@@ -155,7 +155,7 @@ def test_proxy_can_lose_data_in_both_directions(proxied):
     assert server.keys() == set()
 
 
-def test_proxy_can_lose_only_the_replies_of_executed_commands(proxied):
+def test_proxy_can_drop_only_replies(proxied):
     server, proxy, client = proxied
     proxy.mode = Mode.SWALLOW_REPLIES
     with pytest.raises(redis.TimeoutError):
@@ -172,7 +172,7 @@ def test_proxy_can_deliver_single_bytes(proxied):
     assert time.monotonic() - start > 0.1
 
 
-def test_proxy_can_close_the_server_side_without_telling_the_client(proxied):
+def test_proxy_can_leave_connection_half_open(proxied):
     server, proxy, client = proxied
     proxy.mode = Mode.HALF_OPEN
     with pytest.raises(redis.TimeoutError):
@@ -206,7 +206,7 @@ def test_proxy_refuses_and_accepts_again(proxied):
     assert client_of(proxy).ping()
 
 
-def test_proxy_of_a_dead_server_cuts_the_connection(proxied):
+def test_proxy_disconnects_if_server_is_dead(proxied):
     server, proxy, _ = proxied
     server.kill()
     with pytest.raises(redis.ConnectionError):
@@ -222,7 +222,7 @@ def test_syn_black_hole_neither_accepts_nor_refuses():
 # -- scripts -----------------------------------------------------------------------------------------------------------
 
 
-def test_scripted_server_answers_like_redis_by_default(scripted):
+def test_scripted_server_mimics_redis_by_default(scripted):
     server = scripted()
     client = client_of(server)
     assert client.set("k", "v", nx=True, px=10_000)
@@ -236,9 +236,9 @@ def test_scripted_server_answers_like_redis_by_default(scripted):
 
 
 @pytest.mark.timing
-def test_scripted_server_sends_the_replies_of_its_script(scripted):
-    answers = iter([b"-LOADING wait\r\n", NIL, Act.SILENCE, Late(0.5, b"+OK\r\n")])
-    server = scripted(lambda command: next(answers) if command.name == "SET" else None)
+def test_scripted_server_follows_script(scripted):
+    replies = iter([b"-LOADING wait\r\n", NIL, Act.SILENCE, Late(0.5, b"+OK\r\n")])
+    server = scripted(lambda command: next(replies) if command.name == "SET" else None)
     with pytest.raises(redis.exceptions.BusyLoadingError):
         client_of(server).set("k", "v")
     assert client_of(server).set("k", "v") is None
@@ -277,7 +277,7 @@ def test_tls_front_serves_its_certificate(front, authority, other_authority):
         client_of(tls, ssl=True, ssl_ca_certs=str(other_authority.ca)).ping()
 
 
-def test_tls_front_asks_for_the_clients_certificate(front, authority):
+def test_tls_front_requires_client_certificate(front, authority):
     tls = front(authority.server, authority.ca)
     trust = {"ssl": True, "ssl_ca_certs": str(authority.ca)}
     own = {"ssl_certfile": str(authority.client), "ssl_keyfile": str(authority.client_key)}
@@ -289,7 +289,7 @@ def test_tls_front_asks_for_the_clients_certificate(front, authority):
 # -- ports -------------------------------------------------------------------------------------------------------------
 
 
-def test_free_port_skips_a_port_whose_server_is_down(monkeypatch):
+def test_free_port_skips_reserved_port(monkeypatch):
     # Other test sessions take ports, too. So the next port may not be free either.
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
@@ -298,7 +298,7 @@ def test_free_port_skips_a_port_whose_server_is_down(monkeypatch):
         assert free_port() != port
 
 
-def test_free_port_skips_ports_with_a_busy_cluster_bus_port():
+def test_free_port_skips_busy_cluster_bus_port():
     port = free_port()
     assert port + BUS < 32_768  # where the kernel's ephemeral ports begin
     with socket.socket() as taken:
