@@ -48,7 +48,7 @@ def each(**cases):
     return add
 
 
-def shown(value):
+def to_json(value):
     """A value as JSON. A random or measured value is replaced by a description of its kind."""
     if isinstance(value, Lock):
         kind = type(value)
@@ -56,11 +56,11 @@ def shown(value):
         return {
             "lock": about,
             "valid": 0 < value.validity <= TTL,
-            "resource": shown(value.resource),
-            "key": shown(value.key),
+            "resource": to_json(value.resource),
+            "key": to_json(value.key),
         }
     if isinstance(value, (list, tuple)):
-        return [type(value).__name__, *map(shown, value)]
+        return [type(value).__name__, *map(to_json, value)]
     if isinstance(value, bytes) and re.fullmatch(rb"[A-Za-z0-9]{22}", value):
         return "22 letters and digits"
     if value is None or isinstance(value, (bool, int, str)):
@@ -71,10 +71,10 @@ def shown(value):
 def outcome(function):
     """What a call returns or raises, with the text of an error if the text is part of the contract."""
     try:
-        return {"returns": shown(function())}
+        return {"returns": to_json(function())}
     except (AttributeError, ValueError, CannotObtainLock, MultipleRedlockException) as error:
         # The text after a colon is left out because it differs (the reason why text cannot be encoded).
-        return {"raises": type(error).__name__, "says": str(error).split(": ")[0]}
+        return {"raises": type(error).__name__, "message": str(error).split(": ")[0]}
     except Exception as error:  # noqa: BLE001 - all errors are compared
         return {"raises": type(error).__name__}
 
@@ -128,10 +128,10 @@ def lock_expires():
 )  # fmt: skip
 def resource(value):
     dlm = manager(1)
-    taken = dlm.lock(value, TTL)
+    acquired = dlm.lock(value, TTL)
     keys = sorted(repr(key) for key in redis.StrictRedis.from_url(URLS[0]).keys("*"))
-    dlm.unlock(taken)
-    kept = taken.resource is value
+    dlm.unlock(acquired)
+    kept = acquired.resource is value
     return [
         kept,
         [key for key in keys if "resource" not in key],
@@ -159,8 +159,8 @@ def unlock(value):
 @call
 def unlock_twice():
     dlm, resource = manager(), name()
-    taken = dlm.lock(resource, TTL)
-    return [dlm.unlock(taken), dlm.unlock(taken), values(resource)]
+    acquired = dlm.lock(resource, TTL)
+    return [dlm.unlock(acquired), dlm.unlock(acquired), values(resource)]
 
 
 @call
@@ -171,21 +171,21 @@ def unlock_by_keyword():
 @call
 def unlock_with_the_wrong_key():
     dlm, resource = manager(1), name()
-    taken = dlm.lock(resource, TTL)
+    acquired = dlm.lock(resource, TTL)
     dlm.unlock(Lock(0, resource, b"wrong"))
-    return values(resource)[0] == taken.key
+    return values(resource)[0] == acquired.key
 
 
 @call
-def unlock_by_another_manager_with_a_key_of_text():
+def unlock_from_another_manager_with_str_key():
     resource = name()
-    taken = manager().lock(resource, TTL)
-    manager().unlock(Lock(validity=0, resource=resource, key=taken.key.decode()))
+    acquired = manager().lock(resource, TTL)
+    manager().unlock(Lock(validity=0, resource=resource, key=acquired.key.decode()))
     return values(resource)
 
 
 @call
-def a_foreign_value_is_not_unlocked():
+def unlock_wrong_type():
     resource = name()
     redis.StrictRedis.from_url(URLS[0]).lpush(resource, "x")
     dlm = manager(1)
@@ -205,10 +205,10 @@ class Refusing:
     """A server that refuses every lock."""
 
     def __init__(self):
-        self.asked = 0
+        self.attempts = 0
 
     def set(self, *_args, **_options):
-        self.asked += 1
+        self.attempts += 1
 
     def eval(self, *_args):
         return 0
@@ -221,7 +221,7 @@ class Refusing:
 def retry_count(value):
     server = Refusing()
     dlm = Redlock([server], value, 0.001)
-    return [dlm.retry_count, dlm.lock("r", TTL), server.asked]
+    return [dlm.retry_count, dlm.lock("r", TTL), server.attempts]
 
 
 @each(default=None, zero=0, one=1, real=0.5)
@@ -295,9 +295,9 @@ def hooks_overridden():
             return b"own key"
 
     dlm, resource = Own(URLS[:3], 1), "hooked"
-    taken = dlm.lock(resource, TTL)
-    dlm.unlock(taken)
-    return [taken, seen]
+    acquired = dlm.lock(resource, TTL)
+    dlm.unlock(acquired)
+    return [acquired, seen]
 
 
 @call

@@ -52,7 +52,7 @@ def outcomes(python, servers):
     return json.loads(done.stdout)
 
 
-def test_calls_have_the_same_outcomes_as_in_redlock_py(redlock_py, masters):
+def test_outcomes_match_redlock_py(redlock_py, masters):
     servers = masters(3)
     theirs, ours = outcomes(redlock_py, servers), outcomes(sys.executable, servers)
     assert len(ours) > 80
@@ -74,7 +74,7 @@ else:
 
 @pytest.fixture
 def theirs(redlock_py):
-    """Runs redlock-py: ``lock`` returns the lock that it got, any other text is the key to unlock with."""
+    """Runs redlock-py: ``lock`` returns the lock that it got, any other string is the lock value to release."""
 
     def run(what, servers):
         command = [redlock_py, "-c", THEIR_PROGRAM, what, *(server.url for server in servers)]
@@ -84,7 +84,7 @@ def theirs(redlock_py):
     return run
 
 
-def test_lock_of_one_library_blocks_the_other(masters, theirs):
+def test_libraries_honor_each_others_locks(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
     mine = ours.lock("r", TTL)
@@ -97,7 +97,7 @@ def test_lock_of_one_library_blocks_the_other(masters, theirs):
     assert held(servers) == [key.encode()] * 3
 
 
-def test_each_library_can_unlock_a_lock_of_the_other(masters, theirs):
+def test_libraries_release_each_others_locks(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
     mine = ours.lock("r", TTL)
@@ -108,7 +108,7 @@ def test_each_library_can_unlock_a_lock_of_the_other(masters, theirs):
     nothing_left(servers)
 
 
-def test_redlock_py_does_not_unlock_our_lock_with_a_wrong_key(masters, theirs):
+def test_redlock_py_cannot_unlock_with_wrong_value(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
     mine = ours.lock("r", TTL)
@@ -116,7 +116,7 @@ def test_redlock_py_does_not_unlock_our_lock_with_a_wrong_key(masters, theirs):
     assert held(servers).count(mine.key) >= 2
 
 
-# -- timing, and the end of a process: each program runs on redlock-py, on `Redlock` and on `AsyncRedlock` ------------
+# -- timing and process exit: each program runs on redlock-py, on `Redlock` and on `AsyncRedlock` ----------------------
 
 PRELUDE = """
 import asyncio, os, sys, time, redis
@@ -131,7 +131,7 @@ asyncio.run(main())
 
 @pytest.fixture(params=["redlock-py", "Redlock", "AsyncRedlock"])
 def run(request):
-    """Runs a program, which asserts its own outcomes, to its end. Only `AsyncRedlock` keeps its ``await``."""
+    """Runs a program, which asserts its own outcomes, to completion. Only `AsyncRedlock` keeps its ``await``."""
     python = request.getfixturevalue("redlock_py") if request.param == "redlock-py" else sys.executable
     is_async = request.param == "AsyncRedlock"
 
@@ -145,19 +145,19 @@ def run(request):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_tries_outlast_a_holder(run, masters):
+def test_retries_outlast_holder(run, masters):
     run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
+def test_loop_around_lock_does_not_spin(run, masters):
     run(
         masters(1),
         "admin.set('r', 'another', px=1200)",
-        "refusals = 0",
-        "while not await Redlock(urls, 1).lock('r', HOUR): refusals += 1",
-        "assert refusals <= 7, refusals",
+        "failures = 0",
+        "while not await Redlock(urls, 1).lock('r', HOUR): failures += 1",
+        "assert failures <= 7, failures",
     )
 
 
@@ -171,7 +171,7 @@ def test_a_loop_around_lock_needs_no_pause_of_its_own(run, masters):
     ],
 )
 @pytest.mark.slow
-def test_lock_waits_for_stalled_servers_with_and_without_a_connection(run, masters, count, dlm, stall):
+def test_lock_waits_for_stalled_servers(run, masters, count, dlm, stall):
     run(
         masters(count),
         f"dlm = {dlm}",
@@ -198,8 +198,8 @@ def test_unlock_waits_for_the_only_server(run, masters):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("delay, end", [(0.01, "os._exit(0)"), (0.1, "return")])
-def test_a_short_script_leaves_its_lock_on_a_distant_master(run, servers, through, delay, end):
-    distant = through(servers[2])
-    distant.delay = delay
-    run([*servers[:2], distant], "assert await Redlock(urls).lock('r', HOUR)", end)
+def test_short_script_locks_high_latency_master(run, servers, through, delay, end):
+    proxy = through(servers[2])
+    proxy.delay = delay
+    run([*servers[:2], proxy], "assert await Redlock(urls).lock('r', HOUR)", end)
     wait_until(lambda: all(held(servers)), what="the lock on all masters")

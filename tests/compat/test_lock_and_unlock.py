@@ -33,12 +33,12 @@ from support.servers import wait_until
 LETTERS = set((string.ascii_letters + string.digits).encode())
 
 
-@pytest.fixture(params=["engine", "objects"])
+@pytest.fixture(params=["native", "custom clients"])
 def manage(request):
-    """Makes managers that use the engine, or client objects: most tests apply to both."""
+    """Creates managers with native connections or with custom clients: most tests apply to both."""
 
     def make(servers, retry_count=3, retry_delay=0.02):
-        if request.param == "engine":
+        if request.param == "native":
             dlm = manager(servers, retry_count, retry_delay)
             assert is_native(dlm)
             return dlm
@@ -65,20 +65,20 @@ def test_lock_returns_a_lock_or_false(masters, manage):
     assert dlm.lock(resource="r", ttl=TTL)
 
 
-def test_lock_returns_false_and_logs_a_warning_during_an_outage(masters, manage, caplog):
+def test_outage_returns_false_and_warns(masters, manage, caplog):
     servers = masters(3)
     dlm = manage(servers)
     for server in servers[:2]:
         server.kill()
     with caplog.at_level(logging.WARNING, "redlock"):
         assert dlm.lock("r", TTL) is False
-    said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    messages = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     for server in servers[:2]:
-        assert any(str(server.port) in text and "it cannot grant locks" in text for text in said)
+        assert any(str(server.port) in text and "it cannot grant locks" in text for text in messages)
     assert held(servers[2:]) == [None]
 
 
-def test_start_and_end_of_an_outage_are_logged_once(masters, manage, caplog):
+def test_outage_and_recovery_are_logged_once(masters, manage, caplog):
     (server,) = masters(1)
     dlm = manage([server])
     with caplog.at_level(logging.INFO, "redlock"):
@@ -88,12 +88,12 @@ def test_start_and_end_of_an_outage_are_logged_once(masters, manage, caplog):
         server.restart()
         wait_until(lambda: dlm.lock("r", TTL))
         dlm.lock("r", TTL)
-    said = [record.getMessage() for record in caplog.records]
-    assert len([text for text in said if "it cannot grant locks" in text]) == 1
-    assert len([text for text in said if "recovered" in text]) == 1
+    messages = [record.getMessage() for record in caplog.records]
+    assert len([text for text in messages if "it cannot grant locks" in text]) == 1
+    assert len([text for text in messages if "recovered" in text]) == 1
 
 
-def test_redis_key_is_the_resource_and_its_value_is_the_lock_key(masters, manage):
+def test_stored_key_value_and_ttl(masters, manage):
     servers = masters(3)
     dlm = manage(servers)
     dlm.unlock(Lock(0, "r", b"unknown"))  # connects to all; a lock may skip masters that are not connected
@@ -103,7 +103,7 @@ def test_redis_key_is_the_resource_and_its_value_is_the_lock_key(masters, manage
     assert all(0 < server.admin.pttl("r") <= TTL for server in servers)
 
 
-def test_lock_has_the_expected_validity_resource_and_key(masters, manage):
+def test_lock_fields(masters, manage):
     resource = Name("resource")
     lock = manage(masters(1)).lock(resource, TTL)
     assert type(lock.validity) is int
@@ -152,7 +152,7 @@ def test_resource_is_encoded_as_in_redis_py(masters, manage, resource):
 
 
 @pytest.mark.parametrize("ttl", [100.0, 0.5, float("nan"), Fraction(100)])
-def test_ttl_that_is_not_an_integer_raises_value_error(scripted, ttl):
+def test_non_integer_ttl_raises_value_error(scripted, ttl):
     server = scripted()
     with pytest.raises(ValueError, match=f"^ttl {re.escape(str(ttl))} is not an integer$"):
         Redlock([server.url]).lock("r", ttl)
@@ -160,7 +160,7 @@ def test_ttl_that_is_not_an_integer_raises_value_error(scripted, ttl):
 
 
 @pytest.mark.parametrize("ttl", [None, "100", Decimal(100), [100], b"1"])
-def test_ttl_of_an_unsupported_type_raises_type_error(scripted, ttl):
+def test_wrong_ttl_type_raises_type_error(scripted, ttl):
     server = scripted()
     with pytest.raises(TypeError, match="ttl must be an int"):
         Redlock([server.url]).lock("r", ttl)
@@ -168,7 +168,7 @@ def test_ttl_of_an_unsupported_type_raises_type_error(scripted, ttl):
 
 
 @pytest.mark.parametrize("ttl", [10**20, 2**63, 2**62 + 1])
-def test_too_large_ttl_raises_value_error_unlike_in_redlock_py(scripted, ttl):
+def test_huge_ttl_raises_unlike_redlock_py(scripted, ttl):
     server = scripted()
     with pytest.raises(ValueError, match=f"ttl must be at most {2**62} ms, not {ttl}"):
         Redlock([server.url]).lock("r", ttl)
@@ -184,14 +184,14 @@ def test_longest_ttl_is_accepted(masters):
 
 
 @pytest.mark.parametrize("ttl", [0, -1, -(10**20), True, False, 1, 2])
-def test_lock_returns_false_if_the_ttl_leaves_no_validity(scripted, ttl):
+def test_ttl_without_validity_returns_false(scripted, ttl):
     server = scripted()
     assert Redlock([server.url], 2, 0.01).lock("r", ttl) is False
     assert server.commands == []
 
 
 @pytest.mark.parametrize("resource", [None, True, False, (), ("a", "b"), [], {}, object(), bytearray(b"r")])
-def test_invalid_resource_raises_type_error_at_once_unlike_in_redlock_py(scripted, resource):
+def test_invalid_resource_raises_unlike_redlock_py(scripted, resource):
     server = scripted()
     with pytest.raises(TypeError, match="resource must be str, bytes, memoryview, int or float, not"):
         Redlock([server.url]).lock(resource, TTL)
@@ -210,7 +210,7 @@ def test_lone_surrogate_raises_value_error(scripted):
     assert server.commands == []
 
 
-def test_resource_of_1_mib_is_accepted_and_of_65_mib_is_rejected(masters):
+def test_resource_size_limit(masters):
     (server,) = masters(1)
     dlm = Redlock([server.url])
     lock = dlm.lock("r" * 2**20, TTL)
@@ -248,7 +248,7 @@ def test_lock_can_be_pickled(protocol):
     assert type(copy) is Lock
 
 
-def test_lock_works_as_a_pydantic_field_and_survives_json(masters, manage):
+def test_lock_pydantic_round_trip(masters, manage):
     (server,) = masters(1)
     dlm = manage([server])
 
@@ -264,7 +264,7 @@ def test_lock_works_as_a_pydantic_field_and_survives_json(masters, manage):
     assert server.keys() == set()
 
 
-def test_lock_survives_the_json_module(masters, manage):
+def test_lock_json_round_trip(masters, manage):
     (server,) = masters(1)
     dlm = manage([server])
     lock = dlm.lock("r", TTL)
@@ -276,7 +276,7 @@ def test_lock_survives_the_json_module(masters, manage):
 # -- unlock ------------------------------------------------------------------------------------------------------------
 
 
-def test_unlock_returns_none_even_if_the_lock_is_not_held(masters, manage):
+def test_unlock_always_returns_none(masters, manage):
     servers = masters(3)
     dlm = manage(servers)
     lock = dlm.lock("r", TTL)
@@ -290,7 +290,7 @@ def test_unlock_returns_none_even_if_the_lock_is_not_held(masters, manage):
 
 
 @pytest.mark.parametrize("as_text", [False, True])
-def test_unlock_accepts_any_object_with_a_resource_and_a_key(masters, manage, as_text):
+def test_unlock_accepts_duck_typed_lock(masters, manage, as_text):
     (server,) = masters(1)
     dlm = manage([server])
     lock = dlm.lock("r", TTL)
@@ -307,7 +307,7 @@ def test_unlock_without_a_lock_raises_attribute_error(manage, masters, nothing):
 @pytest.mark.parametrize(
     "lock, name", [(Lock(0, None, b"key"), "resource"), (Lock(0, "r", None), "key"), (Lock(0, "r", key=True), "key")]
 )
-def test_unlock_with_an_invalid_resource_or_key_raises_type_error(manage, masters, lock, name):
+def test_unlock_with_invalid_field_raises_type_error(manage, masters, lock, name):
     with pytest.raises(TypeError, match=f"{name} must be str, bytes"):
         manage(masters(1)).unlock(lock)
 
@@ -321,10 +321,10 @@ def test_unlock_logs_errors_and_does_not_raise(masters, manage, caplog):
         server.kill()
     with caplog.at_level(logging.ERROR, "redlock"):
         assert dlm.unlock(lock) is None
-    said = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    assert len(said) == 3
+    messages = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert len(messages) == 3
     for server in servers:
-        assert any(f"Error unlocking resource r in server 127.0.0.1:{server.port}/0: " in text for text in said)
+        assert any(f"Error unlocking resource r in server 127.0.0.1:{server.port}/0: " in text for text in messages)
 
 
 STRICT = """
@@ -335,7 +335,7 @@ for lock in (Lock(0, b"r", b"key"), Lock(0, memoryview(b"r"), "key")):
 """
 
 
-def test_bytes_resource_can_be_unlocked_if_python_runs_with_bb():
+def test_unlock_does_not_raise_bytes_warning():
     done = subprocess.run(
         [sys.executable, "-bb", "-c", STRICT], capture_output=True, text=True, timeout=PROMPT + 30, check=False
     )
@@ -343,7 +343,7 @@ def test_bytes_resource_can_be_unlocked_if_python_runs_with_bb():
     assert "Error unlocking resource b'r' in server 127.0.0.1:1/0" in done.stderr
 
 
-def test_failing_release_is_logged_once_until_it_works_again(masters, manage, caplog):
+def test_release_failure_is_logged_once_per_outage(masters, manage, caplog):
     servers = masters(3)
     dlm = manage(servers)
     for outage in (1, 2):
@@ -361,7 +361,7 @@ def test_failing_release_is_logged_once_until_it_works_again(masters, manage, ca
         wait_until(lambda: _released_everywhere(dlm), what="a release on all three")
 
 
-def test_release_logs_no_error_for_a_master_that_never_had_the_lock(masters, caplog):
+def test_release_ignores_master_that_never_had_lock(masters, caplog):
     servers = masters(3)
     servers[0].kill()
     dlm = manager(servers)
@@ -378,14 +378,14 @@ def _released_everywhere(dlm):
 
 
 @pytest.mark.parametrize("between, logged", [(1, 2), (0, 2), (redis.TimeoutError(), 1)])
-def test_release_failure_is_logged_again_only_after_an_answer(between, logged, caplog):
+def test_release_failure_is_logged_again_after_reply(between, logged, caplog):
     dlm = Redlock([mock.Mock(**{"eval.side_effect": [redis.TimeoutError(), between, redis.TimeoutError()]})])
     for _ in range(3):
         dlm.unlock(Lock(0, "r", "key"))
     assert caplog.text.count("Error unlocking") == logged
 
 
-def test_unlock_logs_an_error_if_the_redis_value_has_another_type(masters, manage, caplog):
+def test_unlock_logs_wrongtype_error(masters, manage, caplog):
     (server,) = masters(1)
     server.admin.lpush("r", "x")
     assert manage([server]).unlock(Lock(0, "r", b"key")) is None
@@ -397,7 +397,7 @@ def test_unlock_logs_an_error_if_the_redis_value_has_another_type(masters, manag
 # -- MultipleRedlockException ------------------------------------------------------------------------------------------
 
 
-def test_multiple_redlock_exception_joins_the_texts_of_its_errors():
+def test_multiple_redlock_exception_message():
     errors = [redis.ConnectionError("refused"), redis.TimeoutError("late")]
     error = MultipleRedlockException(errors)
     assert error.errors is errors
@@ -406,7 +406,7 @@ def test_multiple_redlock_exception_joins_the_texts_of_its_errors():
     assert str(MultipleRedlockException(errors, "more")) == "refused :: late"
 
 
-def test_multiple_redlock_exception_can_be_pickled_unlike_in_redlock_py():
+def test_multiple_redlock_exception_can_be_pickled():
     copy = pickle.loads(pickle.dumps(MultipleRedlockException([redis.ConnectionError("refused"), ValueError("v")])))
     assert type(copy) is MultipleRedlockException
     assert [type(error) for error in copy.errors] == [redis.ConnectionError, ValueError]
@@ -416,7 +416,7 @@ def test_multiple_redlock_exception_can_be_pickled_unlike_in_redlock_py():
 # -- deliberate differences from redlock-py ----------------------------------------------------------------------------
 
 
-def test_lock_succeeds_despite_errors_of_a_minority_and_leaves_no_keys(masters, manage, caplog):
+def test_lock_tolerates_minority_failure(masters, manage, caplog):
     servers = masters(3)
     servers[0].kill()
     dlm = manage(servers)
@@ -428,7 +428,7 @@ def test_lock_succeeds_despite_errors_of_a_minority_and_leaves_no_keys(masters, 
     nothing_left(servers[1:])
 
 
-def test_lock_does_not_wait_for_a_hanging_master(masters):
+def test_lock_does_not_wait_for_frozen_master(masters):
     servers = masters(3)
     dlm = manager(servers)
     servers[0].freeze()
@@ -440,7 +440,7 @@ def test_lock_does_not_wait_for_a_hanging_master(masters):
     assert time.monotonic() - start < PROMPT
 
 
-def test_lock_returns_false_after_its_tries_if_two_of_three_are_down(masters):
+def test_lock_returns_false_if_majority_is_down(masters):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
@@ -450,22 +450,22 @@ def test_lock_returns_false_after_its_tries_if_two_of_three_are_down(masters):
     nothing_left(servers[2:])
 
 
-def test_wall_clock_step_does_not_lengthen_the_validity(masters, manage, monkeypatch):
+def test_wall_clock_jump_does_not_extend_validity(masters, manage, monkeypatch):
     clock = iter(range(1_700_000_000, 0, -3600))
     monkeypatch.setattr(time, "time", lambda: float(next(clock)))
     lock = manage(masters(3)).lock("r", 1000)
     assert lock.validity <= 1000 - 12
 
 
-def test_pauses_with_clients_use_time_sleep_as_in_redlock_py(monkeypatch):
+def test_custom_client_retry_delay_uses_time_sleep(monkeypatch):
     held_by_another = SimpleNamespace(set=lambda *_, **__: None, eval=lambda *_: 0)
-    pauses = []
-    monkeypatch.setattr(time, "sleep", pauses.append)
+    delays = []
+    monkeypatch.setattr(time, "sleep", delays.append)
     assert Redlock([held_by_another], 20, 10).lock("r", TTL) is False
-    assert pauses == pytest.approx([10] * 20, abs=2)
+    assert delays == pytest.approx([10] * 20, abs=2)
 
 
-def test_a_full_pause_follows_each_try_of_lock(scripted):
+def test_full_retry_delay_follows_each_attempt(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()
     assert Redlock([server.url], 4, 0.2).lock("r", TTL) is False
@@ -474,7 +474,7 @@ def test_a_full_pause_follows_each_try_of_lock(scripted):
     assert [after - before >= 0.2 for before, after in itertools.pairwise(at)] == [True] * 3
 
 
-def test_lock_keys_do_not_depend_on_the_random_seed(masters, manage):
+def test_lock_values_ignore_random_seed(masters, manage):
     dlm = manage(masters(1))
     keys = set()
     for _ in range(3):
@@ -487,7 +487,7 @@ def test_lock_keys_do_not_depend_on_the_random_seed(masters, manage):
     assert len(keys) == 6
 
 
-def test_lock_keys_use_all_characters_equally_often():
+def test_lock_values_are_uniformly_distributed():
     dlm = Redlock(["redis://h"])
     letters = b"".join(dlm.get_unique_id() for _ in range(2000))
     counts = [letters.count(letter) for letter in LETTERS]
@@ -496,7 +496,7 @@ def test_lock_keys_use_all_characters_equally_often():
     assert max(abs(count - mean) for count in counts) < 6 * math.sqrt(mean)
 
 
-def test_release_uses_evalsha_and_eval_if_the_script_is_unknown(masters, kind):
+def test_release_falls_back_from_evalsha_to_eval(masters, kind):
     (server,) = masters(1)
     if kind.label == "valkey91":
         pytest.skip("Valkey releases without a script")
@@ -510,7 +510,7 @@ def test_release_uses_evalsha_and_eval_if_the_script_is_unknown(masters, kind):
     start = calls()
     dlm.unlock(dlm.lock("r", TTL))
     before = calls()
-    assert before == [start[0] + 2, start[1] + 1]  # the login tries both, and the first release sends the script
+    assert before == [start[0] + 2, start[1] + 1]  # connection setup probes both; the first release sends the script
     for _ in range(3):
         dlm.unlock(dlm.lock("r", TTL))
     assert calls() == [before[0], before[1] + 3]

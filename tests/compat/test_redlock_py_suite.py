@@ -43,7 +43,7 @@ def redis_at_localhost(spawn):
     with Path(__file__).open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # another interpreter may run this at the same time
         if listens():
-            message = f"port {PORT}, which redlock-py's own tests need, is taken: stop what listens there"
+            message = f"port {PORT}, which redlock-py's own tests need, is in use: stop the process that uses it"
             # A developer may already run a Redis here. In CI, a test that did not run must not pass.
             pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
         server = spawn("--port", str(PORT), wait=False)
@@ -54,7 +54,7 @@ def redis_at_localhost(spawn):
 
 
 @pytest.mark.usefixtures("redis_at_localhost")
-def test_redlock_pys_own_tests_pass():
+def test_redlock_py_suite_passes():
     command = [sys.executable, "-c", RUN]
     done = subprocess.run(command, cwd=SUITE, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr

@@ -58,7 +58,7 @@ def run(python, program, *words, cwd=None):
 
 
 @pytest.mark.parametrize("installer", ["pip", "uv"])
-def test_redlock_py_over_this_library_is_reported_and_can_be_kept_out(installer, masters, tmp_path):
+def test_redlock_py_conflict_is_reported_and_avoidable(installer, masters, tmp_path):
     """Follows "Packages that require redlock-py" in docs/migrating.md."""
 
     def call(*words, code=0):
@@ -113,7 +113,7 @@ assert locks.dlm.servers[0].get("r") is None
 """
 
 
-def test_flask_redlock_works_with_this_library(python, masters):
+def test_flask_redlock(python, masters):
     assert run(python, FLASK, masters(1)[0].port) == (0, "")
 
 
@@ -157,9 +157,9 @@ assert (found.data, found.content_type) == (b"pixels", "image/png")
 """
 
 
-def test_tilecloud_chain_works_with_this_library(python, masters):
-    code, said = run(python, TILES, masters(1)[0].url)
-    assert code == 0, said
+def test_tilecloud_chain(python, masters):
+    code, output = run(python, TILES, masters(1)[0].url)
+    assert code == 0, output
 
 
 # This old fakeredis needs names that Python 3.10 removed from `collections`.
@@ -174,8 +174,8 @@ for test, _ in result.failures + result.errors:
     print("FAILED " + test.id())
 """
 
-# These tests call `lock` in a loop without a pause. They rely on the pause that redlock-py makes after its last try.
-# This library has no such pause, because it delayed every caller that was refused.
+# These tests call `lock` in a loop without a delay. They rely on redlock-py's delay after its last attempt.
+# This library has no such delay, because it slowed down every failed call.
 PAUSE = {
     f"tests.test_fifo_redlock.FIFORedlockTest.{name}"
     for name in (
@@ -188,21 +188,21 @@ PAUSE = {
 
 def fifo(python, source, *tests):
     """Run the tests; return how many ran and which failed."""
-    _, said = run(python, FIFO_TESTS, *tests, cwd=source)
-    ran = re.search(r"^RAN (\d+)$", said, re.MULTILINE)
-    assert ran, said
+    _, output = run(python, FIFO_TESTS, *tests, cwd=source)
+    ran = re.search(r"^RAN (\d+)$", output, re.MULTILINE)
+    assert ran, output
     # unittest itself also prints `FAILED (failures=3)`.
-    return int(ran[1]), set(re.findall(r"^FAILED (tests\S+)$", said, re.MULTILINE))
+    return int(ran[1]), set(re.findall(r"^FAILED (tests\S+)$", output, re.MULTILINE))
 
 
-def test_redlock_fifo_passes_its_own_tests_with_this_library(python, tmp_path):
+def test_redlock_fifo_suite(python, tmp_path):
     pip(python, "download", "--no-deps", "--no-binary", ":all:", "--dest", str(tmp_path), FIFO)
     with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as archive:
         archive.extractall(tmp_path, filter="data")
     (source,) = (path for path in tmp_path.iterdir() if path.is_dir())
     ran, failed = fifo(python, source, "tests.test_extendable_redlock", "tests.test_fifo_redlock")
     assert ran == 44
-    # The tests sleep and expect to wake up within 30 ms. On a busy machine, they may need several tries.
+    # The tests sleep and expect to wake up within 30 ms. On a busy machine, they may need several attempts.
     for _ in range(4):
         if failed - PAUSE:
             failed = fifo(python, source, *(failed - PAUSE))[1]

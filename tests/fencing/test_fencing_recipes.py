@@ -34,7 +34,7 @@ def check(write, read):
     write("again", EARLIER)  # a holder may write more than once
     write("taken over", LATER)
     with pytest.raises(LookupError, match="later holder"):
-        write("late", EARLIER)
+        write("stale", EARLIER)
     assert read() == "taken over"
     write("still the holder", LATER)
     assert read() == "still the holder"
@@ -73,27 +73,27 @@ def body(connection):
     return connection.execute("SELECT body FROM documents").fetchone()[0]
 
 
-def test_postgres_refuses_a_late_write_of_an_earlier_holder(connect):
+def test_postgres_rejects_stale_write(connect):
     connection = connect()
     check(lambda text, token: RECIPES["write_to_postgres"](connection, "report", text, token), lambda: body(connection))
 
 
-def test_postgres_keeps_the_later_holders_value_on_concurrent_writes(connect):
+def test_postgres_rejects_concurrent_stale_write(connect):
     """The earlier holder's write waits for the later holder's transaction, and then sees the higher token."""
-    later, refused = connect(), threading.Event()
+    later, rejected = connect(), threading.Event()
 
-    def write_late():
+    def write_stale():
         with pytest.raises(LookupError):
-            RECIPES["write_to_postgres"](connect(), "report", "late", EARLIER)
-        refused.set()
+            RECIPES["write_to_postgres"](connect(), "report", "stale", EARLIER)
+        rejected.set()
 
-    thread = threading.Thread(target=write_late)
+    thread = threading.Thread(target=write_stale)
     with later.transaction():
         RECIPES["write_to_postgres"](later, "report", "taken over", LATER)
         thread.start()
-        assert not refused.wait(0.2)
+        assert not rejected.wait(0.2)
     thread.join()
-    assert refused.is_set()
+    assert rejected.is_set()
     assert body(later) == "taken over"
 
 
@@ -116,12 +116,12 @@ def write_to_s3(s3, text, token):
     RECIPES["write_to_s3"](s3, "bucket", "report", text, token)
 
 
-def test_an_object_store_refuses_a_late_write_of_an_earlier_holder(s3):
+def test_s3_rejects_stale_write(s3):
     check(lambda text, token: write_to_s3(s3, text, token), lambda: stored(s3))
 
 
 @pytest.mark.parametrize("before", [None, EARLIER])
-def test_an_object_store_keeps_the_later_holders_value_on_concurrent_writes(s3, monkeypatch, before):
+def test_s3_rejects_concurrent_stale_write(s3, monkeypatch, before):
     """The later holder writes between the earlier holder's read and write."""
     if before:
         write_to_s3(s3, "first", before)
@@ -135,11 +135,11 @@ def test_an_object_store_keeps_the_later_holders_value_on_concurrent_writes(s3, 
 
     monkeypatch.setattr(s3, "put_object", overtaken)
     with pytest.raises(LookupError):
-        write_to_s3(s3, "late", EARLIER)
+        write_to_s3(s3, "stale", EARLIER)
     assert stored(s3) == "taken over"
 
 
-def test_a_write_to_an_object_store_succeeds_if_the_object_was_deleted(s3, monkeypatch):
+def test_s3_write_survives_concurrent_delete(s3, monkeypatch):
     write_to_s3(s3, "first", EARLIER)
     put, calls = s3.put_object, []
 
@@ -158,7 +158,7 @@ def test_a_write_to_an_object_store_succeeds_if_the_object_was_deleted(s3, monke
 
 
 @pytest.mark.every_kind
-def test_redis_refuses_a_late_write_of_an_earlier_holder(masters):
+def test_redis_rejects_stale_write(masters):
     server = masters(1)[0]
     check(
         lambda text, token: RECIPES["write_to_redis"](server.admin, "report", text, token),
@@ -173,4 +173,4 @@ def test_redis_compares_tokens_of_any_length(masters):
     RECIPES["write_to_redis"](server.admin, "report", "taken over", 10**17 + 1)
     for token in (9, 10**16, 10**17):
         with pytest.raises(LookupError):
-            RECIPES["write_to_redis"](server.admin, "report", "late", token)
+            RECIPES["write_to_redis"](server.admin, "report", "stale", token)

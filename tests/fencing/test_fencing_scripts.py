@@ -65,7 +65,7 @@ def now() -> int:
     return time.time_ns() // 1000
 
 
-def test_the_first_proposed_token_is_accepted(fenced: Fenced) -> None:
+def test_first_token_is_accepted(fenced: Fenced) -> None:
     token = now()
     assert fenced.acquire("a", token) == (1, 1, token)
     assert fenced.client.get("r") == b"a"
@@ -74,7 +74,7 @@ def test_the_first_proposed_token_is_accepted(fenced: Fenced) -> None:
     assert DAY - 20_000 < fenced.client.pttl(FENCE) <= DAY
 
 
-def test_acquire_refuses_a_held_lock_and_returns_its_fence(fenced: Fenced) -> None:
+def test_held_lock_is_refused_with_its_fence(fenced: Fenced) -> None:
     token = now()
     fenced.acquire("a", token)
     assert fenced.acquire("b", token + 5) == (0, 0, token)
@@ -82,7 +82,7 @@ def test_acquire_refuses_a_held_lock_and_returns_its_fence(fenced: Fenced) -> No
     assert fenced.client.get(FENCE) == b"%d" % token
 
 
-def test_a_lock_held_without_a_fence_is_refused(fenced: Fenced) -> None:
+def test_held_unfenced_lock_is_refused(fenced: Fenced) -> None:
     fenced.client.set("r", "redlock-py's", nx=True, px=20_000)
     reply = fenced.acquire("b", now())
     assert reply[:2] == (0, 0)
@@ -90,7 +90,7 @@ def test_a_lock_held_without_a_fence_is_refused(fenced: Fenced) -> None:
 
 
 @pytest.mark.parametrize("less", [0, 1, 10**6])
-def test_a_token_not_above_the_fence_is_rejected_but_the_lock_is_granted(fenced: Fenced, less: int) -> None:
+def test_stale_token_is_rejected_but_lock_is_granted(fenced: Fenced, less: int) -> None:
     token = now()
     fenced.client.set(FENCE, token, px=1000)
     assert fenced.acquire("a", token - less) == (1, 0, token)
@@ -98,13 +98,13 @@ def test_a_token_not_above_the_fence_is_rejected_but_the_lock_is_granted(fenced:
     assert fenced.client.pttl(FENCE) > 20_000  # the fence was used, so its TTL is renewed
 
 
-def test_a_repeated_acquire_is_granted_but_its_token_is_not_accepted_again(fenced: Fenced) -> None:
+def test_resent_acquire_grants_lock_but_rejects_token(fenced: Fenced) -> None:
     token = now()
     fenced.acquire("a", token)
     assert fenced.acquire("a", token) == (1, 0, token)
 
 
-def test_a_repeated_acquire_does_not_shorten_an_extended_ttl(fenced: Fenced) -> None:
+def test_resent_acquire_does_not_shorten_ttl(fenced: Fenced) -> None:
     fenced.acquire("a", now())
     fenced.client.pexpire("r", 60_000)
     assert fenced.acquire("a", now(), 10_000).granted
@@ -114,7 +114,7 @@ def test_a_repeated_acquire_does_not_shorten_an_extended_ttl(fenced: Fenced) -> 
 
 
 @pytest.mark.parametrize("fence, proposal", [(999_999, 1_000_000), (2**53, 2**53 + 1), (10**17, 10**17 + 1)])
-def test_tokens_are_compared_to_the_last_digit(fenced: Fenced, fence: int, proposal: int) -> None:
+def test_token_comparison_is_exact(fenced: Fenced, fence: int, proposal: int) -> None:
     fenced.client.set(FENCE, fence)
     fenced.client.set("r", "a")
     assert fenced.bump("a", fence) == (1, 0, fence)
@@ -122,7 +122,7 @@ def test_tokens_are_compared_to_the_last_digit(fenced: Fenced, fence: int, propo
     assert fenced.client.get(FENCE) == b"%d" % proposal
 
 
-def test_the_second_round_accepts_a_token_only_from_the_holder(fenced: Fenced) -> None:
+def test_only_holder_can_bump_fence(fenced: Fenced) -> None:
     token = now()
     assert fenced.bump("a", token)[:2] == (0, 0)
     fenced.acquire("a", token)
@@ -131,7 +131,7 @@ def test_the_second_round_accepts_a_token_only_from_the_holder(fenced: Fenced) -
     assert 0 < fenced.client.pttl("r") <= 20_000  # the TTL of the lock is not renewed
 
 
-def test_the_servers_clock_replaces_a_missing_fence(fenced: Fenced) -> None:
+def test_missing_fence_defaults_to_server_clock(fenced: Fenced) -> None:
     clock = fenced.clock()
     granted, accepted, fence = fenced.acquire("a", clock - 2 * MINUTE)
     assert (granted, accepted) == (1, 0)
@@ -140,21 +140,21 @@ def test_the_servers_clock_replaces_a_missing_fence(fenced: Fenced) -> None:
     assert fenced.bump("a", fence + 1) == (1, 1, fence + 1)  # although the clock has moved on
 
 
-def test_a_client_with_a_clock_far_ahead_does_not_raise_the_fence(fenced: Fenced) -> None:
+def test_fast_client_clock_does_not_raise_fence(fenced: Fenced) -> None:
     granted, accepted, fence = fenced.acquire("a", fenced.clock() + 2 * MINUTE)
     assert (granted, accepted) == (1, 0)
     assert fence <= fenced.clock()
     assert not fenced.client.exists(FENCE)
 
 
-def test_a_token_just_above_a_fence_far_ahead_is_accepted(fenced: Fenced) -> None:
+def test_token_just_above_future_fence_is_accepted(fenced: Fenced) -> None:
     ahead = fenced.clock() + 60 * MINUTE
     fenced.client.set(FENCE, ahead)
     assert fenced.acquire("a", ahead + 1) == (1, 1, ahead + 1)
 
 
 @pytest.mark.parametrize("foreign", ["", "-1", "1e9", "007", "none"])
-def test_an_invalid_fence_value_is_an_error_and_leaves_no_lock(fenced: Fenced, foreign: str) -> None:
+def test_invalid_fence_fails_without_locking(fenced: Fenced, foreign: str) -> None:
     fenced.client.set(FENCE, foreign)
     for call in (fenced.acquire, fenced.bump):
         with pytest.raises(redis.ResponseError, match="does not contain a valid fencing token"):
@@ -162,14 +162,14 @@ def test_an_invalid_fence_value_is_an_error_and_leaves_no_lock(fenced: Fenced, f
     assert not fenced.client.exists("r")
 
 
-def test_a_fence_of_the_wrong_type_is_an_error_and_leaves_no_lock(fenced: Fenced) -> None:
+def test_wrong_fence_type_fails_without_locking(fenced: Fenced) -> None:
     fenced.client.lpush(FENCE, "1")
     with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
         fenced.acquire("a", now())
     assert not fenced.client.exists("r")
 
 
-def test_a_server_without_free_memory_stores_neither_fence_nor_lock(fenced: Fenced) -> None:
+def test_out_of_memory_stores_nothing(fenced: Fenced) -> None:
     fenced.client.config_set("maxmemory", 1)
     try:
         with pytest.raises(redis.ResponseError, match="maxmemory"):
@@ -179,12 +179,12 @@ def test_a_server_without_free_memory_stores_neither_fence_nor_lock(fenced: Fenc
     assert not fenced.client.exists("r", FENCE)
 
 
-def test_the_rights_for_locks_plus_pexpire_and_time_are_enough_for_fencing(spawn: Spawn) -> None:
+def test_minimal_acl_permissions(spawn: Spawn) -> None:
     server = spawn()
-    rights = "on >pw resetkeys ~r* -@all +eval +evalsha +get +set +pexpire +time"
-    server.admin.execute_command("ACL", "SETUSER", "fenced", *rights.split())
+    permissions = "on >pw resetkeys ~r* -@all +eval +evalsha +get +set +pexpire +time"
+    server.admin.execute_command("ACL", "SETUSER", "fenced", *permissions.split())
     fenced, token = Fenced(server), now()
     fenced.client = server.client(username="fenced", password="pw")
     assert fenced.acquire("a", token) == (1, 1, token)
     assert fenced.bump("a", token + 1) == (1, 1, token + 1)
-    assert fenced.acquire("a", token + 2) == (1, 1, token + 2)  # the user has no right to PTTL
+    assert fenced.acquire("a", token + 2) == (1, 1, token + 2)  # the user may not call PTTL

@@ -34,7 +34,7 @@ def fences(servers, name=FENCE):
 
 
 @pytest.mark.every_kind
-def test_a_quorum_stores_the_token_as_its_fence(servers, dlm):
+def test_quorum_stores_token(servers, dlm):
     for server in servers:
         server.admin.config_resetstat()
     before = time.time_ns() // 1000
@@ -47,7 +47,7 @@ def test_a_quorum_stores_the_token_as_its_fence(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_a_release_does_not_delete_the_fence(servers, dlm):
+def test_release_keeps_fence(servers, dlm):
     held = acquire(dlm)
     held.release()
     wait_until(lambda: not any(server.get("r") for server in servers))
@@ -55,7 +55,7 @@ def test_a_release_does_not_delete_the_fence(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_tokens_grow_from_holder_to_holder(servers):
+def test_tokens_strictly_increase(servers):
     tokens = []
     for dlm in (connected(servers), connected(servers)) * 20:
         held = acquire(dlm, timeout=PROMPT)
@@ -65,7 +65,7 @@ def test_tokens_grow_from_holder_to_holder(servers):
 
 
 @pytest.mark.every_kind
-def test_a_clock_behind_the_fence_only_costs_a_second_round(servers, dlm):
+def test_clock_behind_fence_gets_next_token(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
         server.admin.set(FENCE, ahead)
@@ -75,7 +75,7 @@ def test_a_clock_behind_the_fence_only_costs_a_second_round(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_the_token_is_greater_than_the_different_fences_of_a_quorum(servers, dlm):
+def test_token_exceeds_all_fences_in_quorum(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for extra, server in enumerate(servers):
         server.admin.set(FENCE, ahead + extra)
@@ -85,7 +85,7 @@ def test_the_token_is_greater_than_the_different_fences_of_a_quorum(servers, dlm
 
 
 @pytest.mark.every_kind
-def test_fencing_scripts_are_sent_again_after_a_script_flush(servers, dlm):
+def test_scripts_are_resent_after_script_flush(servers, dlm):
     first = acquire(dlm)
     first.release()
     for server in servers:
@@ -96,7 +96,7 @@ def test_fencing_scripts_are_sent_again_after_a_script_flush(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_fenced_and_unfenced_callers_exclude_one_another(servers, dlm):
+def test_fenced_and_unfenced_locks_interoperate(servers, dlm):
     other = manager(servers, retry_count=1)
     held = acquire(dlm)
     assert not other.lock("r", TTL)
@@ -110,7 +110,7 @@ def test_fenced_and_unfenced_callers_exclude_one_another(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_several_names_get_one_token_greater_than_all_their_fences(servers, dlm):
+def test_multi_name_token_exceeds_all_fences(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
         server.admin.set("b::rlfence", ahead)
@@ -123,7 +123,7 @@ def test_several_names_get_one_token_greater_than_all_their_fences(servers, dlm)
 
 
 @pytest.mark.every_kind
-def test_none_of_several_names_is_held_if_one_is_taken(servers, dlm):
+def test_multi_name_acquire_is_all_or_nothing(servers, dlm):
     first = acquire(dlm, b"b")
     with pytest.raises(redlock.LockContended):
         acquire(dlm, b"a", b"b", b"c")
@@ -132,14 +132,14 @@ def test_none_of_several_names_is_held_if_one_is_taken(servers, dlm):
 
 
 @pytest.mark.every_kind
-def test_a_token_is_granted_although_one_master_runs_no_scripts(servers, dlm):
-    without_rights(servers[:1], "-eval -evalsha")
+def test_fencing_tolerates_minority_without_eval(servers, dlm):
+    deny(servers[:1], "-eval -evalsha")
     assert acquire(connected(servers)).token
     assert not servers[0].get("r")
 
 
 @pytest.mark.every_kind
-def test_fencing_says_so_if_a_provider_has_removed_the_command_time(spawn):
+def test_disabled_time_command_raises(spawn):
     server = spawn("--rename-command", "TIME", "")
     with pytest.raises(redlock.FencingUnavailable, match="a script may not call TIME"):
         redlock.Redlock([server.url]).mutex("r", fencing=True, timeout=PROMPT).acquire()
@@ -148,8 +148,8 @@ def test_fencing_says_so_if_a_provider_has_removed_the_command_time(spawn):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("denied", ["-time", "-pexpire -set", "resetkeys ~r"])
-def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, denied):
-    without_rights(servers, denied)
+def test_missing_permissions_fail_fast(servers, denied):
+    deny(servers, denied)
     dlm = connected(servers)
     start = time.monotonic()
     with pytest.raises(redlock.FencingUnavailable) as caught:
@@ -161,24 +161,24 @@ def test_fencing_without_the_necessary_rights_fails_without_a_retry(servers, den
 
 
 @pytest.mark.every_kind
-def test_the_whole_fencing_script_is_sent_if_evalsha_is_denied(servers):
-    without_rights(servers, "-evalsha")
+def test_denied_evalsha_falls_back_to_eval(servers):
+    deny(servers, "-evalsha")
     dlm = connected(servers)
     for _ in range(3):
         acquire(dlm).release()
     assert acquire(dlm).token
 
 
-def without_rights(servers, denied):
+def deny(servers, denied):
     for server in servers:
-        # The test's own client keeps its rights, because it gets its own user.
+        # The test's own client keeps its permissions, because it gets its own user.
         server.admin.execute_command("ACL", "SETUSER", "rig", "on", "nopass", "~*", "+@all")
         server.admin.execute_command("AUTH", "rig", "x")
         server.admin.execute_command("ACL", "SETUSER", "default", *denied.split())
 
 
 @pytest.mark.every_kind
-def test_masters_that_lost_their_fence_use_their_clock_instead(servers, dlm):
+def test_tokens_increase_after_data_loss(servers, dlm):
     held = acquire(dlm)
     held.release()
     wait_until(lambda: not any(server.get("r") for server in servers))
@@ -187,7 +187,7 @@ def test_masters_that_lost_their_fence_use_their_clock_instead(servers, dlm):
     assert acquire(dlm).token > held.token
 
 
-def test_competing_clients_get_tokens_in_the_order_of_their_locks(servers):
+def test_tokens_follow_acquisition_order(servers):
     """Each thread has its own manager, and records its token while it holds the lock."""
     tokens, errors = [], []
 
@@ -222,7 +222,7 @@ def dlm(servers):
     return made
 
 
-def test_the_token_of_any_lock_without_fencing_raises(interface, servers):
+def test_token_without_fencing_raises(interface, servers):
     dlm = interface.manager(servers)
     for lock in (dlm.mutex("a"), dlm.semaphore("b", 2), dlm.rwlock("c").write, dlm.rwlock("d").read):
         with lock as lease, pytest.raises(RuntimeError, match="fencing=True"):
@@ -230,7 +230,7 @@ def test_the_token_of_any_lock_without_fencing_raises(interface, servers):
 
 
 @pytest.mark.every_kind
-def test_a_lease_has_a_token_only_if_fencing_is_requested(dlm):
+def test_fencing_is_opt_in(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(RuntimeError, match=r"lock 'r' has no fencing token.*fencing=True"):
             _ = lease.token
@@ -242,14 +242,14 @@ def test_a_lease_has_a_token_only_if_fencing_is_requested(dlm):
     assert tokens == sorted(set(tokens))
 
 
-def test_extending_a_lease_keeps_its_token(dlm):
+def test_extend_keeps_token(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
         token = lease.token
         lease.extend(2 * TTL_SECONDS)
         assert lease.token == token
 
 
-def test_a_lease_of_several_names_has_one_token(servers, dlm):
+def test_multi_name_lease_has_one_token(servers, dlm):
     with dlm.mutex(["a", "b"], ttl=TTL_SECONDS, renew=False, fencing=True) as lease:
         assert fences(servers, "a::rlfence").count(lease.token) >= 2
         assert fences(servers, "b::rlfence").count(lease.token) >= 2
@@ -258,8 +258,8 @@ def test_a_lease_of_several_names_has_one_token(servers, dlm):
         assert lease.token > token
 
 
-def test_an_expired_holder_has_a_smaller_token_than_its_successor(dlm):
-    """This is the purpose of fencing: the resource can refuse a holder that believes that it still has the lock."""
+def test_expired_holder_has_lower_token_than_successor(dlm):
+    """This is the purpose of fencing: the resource can reject a holder that believes that it still has the lock."""
     stopped = take(dlm, "r", ttl=0.1, renew=False, fencing=True)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT, fencing=True) as lease:
         assert stopped.token < lease.token
@@ -268,8 +268,8 @@ def test_an_expired_holder_has_a_smaller_token_than_its_successor(dlm):
 
 
 @pytest.mark.every_kind
-def test_a_fenced_lease_without_the_rights_raises_fencing_unavailable(servers):
-    without_rights(servers, "-time")
+def test_denied_time_raises_fencing_unavailable(servers):
+    deny(servers, "-time")
     dlm = manager(servers)
     with pytest.raises(FencingUnavailable, match="no fencing token for lock 'r'") as caught:
         take(dlm, "r", ttl=TTL_SECONDS, renew=False, fencing=True)
@@ -280,14 +280,14 @@ def test_a_fenced_lease_without_the_rights_raises_fencing_unavailable(servers):
     take(dlm, "r", ttl=TTL_SECONDS, renew=False).release()
 
 
-def test_a_fenced_lease_raises_quorum_unavailable_if_masters_are_down(servers, dlm):
+def test_outage_raises_quorum_unavailable(servers, dlm):
     for server in servers:
         server.kill()
     with pytest.raises(QuorumUnavailable):
         take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0, fencing=True)
 
 
-def test_fencing_is_unavailable_with_custom_client_objects(servers):
+def test_custom_clients_raise_fencing_unavailable(servers):
     class OwnClient:
         def __init__(self, server):
             self._client = server.admin
@@ -305,7 +305,7 @@ def test_fencing_is_unavailable_with_custom_client_objects(servers):
     assert not any(server.get("r") for server in servers)
 
 
-def test_fencing_works_with_an_overridden_get_unique_id(servers):
+def test_fencing_with_overridden_get_unique_id(servers):
     class OwnKeys(redlock.Redlock):
         def get_unique_id(self):
             return "mine"
@@ -332,8 +332,8 @@ def test_concurrent_asyncio_leases_get_increasing_tokens(servers):
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
-def test_an_asyncio_lease_without_the_rights_raises_fencing_unavailable(servers):
-    without_rights(servers, "-time")
+def test_denied_time_raises_in_asyncio(servers):
+    deny(servers, "-time")
 
     async def main():
         await atake(AsyncRedlock([server.url for server in servers]), "r", ttl=TTL_SECONDS, renew=False, fencing=True)
@@ -342,7 +342,7 @@ def test_an_asyncio_lease_without_the_rights_raises_fencing_unavailable(servers)
         asyncio.run(main())
 
 
-def test_a_proxy_may_refuse_keys_of_two_slots_in_its_own_words(interface, scripted):
+def test_nonstandard_crossslot_error_is_recognized(interface, scripted):
     def proxy(command):
         if command.name.startswith("EVAL") and command.words[2] == b"2":
             if b"{r}" not in command.words[4]:

@@ -33,7 +33,7 @@ FORGED = Lock(0, "lock:a", b"k" * 22)
 
 
 @pytest.fixture
-def said(caplog):
+def logged(caplog):
     """Everything that was logged, with tracebacks and the values of their variables."""
     caplog.set_level(logging.DEBUG)
 
@@ -50,8 +50,8 @@ def said(caplog):
 
 def with_locals(error):
     """The traceback as error reporters send it, with the variables of every frame outside of this module."""
-    told = traceback.TracebackException.from_exception(error, capture_locals=True)
-    chain = [told]
+    captured = traceback.TracebackException.from_exception(error, capture_locals=True)
+    chain = [captured]
     while chain[-1].__cause__ or chain[-1].__context__:
         chain.append(chain[-1].__cause__ or chain[-1].__context__)
     lines = [f"{frame.filename} {frame.locals}" for each in chain for frame in each.stack if frame.filename != __file__]
@@ -88,8 +88,8 @@ STATES = {"right": restrict, "wrong password": change_password, "unknown user": 
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("state", STATES)
-@pytest.mark.parametrize("subclass", [False, True], ids=["engine", "client's own methods"])
-def test_a_login_is_not_in_logs_warnings_reprs_pickles_or_output(masters, said, recwarn, capfd, state, subclass):
+@pytest.mark.parametrize("subclass", [False, True], ids=["native", "custom client"])
+def test_credentials_not_in_logs_reprs_or_output(masters, logged, recwarn, capfd, state, subclass):
     (server,) = masters(1)
     STATES[state](server)
     options = "?encoding=latin-1" if subclass else ""
@@ -100,8 +100,8 @@ def test_a_login_is_not_in_logs_warnings_reprs_pickles_or_output(masters, said, 
     with pytest.raises(AttributeError) as caught:
         dlm.unlock(False)
     shown = [repr(dlm), repr(dlm._servers.engine), repr(pickle.dumps(lock)), with_locals(caught.value)]
-    assert_secret(said(), *shown, *capfd.readouterr(), *(str(warning.message) for warning in recwarn))
-    assert "lock:a" in said() or state == "right"  # so there was a log to search
+    assert_secret(logged(), *shown, *capfd.readouterr(), *(str(warning.message) for warning in recwarn))
+    assert "lock:a" in logged() or state == "right"  # so there was a log to search
     dlm.servers[0].close()
 
 
@@ -115,18 +115,18 @@ BAD = [
 
 
 @pytest.mark.parametrize("items", BAD, ids=range(len(BAD)))
-def test_a_login_is_not_in_the_variables_of_a_traceback(items):
-    """Error reporters, pytest and rich show the variables of every frame. Only the caller's frame may contain it."""
+def test_credentials_not_in_traceback_locals(items):
+    """Error reporters, pytest and rich show the variables of every frame. Only the caller's frame may have secrets."""
     with pytest.raises(Warning) as caught:
         Redlock(items)
     assert_secret(with_locals(caught.value))
 
 
-def test_a_login_is_not_in_a_dump_of_all_threads(masters):
+def test_credentials_not_in_thread_dump(masters):
     """A crash writes such a dump to standard error. Here, a call is waiting for a server that hangs."""
     (server,) = masters(1)
     restrict(server)
-    server.freeze()  # before the program starts, or it may get the lock and end
+    server.freeze()  # before the program starts, or it may acquire the lock and exit
     with Program(
         """
         import faulthandler
@@ -143,12 +143,12 @@ def test_a_login_is_not_in_a_dump_of_all_threads(masters):
         _, out, err = program.finish()
     assert "most recent call first" in err
     assert "_threads/redlock.py" in err
-    # The login is in the program's arguments, but only because this test put it there.
+    # The credentials are in the program's arguments, but only because this test put them there.
     assert_secret(out, err)
 
 
 @pytest.mark.linux("/proc")
-def test_a_login_is_not_in_the_arguments_of_the_command(masters):
+def test_credentials_not_in_cli_arguments(masters):
     """Every user of a machine can read the arguments of a process. Only its own user can read its environment."""
     (server,) = masters(1)
     restrict(server)
@@ -157,7 +157,7 @@ def test_a_login_is_not_in_the_arguments_of_the_command(masters):
     with subprocess.Popen(
         command, env={**os.environ, "REDLOCK_URLS": url_of(server)}, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as process:
-        wait_until(lambda: any(client["user"] == USER for client in server.connections()), what="logged in")
+        wait_until(lambda: any(client["user"] == USER for client in server.connections()), what="authentication")
         arguments = Path(f"/proc/{process.pid}/cmdline").read_text()
         names = [path.read_text() for path in Path(f"/proc/{process.pid}/task").glob("*/comm")]
         process.terminate()
@@ -169,7 +169,7 @@ def test_a_login_is_not_in_the_arguments_of_the_command(masters):
 # -- TLS ---------------------------------------------------------------------------------------------------------------
 
 
-def test_a_login_is_not_sent_to_a_server_that_is_not_trusted(masters, said, authority, other_authority):
+def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, other_authority):
     (server,) = masters(1)
     restrict(server)
     front = TlsFront(server, other_authority.server)
@@ -178,23 +178,23 @@ def test_a_login_is_not_sent_to_a_server_that_is_not_trusted(masters, said, auth
         assert dlm.lock("lock:a", TTL) is False
     finally:
         front.stop()
-    assert "UnknownIssuer" in said()
+    assert "UnknownIssuer" in logged()
     assert front.accepted == 0
-    assert_secret(said())
+    assert_secret(logged())
 
 
 @pytest.mark.slow
-def test_a_login_is_not_sent_as_plain_text_if_the_url_requires_tls(masters, through, said):
+def test_tls_url_never_sends_plaintext_credentials(masters, through, logged):
     (server,) = masters(1)
     restrict(server)
     proxy = through(server)
     dlm = Redlock([url_of(proxy, "rediss")], 2)
     assert dlm.lock("lock:a", TTL) is False
     assert proxy.sent > 0
-    assert_secret(said(), *(bytes(link.sent).decode("latin-1") for link in proxy.links))
+    assert_secret(logged(), *(bytes(link.sent).decode("latin-1") for link in proxy.links))
 
 
-def test_the_error_for_a_broken_private_key_file_does_not_quote_it(masters, tmp_path):
+def test_invalid_private_key_is_not_quoted(masters, tmp_path):
     broken = tmp_path / "client.pem"
     broken.write_text(f"-----BEGIN PRIVATE KEY-----\n{PASSWORD}\n{PASSWORD}=\n-----END PRIVATE KEY-----\n")
     for name in ("ssl_certfile", "ssl_keyfile", "ssl_ca_certs"):
@@ -203,7 +203,7 @@ def test_the_error_for_a_broken_private_key_file_does_not_quote_it(masters, tmp_
         assert_secret(with_locals(caught.value))
 
 
-# -- keys of locks -----------------------------------------------------------------------------------------------------
+# -- lock values -------------------------------------------------------------------------------------------------------
 
 
 def fail_to_release(server):
@@ -217,20 +217,20 @@ def replace_by_a_hash(server):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("spoil", [fail_to_release, replace_by_a_hash])
-def test_the_key_of_a_lock_is_not_logged(masters, said, spoil):
-    """Any client that knows the key can release the lock."""
+def test_lock_value_is_not_logged(masters, logged, spoil):
+    """Any client that knows the lock value can release the lock."""
     (server,) = masters(1)
     dlm = Redlock([server.url], 1)
     lock = dlm.lock("lock:a", TTL)
     spoil(server)
     assert dlm.lock("lock:b", TTL) is False or spoil is replace_by_a_hash
     dlm.unlock(lock)
-    assert "Error unlocking resource lock:a" in said() or server.admin.exists("lock:a") == 0
-    assert lock.key.decode() not in said()
+    assert "Error unlocking resource lock:a" in logged() or server.admin.exists("lock:a") == 0
+    assert lock.key.decode() not in logged()
 
 
-def test_command_arguments_quoted_in_a_server_error_are_not_logged(scripted, said):
-    """The error `-ERR unknown command` of Redis contains the first arguments, including the key of the lock."""
+def test_arguments_in_server_error_are_not_logged(scripted, logged):
+    """The error `-ERR unknown command` of Redis contains the first arguments, including the lock value."""
 
     def script(command):
         if command.name not in ("EVALSHA", "EVAL") or command.words[2] == b"0":
@@ -241,8 +241,8 @@ def test_command_arguments_quoted_in_a_server_error_are_not_logged(scripted, sai
     dlm = Redlock([scripted(script).url], 1)
     lock = dlm.lock("lock:a", TTL)
     dlm.unlock(lock)
-    assert "unknown command" in said()
-    assert lock.key.decode() not in said()
+    assert "unknown command" in logged()
+    assert lock.key.decode() not in logged()
 
 
 LINES = b"ERR a\r\nCRITICAL forged\nanother\x1b[2J"
@@ -254,7 +254,7 @@ UNRULY = {
 
 
 @pytest.mark.parametrize("text", UNRULY)
-def test_a_server_error_cannot_forge_lines_in_the_log(scripted, caplog, text):
+def test_server_error_cannot_forge_log_lines(scripted, caplog, text):
     dlm = Redlock([scripted(lambda command: UNRULY[text] if command.name in ("SET", "EVALSHA") else None).url], 1)
     assert dlm.lock("lock:a", TTL) is False
     dlm.unlock(FORGED)
@@ -263,7 +263,7 @@ def test_a_server_error_cannot_forge_lines_in_the_log(scripted, caplog, text):
     assert [message for message in messages if not message.isprintable() or len(message) > 600] == []
 
 
-# -- rights ------------------------------------------------------------------------------------------------------------
+# -- permissions -------------------------------------------------------------------------------------------------------
 
 DOCUMENT = "".join(
     (Path(__file__).parents[2] / "docs" / page).read_text() for page in ("security.md", "internals/commands.md")
@@ -271,8 +271,8 @@ DOCUMENT = "".join(
 RULES = ["+set +get +del +eval", "+set +get +del +eval +evalsha"]
 
 
-def rights_user(server, rights):
-    server.admin.execute_command("ACL", "SETUSER", USER, "reset", "on", f">{PASSWORD}", "~lock:*", *rights.split())
+def restricted_manager(server, permissions):
+    server.admin.execute_command("ACL", "SETUSER", USER, "reset", "on", f">{PASSWORD}", "~lock:*", *permissions.split())
     server.admin.acl_log_reset()
     server.admin.config_resetstat()
     return Redlock([url_of(server)], 1)
@@ -284,36 +284,36 @@ def denied(server):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("rights", RULES)
-def test_the_documented_rights_suffice(masters, kind, said, rights):
+@pytest.mark.parametrize("permissions", RULES)
+def test_documented_permissions_suffice_for_locks(masters, kind, logged, permissions):
     """Operators look for intruders in the ACL LOG, so it gets at most one line per command and connection."""
     (server,) = masters(1)
-    dlm = rights_user(server, rights)
+    dlm = restricted_manager(server, permissions)
     for _ in range(20):
         lock = dlm.lock("lock:a", TTL)
         assert lock
         dlm.unlock(lock)
         assert server.keys() == set()
-    assert "cannot grant locks" not in said()
+    assert "cannot grant locks" not in logged()
     log = denied(server)
-    assert set(log) == expected_denials(kind, rights)
+    assert set(log) == expected_denials(kind, permissions)
     assert set(log.values()) == {1}
 
 
-def expected_denials(kind, rights):
+def expected_denials(kind, permissions):
     """Cheaper commands that are tried once, and the check whether two masters are one server."""
-    words = set(rights.split())
-    asked = {"+info", "+eval"} | ({"+delifeq"} if kind is ServerKind.VALKEY91 else set())
-    return {word[1:] for word in (asked | {"+evalsha"}) - words}
+    words = set(permissions.split())
+    probed = {"+info", "+eval"} | ({"+delifeq"} if kind is ServerKind.VALKEY91 else set())
+    return {word[1:] for word in (probed | {"+evalsha"}) - words}
 
 
 @pytest.mark.every_kind
-def test_the_documented_rights_suffice_for_leases(masters, kind, caplog):
-    """A client can wait, be woken, extend and look. Only Valkey's DELIFEQ, a cheaper way to release, is denied."""
+def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
+    """A client can wait, be notified, extend and query. Only Valkey's DELIFEQ, a cheaper release, is denied."""
     caplog.set_level(logging.INFO)
-    (rights,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", DOCUMENT)
+    (permissions,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", DOCUMENT)
     (server,) = masters(1)
-    dlm = rights_user(server, rights)
+    dlm = restricted_manager(server, permissions)
     lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
     with ThreadPoolExecutor(1) as waiting:
         other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
@@ -328,11 +328,11 @@ def test_the_documented_rights_suffice_for_leases(masters, kind, caplog):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("rights", RULES)
-def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
-    """The user has no more rights than locks need, but its client also waits and looks."""
+@pytest.mark.parametrize("permissions", RULES)
+def test_acl_log_entries_are_documented(masters, kind, permissions):
+    """The user has no more permissions than locks need, but its client also waits and queries the status."""
     (server,) = masters(1)
-    dlm = rights_user(server, rights)
+    dlm = restricted_manager(server, permissions)
     lock = dlm.lock("lock:a", TTL)
     assert not dlm.mutex("lock:a", ttl=TTL_SECONDS, renew=False).acquire(timeout=0.3)
     with contextlib.suppress(QuorumUnavailable):
@@ -344,38 +344,38 @@ def test_all_commands_in_the_acl_log_are_documented(masters, kind, rights):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("rights", ["+set +get", "+set +get +del", "+set +get +del +evalsha", "+set +delifeq"])
-def test_a_user_without_the_right_to_eval_cannot_lock(masters, kind, said, rights):
+@pytest.mark.parametrize("permissions", ["+set +get", "+set +get +del", "+set +get +del +evalsha", "+set +delifeq"])
+def test_lock_requires_eval_permission(masters, kind, logged, permissions):
     """This is checked on connecting, before any SET. Otherwise, a lock would stay until it expires."""
-    if "+delifeq" in rights and kind is not ServerKind.VALKEY91:
+    if "+delifeq" in permissions and kind is not ServerKind.VALKEY91:
         pytest.skip(f"{kind.label} has no DELIFEQ")
     (server,) = masters(1)
-    dlm = rights_user(server, rights)
+    dlm = restricted_manager(server, permissions)
     for _ in range(3):
         assert dlm.lock("lock:a", TTL) is False
     with pytest.raises(QuorumUnavailable, match=r"allow \+eval"):
         dlm.mutex("lock:a").acquire()
     assert server.admin.info("commandstats").get("cmdstat_set", {"calls": 0})["calls"] == 0
     assert server.keys() == set()
-    assert "allow +eval" in said()
+    assert "allow +eval" in logged()
 
 
-def test_a_database_other_than_0_needs_the_right_to_select(masters, said):
+def test_nonzero_database_requires_select_permission(masters, logged):
     (server,) = masters(1)
     for extra, works in (("", False), (" +select", True)):
-        rights_user(server, "+set +get +del +eval" + extra)
+        restricted_manager(server, "+set +get +del +eval" + extra)
         dlm = Redlock([f"{url_of(server)}/5"], 1)
         assert bool(dlm.lock("lock:a", TTL)) is works
-    assert "select" in said()
+    assert "select" in logged()
 
 
 @pytest.mark.every_kind
-def test_a_name_outside_the_key_pattern_is_logged_with_the_servers_error(masters, said):
+def test_key_pattern_denial_is_logged(masters, logged):
     (server,) = masters(1)
-    dlm = rights_user(server, "+set +get +del +eval")
+    dlm = restricted_manager(server, "+set +get +del +eval")
     assert dlm.lock("other", TTL) is False
-    assert "no permissions" in said().lower()
-    assert PASSWORD not in said()
+    assert "no permissions" in logged().lower()
+    assert PASSWORD not in logged()
 
 
 # Commands that hosting providers disable. Locks need only the first of them.
@@ -384,52 +384,52 @@ FORBIDDEN = ["EVAL", "EVALSHA", "INFO", "CLIENT", "DELIFEQ"]
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("name", FORBIDDEN)
-def test_a_server_with_disabled_commands_works_or_the_log_says_why_not(spawn, kind, said, name):
-    """Either a lock is taken and released, or none is taken and the log says why."""
+def test_disabled_command_is_tolerated_or_logged(spawn, kind, logged, name):
+    """Either a lock is acquired and released, or the call fails and logs the reason."""
     if name == "DELIFEQ" and kind is not ServerKind.VALKEY91:
-        pytest.skip(f"{kind.label} has no DELIFEQ to take away")
+        pytest.skip(f"{kind.label} has no DELIFEQ to disable")
     server = spawn("--rename-command", name, "")
     dlm = Redlock([server.url], 1)
     lock = dlm.lock("lock:a", TTL)
     assert bool(lock) is (name != "EVAL")
     if lock:
         dlm.unlock(lock)
-        assert lock.key.decode() not in said()
+        assert lock.key.decode() not in logged()
     else:
-        assert "allow +eval" in said()
+        assert "allow +eval" in logged()
     nothing_left([server])
 
 
 # -- commands sent to a server -----------------------------------------------------------------------------------------
 
 
-def spoken(server, talk):
-    """The commands that a server received while ``talk`` ran, without those called by scripts."""
+def monitored(server, workload):
+    """The commands that a server received while ``workload`` ran, without those called by scripts."""
     with server.client().monitor() as monitor:
-        talk()
+        workload()
         server.admin.echo("end")
         commands = []
-        while (heard := monitor.next_command())["command"] != "ECHO end":
-            if heard["client_type"] != "lua":
-                commands.append(heard["command"])
+        while (entry := monitor.next_command())["command"] != "ECHO end":
+            if entry["client_type"] != "lua":
+                commands.append(entry["command"])
     return commands
 
 
 @pytest.mark.every_kind
-def test_all_commands_sent_to_a_server_are_documented(masters, kind):
+def test_sent_commands_are_documented(masters, kind):
     (server,) = masters(1)
     dlm = Redlock([server.url], 1)
 
-    def talk():
+    def workload():
         for _ in range(2):
             dlm.unlock(dlm.lock("lock:a", TTL))
 
-    names = [command.split()[0] for command in spoken(server, talk)]
+    names = [command.split()[0] for command in monitored(server, workload)]
     by_script = ["EVAL"], ["EVALSHA"]  # the first release on a connection sends the script
     release = (["DELIFEQ"], ["DELIFEQ"]) if kind is ServerKind.VALKEY91 else by_script
     assert names == ["HELLO", "HELLO", "EVAL", "EVALSHA", "INFO", "SET", *release[0], "SET", *release[1]]
 
-    def talk_more():
+    def lease_workload():
         lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
         with ThreadPoolExecutor(1) as waiting:
             other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
@@ -439,18 +439,18 @@ def test_all_commands_sent_to_a_server_are_documented(masters, kind):
             assert dlm.force_release("lock:a")
             other.result().release()
 
-    names += [command.split()[0] for command in spoken(server, talk_more)]
+    names += [command.split()[0] for command in monitored(server, lease_workload)]
     assert {"PTTL", "ZCOUNT"} <= set(names)
     assert [name for name in names if f"`{name}" not in DOCUMENT] == []
 
 
 @pytest.mark.every_kind
-def test_a_login_is_sent_with_hello_and_not_shown_by_monitor(masters):
+def test_credentials_not_in_monitor_output(masters):
     """AUTH is a part of HELLO, which every server since 6.2 redacts in MONITOR and SLOWLOG."""
     (server,) = masters(1)
     restrict(server)
     dlm = Redlock([url_of(server)], 1)
-    commands = spoken(server, lambda: dlm.lock("lock:a", TTL))
+    commands = monitored(server, lambda: dlm.lock("lock:a", TTL))
     assert commands[0].startswith("HELLO 3 AUTH")
     assert_secret(*commands)
 
@@ -497,15 +497,15 @@ VALUES = st.one_of(
 
 @st.composite
 def urls(draw):
-    """Text that looks like a URL, valid or not, with a login in it."""
+    """Text that looks like a URL, valid or not, with credentials in it."""
     query = "&".join(f"{draw(st.sampled_from(NAMES))}={draw(PIECES)}" for _ in range(draw(st.integers(0, 3))))
-    login = draw(st.sampled_from([f"{USER}:{PASSWORD}", f":{PASSWORD}", f"{USER}:{PASSWORD}:{PASSWORD}"]))
+    credentials = draw(st.sampled_from([f"{USER}:{PASSWORD}", f":{PASSWORD}", f"{USER}:{PASSWORD}:{PASSWORD}"]))
     place = "".join(draw(st.lists(PIECES, max_size=4)))
-    return f"{draw(st.sampled_from(SCHEMES))}://{login}@{place}" + (f"?{query}" if query else "")
+    return f"{draw(st.sampled_from(SCHEMES))}://{credentials}@{place}" + (f"?{query}" if query else "")
 
 
-def assert_clean_refusal(item):
-    """Check that `Redlock` accepts the item, or raises a Warning or TypeError that does not contain the login."""
+def assert_no_leak(item):
+    """Check that `Redlock` accepts the item, or raises a Warning or TypeError without the credentials."""
     try:
         Redlock([item])
     except (Warning, TypeError) as error:
@@ -514,17 +514,17 @@ def assert_clean_refusal(item):
 
 @QUICK
 @given(urls() | st.text(max_size=40) | st.binary(max_size=40))
-def test_any_text_is_accepted_or_refused_without_showing_the_login(item):
-    assert_clean_refusal(item)
+def test_fuzzed_url_does_not_leak_credentials(item):
+    assert_no_leak(item)
 
 
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=5), VALUES, max_size=5))
-def test_any_mapping_is_accepted_or_refused_without_showing_the_login(item):
-    assert_clean_refusal({"host": "h", **item, "username": USER, "password": PASSWORD})
+def test_fuzzed_mapping_does_not_leak_credentials(item):
+    assert_no_leak({"host": "h", **item, "username": USER, "password": PASSWORD})
 
 
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES), VALUES, max_size=3), VALUES, VALUES)
-def test_any_login_is_accepted_or_refused_without_showing_it(item, username, password):
-    assert_clean_refusal({"host": "h", **item, "username": username, "password": password})
+def test_fuzzed_credentials_fail_cleanly(item, username, password):
+    assert_no_leak({"host": "h", **item, "username": username, "password": password})

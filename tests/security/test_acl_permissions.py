@@ -15,12 +15,12 @@ from redlock.cli.facts import ACL_PERMISSIONS, BASIC
 from support.locks import PROMPT, TTL_SECONDS, manager, take
 from support.servers import wait_until
 
-ALL = {right for rights in ACL_PERMISSIONS.values() for right in rights.split()}
+ALL = {permission for permissions in ACL_PERMISSIONS.values() for permission in permissions.split()}
 
 
-def user(server, rights):
+def user(server, permissions):
     """Create a user with exactly these ACL permissions and return its URL."""
-    server.admin.execute_command("ACL", "SETUSER", "exact", "reset", "on", ">pw", "~lock:*", *rights)
+    server.admin.execute_command("ACL", "SETUSER", "exact", "reset", "on", ">pw", "~lock:*", *permissions)
     server.admin.acl_log_reset()
     return f"redis://exact:pw@{server.host}:{server.port}"
 
@@ -100,7 +100,7 @@ USES = dict(
 )
 
 
-def test_the_page_shows_the_rights_that_the_doctor_checks():
+def test_documented_permissions_match_doctor():
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     (table,) = re.findall(r"^\| Feature .*?\n\n", page, re.MULTILINE | re.DOTALL)
     assert dict(re.findall(r"^\| (.*) \| `(.*)` \|$", table, re.MULTILINE)) == ACL_PERMISSIONS
@@ -110,21 +110,21 @@ def test_the_page_shows_the_rights_that_the_doctor_checks():
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("feature", ACL_PERMISSIONS)
-def test_the_rights_of_a_feature_suffice(masters, feature):
+def test_feature_permissions_suffice(masters, feature):
     (server,) = masters(1)
-    rights = f"{ACL_PERMISSIONS[BASIC]} {ACL_PERMISSIONS[feature]}".split()
+    permissions = f"{ACL_PERMISSIONS[BASIC]} {ACL_PERMISSIONS[feature]}".split()
     optional = {"info", "evalsha", "delifeq"}
     if USES[feature] is queue:
         optional |= {"client", "client|tracking"}
     if USES[feature] is notifications:
-        rights += ACL_PERMISSIONS["the wait queue"].split()
-    with Redlock([user(server, rights)]) as dlm:
+        permissions += ACL_PERMISSIONS["the wait queue"].split()
+    with Redlock([user(server, permissions)]) as dlm:
         USES[feature](dlm, server)
     assert {entry["object"] for entry in server.admin.acl_log()} <= optional
 
 
 @pytest.mark.every_kind
-def test_the_doctor_names_each_missing_right_and_the_features_that_need_it(masters, capsys):
+def test_doctor_reports_each_missing_permission(masters, capsys):
     """Such a user may not call ACL DRYRUN."""
     (server,) = masters(1)
     for missing in (None, *sorted(ALL)):
@@ -137,5 +137,9 @@ def test_the_doctor_names_each_missing_right_and_the_features_that_need_it(maste
             continue
         assert found["what"] == f"does not grant the user {missing}"
         assert found["level"] == ("error" if missing in ACL_PERMISSIONS[BASIC].split() else "warning")
-        assert all(feature in found["why"] for feature, rights in ACL_PERMISSIONS.items() if missing in rights.split())
+        assert all(
+            feature in found["why"]
+            for feature, permissions in ACL_PERMISSIONS.items()
+            if missing in permissions.split()
+        )
         assert all(server.admin.pttl(key) != -1 for key in server.keys())  # noqa: SIM118 - no dictionary

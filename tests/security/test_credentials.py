@@ -26,32 +26,32 @@ class Tokens(redis.CredentialProvider):
 
     def __init__(self, *credentials):
         self.credentials = credentials
-        self.asked, self._counting = 0, threading.Lock()
+        self.calls, self._counting = 0, threading.Lock()
 
     def get_credentials(self):
-        with self._counting:  # each connection asks in a thread of its own
-            self.asked += 1
+        with self._counting:  # each connection calls from its own thread
+            self.calls += 1
         return self.credentials
 
 
-class Odd(redis.CredentialProvider):
+class Broken(redis.CredentialProvider):
     """Raises an error or returns invalid credentials."""
 
-    def __init__(self, answer):
-        self.answer = answer
+    def __init__(self, result):
+        self.result = result
 
     def get_credentials(self):
-        if isinstance(self.answer, BaseException):
-            raise self.answer
-        return self.answer
+        if isinstance(self.result, BaseException):
+            raise self.result
+        return self.result
 
 
 def grant(server, token):
-    """Let the user log in with this token only."""
+    """Let the user authenticate with this token only."""
     server.admin.execute_command("ACL", "SETUSER", USER, "on", "resetpass", f">{token}", "~*", "+@all", "&*")
 
 
-def cut_off(server):
+def disconnect_all(server):
     """Close all connections, as a server does when a token has expired."""
     server.admin.client_kill_filter(_type="normal", skipme=True)
 
@@ -67,7 +67,7 @@ def run_bare(program, *arguments):
 
 @pytest.fixture
 def three(masters):
-    """Three servers with a user that logs in with a token, and the provider of this token."""
+    """Three servers with a user that authenticates with a token, and the provider of this token."""
     servers = masters(3)
     for server in servers:
         grant(server, "first")
@@ -81,31 +81,31 @@ def items(servers, provider):
 
 
 @pytest.mark.every_kind
-def test_credential_provider_is_called_for_each_new_connection(three, caplog):
+def test_provider_is_called_per_connection(three, caplog):
     servers, tokens = three
     dlm = Redlock(items(servers, tokens), 3, 0.02)
     assert is_native(dlm)
     warm(dlm, servers)
-    asked = tokens.asked
-    assert asked >= 3
+    calls = tokens.calls
+    assert calls >= 3
     dlm.unlock(dlm.lock("r", TTL))
-    assert tokens.asked == asked  # the connections are still open
+    assert tokens.calls == calls  # the connections are still open
     for server in servers:
         grant(server, "second")
-        cut_off(server)
+        disconnect_all(server)
     tokens.credentials = (USER, "second")
     assert dlm.lock("r", TTL)
-    assert tokens.asked > asked
+    assert tokens.calls > calls
     assert caplog.text == ""
 
 
-def test_provider_with_only_a_password_logs_in_the_default_user(spawn):
+def test_password_only_provider_uses_default_user(spawn):
     server = spawn(password="secret")
     dlm = Redlock(items([server], Tokens(b"secret")))
     assert dlm.lock("r", TTL)
 
 
-def test_asyncio_manager_calls_the_credential_provider(three):
+def test_asyncio_manager_calls_provider(three):
     servers, tokens = three
 
     async def main():
@@ -113,16 +113,16 @@ def test_asyncio_manager_calls_the_credential_provider(three):
         lock = await adlm.lock("r", TTL)
         assert lock
         await adlm.unlock(lock)
-        await asyncio.to_thread(wait_until, lambda: tokens.asked == 3)  # a master may still be connecting
+        await asyncio.to_thread(wait_until, lambda: tokens.calls == 3)  # a master may still be connecting
         client = redis.asyncio.Redis(host=servers[0].host, port=servers[0].port, credential_provider=tokens)
         assert await AsyncRedlock([client]).lock("r", TTL)
 
     run_in_loop(main())
-    assert tokens.asked >= 4
+    assert tokens.calls >= 4
 
 
 @pytest.mark.parametrize(
-    "answer, text",
+    "result, text",
     [
         (ValueError("canary"), "the credential provider raised ValueError"),
         (SystemExit("canary"), "the credential provider raised SystemExit"),
@@ -133,10 +133,10 @@ def test_asyncio_manager_calls_the_credential_provider(three):
     ],
 )
 @pytest.mark.slow
-def test_provider_error_is_reported_for_its_master_without_its_text(three, caplog, answer, text):
+def test_provider_error_is_reported_and_redacted(three, caplog, result, text):
     servers, tokens = three
     dlm = Redlock(
-        [*items(servers[:1], Odd(answer)), *items(servers[1:], tokens)],
+        [*items(servers[:1], Broken(result)), *items(servers[1:], tokens)],
         3,
         0.02,
     )
@@ -155,7 +155,7 @@ def test_provider_error_is_reported_for_its_master_without_its_text(three, caplo
 
 
 @pytest.mark.slow
-def test_hanging_provider_delays_only_its_own_master(three):
+def test_hung_provider_delays_only_its_master(three):
     servers, tokens = three
     over = threading.Event()
 
@@ -170,7 +170,7 @@ def test_hanging_provider_delays_only_its_own_master(three):
     assert held(servers[:1]) == [None]
     over.set()
     dlm.unlock(lock)
-    wait_until(lambda: _takes_part(dlm, servers[0]), what="the master whose provider has answered")
+    wait_until(lambda: _takes_part(dlm, servers[0]), what="the master whose provider has returned")
     nothing_left(servers)
 
 
@@ -182,7 +182,7 @@ def _takes_part(dlm, server):
 
 
 @pytest.mark.slow
-def test_event_loop_runs_while_a_provider_is_called(three):
+def test_provider_does_not_block_event_loop(three):
     servers, tokens = three
     turned = threading.Event()
 
@@ -202,7 +202,7 @@ def test_event_loop_runs_while_a_provider_is_called(three):
 
 
 @pytest.mark.slow
-def test_error_of_a_signal_handler_during_a_provider_call_is_raised(masters):
+def test_signal_handler_error_propagates_during_provider_call(masters):
     (server,) = masters(1)
     program = """
 import os, redis, signal, sys, time
@@ -226,7 +226,7 @@ except Alarm:
 
 @pytest.fixture(params=["gevent", "eventlet"])
 def patch(request):
-    """The beginning of a program with greenlets."""
+    """The monkey-patching prelude of a greenlet program."""
     if importlib.util.find_spec(request.param) is None:
         pytest.skip(f"no {request.param} on {sys.version_info}")
     return {
@@ -237,7 +237,7 @@ def patch(request):
 
 
 @pytest.mark.once
-def test_greenlets_run_while_a_provider_is_called(three, patch):
+def test_provider_does_not_block_greenlets(three, patch):
     servers, _ = three
     program = f"""
 {patch}
@@ -265,8 +265,8 @@ print(bool(dlm.lock("r", 20_000)), dlm.stats().servers[0].failure)
 
 
 @pytest.mark.once
-def test_greenlet_that_waits_for_a_lock_gets_it_with_a_provider(three, patch):
-    """The driver waits for the lock, so it has to log in as well."""
+def test_waiting_greenlet_authenticates_with_provider(three, patch):
+    """The driver waits for the lock, so it has to authenticate as well."""
     servers, _ = three
     program = f"""
 {patch}
@@ -278,27 +278,27 @@ class Tokens(redis.CredentialProvider):
         return ("{USER}", "first")
 items = [{{"host": "127.0.0.1", "port": int(port), "credential_provider": Tokens()}} for port in sys.argv[1:]]
 dlm = Redlock(items, 100, 0.02)
-mutex, taken = dlm.mutex("r", ttl=20, timeout=20, renew=False), []
+mutex, results = dlm.mutex("r", ttl=20, timeout=20, renew=False), []
 def wait():
     try:
         mutex.acquire()
-        taken.append(mutex.lease)
+        results.append(mutex.lease)
     except Exception as error:
-        taken.append(error)
+        results.append(error)
 lock = dlm.lock("r", 20_000)
 spawn(wait)
 time.sleep(0.3)
 dlm.unlock(lock)
-while not taken:
+while not results:
     time.sleep(0.01)
-print(type(taken[0]).__name__)
+print(type(results[0]).__name__)
 """
     assert run_bare(program, *(str(server.port) for server in servers)) == "Lease"
 
 
 @pytest.mark.slow
 @pytest.mark.once
-def test_process_can_exit_while_a_provider_is_called(masters):
+def test_hung_provider_does_not_block_exit(masters):
     (server,) = masters(1)
     program = """
 import redis, sys, threading

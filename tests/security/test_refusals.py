@@ -18,7 +18,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-AT_ONCE = 3.0  # seconds; the limit on a slow machine, not a measurement
+FAIL_FAST = 3.0  # seconds; the limit on a slow machine, not a measurement
 
 
 def start(call):
@@ -36,36 +36,38 @@ def start(call):
 
 
 @pytest.fixture
-def assert_refused(interface, masters):
-    """Checks that a mutex gives up at once if two of three servers refuse it, and says which they are and why."""
+def assert_rejected(interface, masters):
+    """Checks that a mutex fails fast if two of three servers reject the client, and reports which ones and why."""
 
     def check(places, urls, reason, db=0):
-        (willing,) = masters(1)
-        mutex = interface.redlock([*urls, willing.url]).mutex("r")
+        (healthy,) = masters(1)
+        mutex = interface.redlock([*urls, healthy.url]).mutex("r")
         with pytest.raises(QuorumUnavailable) as caught:
-            start(mutex.acquire).result(AT_ONCE)
+            start(mutex.acquire).result(FAIL_FAST)
         failed = dict(caught.value.failed)
         for name in (f"{place.host}:{place.port}/{db}" for place in places):
             assert reason in failed[name]
             assert f"{name}: {failed[name]}".rstrip(".") in str(caught.value)
         assert "canary" not in str(caught.value)
-        nothing_left([willing])
+        nothing_left([healthy])
 
     return check
 
 
 @pytest.mark.parametrize(
-    "login, protocol, reason",
+    "credentials, protocol, reason",
     [(":canary@", 3, "WRONGPASS"), (":canary@", 2, "WRONGPASS"), ("", 3, "NOAUTH"), ("", 2, "NOAUTH")],
 )
-def test_a_wrong_or_missing_password_ends_the_wait(assert_refused, spawn, login, protocol, reason):
+def test_wrong_or_missing_password_fails_fast(assert_rejected, spawn, credentials, protocol, reason):
     servers = [spawn(password="right") for _ in range(2)]
-    assert_refused(servers, [f"redis://{login}{each.host}:{each.port}?protocol={protocol}" for each in servers], reason)
+    assert_rejected(
+        servers, [f"redis://{credentials}{each.host}:{each.port}?protocol={protocol}" for each in servers], reason
+    )
 
 
-def test_a_name_outside_the_key_pattern_ends_the_wait(assert_refused, spawn):
+def test_denied_key_fails_fast(assert_rejected, spawn):
     servers = [spawn("--user", "locker", "on", ">canary", "~lock:*", "+@all") for _ in range(2)]
-    assert_refused(servers, [each.url.replace("//", "//locker:canary@") for each in servers], "NOPERM")
+    assert_rejected(servers, [each.url.replace("//", "//locker:canary@") for each in servers], "NOPERM")
 
 
 @pytest.mark.every_kind
@@ -81,38 +83,38 @@ def test_a_name_outside_the_key_pattern_ends_the_wait(assert_refused, spawn):
     ],
     ids=["missing", "forbidden", "cluster", "disabled", "password"],
 )
-def test_a_refused_database_ends_the_wait(assert_refused, spawn, settings, reason, protocol):
+def test_rejected_database_fails_fast(assert_rejected, spawn, settings, reason, protocol):
     servers = [spawn(*settings) for _ in range(2)]
-    assert_refused(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], reason, 1)
+    assert_rejected(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], reason, 1)
 
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_user_who_may_not_select_the_database_ends_the_wait(assert_refused, spawn, protocol):
+def test_denied_select_fails_fast(assert_rejected, spawn, protocol):
     # The error repeats the name of the user, which must not be read as "too many connections".
     servers = [spawn("--user", "connections", "on", ">canary", "~*", "+@all", "-select") for _ in range(2)]
     urls = [f"redis://connections:canary@{each.host}:{each.port}/1?protocol={protocol}" for each in servers]
-    assert_refused(servers, urls, "no permissions", 1)
+    assert_rejected(servers, urls, "no permissions", 1)
 
 
-def test_an_untrusted_server_certificate_ends_the_wait(assert_refused, spawn, fronts, authority, other_authority):
+def test_untrusted_server_certificate_fails_fast(assert_rejected, spawn, fronts, authority, other_authority):
     places = [fronts(spawn(), other_authority.server) for _ in range(2)]
-    assert_refused(places, [f"{each.url}?ssl_ca_certs={authority.ca}" for each in places], "UnknownIssuer")
+    assert_rejected(places, [f"{each.url}?ssl_ca_certs={authority.ca}" for each in places], "UnknownIssuer")
 
 
 @contextlib.contextmanager
-def demanding_a_certificate(authority, version):
-    """Refuse each handshake with an alert, as Redis does. The fixture `fronts` would only close the connection."""
+def requiring_client_certificate(authority, version):
+    """Reject each handshake with an alert, as Redis does. The `fronts` fixture would only close the connection."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
     context.load_cert_chain(authority.server)
     context.maximum_version = version
     context.verify_mode = ssl.CERT_REQUIRED
 
-    def refuse(connection, *_):
+    def reject(connection, *_):
         with contextlib.suppress(OSError):
             context.wrap_socket(connection, server_side=True).close()
 
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), refuse) as server:
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), reject) as server:
         server.daemon_threads = True
         start(lambda: server.serve_forever(0.01))
         try:
@@ -125,15 +127,18 @@ def demanding_a_certificate(authority, version):
 @pytest.mark.parametrize(
     "version, reason", [(ssl.TLSVersion.TLSv1_3, "CertificateRequired"), (ssl.TLSVersion.TLSv1_2, "client certificate")]
 )
-def test_a_missing_client_certificate_ends_the_wait(assert_refused, authority, settings, version, reason):
-    with demanding_a_certificate(authority, version) as one, demanding_a_certificate(authority, version) as two:
+def test_missing_client_certificate_fails_fast(assert_rejected, authority, settings, version, reason):
+    with (
+        requiring_client_certificate(authority, version) as one,
+        requiring_client_certificate(authority, version) as two,
+    ):
         urls = [f"rediss://{each.host}:{each.port}?ssl_ca_certs={authority.ca}&{settings}" for each in (one, two)]
-        assert_refused([one, two], urls, reason)
+        assert_rejected([one, two], urls, reason)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("password", [None, "right"])
-def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password, protocol):
+def test_maxclients_error_is_retried(interface, spawn, password, protocol):
     server = spawn(password=password)
     wait_until(lambda: server.info("connected_clients") == 1)
     server.admin.config_set("maxclients", 1)
@@ -155,7 +160,7 @@ def test_a_server_with_too_many_clients_is_waited_for(interface, spawn, password
         b"-LOADING please wait\r\n",
     ],
 )
-def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface, scripted, caplog, reply):
+def test_transient_auth_error_is_retried(interface, scripted, caplog, reply):
     server = scripted(lambda _: reply)
     mutex = interface.redlock([f"redis://:canary@{server.host}:{server.port}?protocol=2"]).mutex("r")
     call = start(mutex.acquire)
@@ -169,27 +174,27 @@ def test_a_proxy_that_cannot_check_the_password_for_now_is_waited_for(interface,
 
 
 @pytest.mark.parametrize("reply", [b"-ERR access denied\r\n", b"-canary is no valid token\r\n"])
-def test_a_password_that_is_refused_in_unknown_words_ends_the_wait(assert_refused, scripted, reply):
+def test_nonstandard_auth_error_fails_fast(assert_rejected, scripted, reply):
     servers = [scripted(lambda _: reply) for _ in range(2)]
-    assert_refused(servers, [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers], "password")
+    assert_rejected(servers, [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers], "password")
 
 
 @pytest.mark.parametrize("name", ["AUTH", "SELECT"])
-def test_no_lock_is_taken_unless_the_server_confirms_the_login(scripted, name):
+def test_unconfirmed_auth_or_select_prevents_lock(scripted, name):
     server = scripted(lambda command: NIL if command.name == name else None)
     assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1).lock("r", TTL) is False
     assert not server.named("SET")
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_database_that_a_working_server_refuses_in_unknown_words_ends_the_wait(assert_refused, scripted, protocol):
+def test_nonstandard_select_error_fails_fast(assert_rejected, scripted, protocol):
     reply = b"-ERR Only 0th database is supported! Selected DB: 1\r\n"
     servers = [scripted(lambda command: reply if command.name == "SELECT" else None) for _ in range(2)]
-    assert_refused(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], "0th", 1)
+    assert_rejected(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], "0th", 1)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_server_that_fails_select_as_it_fails_other_commands_is_waited_for(interface, scripted, protocol):
+def test_select_error_during_outage_is_retried(interface, scripted, protocol):
     server = scripted(lambda command: None if command.name == "HELLO" else b"-ERR internal error\r\n")
     mutex = interface.redlock([f"redis://{server.host}:{server.port}/1?protocol={protocol}"]).mutex("r")
     call = start(mutex.acquire)
@@ -201,14 +206,14 @@ def test_a_server_that_fails_select_as_it_fails_other_commands_is_waited_for(int
 
 
 @pytest.mark.slow
-def test_a_slow_login_has_the_timeout_for_connecting(scripted):
+def test_slow_auth_uses_connect_timeout(scripted):
     server = scripted(lambda command: Late(1.0, OK) if command.name == "AUTH" else None)
     query = f"protocol=2&socket_timeout=0.5&socket_connect_timeout={PROMPT}"
     with Redlock([f"redis://:canary@{server.host}:{server.port}?{query}"]).mutex("r", timeout=PROMPT):
         assert server.named("AUTH")
 
 
-def test_a_server_without_auth_ends_the_wait_and_does_not_show_the_password(assert_refused, spawn):
+def test_disabled_auth_fails_fast_without_leaking_password(assert_rejected, spawn):
     servers = [spawn("--rename-command", "AUTH", "") for _ in range(2)]
     urls = [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers]
-    assert_refused(servers, urls, "password")
+    assert_rejected(servers, urls, "password")

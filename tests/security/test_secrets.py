@@ -23,7 +23,7 @@ CANARY = "canary-5f3a"
 
 
 @pytest.fixture
-def said(caplog):
+def logged(caplog):
     """Returns everything that was logged, at every level and by all loggers, with tracebacks."""
     caplog.set_level(logging.DEBUG)
     formatter = logging.Formatter("%(name)s %(message)s")
@@ -60,7 +60,7 @@ def shown(dlm):
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("state", ["right", "wrong", "down"])
-def test_lock_and_unlock_reveal_no_password(spawn, said, capsys, form, state):
+def test_lock_and_unlock_do_not_leak_password(spawn, logged, capsys, form, state):
     server = spawn(password=CANARY if state == "right" else "another")
     dlm = Redlock([items_for(server, CANARY)[form]], 1)
     if state == "down":
@@ -68,8 +68,8 @@ def test_lock_and_unlock_reveal_no_password(spawn, said, capsys, form, state):
     lock = dlm.lock("r", TTL)
     dlm.unlock(lock or Lock(0, "r", b"key"))
     assert bool(lock) is (state == "right")
-    assert ("cannot grant locks" in said()) is (state != "right")
-    everything = said() + shown(dlm) + repr(pickle.dumps(lock)) + "".join(capsys.readouterr())
+    assert ("cannot grant locks" in logged()) is (state != "right")
+    everything = logged() + shown(dlm) + repr(pickle.dumps(lock)) + "".join(capsys.readouterr())
     assert CANARY not in everything
     for client in dlm.servers:
         client.close()
@@ -101,7 +101,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("item", BAD, ids=range(len(BAD)))
-def test_error_for_an_invalid_item_reveals_no_password(item):
+def test_invalid_item_error_does_not_leak_password(item):
     with pytest.raises(Warning) as caught:
         Redlock([item])
     error = caught.value
@@ -113,7 +113,7 @@ def test_error_for_an_invalid_item_reveals_no_password(item):
 
 
 @pytest.mark.parametrize("twice", [True, False])
-def test_report_of_duplicate_masters_reveals_no_password(said, twice):
+def test_duplicate_master_report_does_not_leak_password(logged, twice):
     items = [f"redis://:{CANARY}@h/{db}" for db in ((0, 0) if twice else (0, 1))]
     if twice:
         with pytest.raises(Warning, match="listed twice: h:6379/0") as caught:
@@ -121,12 +121,12 @@ def test_report_of_duplicate_masters_reveals_no_password(said, twice):
         assert CANARY not in str(caught.value)
     else:
         Redlock(items)
-        assert "several databases" in said()
-    assert CANARY not in said()
+        assert "several databases" in logged()
+    assert CANARY not in logged()
 
 
 @pytest.mark.parametrize("where", ["argument", "environment"])
-def test_command_line_reveals_no_password(spawn, where):
+def test_cli_does_not_leak_password(spawn, where):
     server = spawn(password="another")
     url = f"redis://:{CANARY}@{server.host}:{server.port}"
     before = ["--redis", url] if where == "argument" else []
@@ -144,16 +144,16 @@ def test_command_line_reveals_no_password(spawn, where):
         assert CANARY not in done.stdout + done.stderr
 
 
-def test_garbage_collected_manager_reveals_no_password(said, capsys):
+def test_garbage_collection_does_not_leak_password(logged, capsys):
     dlm = Redlock([f"redis://:{CANARY}@localhost:1"], 1)
     dlm.lock("r", TTL)
     del dlm
     gc.collect()
-    assert CANARY not in said() + "".join(capsys.readouterr())
+    assert CANARY not in logged() + "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize("url", ["redis://:Secret\n@host", "redis://app:Secret x@host", "redis://:1?Secret=1@host"])
-def test_a_url_that_cannot_be_read_is_not_quoted(url):
+def test_malformed_url_is_not_quoted(url):
     with pytest.raises(ValueError) as caught:
         Redlock.from_url(url)
     assert "Secret" not in str(caught.value)
@@ -173,14 +173,14 @@ def test_a_url_that_cannot_be_read_is_not_quoted(url):
     ],
 )
 @pytest.mark.parametrize("manager", [Redlock, AsyncRedlock])
-def test_a_password_in_the_wrong_part_of_a_url_is_not_quoted(manager, url):
+def test_misplaced_password_in_url_is_not_quoted(manager, url):
     with pytest.raises(ValueError) as caught:
         manager.from_url(url)
     assert not re.search("(?i)secret|cache|6379", str(caught.value))
 
 
 @pytest.mark.parametrize("setting", ["ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "host"])
-def test_a_secret_in_the_wrong_setting_is_not_quoted(masters, authority, setting):
+def test_secret_in_wrong_setting_is_not_quoted(masters, authority, setting):
     secret = "redis://:Secret@host" if setting == "host" else "-----BEGIN PRIVATE KEY-----\nSecret/Secret\n"
     place = {"port": masters(1)[0].port, "ssl": True, "ssl_certfile": str(authority.client), setting: secret}
     with pytest.raises(Warning if setting == "host" else QuorumUnavailable, match="expected") as caught:
@@ -190,7 +190,7 @@ def test_a_secret_in_the_wrong_setting_is_not_quoted(masters, authority, setting
 
 @pytest.mark.parametrize("code", [b"WRONGPASS", b"LOADING", b"ERR"])
 @pytest.mark.parametrize("is_native", [True, False])
-def test_a_reply_to_a_login_is_not_quoted(interface, scripted, caplog, code, is_native):
+def test_auth_reply_is_not_quoted(interface, scripted, caplog, code, is_native):
     proxy = scripted(lambda _: b"-%s Secret is no password\r\n" % code)
     items = [{"port": proxy.port, "password": "Secret"}] if is_native else interface.clients([proxy], password="Secret")
     with pytest.raises(QuorumUnavailable) as caught:

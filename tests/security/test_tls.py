@@ -69,11 +69,11 @@ def cases() -> dict[str, Case]:
         "another root of the same name": Case(leaf(root()), [good]),
         "intermediate": through(below, good),
         "an expired root": under(root(days=(-9, -1))),
-        "a root of tomorrow": under(root(days=(1, 9))),
+        "a root that is not yet valid": under(root(days=(1, 9))),
         "a renewed root beside the expired one": Case(
             leaf(good), [make("root", key=good.key, ca=True, uses=SIGN, days=(-9, -1)), good]
         ),
-        "a root that is no CA": under(root(ca=False, uses=())),
+        "a root that is not a CA": under(root(ca=False, uses=())),
         "a root without basic constraints": under(root(ca=None, uses=())),
         "a root without basic constraints that may sign": under(root(ca=None)),
         "a root whose basic constraints are not critical": under(root(critical=False)),
@@ -89,11 +89,11 @@ def cases() -> dict[str, Case]:
         "a root with P-521": Case(leaf(p521), [p521]),
         "a server's certificate as a root": Case(leaf(issued, names=["localhost"]), [issued]),
         "an intermediate without its root": through(below, below),
-        "an intermediate without its root, not shown": Case(leaf(below), [below]),
-        "an intermediate with its root, not shown": Case(leaf(below), [below, good]),
+        "an intermediate without its root, not sent": Case(leaf(below), [below]),
+        "an intermediate with its root, not sent": Case(leaf(below), [below, good]),
         "an intermediate that may not sign": through(intermediate(good, uses=SERVE), good),
         "an intermediate without key usage": through(intermediate(good, uses=()), good),
-        "an intermediate that is no CA": through(intermediate(good, ca=False), good),
+        "an intermediate that is not a CA": through(intermediate(good, ca=False), good),
         "an intermediate without basic constraints": through(intermediate(good, ca=None), good),
         "an expired intermediate": through(intermediate(good, days=(-9, -1)), good),
         "an expired intermediate as a root": through(old := intermediate(good, days=(-9, -1)), old),
@@ -107,19 +107,19 @@ def cases() -> dict[str, Case]:
         "another name": under(good, names=["elsewhere.example"]),
         "common name only": Case(leaf(good, names=()), [good]),
         "version 1": Case(leaf(good, version=1), [good]),
-        "version 1, self-made": Case(mine := leaf(None, version=1), [mine]),
+        "version 1, self-signed": Case(mine := leaf(None, version=1), [mine]),
         "P-521": under(good, curve=ec.SECP521R1()),
-        "a CA's": Case(leaf(good, ca=True, uses=SIGN | SERVE), [good]),
+        "a CA certificate": Case(leaf(good, ca=True, uses=SIGN | SERVE), [good]),
         "SHA-512": under(good, digest=hashes.SHA512),
         "version 1, expired": under(good, version=1, days=(-9, -1)),
         "version 1, another root": Case(leaf(root(), version=1), [good]),
         "version 1, another name": Case(make("elsewhere", good, version=1), [good]),
-        "self-made": Case(own, [own]),
-        "self-made, no CA": Case(plain, [plain]),
-        "self-made, may sign": Case(both := leaf(None, uses=SIGN | SERVE), [both]),
-        "self-made, expired": Case(late := leaf(None, days=(-9, -1)), [late]),
-        "self-made, for clients": Case(wrong := leaf(None, purposes=CLIENT), [wrong]),
-        "self-made, unknown": Case(leaf(None, ca=True), [own]),
+        "self-signed": Case(own, [own]),
+        "self-signed, no CA": Case(plain, [plain]),
+        "self-signed, may sign": Case(both := leaf(None, uses=SIGN | SERVE), [both]),
+        "self-signed, expired": Case(late := leaf(None, days=(-9, -1)), [late]),
+        "self-signed, for clients": Case(wrong := leaf(None, purposes=CLIENT), [wrong]),
+        "self-signed, unknown": Case(leaf(None, ca=True), [own]),
         "itself trusted": Case(issued, [issued]),
     }
 
@@ -171,7 +171,7 @@ def engine_accepts(place):
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [*(pytest.param(mode, marks=needs_modes) for mode in MODES), "system store"])
 @pytest.mark.parametrize("name", CASES)
-def test_the_engine_accepts_the_same_certificates_as_redis_py(served, tmp_path, monkeypatch, logged, name, mode):
+def test_certificate_validation_matches_redis_py(served, tmp_path, monkeypatch, logged, name, mode):
     case = CASES[name]
     ca_file = written(tmp_path / "ca.pem", *(each.pem for each in case.trusted))
     place = served(case)
@@ -205,7 +205,7 @@ FIRST_CALLS = {
 
 
 @pytest.mark.parametrize("first", FIRST_CALLS)
-def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interface, trusting, logged, first):
+def test_first_call_falls_back_on_unsupported_certificate(interface, trusting, logged, first):
     place = trusting("version 1")
     assert redis_py_accepts(place)
     place["socket_timeout"] = 20
@@ -214,8 +214,8 @@ def test_the_first_call_works_with_a_certificate_that_rustls_cannot_check(interf
     assert logged().count(FALLBACK) == 1
 
 
-@pytest.mark.parametrize("way", ["fallback", "own client"])
-def test_the_first_status_of_a_distant_delegate_has_its_socket_timeout(interface, trusting, masters, through, way):
+@pytest.mark.parametrize("way", ["fallback", "custom client"])
+def test_first_delegate_status_honors_socket_timeout(interface, trusting, masters, through, way):
     if way == "fallback":
         place = trusting("version 1")
         proxy = through(SimpleNamespace(host="127.0.0.1", port=place["port"]))
@@ -228,7 +228,7 @@ def test_the_first_status_of_a_distant_delegate_has_its_socket_timeout(interface
 
 
 @pytest.mark.slow
-def test_close_does_not_disturb_the_calls_of_other_threads_through_redis_py(interface, trusting):
+def test_close_does_not_break_concurrent_fallback_calls(interface, trusting):
     dlm = interface.redlock([{**trusting("version 1"), "socket_timeout": 20}], 1)
 
     def work(name):
@@ -243,7 +243,7 @@ def test_close_does_not_disturb_the_calls_of_other_threads_through_redis_py(inte
         call.result()
 
 
-# -- handshakes that fail for a while ----------------------------------------------------------------------------------
+# -- transient handshake failures --------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -254,14 +254,14 @@ def faulty(masters, fronts, through, authority):
 
 
 @pytest.mark.parametrize("guards", [{}, {"restart_guard": 0.001}], ids=["plain", "guarded"])
-def test_one_alert_does_not_start_the_fallback(interface, faulty, logged, guards):
+def test_single_alert_does_not_trigger_fallback(interface, faulty, logged, guards):
     proxy, url = faulty
     proxy.alerts = 1
     take(interface.redlock([url], **guards)).release()
     assert FALLBACK not in logged()
 
 
-def test_the_fallback_ends_when_the_engines_handshake_works_again(interface, faulty, logged):
+def test_fallback_stops_when_native_handshake_recovers(interface, faulty, logged):
     proxy, url = faulty
     proxy.alerts = 2
     dlm = interface.redlock([url])
@@ -274,7 +274,7 @@ def test_the_fallback_ends_when_the_engines_handshake_works_again(interface, fau
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_blocked_event_loop_keeps_its_lease_if_handshakes_fail_for_a_while(faulty):
+def test_blocked_loop_keeps_lease_despite_handshake_failures(faulty):
     proxy, url = faulty
 
     async def main():
@@ -305,7 +305,7 @@ def test_asyncio_does_not_fall_back_to_a_synchronous_client(faulty, logged):
 
 
 @pytest.mark.timing
-def test_a_lease_is_renewed_at_a_server_that_rustls_cannot_check_beside_one_that_it_can(interface, trusting, spawn):
+def test_renewal_with_fallback_and_native_servers(interface, trusting, spawn):
     dlm = interface.redlock([trusting("SHA-512"), spawn().url])
     with dlm.mutex("r", ttl=2, timeout=10):
         wait_until(lambda: dlm.stats().extended > 1)
@@ -313,13 +313,13 @@ def test_a_lease_is_renewed_at_a_server_that_rustls_cannot_check_beside_one_that
 
 @pytest.mark.parametrize("name", ["expired", "another root", "another name"])
 @pytest.mark.parametrize("form", ["", "version 1, "])
-def test_a_bad_certificate_ends_a_wait_at_once(trusting, logged, form, name):
+def test_bad_certificate_fails_fast(trusting, logged, form, name):
     with pytest.raises(QuorumUnavailable, match="certificate"):
         take(Redlock([{**trusting(form + name), "ssl_check_hostname": True, "retry": Retry(NoBackoff(), 0)}]))
     assert (FALLBACK in logged()) == bool(form)
 
 
-def test_a_release_reaches_a_server_that_has_got_such_a_certificate_meanwhile(masters, fronts, tmp_path):
+def test_release_after_rotation_to_unsupported_certificate(masters, fronts, tmp_path):
     (server,), good = masters(1), root()
     leaves = [leaf(good), leaf(good, digest=hashes.SHA512)]
     old, new = (written(tmp_path / f"{number}.pem", each.key_pem, each.pem) for number, each in enumerate(leaves))
@@ -329,20 +329,20 @@ def test_a_release_reaches_a_server_that_has_got_such_a_certificate_meanwhile(ma
     wait_until(lambda: not server.get("r"))
 
 
-def test_a_guarded_server_is_not_left_to_redis_py(trusting):
+def test_guarded_server_does_not_fall_back(trusting):
     with pytest.raises(QuorumUnavailable, match="require native connections"):
         take(Redlock([trusting("version 1")], min_replicas=1))
 
 
-def test_the_doctor_says_that_redis_pys_client_is_used(trusting):
+def test_doctor_reports_fallback(trusting):
     url = "rediss://{host}:{port}?ssl_ca_certs={ssl_ca_certs}".format(**trusting("SHA-512"))
     command = [sys.executable, "-m", "redlock", "--redis", url, "doctor"]
-    said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    assert FALLBACK in " ".join(said.split())
+    output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    assert FALLBACK in " ".join(output.split())
 
 
 @pytest.mark.parametrize("oddity", ["empty certfile", "byte order mark", "unhashed directory"])
-def test_odd_settings_that_redis_py_accepts_are_accepted(trusting, tmp_path, logged, oddity):
+def test_unusual_settings_match_redis_py(trusting, tmp_path, logged, oddity):
     place = trusting("nothing")
     if oddity == "byte order mark":
         (tmp_path / "ca.pem").write_text(CASES["nothing"].trusted[0].pem, encoding="utf-8-sig")
@@ -353,7 +353,7 @@ def test_odd_settings_that_redis_py_accepts_are_accepted(trusting, tmp_path, log
     assert FALLBACK not in logged()
 
 
-def test_from_url_and_the_command_check_the_name_with_the_default_of_redis_py_5(trusting):
+def test_from_url_and_cli_check_hostname_on_redis_py_5(trusting):
     url = "rediss://{host}:{port}?ssl_ca_certs={ssl_ca_certs}".format(**trusting("another name"))
     source = """
         import functools, redis, redlock.cli
@@ -369,11 +369,19 @@ def test_from_url_and_the_command_check_the_name_with_the_default_of_redis_py_5(
         assert program.finish()[0] == 3
 
 
-UNUSUAL = ["version 1", "P-521", "common name only", "another name", "expired", "a CA's", "unknown critical extension"]
+UNUSUAL = [
+    "version 1",
+    "P-521",
+    "common name only",
+    "another name",
+    "expired",
+    "a CA certificate",
+    "unknown critical extension",
+]
 
 
 @pytest.mark.parametrize("name", UNUSUAL)
-def test_any_certificate_is_accepted_if_verification_is_off(served, name):
+def test_disabled_verification_accepts_any_certificate(served, name):
     place = {**served(CASES[name]), "ssl_cert_reqs": "none"}
     assert redis_py_accepts(place)
     assert engine_accepts(place)
@@ -381,7 +389,7 @@ def test_any_certificate_is_accepted_if_verification_is_off(served, name):
 
 @needs_modes
 @pytest.mark.parametrize("mode", MODES)
-def test_a_common_name_is_enough_if_host_names_are_not_checked(served, tmp_path, mode):
+def test_common_name_suffices_without_hostname_check(served, tmp_path, mode):
     case = CASES["common name only"]
     ca_file = written(tmp_path / "ca.pem", case.trusted[0].pem)
     place = {**served(case), **MODES[mode], "ssl_ca_certs": str(ca_file), "ssl_check_hostname": False}
@@ -389,14 +397,14 @@ def test_a_common_name_is_enough_if_host_names_are_not_checked(served, tmp_path,
     assert engine_accepts(place)
 
 
-CURES = {
+HINTS = {
     "an expired root": "ca.pem is not trusted: the certificate has expired",
-    "a root that is no CA": "basicConstraints lacks CA:TRUE",
+    "a root that is not a CA": "basicConstraints lacks CA:TRUE",
     "an intermediate without its root": "an intermediate whose root CA is missing",
 }
 
 
-CURES_OF_STRICT = {
+STRICT_HINTS = {
     "a root without key usage": "openssl req -x509 ... -addext keyUsage=critical,keyCertSign",
     "a root whose basic constraints are not critical": "not critical",
     "a root without key ids": "no subjectKeyIdentifier",
@@ -405,24 +413,24 @@ CURES_OF_STRICT = {
 
 
 @needs_modes
-@pytest.mark.parametrize("name", CURES_OF_STRICT)
-def test_the_log_explains_why_a_strict_ssl_context_refuses_a_certificate(served, tmp_path, logged, name):
+@pytest.mark.parametrize("name", STRICT_HINTS)
+def test_strict_mode_rejection_is_explained(served, tmp_path, logged, name):
     case = CASES[name]
     ca_file = written(tmp_path / "ca.pem", *(each.pem for each in case.trusted))
     assert not engine_accepts({**served(case), **MODES["new"], "ssl_ca_certs": str(ca_file)})
-    assert CURES_OF_STRICT[name] in logged()
+    assert STRICT_HINTS[name] in logged()
 
 
 @needs_modes
-@pytest.mark.parametrize("name", CURES)
-def test_the_log_explains_how_to_fix_a_refused_certificate(served, tmp_path, logged, name):
+@pytest.mark.parametrize("name", HINTS)
+def test_certificate_rejection_is_explained(served, tmp_path, logged, name):
     case = CASES[name]
     ca_file = written(tmp_path / "ca.pem", *(each.pem for each in case.trusted))
     assert not engine_accepts({**served(case), **MODES["old"], "ssl_ca_certs": str(ca_file)})
-    assert CURES[name] in logged()
+    assert HINTS[name] in logged()
 
 
-def test_files_without_a_hashed_name_in_ssl_ca_path_are_not_trusted(served, tmp_path, logged):
+def test_ca_path_ignores_unhashed_files(served, tmp_path, logged):
     good = root()
     directory = tmp_path / "cas"
     directory.mkdir()
@@ -437,7 +445,7 @@ def test_files_without_a_hashed_name_in_ssl_ca_path_are_not_trusted(served, tmp_
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl to name the files")
-def test_files_named_by_openssl_rehash_in_ssl_ca_path_are_trusted(served, tmp_path):
+def test_ca_path_trusts_hashed_files(served, tmp_path):
     good = root()
     directory = tmp_path / "cas"
     directory.mkdir()
@@ -450,9 +458,9 @@ def test_files_named_by_openssl_rehash_in_ssl_ca_path_are_trusted(served, tmp_pa
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl to name the files")
 @pytest.mark.parametrize("source", ["cafile", "capath"])
-def test_a_variable_replaces_only_its_own_part_of_pythons_trust_store(interface, served, tmp_path, monkeypatch, source):
+def test_cert_file_and_dir_variables_are_independent(interface, served, tmp_path, monkeypatch, source):
     """A test cannot write to the places that OpenSSL was built with, so ``ssl`` names others."""
-    good, directory = root(), made(tmp_path / "cas")
+    good, directory = root(), mkdir(tmp_path / "cas")
     file = written(directory / "ca.pem", good.pem)
     subprocess.run(["openssl", "rehash", str(directory)], check=True)
     built_in = ("SSL_CERT_FILE", str(file), "SSL_CERT_DIR", str(directory))
@@ -468,7 +476,7 @@ def test_a_variable_replaces_only_its_own_part_of_pythons_trust_store(interface,
 @pytest.mark.parametrize(
     "uses, is_trusted", [(True, True), ({ssl.Purpose.SERVER_AUTH.oid}, True), ({ssl.Purpose.CLIENT_AUTH.oid}, False)]
 )
-def test_the_stores_of_windows_are_trusted_as_by_python(served, monkeypatch, uses, is_trusted):
+def test_windows_trust_stores(served, monkeypatch, uses, is_trusted):
     good = root()
     stores = {"ROOT": [(good.der, "x509_asn", uses)], "CA": [(b"other", "pkcs_7_asn", True)]}
     monkeypatch.setattr("ssl.enum_certificates", stores.get, raising=False)
@@ -517,8 +525,8 @@ def mutual(front, where):
     }
 
 
-def test_certificates_replaced_on_disk_are_used_by_the_next_connection(masters, fronts, mounted, tmp_path):
-    first, second = (Authority(made(tmp_path / name)) for name in ("first", "second"))
+def test_reconnect_reloads_certificates(masters, fronts, mounted, tmp_path):
+    first, second = (Authority(mkdir(tmp_path / name)) for name in ("first", "second"))
     (server,) = masters(1)
     front = fronts(server, first.server, client_ca=first.ca)
     dlm = Redlock([mutual(front, mounted(first))], 20, 0.1)
@@ -529,7 +537,7 @@ def test_certificates_replaced_on_disk_are_used_by_the_next_connection(masters, 
 
 
 @pytest.mark.parametrize("name", ["ca.pem", "tls.crt", "tls.key"])
-def test_a_certificate_file_that_breaks_later_is_a_connection_error(masters, fronts, mounted, authority, logged, name):
+def test_broken_certificate_file_is_connection_error(masters, fronts, mounted, authority, logged, name):
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=authority.ca)
     where = mounted(authority)
@@ -549,7 +557,7 @@ def test_a_certificate_file_that_breaks_later_is_a_connection_error(masters, fro
 
 
 @pytest.mark.parametrize("form", [{"version": 1}, {"curve": ec.SECP521R1()}], ids=["version 1", "P-521"])
-def test_a_client_certificate_may_have_an_unusual_form(masters, fronts, tmp_path, authority, form):
+def test_unusual_client_certificate(masters, fronts, tmp_path, authority, form):
     clients = root()
     shown = make("client", clients, **form)
     where = written(tmp_path / "client.pem", shown.key_pem, shown.pem)
@@ -563,7 +571,7 @@ def test_a_client_certificate_may_have_an_unusual_form(masters, fronts, tmp_path
 
 
 @pytest.mark.timing
-def test_a_lease_is_renewed_over_tls(masters, fronts, mounted, authority):
+def test_renewal_over_tls(masters, fronts, mounted, authority):
     """The renewing thread has a small stack, and opens its own connections."""
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=authority.ca)
@@ -573,7 +581,7 @@ def test_a_lease_is_renewed_over_tls(masters, fronts, mounted, authority):
         lease.ensure()
 
 
-def made(directory):
+def mkdir(directory):
     directory.mkdir()
     return directory
 
@@ -584,9 +592,7 @@ def locked(dlm):
     return lock
 
 
-def test_certificate_files_need_not_exist_before_the_first_call(
-    interface, masters, fronts, mounted, authority, tmp_path
-):
+def test_certificate_files_are_loaded_lazily(interface, masters, fronts, mounted, authority, tmp_path):
     front = fronts(masters(1)[0], authority.server, client_ca=authority.ca)
     dlm = interface.redlock([mutual(front, tmp_path / "mounted")], 20, 0.1)
     mounted(authority)
@@ -594,7 +600,7 @@ def test_certificate_files_need_not_exist_before_the_first_call(
 
 
 @pytest.mark.parametrize("name", ["ssl_ca_certs", "ssl_certfile", "ssl_ca_data"])
-def test_unusable_certificate_files_and_data_end_a_wait_at_once(interface, trusting, tmp_path, name):
+def test_invalid_pem_fails_fast(interface, trusting, tmp_path, name):
     nothing = str(written(tmp_path / "nothing.pem", "nothing"))
     dlm = interface.redlock([{**trusting("nothing"), name: nothing}])
     with pytest.raises(QuorumUnavailable, match=r"expected .*PEM"):
