@@ -35,7 +35,7 @@ def lock_everywhere(dlm, servers):
 
 @pytest.mark.timing
 @pytest.mark.every_kind
-def test_a_lock_reaches_a_master_that_wakes_up(servers):
+def test_backfill_to_resumed_master(servers):
     dlm = manager(servers)
     servers[2].freeze()
     lock = dlm.lock("r", TTL)
@@ -49,7 +49,7 @@ def test_a_lock_reaches_a_master_that_wakes_up(servers):
 
 
 @pytest.mark.every_kind
-def test_a_lock_reaches_a_master_that_starts(servers):
+def test_backfill_to_restarted_master(servers):
     servers[1].kill()
     dlm = manager(servers)
     lock = dlm.lock("r", TTL)
@@ -60,7 +60,7 @@ def test_a_lock_reaches_a_master_that_starts(servers):
 
 
 @pytest.mark.timing
-def test_a_lock_reaches_a_master_after_the_lock_of_another_client_expires(servers, through):
+def test_backfill_after_foreign_lock_expires(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
@@ -73,7 +73,7 @@ def test_a_lock_reaches_a_master_after_the_lock_of_another_client_expires(server
     nothing_left(servers)
 
 
-def test_a_fencing_token_reaches_a_master_that_wakes_up(servers):
+def test_backfill_includes_fencing_token(servers):
     dlm = manager(servers)
     servers[2].freeze()
     with dlm.mutex("r", ttl=TTL_SECONDS, fencing=True, renew=False) as lease:
@@ -81,10 +81,10 @@ def test_a_fencing_token_reaches_a_master_that_wakes_up(servers):
         wait_until(lambda: held(servers) == [lease.key] * 3)
         wait_until(lambda: held(servers, "r::rlfence") == [b"%d" % lease.token] * 3)
         servers[0].kill()
-        lease.extend()  # this needs the vote of the master that woke up
+        lease.extend()  # this needs the vote of the resumed master
 
 
-def test_an_asyncio_lock_reaches_a_master_that_wakes_up(servers):
+def test_async_backfill_to_resumed_master(servers):
     async def main():
         adlm = amanager(servers)
         servers[2].freeze()
@@ -96,7 +96,7 @@ def test_an_asyncio_lock_reaches_a_master_that_wakes_up(servers):
     asyncio.run(main())
 
 
-def test_a_lock_that_is_released_does_not_reach_a_master_that_wakes_up(servers):
+def test_no_backfill_after_release(servers):
     dlm = manager(servers)
     servers[2].freeze()
     lock = dlm.lock("r", TTL)
@@ -107,18 +107,18 @@ def test_a_lock_that_is_released_does_not_reach_a_master_that_wakes_up(servers):
 
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_a_lock_that_another_process_has_released_is_not_given_to_a_master_that_starts(servers):
+def test_no_backfill_after_release_by_other_process(servers):
     servers[2].kill()
     lock = manager(servers).lock("r", TTL)
     unlock = "Redlock(sys.argv[2:]).unlock(Lock(0, 'r', sys.argv[1].encode()))"
     run(unlock, lock.key.decode(), *(server.url for server in servers))
     assert held(servers[:2]) == [None] * 2
     servers[2].start()
-    stays_free(servers[2], seconds=1.5)  # the longest pause is a second
+    stays_free(servers[2], seconds=1.5)  # the longest retry delay is a second
     nothing_left(servers)
 
 
-def test_a_lease_is_released_on_all_masters_of_a_changed_list(servers):
+def test_release_after_server_list_changes(servers):
     servers[0].kill()
     dlm = manager(servers)
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
@@ -127,11 +127,11 @@ def test_a_lease_is_released_on_all_masters_of_a_changed_list(servers):
     nothing_left(servers[1:])
 
 
-def test_a_grant_does_not_count_if_its_release_was_sent(scripted):
-    """A wrong reply ends the connection, and each `SET` without an answer gets its release."""
+def test_grant_is_ignored_once_release_is_sent(scripted):
+    """An invalid reply closes the connection, and each `SET` without a reply is released."""
 
     def script(command):
-        # Both answers arrive together.
+        # Both replies arrive together.
         return {(b"SET", b"a"): [], (b"SET", b"b"): b":1\r\n+OK\r\n"}.get(command.words[:2])
 
     async def main():
@@ -143,21 +143,21 @@ def test_a_grant_does_not_count_if_its_release_was_sent(scripted):
 
 
 @pytest.mark.timing
-def test_an_extension_reaches_a_master_that_has_lost_the_lock(servers, through):
+def test_extend_backfills_lost_key(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
         servers[2].admin.delete("r")
-        proxies[2].delay = 0.2  # its answer comes after those of a quorum
+        proxies[2].delay = 0.2  # its reply arrives after those of a quorum
         lease.extend()
         wait_until(lambda: held(servers) == [lease.key] * 3)
     nothing_left(servers)
 
 
 @pytest.mark.every_kind
-def test_a_release_reaches_a_master_that_wakes_up(servers):
+def test_release_reaches_resumed_master(servers):
     dlm = manager(servers)
     warm(dlm, servers)
     lock = lock_everywhere(dlm, servers)
@@ -167,8 +167,8 @@ def test_a_release_reaches_a_master_that_wakes_up(servers):
     nothing_left(servers)
 
 
-def test_a_lost_release_is_sent_again(servers, through):
-    """A NAT may forget an idle connection. Then nothing comes back, not even an error."""
+def test_lost_release_is_resent(servers, through):
+    """A NAT may drop an idle connection. Then nothing comes back, not even an error."""
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
@@ -178,7 +178,7 @@ def test_a_lost_release_is_sent_again(servers, through):
     wait_until(lambda: held(servers) == [None] * 3)
 
 
-def test_a_release_over_killed_connections_reaches_all_masters(servers):
+def test_release_after_client_kill(servers):
     dlm = manager(servers)
     warm(dlm, servers)
     for _ in range(20):
@@ -188,8 +188,8 @@ def test_a_release_over_killed_connections_reaches_all_masters(servers):
         nothing_left(servers)
 
 
-def test_locks_with_the_same_key_do_not_affect_each_other(servers):
-    """A caller may use one key for all its locks. Pending commands for one lock must not affect another."""
+def test_locks_sharing_a_value_are_independent(servers):
+    """A caller may use one value for all its locks. Pending commands for one lock must not affect another."""
 
     class Mine(Redlock):
         def get_unique_id(self):
@@ -206,8 +206,8 @@ def test_locks_with_the_same_key_do_not_affect_each_other(servers):
     assert servers[2].get("one") is None
 
 
-def test_a_failed_attempt_is_released_when_its_masters_can_be_reached_again(servers, through):
-    """The connections broke after the locks were set, and could not be restored at once."""
+def test_failed_attempt_is_released_after_reconnect(servers, through):
+    """The connections broke after the locks were set, and could not be restored immediately."""
     proxies = [through(server) for server in servers]
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
@@ -227,7 +227,7 @@ def test_a_failed_attempt_is_released_when_its_masters_can_be_reached_again(serv
 
 
 def commands(server, *names):
-    """Return how often the server got these commands, refused or not."""
+    """Return how often the server got these commands, rejected or not."""
     stats = server.admin.info("commandstats")
     found = (stats.get(f"cmdstat_{name}", {}) for name in names)
     return sum(each.get("calls", 0) + each.get("rejected_calls", 0) for each in found)
@@ -236,7 +236,7 @@ def commands(server, *names):
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
+def test_backfill_rate_is_bounded(servers):
     """Each extension finds that this master does not have the lock."""
     dlm = manager(servers)
     warm(dlm, servers)
@@ -244,9 +244,9 @@ def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
     before, begin = commands(servers[2], "set"), time.monotonic()
     with dlm.mutex("r", ttl=0.6):
         time.sleep(5)
-        asked, took = commands(servers[2], "set") - before, time.monotonic() - begin
-    # The call itself, then attempts with pauses of up to a second, and each extension if it is a `SET`.
-    assert asked <= 15 + 2 * took + took / 0.1
+        sent, took = commands(servers[2], "set") - before, time.monotonic() - begin
+    # The call itself, then attempts with retry delays of up to a second, and each extension if it is a `SET`.
+    assert sent <= 15 + 2 * took + took / 0.1
     servers[2].admin.config_set("min-replicas-to-write", 0)
     nothing_left(servers)
 
@@ -254,7 +254,7 @@ def test_requests_to_a_refusing_master_do_not_become_more_frequent(servers):
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_releases_are_sent_one_at_a_time_to_a_master_that_refuses_them(servers):
+def test_rejected_releases_are_retried_sequentially(servers):
     dlm = manager(servers)
     names = [f"r{number}" for number in range(50)]
     locks = [dlm.lock(name, TTL) for name in names]
@@ -264,14 +264,14 @@ def test_releases_are_sent_one_at_a_time_to_a_master_that_refuses_them(servers):
     for lock in locks:
         dlm.unlock(lock)
     time.sleep(3)
-    asked = commands(servers[2], "eval", "evalsha", "delifeq") - before
-    # Once by `unlock`, once more by the first retry for each lock, and then one lock after another.
-    assert asked <= 3 * len(locks)
+    sent = commands(servers[2], "eval", "evalsha", "delifeq") - before
+    # Once by `unlock`, once more by the first retry for each lock, and then sequentially.
+    assert sent <= 3 * len(locks)
     servers[2].admin.config_set("min-replicas-to-write", 0)
     nothing_left(servers, 10)
 
 
-REFUSALS = {
+TRANSIENT_ERRORS = {
     "too few replicas": (
         lambda admin: admin.config_set("min-replicas-to-write", 1),
         lambda admin: admin.config_set("min-replicas-to-write", 0),
@@ -281,9 +281,9 @@ REFUSALS = {
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("refusal", REFUSALS)
-def test_a_temporarily_refused_release_is_sent_again(servers, refusal):
-    begin, end = REFUSALS[refusal]
+@pytest.mark.parametrize("error", TRANSIENT_ERRORS)
+def test_release_is_retried_after_transient_error(servers, error):
+    begin, end = TRANSIENT_ERRORS[error]
     dlm = manager(servers)
     lock = lock_everywhere(dlm, servers)
     begin(servers[2].admin)
@@ -294,7 +294,7 @@ def test_a_temporarily_refused_release_is_sent_again(servers, refusal):
 
 
 @pytest.mark.slow
-def test_a_release_does_not_wait_for_a_health_check_of_a_hanging_master(servers):
+def test_release_does_not_wait_for_hung_health_check(servers):
     dlm = Redlock([f"{server.url}?health_check_interval=1&socket_timeout=20" for server in servers], 3, 0.02)
     lock = lock_everywhere(dlm, servers)
     time.sleep(1.5)

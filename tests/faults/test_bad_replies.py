@@ -59,7 +59,7 @@ GARBAGE = {
 
 
 def on(name, *replies, after=None):
-    """Return a script that answers the command ``name`` with these replies in turn, and then always with ``after``."""
+    """Return a script that responds to ``name`` with these replies in turn, and then always with ``after``."""
     left = list(replies)
     return lambda command: (left.pop(0) if left else after) if command.name == name else None
 
@@ -93,7 +93,7 @@ def test_error_reply_is_not_a_vote_and_is_logged(scripted, caplog, name):
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_error_from_one_master_of_three_is_outvoted(scripted, name):
+def test_minority_error_is_outvoted(scripted, name):
     servers = [scripted(always("SET", ERRORS[name])), scripted(), scripted()]
     dlm = manager(servers, retry_count=1)
     lock = dlm.lock("r", TTL)
@@ -103,17 +103,17 @@ def test_error_from_one_master_of_three_is_outvoted(scripted, name):
 
 
 @pytest.mark.parametrize("text", [b"refused", b"granted", b"not asked", b"not awaited"])
-def test_error_with_the_text_of_a_vote_is_reported_as_a_failure(scripted, text):
+def test_error_resembling_vote_is_a_failure(scripted, text):
     servers = [scripted(always("SET", b"-" + text + b"\r\n")) for _ in range(3)]
     with pytest.raises(QuorumUnavailable) as caught:
         take(manager(servers), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
-    said = [said for _, said in caught.value.failed]
-    assert len(said) >= 2  # the call need not wait for the third
-    assert set(said) == {text.decode()}
+    reasons = [reason for _, reason in caught.value.failed]
+    assert len(reasons) >= 2  # the call need not wait for the third
+    assert set(reasons) == {text.decode()}
 
 
 @pytest.mark.parametrize("text", [b"released", b"absent"])
-def test_error_with_the_text_of_a_release_result_is_logged(scripted, caplog, text):
+def test_error_resembling_release_result_is_logged(scripted, caplog, text):
     server = scripted(lambda command: b"-" + text + b"\r\n" if command.name in {"EVAL", "EVALSHA"} else None)
     manager([server]).unlock(Lock(TTL, "r", b"key"))
     assert f"Error unlocking resource r in server {server.host}:{server.port}/0: {text.decode()}" in caplog.text
@@ -134,7 +134,7 @@ def test_garbage_is_not_a_vote_and_does_not_block(scripted, name, where):
 
 
 @pytest.mark.parametrize("name", ["http", "binary", "huge bulk", "huge array"])
-def test_garbage_from_one_master_of_three_is_outvoted(scripted, name):
+def test_minority_garbage_is_outvoted(scripted, name):
     servers = [scripted(always("SET", GARBAGE[name])), scripted(), scripted()]
     dlm = manager(servers, retry_count=1)
     for _ in range(3):
@@ -145,15 +145,15 @@ def test_garbage_from_one_master_of_three_is_outvoted(scripted, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("act", [Act.CLOSE, Act.RESET, Act.SILENCE])
-def test_closed_or_silent_connection_is_not_a_vote(scripted, act):
+def test_disconnect_or_timeout_is_not_a_vote(scripted, act):
     server = scripted(always("SET", act))
     assert prompt(lambda: manager([server]).lock("r", TTL)) is False
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*ERRORS, *GARBAGE])
-def test_no_key_is_set_after_an_error_during_login(scripted, name):
-    """The first reply to AUTH, HELLO or SELECT is an error, so the client does not continue the login."""
+def test_handshake_error_sets_no_key(scripted, name):
+    """The first reply to AUTH, HELLO or SELECT is an error, so the client aborts the handshake."""
     reply = {**ERRORS, **GARBAGE}[name]
     server = scripted(lambda command: reply if command.name in {"AUTH", "HELLO", "SELECT"} else None)
     dlm = Redlock([f"redis://user:password@{server.host}:{server.port}/1"], 2, 0.01)
@@ -162,7 +162,7 @@ def test_no_key_is_set_after_an_error_during_login(scripted, name):
 
 
 # Replies of servers and proxies that do not support HELLO.
-REFUSALS = {
+HELLO_ERRORS = {
     "name": b"-ERR 'HELLO'\r\n",
     "unknown": b"-ERR unknown command 'HELLO', with args beginning with: '3'\r\n",
     "unsupported": b"-ERR unsupported command\r\n",
@@ -174,7 +174,7 @@ REFUSALS = {
 
 
 def serves(server, query=""):
-    """Return whether a manager can lock and unlock on this server with one try each."""
+    """Return whether a manager can lock and unlock on this server with one attempt each."""
     dlm = Redlock([server.url + query], 1)
     for _ in range(2):
         lock = prompt(lambda: dlm.lock("r", TTL))
@@ -185,15 +185,15 @@ def serves(server, query=""):
     return True
 
 
-@pytest.mark.parametrize("name", REFUSALS)
+@pytest.mark.parametrize("name", HELLO_ERRORS)
 @pytest.mark.parametrize("query", ["", "?protocol=2", "?client_name=locker"])
-def test_server_that_refuses_hello_is_used_without_it(scripted, name, query):
-    assert serves(scripted(always("HELLO", REFUSALS[name])), query)
+def test_fallback_if_hello_is_rejected(scripted, name, query):
+    assert serves(scripted(always("HELLO", HELLO_ERRORS[name])), query)
 
 
 @pytest.mark.parametrize("reply", [b"-ERR wrong number of keys\r\n", Act.CLOSE])
-@pytest.mark.parametrize("hello", [None, Act.CLOSE, REFUSALS["unsupported"]])
-def test_permission_to_eval_is_assumed_if_it_cannot_be_checked(scripted, reply, hello):
+@pytest.mark.parametrize("hello", [None, Act.CLOSE, HELLO_ERRORS["unsupported"]])
+def test_eval_permission_is_assumed_if_probe_fails(scripted, reply, hello):
     server = scripted(
         lambda command: (
             reply if command.name == "EVAL" and command.words[2] == b"0" else hello if command.name == "HELLO" else None
@@ -202,7 +202,7 @@ def test_permission_to_eval_is_assumed_if_it_cannot_be_checked(scripted, reply, 
     assert serves(server)
 
 
-def test_lock_works_over_a_proxy_that_disconnects_on_unsupported_commands(scripted):
+def test_proxy_disconnecting_on_unsupported_commands(scripted):
     def script(command):
         passes = command.name in {"SET", "GET", "PING", "EVALSHA"} or command.words[2:3] == (b"1",)
         return None if passes else Act.CLOSE
@@ -215,7 +215,7 @@ def test_lock_works_over_a_proxy_that_disconnects_on_unsupported_commands(script
 
 
 @pytest.mark.parametrize("code", [b"NOAUTH", b"WRONGPASS", b"NOPERM"])
-def test_refused_login_is_not_taken_for_missing_resp3_support(scripted, caplog, code):
+def test_auth_failure_does_not_fall_back_to_resp2(scripted, caplog, code):
     server = scripted(always("HELLO", b"-" + code + b" no\r\n"))
     assert prompt(lambda: manager([server], retry_count=1).lock("r", TTL)) is False
     assert server.keys == {}
@@ -224,19 +224,19 @@ def test_refused_login_is_not_taken_for_missing_resp3_support(scripted, caplog, 
     assert f"{step} failed: {code.decode()} no" in caplog.text
 
 
-def test_login_is_repeated_without_the_username_for_a_server_without_users(scripted):
+def test_auth_is_retried_without_username(scripted):
     def redis_5(command):
         if command.name == "AUTH" and len(command.words) == 3:
             return b"-ERR wrong number of arguments for 'auth' command\r\n"
-        return REFUSALS["unknown"] if command.name == "HELLO" else None
+        return HELLO_ERRORS["unknown"] if command.name == "HELLO" else None
 
     server = scripted(redis_5)
     assert prompt(lambda: Redlock([f"redis://user:secret@{server.host}:{server.port}/1"], 1).lock("r", TTL))
-    login = [command.words for command in server.commands if command.name in {"AUTH", "SELECT"}]
-    assert login[-2:] == [(b"AUTH", b"secret"), (b"SELECT", b"1")]
+    handshake = [command.words for command in server.commands if command.name in {"AUTH", "SELECT"}]
+    assert handshake[-2:] == [(b"AUTH", b"secret"), (b"SELECT", b"1")]
 
 
-def test_lock_with_restart_guard_fails_if_the_server_does_not_answer_info(scripted):
+def test_restart_guard_requires_info(scripted):
     server = scripted(lambda command: Act.CLOSE if command.name in {"HELLO", "INFO"} else None)
     dlm = Redlock([server.url], 1, restart_guard=True)
     assert prompt(lambda: dlm.lock("r", TTL)) is False
@@ -251,7 +251,7 @@ def test_unlock_does_not_raise_for_any_reply(scripted, reply):
     assert prompt(lambda: dlm.unlock(Lock(0, "r", b"k" * 22))) is None
 
 
-def test_unlock_uses_eval_after_a_noscript_error(scripted):
+def test_unlock_falls_back_to_eval_on_noscript(scripted):
     server = scripted(always("EVALSHA", b"-NOSCRIPT No matching script. Please use EVAL.\r\n"))
     dlm = manager([server])
     for _ in range(2):
@@ -262,7 +262,7 @@ def test_unlock_uses_eval_after_a_noscript_error(scripted):
 @pytest.mark.parametrize(
     "reply", [b"-ERR NOSCRIPT No matching script. Please use EVAL\r\n", b"-ERR upstream said: NOSCRIPT\r\n"]
 )
-def test_a_script_is_resent_after_any_error_that_mentions_noscript(interface, scripted, reply):
+def test_script_is_resent_on_wrapped_noscript_error(interface, scripted, reply):
     def script(command):
         if command.name == "EVAL" and b"pexpire" in command.words[1]:  # the extension, which returns the lock value
             return b"$%d\r\n%s\r\n" % (len(command.words[4]), command.words[4])
@@ -278,7 +278,7 @@ def test_a_script_is_resent_after_any_error_that_mentions_noscript(interface, sc
 
 
 @pytest.mark.parametrize("denied", ["EVALSHA", "SCRIPT"])
-def test_a_user_without_evalsha_still_releases(scripted, denied):
+def test_unlock_without_evalsha_permission(scripted, denied):
     error = b"-NOPERM this user has no permissions to run the '%s' command\r\n" % denied.lower().encode()
     server = scripted(always(denied, error))
     dlm = manager([server])
@@ -291,8 +291,8 @@ def test_a_user_without_evalsha_still_releases(scripted, denied):
 # -- keys and releases -------------------------------------------------------------------------------------------------
 
 
-def test_each_attempt_has_its_own_key(scripted):
-    """If all attempts had the same key, a late release of the first would delete the key that the second has set."""
+def test_each_attempt_has_unique_lock_value(scripted):
+    """If all attempts shared a value, a late release of the first would delete the key that the second set."""
     server = scripted(always("SET", NIL))
     assert manager([server], retry_count=5, retry_delay=0.001).lock("r", TTL) is False
     keys = [command.words[2] for command in server.named("SET")]
@@ -300,7 +300,7 @@ def test_each_attempt_has_its_own_key(scripted):
 
 
 @pytest.mark.parametrize("reply", [Act.SILENCE, ERRORS["BUSY"], Late(0.7, OK)])
-def test_set_that_was_not_refused_is_released_on_the_same_connection(scripted, reply):
+def test_uncertain_set_is_released_on_same_connection(scripted, reply):
     """A release on another connection can overtake its SET. On the same connection it cannot."""
     servers = [scripted(always("SET", reply)), scripted(always("SET", reply)), scripted()]
     dlm = Redlock([f"{server.url}?socket_timeout=0.4" for server in servers], 2, 0.02)
@@ -314,15 +314,15 @@ def _all_released(server):
     return sets <= set(releases(server))
 
 
-def test_every_master_is_released_after_a_lost_vote(scripted):
+def test_failed_attempt_releases_minority_grant(scripted):
     """One master grants the lock and two refuse it. The first one is soon free again."""
     servers = [scripted(), scripted(always("SET", NIL)), scripted(always("SET", NIL))]
     assert manager(servers, retry_count=1).lock("r", TTL) is False
     wait_until(lambda: not servers[0].keys, 2)
 
 
-def test_one_master_is_asked_first_after_a_refusal(scripted):
-    """Contenders that ask all masters at once split the vote. Only the first attempt is one round trip to all."""
+def test_retries_contact_one_master_first(scripted):
+    """Contenders that contact all masters in parallel split the vote. Only the first attempt does so."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
     assert manager(servers, retry_count=4, retry_delay=0.001).lock("r", TTL) is False
     *others, first = sorted(len(server.named("SET")) for server in servers)
@@ -331,8 +331,8 @@ def test_one_master_is_asked_first_after_a_refusal(scripted):
     assert sum(others) >= 2  # the masters that were connected when the first attempt was decided
 
 
-def test_first_master_is_the_same_for_all_managers(scripted):
-    """Two managers must ask the same master first. Otherwise it could not decide between them."""
+def test_managers_agree_on_first_master(scripted):
+    """Two managers must contact the same master first. Otherwise it could not decide between them."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
     for _ in range(2):
         assert manager(servers, retry_count=4, retry_delay=0.001).lock("r", TTL) is False
@@ -341,7 +341,7 @@ def test_first_master_is_the_same_for_all_managers(scripted):
     assert max(others) <= 2
 
 
-def test_other_masters_are_asked_after_the_first_master_grants(scripted):
+def test_retry_fans_out_after_first_master_grants(scripted):
     """All masters refuse the lock once and then grant it."""
     servers = [scripted(on("SET", NIL)) for _ in range(3)]
     lock = manager(servers, retry_count=10, retry_delay=0.001).lock("r", TTL)
@@ -354,8 +354,8 @@ def test_other_masters_are_asked_after_the_first_master_grants(scripted):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("between", [b"", PUSH], ids=["alone", "with a push"])
-def test_late_reply_is_never_read_as_the_reply_to_the_next_command(scripted, protocol, between):
-    """FIRST is answered with OK after its deadline. SECOND is held by another client and must not be granted."""
+def test_late_reply_does_not_desync_connection(scripted, protocol, between):
+    """FIRST gets its OK after its deadline. SECOND is held by another client and must not be granted."""
     if between and protocol == 2:
         between = b""  # RESP2 has no pushes on such a connection
     late = [Late(0.7, between + OK)]
@@ -374,7 +374,7 @@ def test_late_reply_is_never_read_as_the_reply_to_the_next_command(scripted, pro
 
 
 @pytest.mark.slow
-def test_late_reply_to_a_release_is_never_read_as_a_grant(scripted):
+def test_late_release_reply_is_not_a_grant(scripted):
     """The reply to a release is late, and the next SET is refused."""
     server = scripted(lambda command: {"EVAL": Late(0.7, OK), "EVALSHA": Late(0.7, OK), "SET": NIL}.get(command.name))
     dlm = manager([server], retry_count=1)
@@ -383,7 +383,7 @@ def test_late_reply_to_a_release_is_never_read_as_a_grant(scripted):
         assert prompt(lambda: dlm.lock("r", TTL)) is False
 
 
-def test_pushes_between_replies_are_not_read_as_replies(scripted):
+def test_pushes_are_not_read_as_replies(scripted):
     """On RESP3, the server sends a push before and after each refusal."""
     server = scripted(lambda command: [PUSH, NIL, PUSH] if command.words[:2] == (b"SET", b"held") else None)
     dlm = Redlock([f"{server.url}?protocol=3"], 1)
@@ -395,7 +395,7 @@ def test_pushes_between_replies_are_not_read_as_replies(scripted):
         assert server.keys == {}
 
 
-def test_unsolicited_greeting_is_never_read_as_a_reply(scripted):
+def test_unsolicited_greeting_is_not_a_reply(scripted):
     """Otherwise all later replies would be off by one, and the OK for the free name would grant the held one."""
     server = scripted(always("SET", NIL), greeting=b"-ERR max number of clients reached\r\n")
     granting = scripted(
@@ -411,8 +411,8 @@ def test_unsolicited_greeting_is_never_read_as_a_reply(scripted):
 @pytest.mark.parametrize("extra", [OK, NIL, b":1\r\n", ERRORS["unknown"]], ids=["ok", "nil", "one", "error"])
 @pytest.mark.parametrize("name", ["HELLO", "SET", "EVAL", "EVALSHA", "INFO"])
 @pytest.mark.parametrize("position", ["before", "after"])
-def test_extra_reply_is_never_read_as_the_reply_to_the_next_command(scripted, extra, name, position):
-    """A server or a proxy sends two replies at once.
+def test_extra_reply_does_not_desync_connection(scripted, extra, name, position):
+    """A server or a proxy sends two replies in one write.
 
     If the second reply came after the next command was sent, no client could detect it.
     """
@@ -420,10 +420,10 @@ def test_extra_reply_is_never_read_as_the_reply_to_the_next_command(scripted, ex
 
     def script(command):
         held = command.words[:2] == (b"SET", b"held")
-        answer = NIL if held else server._store.answer(command)
+        reply = NIL if held else server._store.answer(command)
         if command.name != name or held:
-            return answer
-        return extra + answer if position == "before" else answer + extra
+            return reply
+        return extra + reply if position == "before" else reply + extra
 
     server.script = script
     dlm = manager([server], retry_count=1)
@@ -434,14 +434,14 @@ def test_extra_reply_is_never_read_as_the_reply_to_the_next_command(scripted, ex
             prompt(lambda lock=lock: dlm.unlock(lock))
 
 
-def test_set_is_not_sent_again_after_a_connection_reset(scripted):
+def test_set_is_not_resent_after_connection_reset(scripted):
     """The server executed the SET and cut the connection. If the SET were sent again, its own key would refuse it."""
     server = scripted()
-    obeyed = []
+    executed = []
 
     def script(command):
-        if command.name == "SET" and not obeyed:
-            obeyed.append(command)
+        if command.name == "SET" and not executed:
+            executed.append(command)
             server._store.answer(command)
             return Act.RESET
         return None
@@ -456,8 +456,8 @@ def test_set_is_not_sent_again_after_a_connection_reset(scripted):
 
 
 @pytest.mark.timing
-def test_slow_login_reduces_validity(scripted):
-    """The client must log in to a master before it can send the SET."""
+def test_slow_handshake_reduces_validity(scripted):
+    """The client must complete the handshake before it can send the SET."""
     server = scripted(lambda command: Late(0.2, OK) if command.name == "SELECT" else None)
     locks = []
     for number in range(5):
@@ -468,13 +468,13 @@ def test_slow_login_reduces_validity(scripted):
 
 
 @pytest.mark.slow
-def test_deadline_applies_to_the_round_and_not_to_each_master(scripted):
-    """Five silent masters take as much time as one."""
+def test_deadline_is_per_round(scripted):
+    """Five unresponsive masters take as much time as one."""
     servers = [scripted(always("SET", Act.SILENCE)) for _ in range(5)]
     assert prompt(lambda: manager(servers).lock("r", TTL)) is False
 
 
-def test_a_healthy_master_is_not_disconnected(scripted):
+def test_healthy_connection_is_reused(scripted):
     """One connection serves any number of calls."""
     server = scripted()
     dlm = manager([server])
@@ -484,15 +484,15 @@ def test_a_healthy_master_is_not_disconnected(scripted):
     assert {command.connection for command in server.commands} == {1}
 
 
-def test_refused_attempts_do_not_open_new_connections(scripted):
+def test_failed_attempts_reuse_connections(scripted):
     server = scripted(always("SET", NIL))
     dlm = manager([server], retry_count=20, retry_delay=0.001)
     assert dlm.lock("r", TTL) is False
     assert server.connections == 2  # the second connection is shared by all waiters
 
 
-def test_lock_and_unlock_send_only_the_expected_commands(scripted):
-    """The key in Redis is exactly the resource, and its value is exactly the lock's key."""
+def test_lock_and_unlock_wire_commands(scripted):
+    """The key in Redis is exactly the resource, and its value is exactly `Lock.key`."""
     server = scripted()
     dlm = manager([server])
     lock = dlm.lock("name", 12_345)
@@ -503,5 +503,5 @@ def test_lock_and_unlock_send_only_the_expected_commands(scripted):
     assert options[options.index(b"PX") + 1] == b"12345"
     dlm.unlock(lock)
     assert releases(server)[-1][1:] == (b"name", lock.key)
-    asked = {command.name for command in server.commands}
-    assert asked <= {"SET", "EVAL", "EVALSHA", "HELLO", "INFO", "ROLE", "COMMAND", "ACL"}
+    sent = {command.name for command in server.commands}
+    assert sent <= {"SET", "EVAL", "EVALSHA", "HELLO", "INFO", "ROLE", "COMMAND", "ACL"}

@@ -11,8 +11,8 @@ from chaos.random_faults import PERMITS, Chaos, overlapping_writes
 @pytest.mark.slow
 @pytest.mark.once
 @pytest.mark.usefixtures("_rig")
-def test_no_update_under_the_lock_is_lost(record_property):
-    """Late writes by holders that were stopped for too long do not count: only fencing can prevent them."""
+def test_no_lost_updates(record_property):
+    """Stale writes by holders that were paused for too long do not count: only fencing can prevent them."""
     for seconds in (12, 24, 48):  # on a busy machine, a short run ends before the workers have done enough
         report = Chaos(seed=7).run(seconds=seconds)
         record_property("report", str(report))
@@ -29,6 +29,6 @@ def test_only_overlaps_with_a_write_are_counted():
     assert overlapping_writes(["1 3", "2 4", "6.5 8"], ["4 5", "6 7", "9 11", "10 12"]) == 3
 
 
-def test_overlaps_and_the_time_without_a_holder_are_counted_within_a_period():
+def test_measure_counts_overlaps_and_gaps():
     holds = [(8, 13), (9, 10), (11, 12), (12.5, 14), (14, 15), (18, 25), (21, 22)]
     assert measure(holds, 10, 20) == (2, 3)

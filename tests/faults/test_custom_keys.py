@@ -19,7 +19,7 @@ pytestmark = pytest.mark.once
 KEY = b"host:1"
 
 
-def with_one_key(dlm):
+def with_fixed_value(dlm):
     dlm.get_unique_id = lambda: KEY
     dlm.retry_count, dlm.retry_delay = 1, 0.001
     return dlm
@@ -28,19 +28,19 @@ def with_one_key(dlm):
 def connected(places, servers):
     dlm = manager(places)
     warm(dlm, servers)
-    return with_one_key(dlm)
+    return with_fixed_value(dlm)
 
 
 def stays_locked(server):
-    """Check that no release arrives, for longer than a repair waits before its first try."""
+    """Check that no release arrives, for longer than a repair waits before its first attempt."""
     time.sleep(0.4)
     assert server.get("r") == KEY
 
 
 @also_through_delegates
-def test_a_refused_try_does_not_release_the_holders_lock(interface, delegates, servers):
+def test_failed_attempt_does_not_release_holder(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
-    lock = with_one_key(dlm).lock("r", TTL)
+    lock = with_fixed_value(dlm).lock("r", TTL)
     for _ in range(3):
         assert not dlm.lock("r", TTL)
     dlm.unlock(lock)
@@ -49,7 +49,7 @@ def test_a_refused_try_does_not_release_the_holders_lock(interface, delegates, s
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, through):
+def test_extend_reaches_server_with_grant_in_flight(servers, through):
     proxy = through(servers[2])
     dlm = connected([*servers[:2], patient(proxy)], servers)
     proxy.delay = 0.3
@@ -64,16 +64,16 @@ def test_extend_reaches_a_server_whose_grant_is_still_on_its_way(servers, throug
 @pytest.mark.slow
 @pytest.mark.parametrize("through_copy", [False, True])
 @also_through_delegates
-def test_an_extension_counts_for_the_lock_that_was_extended(interface, delegates, servers, through_copy):
+def test_unlock_of_original_lock_after_extend(interface, delegates, servers, through_copy):
     dlm = interface.manager(servers[:1], delegates=delegates)
-    lock = with_one_key(dlm).lock("r", 1000)
+    lock = with_fixed_value(dlm).lock("r", 1000)
     assert dlm.extend(Lock(*lock) if through_copy else lock, TTL)
     time.sleep(1)
     dlm.unlock(lock)
     nothing_left(servers)
 
 
-def test_a_key_that_repeats_is_reported_once(masters, caplog):
+def test_duplicate_lock_value_warns_once(masters, caplog):
     dlm = manager(masters(1))
     reports = []
     for key in "abbbcc":
@@ -85,7 +85,7 @@ def test_a_key_that_repeats_is_reported_once(masters, caplog):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("is_free", [True, False])
-def test_a_grant_that_arrives_after_the_release_is_released_too(servers, through, is_free):
+def test_grant_arriving_after_release_is_released(servers, through, is_free):
     proxy = through(servers[2])
     dlm = manager([*servers[:2], patient(proxy)])
     warm(dlm, servers)
@@ -93,27 +93,27 @@ def test_a_grant_that_arrives_after_the_release_is_released_too(servers, through
         server.admin.set("r", "another", px=TTL)
     proxy.delay = 0.3
     servers[2].admin.config_resetstat()
-    if lock := with_one_key(dlm).lock("r", TTL):
+    if lock := with_fixed_value(dlm).lock("r", TTL):
         dlm.unlock(lock)
     assert bool(lock) is is_free
     wait_until(lambda: "cmdstat_set" in servers[2].admin.info("commandstats") and not servers[2].get("r"))
 
 
-class OwnClient(redis.asyncio.Redis):
+class CustomClient(redis.asyncio.Redis):
     async def set(self, *args, **kwargs):
         return await super().set(*args, **kwargs)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("is_native", [True, False])
-def test_a_cancelled_try_releases_its_grant(masters, through, is_native):
+def test_cancelled_attempt_releases_grant(masters, through, is_native):
     (server,) = masters(1)
     proxy = through(server)
 
     async def main():
         url = patient(proxy).url
-        async with OwnClient.from_url(url) as client, AsyncRedlock([url if is_native else client]) as dlm:
-            with_one_key(dlm)
+        async with CustomClient.from_url(url) as client, AsyncRedlock([url if is_native else client]) as dlm:
+            with_fixed_value(dlm)
             await dlm.unlock(await dlm.lock("r", TTL))
             proxy.delay = 0.3
             call = asyncio.create_task(dlm.lock("r", TTL))
@@ -127,7 +127,7 @@ def test_a_cancelled_try_releases_its_grant(masters, through, is_native):
 
 @pytest.mark.timing
 @also_through_delegates
-def test_unlock_releases_a_lock_that_the_caller_has_prolonged_itself(interface, delegates, masters):
+def test_unlock_after_manual_pexpire(interface, delegates, masters):
     (server,) = masters(1)
 
     dlm = interface.manager([server], delegates=delegates)
@@ -140,7 +140,7 @@ def test_unlock_releases_a_lock_that_the_caller_has_prolonged_itself(interface, 
     assert not server.get("r")
 
 
-def test_a_release_that_has_failed_is_not_repeated_at_the_next_holder(masters, through):
+def test_failed_release_is_not_retried(masters, through):
     (server,) = masters(1)
     proxy = through(server)
     dlm = connected([proxy], [server])

@@ -55,7 +55,7 @@ def stays_free(servers, resource="r", seconds=0.3):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", SIZES)
-def test_lock_sets_the_key_on_every_master_and_unlock_removes_it(masters, count):
+def test_lock_and_unlock_reach_every_master(masters, count):
     servers = masters(count)
     dlm = manager(servers)
     warm(dlm, servers)
@@ -69,7 +69,7 @@ def test_lock_sets_the_key_on_every_master_and_unlock_removes_it(masters, count)
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", SIZES)
-def test_contended_lock_returns_false_and_leaves_the_holders_key(masters, count):
+def test_contended_lock_returns_false(masters, count):
     servers = masters(count)
     holder, other = manager(servers), manager(servers, retry_count=2)
     lock = holder.lock("r", TTL)
@@ -81,7 +81,7 @@ def test_contended_lock_returns_false_and_leaves_the_holders_key(masters, count)
 
 @pytest.mark.timing
 @pytest.mark.parametrize("count", SIZES)
-def test_expired_lock_can_be_taken_by_another_manager(masters, count):
+def test_expired_lock_can_be_reacquired(masters, count):
     servers = masters(count)
     first, second = manager(servers), manager(servers, retry_count=1000)
     assert first.lock("r", 500)
@@ -92,8 +92,8 @@ def test_expired_lock_can_be_taken_by_another_manager(masters, count):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", SIZES)
-def test_unlock_after_expiry_leaves_the_next_holders_key(masters, count):
-    """The first holder's lock expires, a second client takes it, and then the first one unlocks."""
+def test_stale_unlock_keeps_next_holders_key(masters, count):
+    """The first holder's lock expires, a second client acquires it, and then the first one unlocks."""
     servers = masters(count)
     first, second = manager(servers), manager(servers, retry_count=1000)
     expired = first.lock("r", 500)
@@ -106,7 +106,7 @@ def test_unlock_after_expiry_leaves_the_next_holders_key(masters, count):
 
 
 @pytest.mark.timing
-def test_unlock_after_expiry_without_a_new_holder_returns_none(masters):
+def test_unlock_after_expiry_returns_none(masters):
     servers = masters(3)
     dlm = manager(servers)
     lock = dlm.lock("r", 100)
@@ -115,14 +115,14 @@ def test_unlock_after_expiry_without_a_new_holder_returns_none(masters):
     assert dlm.lock("r", TTL)
 
 
-def test_unlock_works_on_a_manager_that_never_connected(masters):
+def test_unlock_from_new_manager(masters):
     servers = masters(3)
     lock = manager(servers).lock("r", TTL)
     manager(servers).unlock(lock)
     nothing_left(servers)
 
 
-def test_lock_is_never_granted_if_its_ttl_is_not_longer_than_drift(masters):
+def test_ttl_within_drift_is_never_granted(masters):
     """Drift is int(ttl * 0.01) + 2 ms. A TTL of 2 ms leaves nothing, and 3 ms leave less than the elapsed time."""
     servers = masters(1)
     dlm = manager(servers, retry_count=1)
@@ -130,13 +130,13 @@ def test_lock_is_never_granted_if_its_ttl_is_not_longer_than_drift(masters):
     nothing_left(servers)
 
 
-def test_validity_is_ttl_minus_elapsed_time_minus_drift(masters):
+def test_validity_excludes_elapsed_time_and_drift(masters):
     lock = manager(masters(3)).lock("r", TTL)
     assert TTL - 5000 < lock.validity <= TTL - (TTL // 100 + 2)
 
 
-def test_every_lock_has_a_unique_key(masters):
-    """Keys have 22 alphanumeric characters and are unique even if `random` always has the same seed."""
+def test_lock_values_are_unique(masters):
+    """Lock values have 22 alphanumeric characters and are unique even if `random` always has the same seed."""
     dlm = manager(masters(1))
     keys = []
     for _ in range(50):
@@ -152,12 +152,12 @@ def test_every_lock_has_a_unique_key(masters):
 
 
 @pytest.mark.parametrize("count", [3, 5])
-@pytest.mark.parametrize("when", ["before the first use", "later"])
-def test_dead_minority_neither_delays_nor_fails_a_lock(masters, count, when, caplog):
-    """`lock` returns a Lock at once, without an exception, and no key remains on the live masters."""
+@pytest.mark.parametrize("when", ["cold", "warm"])
+def test_dead_minority_is_tolerated(masters, count, when, caplog):
+    """`lock` returns a Lock immediately, without an exception, and no key remains on the live masters."""
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
-    if when == "later":
+    if when == "warm":
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers[: minority(count)]:
         server.kill()
@@ -173,8 +173,8 @@ def test_dead_minority_neither_delays_nor_fails_a_lock(masters, count, when, cap
 
 
 @pytest.mark.parametrize("count", SIZES)
-def test_lock_returns_false_and_leaves_no_key_if_a_majority_is_dead(masters, count, caplog):
-    """The quorum is counted from the configured masters, not from those that answer."""
+def test_dead_majority_fails_and_leaves_no_key(masters, count, caplog):
+    """The quorum is counted from the configured masters, not from those that respond."""
     servers = masters(count)
     dlm = manager(servers)
     dead, alive = servers[: count - minority(count)], servers[count - minority(count) :]
@@ -187,7 +187,7 @@ def test_lock_returns_false_and_leaves_no_key_if_a_majority_is_dead(masters, cou
     assert any(record.levelno >= logging.WARNING for record in caplog.records)
 
 
-def test_lock_on_two_masters_needs_both(masters):
+def test_two_masters_are_both_required(masters):
     """An even number of masters tolerates no more failures than the odd number below it."""
     servers = masters(2)
     dlm = manager(servers)
@@ -199,7 +199,7 @@ def test_lock_on_two_masters_needs_both(masters):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", [1, 3])
-def test_lock_needs_no_retry_after_servers_restarted(masters, count):
+def test_no_retry_needed_after_restart(masters, count):
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
     for name in "abc":  # a master that missed a lock gets it later, and would refuse the same name
@@ -208,7 +208,7 @@ def test_lock_needs_no_retry_after_servers_restarted(masters, count):
             server.restart()
 
 
-def test_unlock_reaches_a_server_that_was_restarted_meanwhile(spawn):
+def test_unlock_after_restart(spawn):
     server = spawn(aof=True)
     dlm = manager([server], retry_count=1)
     lock = dlm.lock("r", TTL)
@@ -218,7 +218,7 @@ def test_unlock_reaches_a_server_that_was_restarted_meanwhile(spawn):
     nothing_left([server])
 
 
-def test_lock_survives_a_restart_of_a_master_with_append_only_file(spawn):
+def test_lock_survives_restart_with_aof(spawn):
     """With an append-only file, a lock survives kill -9 of its master."""
     servers = [spawn(aof=True)]
     assert manager(servers).lock("r", TTL)
@@ -226,7 +226,7 @@ def test_lock_survives_a_restart_of_a_master_with_append_only_file(spawn):
     assert manager(servers).lock("r", TTL) is False
 
 
-def test_unlock_returns_none_after_an_operator_flushed_the_keys(masters):
+def test_unlock_after_flushall(masters):
     servers = masters(3)
     dlm = manager(servers)
     lock = dlm.lock("r", TTL)
@@ -237,7 +237,7 @@ def test_unlock_returns_none_after_an_operator_flushed_the_keys(masters):
 
 
 @pytest.mark.parametrize("late", [1, 2, 3])
-def test_lock_can_be_taken_while_masters_are_still_starting(spawn, late):
+def test_lock_while_masters_are_starting(spawn, late):
     servers = [spawn(wait=position >= late) for position in range(3)]
     dlm = manager(servers, retry_count=100, retry_delay=0.1)
     lock = dlm.lock("r", TTL)
@@ -248,25 +248,25 @@ def test_lock_can_be_taken_while_masters_are_still_starting(spawn, late):
     nothing_left(servers)
 
 
-def test_a_master_that_comes_back_is_used_again(masters):
+def test_restarted_master_is_used_again(masters):
     servers = masters(3)
     dlm = manager(servers)
     servers[0].kill()
     assert dlm.lock("a", TTL)
     servers[0].restart()
     servers[1].kill()
-    wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the master that is back")
+    wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the restarted master")
 
 
 # -- hung --------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [3, 5])
-@pytest.mark.parametrize("when", ["before the first use", "later"])
+@pytest.mark.parametrize("when", ["cold", "warm"])
 def test_hung_minority_does_not_delay_locks(masters, count, when):
     servers = masters(count)
     dlm = manager(map(patient, servers), retry_count=1)
-    if when == "later":
+    if when == "warm":
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers[: minority(count)]:
         server.freeze()
@@ -280,11 +280,11 @@ def test_hung_minority_does_not_delay_locks(masters, count, when):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize("when", ["before the first use", "later"])
-def test_lock_returns_false_in_time_if_all_masters_hang(masters, count, when):
+@pytest.mark.parametrize("when", ["cold", "warm"])
+def test_lock_times_out_if_all_masters_hang(masters, count, when):
     servers = masters(count)
     dlm = manager(servers)
-    if when == "later":
+    if when == "warm":
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers:
         server.freeze()
@@ -294,23 +294,23 @@ def test_lock_returns_false_in_time_if_all_masters_hang(masters, count, when):
         dlm.unlock(Lock(0, "r", b"k" * 22))
 
 
-def ask_twice_after(silence, dlm, name="r"):
-    """Try to lock until the event ``silence`` is set. Return whether one of the next two tries succeeds."""
+def recovers_after(resumed, dlm, name="r"):
+    """Keep attempting to lock until ``resumed`` is set. Return whether one of the next two attempts succeeds."""
 
-    def ask():
+    def attempt():
         try:
             take(dlm, name, ttl=TTL_SECONDS, timeout=0, renew=False).release()
         except QuorumUnavailable:
             return False
         return True
 
-    while not silence.wait(0.05):
-        ask()
-    return ask() or ask()
+    while not resumed.wait(0.05):
+        attempt()
+    return attempt() or attempt()
 
 
 @pytest.mark.slow
-def test_lock_succeeds_soon_after_all_hung_masters_resume(masters):
+def test_lock_recovers_after_hung_masters_resume(masters):
     servers = masters(3)
     dlm = manager(servers, retry_count=1)
     dlm.unlock(dlm.lock("r", TTL))
@@ -329,32 +329,32 @@ def test_lock_succeeds_soon_after_all_hung_masters_resume(masters):
 
 
 @pytest.mark.timing
-def test_many_threads_can_lock_soon_after_all_hung_masters_resume(masters):
+def test_threads_recover_after_hung_masters_resume(masters):
     servers = masters(3)
     dlm = manager(servers)
     warm(dlm, servers)
     for server in servers:
         server.freeze()
-    silence = threading.Event()
+    resumed = threading.Event()
     with ThreadPoolExecutor(20) as threads:
-        asked = [threads.submit(ask_twice_after, silence, dlm, f"r{number}") for number in range(20)]
+        calls = [threads.submit(recovers_after, resumed, dlm, f"r{number}") for number in range(20)]
         time.sleep(0.7)
         for server in servers:
             server.thaw()
-        silence.set()
-        assert [each.result() for each in asked] == [True] * 20
+        resumed.set()
+        assert [each.result() for each in calls] == [True] * 20
     nothing_left(servers)
 
 
 @pytest.mark.slow
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize("when", ["before the first use", "later"])
-def test_failed_lock_leaves_no_key_when_hung_masters_resume(masters, count, when):
+@pytest.mark.parametrize("when", ["cold", "warm"])
+def test_failed_lock_leaves_no_key_on_hung_masters(masters, count, when):
     """The release follows the SET on the same connection, so a master that resumes executes both or neither."""
     servers = masters(count)
     dlm = manager(servers)
-    if when == "later":
+    if when == "warm":
         dlm.unlock(dlm.lock("warm", TTL))
     hung = servers[: count - minority(count)]
     for server in hung:
@@ -368,7 +368,7 @@ def test_failed_lock_leaves_no_key_when_hung_masters_resume(masters, count, when
 
 
 @pytest.mark.every_kind
-def test_lock_released_while_a_master_hangs_leaves_no_key_when_it_resumes(masters):
+def test_unlock_leaves_no_key_on_hung_master(masters):
     """The other two masters granted the lock."""
     servers = masters(3)
     dlm = manager(servers)
@@ -382,7 +382,7 @@ def test_lock_released_while_a_master_hangs_leaves_no_key_when_it_resumes(master
     stays_free(servers)
 
 
-def test_garbage_collected_manager_leaves_no_key_on_a_hung_master(masters):
+def test_collected_manager_leaves_no_key_on_hung_master(masters):
     """The manager is garbage-collected while a master hangs."""
     servers = masters(3)
     dlm = manager(servers)
@@ -395,7 +395,7 @@ def test_garbage_collected_manager_leaves_no_key_on_a_hung_master(masters):
     stays_free(servers)
 
 
-def test_hung_master_is_used_again_after_it_resumes(masters):
+def test_resumed_master_is_used_again(masters):
     servers = masters(3)
     dlm = manager(servers)
     dlm.unlock(dlm.lock("warm", TTL))
@@ -404,12 +404,12 @@ def test_hung_master_is_used_again_after_it_resumes(masters):
         dlm.unlock(dlm.lock("r", TTL))
     servers[0].thaw()
     servers[1].freeze()
-    wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the master that woke")
+    wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the resumed master")
 
 
 @pytest.mark.timing
-def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, through):
-    """A lock is released while its SET is still on the way to one master and another thread uses that connection."""
+def test_release_does_not_overtake_set(masters, through):
+    """A lock is released while its SET is still in flight to one master and another thread uses that connection."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
     servers[2].admin.config_resetstat()
@@ -444,8 +444,8 @@ def test_release_does_not_overtake_its_set_while_another_thread_locks(masters, t
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, through):
-    """Requests are delayed by random times, and rounds end before the replies arrive."""
+def test_network_jitter_leaves_no_key(masters, through):
+    """Requests are delayed randomly, and rounds time out before the replies arrive."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
     dlm = manager(proxies, retry_count=2, retry_delay=0.01)
@@ -454,7 +454,7 @@ def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, throu
         proxy.delay_requests, proxy.jitter = 0.02, 0.1
     outcomes = Counter()
     for attempt in range(12):
-        lock = dlm.lock(f"r{attempt}", 150)  # a round ends after 75 ms at the latest
+        lock = dlm.lock(f"r{attempt}", 150)  # a round times out after 75 ms at the latest
         outcomes[bool(lock)] += 1
         if lock:
             dlm.unlock(lock)
@@ -470,7 +470,7 @@ def test_no_key_remains_after_locking_over_a_slow_jittery_network(masters, throu
 
 
 @pytest.mark.timing
-def test_time_spent_on_connecting_reduces_validity(spawn, through):
+def test_connect_time_reduces_validity(spawn, through):
     """The time that connecting takes is subtracted from the validity."""
     server = spawn(password="secret")
     proxy = through(server)
@@ -484,7 +484,7 @@ def test_time_spent_on_connecting_reduces_validity(spawn, through):
     assert all(lock.validity <= TTL - 2 * 80 - (TTL // 100 + 2) for lock in locks if lock)
 
 
-def test_lock_is_not_granted_if_connecting_takes_most_of_the_ttl(spawn, through):
+def test_lock_fails_if_connecting_consumes_ttl(spawn, through):
     server = spawn(password="secret")
     proxy = through(server)
     proxy.delay = 0.6 * 0.5
@@ -494,7 +494,7 @@ def test_lock_is_not_granted_if_connecting_takes_most_of_the_ttl(spawn, through)
 
 
 @pytest.mark.timing
-def test_slowest_reply_of_the_quorum_determines_validity(masters, through):
+def test_slowest_quorum_reply_determines_validity(masters, through):
     """Replies are delayed by 0.1, 0.4 and 0.45 of the TTL. The second reply completes the quorum."""
     proxies = [through(server) for server in masters(3)]
     dlm = manager(proxies, retry_count=20)
@@ -506,7 +506,7 @@ def test_slowest_reply_of_the_quorum_determines_validity(masters, through):
     assert lock.validity <= 1000 - 400 - 12
 
 
-def test_lock_returns_false_if_grants_arrive_after_validity_ended(masters, through):
+def test_lock_fails_if_grants_arrive_after_expiry(masters, through):
     """Every master grants the lock, but only after 1.2 times the TTL."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
@@ -520,7 +520,7 @@ def test_lock_returns_false_if_grants_arrive_after_validity_ended(masters, throu
 
 
 @pytest.mark.slow
-def test_reply_in_single_bytes_does_not_extend_the_deadline(scripted):
+def test_trickled_reply_does_not_extend_deadline(scripted):
     """A timeout per read restarts with every byte. A deadline for the whole round does not."""
     text = b"-ERR " + b"x" * 1000 + b"\r\n"
     drops = [text[i : i + 1] for i in range(len(text))]
@@ -543,13 +543,13 @@ def broken(through):
 
 
 @pytest.mark.parametrize("mode", [Mode.SWALLOW, Mode.SWALLOW_REPLIES, Mode.HALF_OPEN])
-@pytest.mark.parametrize("when", ["before the first use", "later"])
-def test_lock_does_not_wait_for_a_master_behind_a_dead_network(masters, broken, mode, when):
+@pytest.mark.parametrize("when", ["cold", "warm"])
+def test_partitioned_minority_does_not_delay_locks(masters, broken, mode, when):
     """The connection to one of three masters is half-open or loses data."""
     servers = masters(3)
     proxies = broken(servers)
     dlm = manager(proxies, retry_count=1)
-    if when == "later":
+    if when == "warm":
         dlm.unlock(dlm.lock("warm", TTL))
     proxies[0].mode = mode
     with Stopwatch():
@@ -562,13 +562,13 @@ def test_lock_does_not_wait_for_a_master_behind_a_dead_network(masters, broken, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [Mode.SWALLOW, Mode.SWALLOW_REPLIES, Mode.HALF_OPEN])
-@pytest.mark.parametrize("when", ["before the first use", "later"])
-def test_lock_returns_false_in_time_if_the_network_to_most_masters_is_dead(masters, broken, mode, when):
+@pytest.mark.parametrize("when", ["cold", "warm"])
+def test_lock_times_out_if_majority_is_partitioned(masters, broken, mode, when):
     """Two of three masters are cut off. No key remains, even if a SET was executed and its reply was lost."""
     servers = masters(3)
     proxies = broken(servers)
     dlm = manager(proxies)
-    if when == "later":
+    if when == "warm":
         dlm.unlock(dlm.lock("warm", TTL))
     for proxy in proxies[:2]:
         proxy.mode = mode
@@ -578,7 +578,7 @@ def test_lock_returns_false_in_time_if_the_network_to_most_masters_is_dead(maste
 
 
 @pytest.mark.slow
-def test_master_is_used_again_after_its_network_recovers(masters, broken):
+def test_master_is_used_again_after_partition(masters, broken):
     proxies = broken(masters(1))
     dlm = manager(proxies)
     proxies[0].mode = Mode.SWALLOW
@@ -592,7 +592,7 @@ class _Hole:
         self.url = f"redis://127.0.0.1:{port}"
 
 
-def test_lock_does_not_wait_for_a_master_that_drops_syn_packets(masters):
+def test_minority_dropping_syn_does_not_delay_locks(masters):
     servers = masters(2)
     with syn_black_hole() as port:
         dlm = manager([_Hole(port), *servers], retry_count=1)
@@ -604,14 +604,14 @@ def test_lock_does_not_wait_for_a_master_that_drops_syn_packets(masters):
         nothing_left(servers)
 
 
-def test_lock_returns_false_in_time_if_most_masters_drop_syn_packets(masters):
+def test_lock_times_out_if_majority_drops_syn(masters):
     servers = masters(1)
     with syn_black_hole() as one, syn_black_hole() as two, Stopwatch():
         assert manager([_Hole(one), _Hole(two), *servers]).lock("r", TTL) is False
     nothing_left(servers)
 
 
-def test_lock_needs_no_retry_after_connections_were_reset(masters, broken):
+def test_no_retry_needed_after_connection_reset(masters, broken):
     servers = masters(3)
     proxies = broken(servers)
     dlm = manager(proxies, retry_count=1)
@@ -624,7 +624,7 @@ def test_lock_needs_no_retry_after_connections_were_reset(masters, broken):
         nothing_left(servers)
 
 
-def test_replies_that_arrive_in_single_bytes_are_read_completely(masters, broken):
+def test_fragmented_replies_are_reassembled(masters, broken):
     servers = masters(3)
     proxies = broken(servers)
     for proxy in proxies:
@@ -637,8 +637,8 @@ def test_replies_that_arrive_in_single_bytes_are_read_completely(masters, broken
     nothing_left(servers)
 
 
-def test_lock_is_not_refused_by_its_own_key_after_a_lost_reply(masters, broken):
-    """The master executes the SET, but the connection is cut before the reply. The key must not block later tries."""
+def test_lost_reply_does_not_block_retry(masters, broken):
+    """The master executes the SET, but the connection is cut before the reply. The key must not block retries."""
     servers = masters(1)
     proxies = broken(servers)
     dlm = manager(proxies, retry_count=30, retry_delay=0.05)
@@ -663,7 +663,7 @@ def test_lock_is_not_refused_by_its_own_key_after_a_lost_reply(masters, broken):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", [1, 3])
-def test_lock_needs_no_retry_after_an_operator_killed_connections(masters, count):
+def test_no_retry_needed_after_client_kill(masters, count):
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
     for _ in range(5):
@@ -678,7 +678,7 @@ def test_lock_needs_no_retry_after_an_operator_killed_connections(masters, count
 
 
 @pytest.mark.slow
-def test_lock_needs_no_retry_after_the_server_closed_idle_connections(masters):
+def test_no_retry_needed_after_idle_timeout(masters):
     servers = masters(1)
     dlm = manager(servers, retry_count=1)
     lock = dlm.lock("r", TTL)
@@ -690,13 +690,13 @@ def test_lock_needs_no_retry_after_the_server_closed_idle_connections(masters):
     assert dlm.lock("r", TTL)
 
 
-# -- logging in --------------------------------------------------------------------------------------------------------
+# -- authentication ----------------------------------------------------------------------------------------------------
 
 
 CANARY = "canary-3f9c"
 
 
-def assert_fails_and_says(dlm, caplog, words):
+def assert_fails_and_logs(dlm, caplog, words):
     """Assert that `lock` returns False in time, `unlock` returns None and the log has the reason but no password."""
     with Stopwatch():
         assert dlm.lock("r", TTL) is False
@@ -706,7 +706,7 @@ def assert_fails_and_says(dlm, caplog, words):
     assert CANARY not in repr(dlm)
 
 
-def test_login_works_with_a_password_and_with_an_acl_user(spawn):
+def test_auth_with_password_and_acl_user(spawn):
     server = spawn(password=CANARY)
     server.admin.acl_setuser("locker", enabled=True, passwords=[f"+{CANARY}"], keys=["*"], commands=["+@all"])
     place = f"127.0.0.1:{server.port}"
@@ -720,22 +720,22 @@ def test_login_works_with_a_password_and_with_an_acl_user(spawn):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize(
-    "login,words",
+    "credentials,words",
     [("", "NOAUTH"), (f":{CANARY}@", "WRONGPASS"), (f"unknown:{CANARY}@", "WRONGPASS")],
     ids=["none", "wrong password", "unknown user"],
 )
-def test_refused_login_is_logged_and_lock_returns_false(spawn, caplog, login, words):
+def test_auth_failure_is_logged(spawn, caplog, credentials, words):
     server = spawn(password="right")
-    assert_fails_and_says(Redlock([f"redis://{login}127.0.0.1:{server.port}"]), caplog, words)
+    assert_fails_and_logs(Redlock([f"redis://{credentials}127.0.0.1:{server.port}"]), caplog, words)
 
 
-def test_invalid_db_is_logged_and_lock_returns_false(masters, caplog):
+def test_invalid_db_is_logged(masters, caplog):
     (server,) = masters(1)
-    assert_fails_and_says(Redlock([f"{server.url}/99"]), caplog, "DB index is out of range")
+    assert_fails_and_logs(Redlock([f"{server.url}/99"]), caplog, "DB index is out of range")
 
 
 @pytest.mark.every_kind
-def test_key_is_set_in_the_configured_db(masters):
+def test_key_is_set_in_configured_db(masters):
     (server,) = masters(1)
     dlm = Redlock([f"{server.url}/5"])
     lock = dlm.lock("r", TTL)
@@ -745,15 +745,15 @@ def test_key_is_set_in_the_configured_db(masters):
     assert server.client(db=5).get("r") is None
 
 
-RIGHTS = {"eval": ["+set", "+get", "+del", "+eval"], "evalsha": ["+set", "+get", "+del", "+eval", "+evalsha"]}
+ACLS = {"eval": ["+set", "+get", "+del", "+eval"], "evalsha": ["+set", "+get", "+del", "+eval", "+evalsha"]}
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("rights", RIGHTS)
-def test_lock_works_with_minimal_acl_rights(masters, rights):
+@pytest.mark.parametrize("acl", ACLS)
+def test_minimal_acl_permissions(masters, acl):
     """The user may run only the commands that a lock needs, on its own keys. Only a few others are even tried."""
     (server,) = masters(1)
-    server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=RIGHTS[rights])
+    server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=ACLS[acl])
     server.admin.acl_log_reset()
     dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 1)
     for _ in range(3):
@@ -765,9 +765,9 @@ def test_lock_works_with_minimal_acl_rights(masters, rights):
     assert denied <= {"delifeq", "evalsha", "info"}  # for cheaper releases, and to find duplicate masters
 
 
-def test_lock_returns_false_for_a_key_outside_the_users_acl_pattern(masters, caplog):
+def test_lock_outside_acl_key_pattern_fails(masters, caplog):
     (server,) = masters(1)
-    server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=RIGHTS["eval"])
+    server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=ACLS["eval"])
     dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 1)
     assert dlm.lock("other", TTL) is False
     assert "no permissions" in caplog.text.lower()
@@ -777,7 +777,7 @@ def test_lock_returns_false_for_a_key_outside_the_users_acl_pattern(masters, cap
 
 
 @pytest.mark.every_kind
-def test_oom_error_is_not_a_vote_and_release_still_works(masters, caplog):
+def test_oom_fails_lock_but_not_unlock(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
     lock = dlm.lock("r", TTL)
@@ -790,7 +790,7 @@ def test_oom_error_is_not_a_vote_and_release_still_works(masters, caplog):
 
 
 @pytest.mark.every_kind
-def test_noreplicas_error_is_not_a_vote_and_a_failed_release_is_logged(masters, caplog):
+def test_noreplicas_fails_lock_and_unlock(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
     lock = dlm.lock("r", TTL)
@@ -819,7 +819,7 @@ def test_misconf_error_is_not_a_vote(spawn, caplog):
 
 
 @pytest.mark.every_kind
-def test_user_without_eval_cannot_take_a_lock_that_it_could_not_release(masters, kind, caplog):
+def test_lock_requires_eval_permission(masters, kind, caplog):
     """The SET would succeed and the release would fail with NOPERM. This is detected before a key is set."""
     (server,) = masters(1)
     server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["*"], commands=["+set", "+get"])
@@ -831,7 +831,7 @@ def test_user_without_eval_cannot_take_a_lock_that_it_could_not_release(masters,
 
 @pytest.mark.every_kind
 def test_read_only_replica_has_no_vote(masters, caplog):
-    """A replica replies to a release with 0 and no error. This must not be taken for a valid answer."""
+    """A replica replies to a release with 0 and no error. This must not be mistaken for a valid reply."""
     server, primary = masters(2)
     primary.admin.config_set("repl-diskless-sync-delay", 0)
     server.admin.replicaof("127.0.0.1", primary.port)
@@ -845,7 +845,7 @@ def test_read_only_replica_has_no_vote(masters, caplog):
     assert primary.get("r") == b"k" * 22
 
 
-def test_replica_without_its_primary_has_no_vote(masters, caplog):
+def test_disconnected_replica_has_no_vote(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
     lock = dlm.lock("r", TTL)
@@ -857,16 +857,16 @@ def test_replica_without_its_primary_has_no_vote(masters, caplog):
 
 
 @pytest.mark.every_kind
-def test_master_that_is_busy_with_a_script_has_no_vote(masters, caplog):
+def test_busy_master_has_no_vote(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
     dlm.unlock(dlm.lock("warm", TTL))
     server.admin.config_set("lua-time-limit", 10)
     busy = server.client(socket_timeout=30)
-    thread = threading.Thread(target=_run_endlessly, args=(busy,))
+    thread = threading.Thread(target=_run_forever, args=(busy,))
     thread.start()
     try:
-        wait_until(lambda: "BUSY" in _answer(server.admin))
+        wait_until(lambda: "BUSY" in _ping(server.admin))
         with Stopwatch():
             assert dlm.lock("r", TTL) is False
     finally:
@@ -876,12 +876,12 @@ def test_master_that_is_busy_with_a_script_has_no_vote(masters, caplog):
     assert dlm.lock("r", TTL)
 
 
-def _run_endlessly(client):
+def _run_forever(client):
     with pytest.raises(redis.ResponseError, match="killed"):
         client.eval("while true do end", 0)
 
 
-def _answer(client):
+def _ping(client):
     try:
         return str(client.ping())
     except redis.RedisError as error:
@@ -897,7 +897,7 @@ def test_cluster_without_slots_has_no_vote(spawn, caplog):
 
 @pytest.mark.slow
 @pytest.mark.every_kind
-def test_lock_on_paused_masters_fails_at_the_deadline_and_leaves_no_key(masters):
+def test_client_pause_times_out_and_leaves_no_key(masters):
     servers = masters(3)
     dlm = manager(servers, retry_count=2)
     dlm.unlock(dlm.lock("warm", TTL))
@@ -913,7 +913,7 @@ def test_lock_on_paused_masters_fails_at_the_deadline_and_leaves_no_key(masters)
 
 
 @pytest.mark.every_kind
-def test_foreign_value_under_the_name_blocks_the_lock_and_is_kept(masters, caplog):
+def test_foreign_value_blocks_lock_and_is_kept(masters, caplog):
     """The foreign values are a list and a string without a TTL."""
     (server,) = masters(1)
     server.admin.rpush("list", "x")
@@ -927,7 +927,7 @@ def test_foreign_value_under_the_name_blocks_the_lock_and_is_kept(masters, caplo
 
 
 @pytest.mark.every_kind
-def test_unlock_works_after_script_flush(masters):
+def test_unlock_after_script_flush(masters):
     servers = masters(3)
     dlm = manager(servers)
     for _ in range(3):
@@ -938,10 +938,10 @@ def test_unlock_works_after_script_flush(masters):
         nothing_left(servers)
 
 
-def test_full_server_is_logged_and_used_again_when_it_accepts_clients(spawn, caplog):
+def test_lock_recovers_after_maxclients_error(spawn, caplog):
     """The server sends its error on connect, before any command."""
     server = spawn("--maxclients", "1")
-    wait_until(lambda: _answer(server.admin) == "True")  # after the probe has disconnected
+    wait_until(lambda: _ping(server.admin) == "True")  # after the probe has disconnected
     dlm = manager([server])
     assert dlm.lock("r", TTL) is False
     assert "max number of clients" in caplog.text
@@ -950,7 +950,7 @@ def test_full_server_is_logged_and_used_again_when_it_accepts_clients(spawn, cap
 
 
 @pytest.mark.every_kind
-def test_one_bad_master_of_three_is_logged_and_outvoted(masters, caplog):
+def test_failing_minority_is_logged_and_outvoted(masters, caplog):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory", 1)
     dlm = manager(servers, retry_count=1)
@@ -970,19 +970,19 @@ def works(dlm, server):
 
 
 @pytest.mark.every_kind
-def test_lock_works_over_ipv6(spawn):
+def test_ipv6(spawn):
     server = spawn(host="::1")
     assert works(manager([server]), server)
     assert works(Redlock([{"host": "::1", "port": server.port}]), server)
 
 
-def test_host_name_with_two_addresses_works_if_one_address_refuses(spawn):
+def test_host_name_falls_back_to_second_address(spawn):
     """``localhost`` may resolve to ::1 first, but the server listens only on 127.0.0.1."""
     server = spawn()
     assert works(Redlock([f"redis://localhost:{server.port}"], 1), server)
 
 
-def test_lock_works_if_one_of_three_host_names_does_not_exist(masters, caplog):
+def test_unresolvable_minority_is_tolerated(masters, caplog):
     servers = masters(2)
     dlm = Redlock(["redis://does-not-exist.invalid", *(server.url for server in servers)], 2)
     lock = dlm.lock("r", TTL)
@@ -992,7 +992,7 @@ def test_lock_works_if_one_of_three_host_names_does_not_exist(masters, caplog):
 
 
 @pytest.mark.every_kind
-def test_lock_works_over_a_unix_socket(spawn):
+def test_unix_socket(spawn):
     server = spawn()
     assert works(Redlock([f"unix://{server.socket_path}"]), server)
     assert works(Redlock([{"unix_socket_path": str(server.socket_path)}]), server)
@@ -1000,7 +1000,7 @@ def test_lock_works_over_a_unix_socket(spawn):
     assert server.client(db=3).get("r") == lock.key
 
 
-def test_lock_works_again_after_its_unix_socket_was_gone(spawn):
+def test_unix_socket_reconnects_after_restart(spawn):
     server = spawn()
     dlm = Redlock([f"unix://{server.socket_path}"], 2, 0.01)
     assert works(dlm, server)
@@ -1013,7 +1013,7 @@ def test_lock_works_again_after_its_unix_socket_was_gone(spawn):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_lock_works_with_resp2_and_resp3(masters, protocol):
+def test_resp2_and_resp3(masters, protocol):
     (server,) = masters(1)
     assert works(Redlock([f"{server.url}?protocol={protocol}"]), server)
 
@@ -1034,7 +1034,7 @@ def front(masters, fronts):
     return lambda *arguments, **options: fronts(masters(1)[0], *arguments, **options)
 
 
-def test_tls_certificate_of_a_known_authority_is_accepted(front, masters, authority):
+def test_tls_accepts_trusted_ca(front, masters, authority):
     url = front(authority.server).url
     (server,) = masters(1)
     assert works(Redlock([f"{url}?ssl_ca_certs={authority.ca}"]), server)
@@ -1044,22 +1044,22 @@ def test_tls_certificate_of_a_known_authority_is_accepted(front, masters, author
     assert works(Redlock([f"{url.replace('127.0.0.1', 'localhost')}?ssl_ca_certs={authority.ca}"]), server)
 
 
-def test_lock_works_with_tls_over_ipv6(front, masters, authority):
+def test_tls_over_ipv6(front, masters, authority):
     tls = front(authority.server, host="::1")
     assert works(Redlock([f"rediss://[::1]:{tls.port}?ssl_ca_certs={authority.ca}"]), masters(1)[0])
 
 
-@pytest.mark.parametrize("trust", ["system roots", "another authority"])
-def test_tls_certificate_of_an_unknown_authority_is_refused(front, authority, other_authority, caplog, trust):
+@pytest.mark.parametrize("trust", ["system roots", "another CA"])
+def test_tls_rejects_unknown_ca(front, authority, other_authority, caplog, trust):
     tls = front(authority.server)
-    query = f"?ssl_ca_certs={other_authority.ca}" if trust == "another authority" else ""
+    query = f"?ssl_ca_certs={other_authority.ca}" if trust == "another CA" else ""
     with Stopwatch():
         assert Redlock([tls.url + query], 2, 0.01).lock("r", TTL) is False
     assert "certificate" in caplog.text.lower()
     assert tls.accepted == 0
 
 
-def test_tls_certificate_for_another_host_name_is_refused(front, masters, authority, caplog):
+def test_tls_rejects_host_name_mismatch(front, masters, authority, caplog):
     tls = front(authority.stranger)
     assert Redlock([f"{tls.url}?ssl_ca_certs={authority.ca}"], 2, 0.01).lock("r", TTL) is False
     assert "certificate" in caplog.text.lower()
@@ -1068,14 +1068,14 @@ def test_tls_certificate_for_another_host_name_is_refused(front, masters, author
     assert works(Redlock([unchecked]), masters(1)[0])
 
 
-def test_tls_verification_can_be_switched_off(front, masters, other_authority):
+def test_tls_verification_can_be_disabled(front, masters, other_authority):
     (server,) = masters(1)
     tls = front(other_authority.server)
     assert works(Redlock([f"{tls.url}?ssl_cert_reqs=none&ssl_check_hostname=false"]), server)
     assert works(Redlock([f"{tls.url}?ssl_cert_reqs=none"]), server)
 
 
-def test_tls_client_certificate_is_sent_if_the_server_requires_it(front, masters, authority, other_authority, caplog):
+def test_tls_client_certificate(front, masters, authority, other_authority, caplog):
     (server,) = masters(1)
     tls = front(authority.server, client_ca=authority.ca)
     trusting = f"{tls.url}?ssl_ca_certs={authority.ca}"
@@ -1087,13 +1087,13 @@ def test_tls_client_certificate_is_sent_if_the_server_requires_it(front, masters
 
 
 @pytest.mark.slow
-def test_tls_connection_to_a_plain_server_fails_in_time(masters):
+def test_tls_to_plaintext_server_fails(masters):
     (server,) = masters(1)
     with Stopwatch():
         assert Redlock([server.url.replace("redis:", "rediss:")], 2, 0.01).lock("r", TTL) is False
 
 
-def test_plain_connection_to_a_tls_server_fails_in_time(front, authority):
+def test_plaintext_to_tls_server_fails(front, authority):
     tls = front(authority.server)
     with Stopwatch():
         assert Redlock([tls.url.replace("rediss:", "redis:")], 2, 0.01).lock("r", TTL) is False
@@ -1102,8 +1102,8 @@ def test_plain_connection_to_a_tls_server_fails_in_time(front, authority):
 # -- timeouts of an endpoint -------------------------------------------------------------------------------------------
 
 
-def test_timeouts_in_the_url_shorten_the_wait_for_a_hung_master(masters):
-    """100 tries at the default deadline of 500 ms would take 50 s."""
+def test_short_url_timeouts_fail_fast(masters):
+    """100 attempts at the default deadline of 500 ms would take 50 s."""
     (server,) = masters(1)
     server.freeze()
     dlm = Redlock([f"{server.url}?socket_timeout=0.01&socket_connect_timeout=0.01"], 100, 0.001)
@@ -1115,7 +1115,7 @@ def test_timeouts_in_the_url_shorten_the_wait_for_a_hung_master(masters):
 
 
 @pytest.mark.every_kind
-def test_contenders_exclude_each_other_while_masters_fail(masters):
+def test_mutual_exclusion_while_masters_fail(masters):
     """Five threads, each with its own manager, share a critical section while one master dies and another hangs."""
     servers = masters(5)
     inside, entered, overlaps = [], Counter(dict.fromkeys(range(5), 0)), []
@@ -1136,10 +1136,10 @@ def test_contenders_exclude_each_other_while_masters_fail(masters):
     threads = [threading.Thread(target=contend, args=(name,)) for name in range(5)]
     for thread in threads:
         thread.start()
-    for harm in (servers[0].kill, servers[1].freeze, servers[1].thaw):
+    for fault in (servers[0].kill, servers[1].freeze, servers[1].thaw):
         before = entered.total()
         wait_until(lambda before=before: entered.total() > before + 20, 30, "progress")
-        harm()
+        fault()
     stop.set()
     for thread in threads:
         thread.join()

@@ -16,24 +16,24 @@ from support.proxy import syn_black_hole
 from support.servers import wait_until
 
 
-@pytest.fixture(params=["maxclients", "refused", "no answer", "another password"])
+@pytest.fixture(params=["maxclients", "refused", "unresponsive", "password changed"])
 def full(request, spawn, through):
-    """A server, its URL, and a function after which it takes no new connections."""
+    """A server, its URL, and a function after which it rejects new connections."""
     server = spawn()
     server.admin.acl_setuser("app", enabled=True, passwords=["+old"], keys=["*"], commands=["+@all"])
     proxy = through(server)
-    with syn_black_hole() as silent:
+    with syn_black_hole() as black_hole:
         faults = {
             "maxclients": lambda: server.admin.config_set("maxclients", 1),
             "refused": proxy.refuse,
-            "no answer": lambda: setattr(proxy, "target", (proxy.host, silent)),
-            "another password": lambda: server.admin.execute_command("ACL", "SETUSER", "app", "<old", ">new"),
+            "unresponsive": lambda: setattr(proxy, "target", (proxy.host, black_hole)),
+            "password changed": lambda: server.admin.execute_command("ACL", "SETUSER", "app", "<old", ">new"),
         }
         yield server, proxy.url.replace("//", "//app:old@"), faults[request.param]
 
 
 @pytest.mark.timing
-def test_a_lease_is_renewed_and_released(interface, full):
+def test_lease_is_renewed_and_released(interface, full):
     server, url, fill = full
     dlm = interface.redlock([url])
     with dlm.mutex("r", ttl=1.2) as lease:
@@ -43,7 +43,7 @@ def test_a_lease_is_renewed_and_released(interface, full):
 
 
 @pytest.mark.timing
-def test_a_waiter_and_lock_get_the_lock_when_it_is_free(interface, full):
+def test_waiters_acquire_expired_lock(interface, full):
     server, url, fill = full
     dlm = interface.redlock([url], 30, 0.1)
     assert not dlm.locked("r")
@@ -55,7 +55,7 @@ def test_a_waiter_and_lock_get_the_lock_when_it_is_free(interface, full):
     assert dlm.lock("r", TTL)
 
 
-def test_threads_and_event_loops_exclude_each_other_over_one_connection(full):
+def test_mutual_exclusion_over_shared_connection(full):
     server, url, fill = full
     dlm, inside, most = Redlock([url]), [], []
     assert not dlm.locked("r")
@@ -85,7 +85,7 @@ def test_threads_and_event_loops_exclude_each_other_over_one_connection(full):
 
 
 @pytest.mark.timing
-def test_a_lease_is_renewed_over_the_connection_of_a_blocked_event_loop(masters, through):
+def test_renewal_uses_connection_of_blocked_loop(masters, through):
     proxy = through(masters(1)[0])
 
     async def main():
@@ -97,7 +97,7 @@ def test_a_lease_is_renewed_over_the_connection_of_a_blocked_event_loop(masters,
 
 
 @pytest.mark.timing
-def test_a_lease_is_renewed_although_all_three_servers_are_full(interface, servers, through):
+def test_renewal_with_three_full_servers(interface, servers, through):
     proxies = [through(server) for server in servers]
     dlm = interface.manager(proxies)
     assert dlm.status("r") is None  # this waits for all servers
@@ -108,7 +108,7 @@ def test_a_lease_is_renewed_although_all_three_servers_are_full(interface, serve
     nothing_left(servers)
 
 
-def test_a_process_whose_last_connection_has_ended_is_in_an_outage(masters, through):
+def test_losing_last_connection_is_an_outage(masters, through):
     proxy = through(masters(1)[0])
     dlm = manager([proxy])
     assert not dlm.locked("r")

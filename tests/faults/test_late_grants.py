@@ -18,9 +18,9 @@ from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, mana
 pytestmark = pytest.mark.once
 
 DRIFT = TTL // 100 + 2
-NAP = 0.4  # seconds
-SHORT = 300  # ms: shorter than a nap
-LONG = 1000  # ms: short enough to wait for its end, long enough to survive a stall of the machine
+DELAY = 0.4  # seconds
+SHORT = 300  # ms: shorter than `DELAY`
+LONG = 1000  # ms: short enough to wait for expiry, long enough to survive a stall of the machine
 
 
 class Slow(logging.Handler):
@@ -36,8 +36,8 @@ class Slow(logging.Handler):
         self.is_used = True
 
 
-class Ending(logging.Handler):
-    """Raises an exception while the first record is written, like a signal handler that ends the program."""
+class RaisingOnce(logging.Handler):
+    """Raises an exception while the first record is written, like a signal handler that terminates the program."""
 
     def __init__(self, end):
         super().__init__()
@@ -86,39 +86,39 @@ def degraded(spawn):
 # -- the validity that a caller gets -----------------------------------------------------------------------------------
 
 
-def test_logging_time_is_subtracted_from_the_validity_of_a_lock(degraded, handler):
-    handler(Slow(NAP))
+def test_slow_logging_reduces_lock_validity(degraded, handler):
+    handler(Slow(DELAY))
     lock = manager(degraded).lock("r", TTL)
-    assert 0 < lock.validity <= TTL - DRIFT - NAP * 1000
+    assert 0 < lock.validity <= TTL - DRIFT - DELAY * 1000
 
 
-def test_logging_time_is_subtracted_from_the_validity_of_a_lease(degraded, handler):
-    handler(Slow(NAP))
+def test_slow_logging_reduces_lease_validity(degraded, handler):
+    handler(Slow(DELAY))
     with manager(degraded).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
-        assert 0 < lease.remaining * 1000 <= TTL - DRIFT - NAP * 1000
+        assert 0 < lease.remaining * 1000 <= TTL - DRIFT - DELAY * 1000
 
 
-def test_logging_time_is_subtracted_from_the_validity_of_an_extension(masters, handler):
+def test_slow_logging_reduces_extension_validity(masters, handler):
     servers = masters(3)
     dlm = manager(servers)
     warm(dlm, servers)
     lock = dlm.lock("r", TTL)
     servers[2].kill()
-    slow = Slow(NAP)
+    slow = Slow(DELAY)
     handler(slow)
     # A quorum may decide before the engine notices that the third master is down. Then a later call logs it.
     while not slow.is_used:
         extended = dlm.extend(lock, TTL)
-    assert 0 < extended.validity <= TTL - DRIFT - NAP * 1000
+    assert 0 < extended.validity <= TTL - DRIFT - DELAY * 1000
 
 
-def test_lock_returns_false_if_the_lock_expires_during_logging(degraded, handler):
-    handler(Slow(NAP))
+def test_lock_fails_on_expiry_during_logging(degraded, handler):
+    handler(Slow(DELAY))
     assert manager(degraded, retry_count=1).lock("r", SHORT) is False
 
 
-def test_acquire_raises_if_the_lease_expires_during_logging(degraded, handler):
-    handler(Slow(NAP))
+def test_acquire_raises_on_expiry_during_logging(degraded, handler):
+    handler(Slow(DELAY))
     with pytest.raises(CannotObtainLock):
         take(manager(degraded), "r", ttl=SHORT / 1000, timeout=0, renew=False)
 
@@ -129,21 +129,21 @@ def busy(monkeypatch):
     finish = _Call.finish
 
     def late(call, outcome):
-        time.sleep(NAP)
+        time.sleep(DELAY)
         finish(call, outcome)
 
     return lambda: monkeypatch.setattr(_Call, "finish", late)
 
 
-def test_time_of_a_busy_event_loop_is_subtracted_from_the_validity(masters, busy):
+def test_busy_event_loop_reduces_validity(masters, busy):
     async def main():
         adlm = amanager(servers, retry_count=1)
         await awarm(adlm, servers)
         busy()
         lock = await adlm.lock("r", TTL)
-        assert 0 < lock.validity <= TTL - DRIFT - NAP * 1000
+        assert 0 < lock.validity <= TTL - DRIFT - DELAY * 1000
         extended = await adlm.extend(lock, TTL)
-        assert 0 < extended.validity <= TTL - DRIFT - NAP * 1000
+        assert 0 < extended.validity <= TTL - DRIFT - DELAY * 1000
         await adlm.unlock(lock)
 
     servers = masters(3)
@@ -151,7 +151,7 @@ def test_time_of_a_busy_event_loop_is_subtracted_from_the_validity(masters, busy
 
 
 @pytest.mark.slow
-def test_async_calls_fail_if_the_lock_expires_while_the_event_loop_is_busy(masters, busy):
+def test_async_calls_fail_on_expiry_in_busy_loop(masters, busy):
     async def main():
         adlm = amanager(servers, retry_count=1)
         await awarm(adlm, servers)
@@ -166,52 +166,52 @@ def test_async_calls_fail_if_the_lock_expires_while_the_event_loop_is_busy(maste
     asyncio.run(main())
 
 
-# -- exceptions that end the program while a record is written ---------------------------------------------------------
+# -- exceptions that terminate the program while a record is written ---------------------------------------------------
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
-def test_lock_raises_keyboard_interrupt_and_system_exit_from_logging(degraded, handler, end):
+def test_lock_propagates_interrupt_from_logging(degraded, handler, end):
     """The lock is released first."""
     dlm = manager(degraded)
-    handler(Ending(end))
+    handler(RaisingOnce(end))
     with pytest.raises(end):
         dlm.lock("r", TTL)
     nothing_left(degraded[:2])
     assert dlm.lock("r", TTL)
 
 
-def test_release_is_completed_if_its_logging_raises_keyboard_interrupt(masters, handler):
+def test_unlock_completes_despite_interrupt_from_logging(masters, handler):
     servers = masters(3)
     dlm = manager(servers)
     warm(dlm, servers)
     lock = dlm.lock("r", TTL)
     servers[2].kill()
-    handler(Ending(KeyboardInterrupt))
+    handler(RaisingOnce(KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         dlm.unlock(lock)
     nothing_left(servers[:2])
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
-def test_keyboard_interrupt_and_system_exit_from_logging_end_the_event_loop(degraded, handler, end):
+def test_interrupt_from_logging_stops_event_loop(degraded, handler, end):
     """As with any other callback, the tasks are cancelled and release their locks."""
 
     async def main():
         await amanager(degraded).lock("r", TTL)
         await asyncio.sleep(60)
 
-    handler(Ending(end))
+    handler(RaisingOnce(end))
     with pytest.raises(end):
         asyncio.run(main())
     nothing_left(degraded[:2])
 
 
-def test_lock_is_granted_even_if_a_log_handler_fails(degraded, handler, monkeypatch):
-    said = []
-    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: said.append(str(unraisable.exc_value)))
-    handler(Ending(OSError("no space left")))
+def test_lock_succeeds_despite_log_handler_error(degraded, handler, monkeypatch):
+    reported = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: reported.append(str(unraisable.exc_value)))
+    handler(RaisingOnce(OSError("no space left")))
     assert manager(degraded).lock("r", TTL)
-    assert said == ["no space left"]
+    assert reported == ["no space left"]
 
 
 # -- log handlers that fail when a lease is lost -----------------------------------------------------------------------
@@ -225,19 +225,19 @@ def take_over(servers, name):
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [OSError, SystemExit])
-@pytest.mark.parametrize("is_own", [False, True], ids=["engine", "own clients"])
-def test_holder_is_told_of_a_loss_even_if_a_log_handler_fails(masters, handler, is_own, error):
+@pytest.mark.parametrize("is_custom", [False, True], ids=["engine", "custom clients"])
+def test_on_lost_runs_despite_log_handler_error(masters, handler, is_custom, error):
     """The renewer thread continues: it reports later losses, and extends the leases of custom clients."""
-    servers, told = masters(3), queue.SimpleQueue()
+    servers, losses = masters(3), queue.SimpleQueue()
     clients = [Own(host=server.host, port=server.port) for server in servers]
-    dlm = Redlock(clients) if is_own else manager(servers)
+    dlm = Redlock(clients) if is_custom else manager(servers)
     warm(dlm, servers)
     handler(Failing(error))
     with dlm.mutex("kept", ttl=LONG / 1000) as kept:
-        leases = [take(dlm, name, ttl=LONG / 1000, on_lost=told.put) for name in ("first", "second")]
+        leases = [take(dlm, name, ttl=LONG / 1000, on_lost=losses.put) for name in ("first", "second")]
         for lease in leases:
             take_over(servers, lease.name)
-            assert told.get(timeout=PROMPT) is lease
+            assert losses.get(timeout=PROMPT) is lease
         time.sleep(2 * LONG / 1000)
         kept.ensure()
     for client in clients:
@@ -245,23 +245,23 @@ def test_holder_is_told_of_a_loss_even_if_a_log_handler_fails(masters, handler, 
 
 
 @pytest.mark.timing
-def test_async_block_is_cancelled_even_if_a_log_handler_fails(masters, handler):
-    servers, told = masters(3), []
+def test_loss_cancels_task_despite_log_handler_error(masters, handler):
+    servers, losses = masters(3), []
 
     async def main():
         with pytest.raises(LockLost):
-            async with amanager(servers).mutex("r", ttl=LONG / 1000, on_lost=told.append) as lease:
+            async with amanager(servers).mutex("r", ttl=LONG / 1000, on_lost=losses.append) as lease:
                 take_over(servers, "r")
                 await asyncio.sleep(PROMPT)
                 pytest.fail("it was not cancelled")
-        assert told == [lease]
+        assert losses == [lease]
 
     handler(Failing(OSError, "is lost"))
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
-def test_extend_raises_keyboard_interrupt_and_system_exit_from_logging(masters, handler, end):
+def test_extend_propagates_interrupt_from_logging(masters, handler, end):
     servers = masters(3)
     lease = take(manager(servers), "r", ttl=TTL_SECONDS, renew=False)
     take_over(servers, "r")

@@ -19,16 +19,16 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-FAR = 0.15  # seconds one way; connecting takes two or more round trips, which is longer than a round
+LATENCY = 0.15  # seconds one way; connecting takes two or more round trips, which is longer than a round
 CALLS = 10  # many more than needed
 NAMES = pytest.mark.skipif(not names.AVAILABLE, reason="needs a C compiler, and LD_PRELOAD")
 
 
 @pytest.fixture
-def far(through):
+def add_latency(through):
     """Puts a proxy with a long delay in front of each server."""
 
-    def put(servers, seconds=FAR):
+    def put(servers, seconds=LATENCY):
         proxies = [through(server) for server in servers]
         for proxy in proxies:
             proxy.delay = proxy.delay_requests = seconds
@@ -49,13 +49,13 @@ def lock_in_some_call(dlm):
     return next((lock for lock in locks if lock), None)
 
 
-# -- far away ----------------------------------------------------------------------------------------------------------
+# -- high latency ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timing
-def test_connecting_to_distant_masters_continues_over_several_calls(masters, far):
+def test_slow_connect_spans_calls(masters, add_latency):
     servers = masters(3)
-    dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)], 1)
+    dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in add_latency(servers)], 1)
     lock = lock_in_some_call(dlm)
     assert lock
     assert is_held(servers, lock)
@@ -65,17 +65,17 @@ def test_connecting_to_distant_masters_continues_over_several_calls(masters, far
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_connecting_to_distant_masters_continues_over_the_tries_of_one_call(masters, far):
+def test_slow_connect_spans_attempts(masters, add_latency):
     servers = masters(3)
-    dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in far(servers)])
+    dlm = Redlock([f"{proxy.url}?socket_timeout=0.5" for proxy in add_latency(servers)])
     take(dlm, ttl=TTL_SECONDS, timeout=10, renew=False).release()
     nothing_left(servers)
 
 
 @pytest.mark.timing
-def test_connecting_to_distant_masters_works_over_tls(masters, fronts, far, authority):
+def test_slow_connect_over_tls(masters, fronts, add_latency, authority):
     servers = masters(3)
-    proxies = far([fronts(server, authority.server) for server in servers], FAR * 2 / 3)
+    proxies = add_latency([fronts(server, authority.server) for server in servers], LATENCY * 2 / 3)
     urls = [f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={authority.ca}" for proxy in proxies]
     dlm = Redlock(urls, 1)
     lock = lock_in_some_call(dlm)
@@ -85,11 +85,11 @@ def test_connecting_to_distant_masters_works_over_tls(masters, fronts, far, auth
 
 
 @pytest.mark.slow
-def test_connecting_to_distant_masters_works_in_an_event_loop(masters, far):
+def test_slow_connect_in_event_loop(masters, add_latency):
     servers = masters(3)
 
     async def main():
-        adlm = AsyncRedlock([proxy.url for proxy in far(servers)])
+        adlm = AsyncRedlock([proxy.url for proxy in add_latency(servers)])
         async with adlm.mutex("r", ttl=TTL_SECONDS, timeout=10, renew=False):
             pass
 
@@ -106,10 +106,10 @@ def test_client_name_needs_no_extra_round_trip(scripted):
 
 
 @pytest.mark.slow
-def test_longer_timeouts_in_the_url_extend_the_wait(masters, far):
-    """One round trip takes longer than the engine's own deadline, but one try is enough."""
+def test_long_url_timeouts_extend_deadline(masters, add_latency):
+    """One round trip takes longer than the engine's own deadline, but one attempt is enough."""
     servers = masters(3)
-    urls = [f"{proxy.url}?socket_timeout=6&socket_connect_timeout=7" for proxy in far(servers, 0.35)]
+    urls = [f"{proxy.url}?socket_timeout=6&socket_connect_timeout=7" for proxy in add_latency(servers, 0.35)]
     dlm = Redlock(urls, 1)
     lock = dlm.lock("r", TTL)
     assert lock
@@ -118,7 +118,7 @@ def test_longer_timeouts_in_the_url_extend_the_wait(masters, far):
 
 
 @pytest.mark.timing
-def test_release_is_sent_even_if_reconnecting_takes_longer_than_a_round(masters, through):
+def test_release_survives_slow_reconnect(masters, through):
     servers = masters(3)
     proxies = [through(server) for server in servers]
 
@@ -128,7 +128,7 @@ def test_release_is_sent_even_if_reconnecting_takes_longer_than_a_round(masters,
         lock = await adlm.lock("r", TTL)
         assert lock
         for proxy in proxies:
-            proxy.delay = proxy.delay_requests = FAR
+            proxy.delay = proxy.delay_requests = LATENCY
             proxy.reset()
         await adlm.unlock(lock)
         await asyncio.to_thread(nothing_left, servers, 5)
@@ -141,7 +141,7 @@ def test_release_is_sent_even_if_reconnecting_takes_longer_than_a_round(masters,
 
 @NAMES
 @pytest.mark.usefixtures("resolver")
-def test_slow_name_lookup_continues_over_several_calls(masters):
+def test_slow_dns_lookup_spans_calls(masters):
     (server,) = masters(1)
     url = f"redis://{names.name('127.0.0.1', seconds=0.8)}:{server.port}"
     source = f"""
@@ -153,8 +153,8 @@ def test_slow_name_lookup_continues_over_several_calls(masters):
 
 @NAMES
 @pytest.mark.usefixtures("resolver")
-def test_addresses_that_do_not_answer_are_skipped_and_remembered(masters):
-    """Only the last of three addresses is the server's. The second lock uses new connections and has one try."""
+def test_unreachable_addresses_are_skipped_and_remembered(masters):
+    """Only the last of three addresses is the server's. The second lock uses new connections and has one attempt."""
     (server,) = masters(1)
     holes = ("127.0.0.2", "127.0.0.3")
     url = f"redis://{names.name(*holes, '127.0.0.1')}:{server.port}"
@@ -178,24 +178,24 @@ def test_addresses_that_do_not_answer_are_skipped_and_remembered(masters):
 
 
 @pytest.fixture
-def forgotten(masters, through):
-    """Returns a manager with one try, its three servers and a function that drops its idle connections."""
+def droppable(masters, through):
+    """Returns a manager with one attempt, its three servers and a function that drops its idle connections."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
 
-    def forget():
+    def drop():
         time.sleep(1.2)  # after 1 s, a connection counts as idle
         for proxy in proxies:
             proxy.forget()
 
-    return dlm, servers, forget
+    return dlm, servers, drop
 
 
-def test_lock_works_after_the_network_dropped_idle_connections(forgotten):
-    dlm, servers, forget = forgotten
-    forget()
+def test_lock_after_idle_connections_drop(droppable):
+    dlm, servers, drop = droppable
+    drop()
     lock = dlm.lock("r", TTL)
     assert lock
     assert is_held(servers, lock)
@@ -203,31 +203,31 @@ def test_lock_works_after_the_network_dropped_idle_connections(forgotten):
     nothing_left(servers)
 
 
-def test_unlock_works_after_the_network_dropped_idle_connections(forgotten):
+def test_unlock_after_idle_connections_drop(droppable):
     """No key is left when the call returns. The session is not driven after that."""
-    dlm, servers, forget = forgotten
+    dlm, servers, drop = droppable
     lock = dlm.lock("r", TTL)
-    forget()
+    drop()
     dlm.unlock(lock)
     assert held(servers) == [None] * 3
 
 
-def test_extend_works_after_the_network_dropped_idle_connections(forgotten):
-    dlm, servers, forget = forgotten
+def test_extend_after_idle_connections_drop(droppable):
+    dlm, servers, drop = droppable
     lock = dlm.lock("r", TTL)
-    forget()
+    drop()
     assert dlm.extend(lock, 2 * TTL)
     # A quorum has extended the key when the call returns. The session is not driven after that.
     assert sum(server.client().pttl("r") > TTL for server in servers) >= 2
 
 
 @pytest.mark.slow
-def test_renewal_works_after_the_network_dropped_idle_connections(forgotten):
-    """The thread that extends leases has its own connections. They are idle for two seconds each time."""
-    dlm, servers, forget = forgotten
+def test_renewal_after_idle_connections_drop(droppable):
+    """The thread that renews leases has its own connections. They are idle for two seconds each time."""
+    dlm, servers, drop = droppable
     with dlm.mutex("r", ttl=6) as lease:
         wait_until(lambda: dlm.stats().extended)
-        forget()
+        drop()
         before = dlm.stats().extended
         wait_until(lambda: dlm.stats().extended > before)
         assert is_held(servers, Lock(0, lease.name, lease.key))
@@ -235,7 +235,7 @@ def test_renewal_works_after_the_network_dropped_idle_connections(forgotten):
 
 
 @pytest.mark.parametrize("interval, checked", [(0, []), (60, []), (0.05, ["PING"])])
-def test_connection_is_pinged_if_it_was_idle_for_the_health_check_interval(scripted, interval, checked):
+def test_health_check_pings_idle_connection(scripted, interval, checked):
     server = scripted()
     dlm = Redlock([redis.Redis.from_url(server.url, health_check_interval=interval)], 1)
     dlm.unlock(dlm.lock("r", TTL))
@@ -246,7 +246,7 @@ def test_connection_is_pinged_if_it_was_idle_for_the_health_check_interval(scrip
     assert names == [*checked, "SET", "EVALSHA"]
 
 
-def test_connection_that_fails_its_health_check_is_replaced(masters, through):
+def test_failed_health_check_replaces_connection(masters, through):
     """Nothing else is sent over the old connection."""
     (server,) = masters(1)
     proxy = through(server)
@@ -262,8 +262,8 @@ def test_connection_that_fails_its_health_check_is_replaced(masters, through):
 
 
 @pytest.mark.timing
-def test_slow_connection_is_not_taken_for_a_dropped_one(masters, through):
-    """The connection was idle and is slower than usual. Its reply arrives before a new connection could be made."""
+def test_slow_idle_connection_is_not_treated_as_dropped(masters, through):
+    """The connection was idle and is slower than usual. Its reply arrives before a new connection could be opened."""
     (server,) = masters(1)
     proxy = through(server)
     dlm = manager([proxy], retry_count=1)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.once
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("fencing", [False, True])
-def test_a_lease_works_on_a_server_that_is_always_slow(interface, masters, through, fencing):
+def test_lease_on_high_latency_server(interface, masters, through, fencing):
     servers = masters(1)
     proxy = through(servers[0])
     proxy.delay = 0.6
@@ -26,7 +26,7 @@ def test_a_lease_works_on_a_server_that_is_always_slow(interface, masters, throu
 
 
 @pytest.mark.parametrize("call", ["owned", "locked", "status", "locks"])
-def test_a_question_outlasts_a_short_stall_of_the_only_server(interface, masters, call):
+def test_query_survives_stall_of_only_server(interface, masters, call):
     (server,) = masters(1)
     dlm = interface.manager([server])
     with dlm.mutex("r", ttl=TTL_SECONDS) as lease:

@@ -35,7 +35,7 @@ kept = dlm.mutex("kept", ttl=2.5)  # held during the whole test, which takes lon
 kept.acquire()
 
 def work(name, kind):
-    '''What a job does. A lease that is not extended, and a lock, may be left for their TTLs, which are short.'''
+    '''Run one job. An unrenewed lease or a plain lock may be left until its short TTL expires.'''
     if kind < 6:
         with dlm.mutex(name, ttl=20) as lease:
             lease.ensure()
@@ -48,7 +48,7 @@ def work(name, kind):
         dlm.unlock(lock)
 
 def usual():
-    '''Seconds that it takes.'''
+    '''Return the typical duration of a job, in seconds.'''
     took = []
     for turn in range(100):
         start = time.perf_counter()
@@ -161,21 +161,21 @@ def storm(servers, source):
     """Run a storm. Return how many exceptions it raised."""
     words = [str(SEED), str(SECONDS), *(server.url for server in servers)]
     with Program(source, *words, timeout=120 + 2 * SECONDS) as program:
-        said = program.hear()
-        assert said.isdigit(), (said, *program.finish())
+        output = program.hear()
+        assert output.isdigit(), (output, *program.finish())
         nothing_left(servers)
         program.say()
         assert program.finish() == (0, "", "")
-    return int(said)
+    return int(output)
 
 
 @pytest.mark.slow
-def test_exceptions_from_signal_handlers_leave_no_keys(masters):
+def test_signal_handler_exceptions_leave_no_keys(masters):
     assert storm(masters(3), SET_UP + BY_SIGNALS + AFTERWARDS) > 10
 
 
 @pytest.mark.slow
-def test_exceptions_set_into_threads_leave_no_keys(masters):
+def test_injected_exceptions_leave_no_keys(masters):
     assert storm(masters(3), SET_UP + INTO_THREADS + AFTERWARDS) > 10
 
 

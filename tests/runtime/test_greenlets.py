@@ -67,9 +67,9 @@ def program(request):
 
 
 @pytest.mark.timing
-def test_other_greenlets_run_while_one_waits_for_a_lock(program, masters):
+def test_waiting_for_lock_yields(program, masters):
     servers = masters(3)
-    said = program(
+    output = program(
         """
 held = dlm.lock("r", 20_000)
 waiter = spawn(dlm.lock, "r", 20_000)
@@ -82,15 +82,15 @@ say(while_held)
 """,
         servers,
     )
-    assert int(said[0]) > 10  # a fast machine reaches 100
+    assert int(output[0]) > 10  # a fast machine reaches 100
     assert len({server.get("r") for server in servers} - {None}) == 1
 
 
 @pytest.mark.slow
 @pytest.mark.linux("epoll")
-def test_lock_and_unlock_do_not_end_the_next_sleep_early(program, masters):
+def test_no_spurious_wakeup_after_lock_or_unlock(program, masters):
     """eventlet's `select` switches once for each ready descriptor, and a second switch would end the next wait."""
-    said = program(
+    output = program(
         """
 short = 0
 for _ in range(20):
@@ -106,16 +106,16 @@ say(short)
 """,
         masters(5),
     )
-    assert said == ["0"]
+    assert output == ["0"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hung", [1, 2, 3])
-def test_other_greenlets_run_while_one_waits_for_hung_masters(program, masters, hung):
+def test_waiting_for_hung_masters_yields(program, masters, hung):
     servers = masters(3)
     for server in servers[:hung]:
         server.freeze()
-    said = program(
+    output = program(
         """
 dlm.retry_count = 3
 with Ticking() as ticking:
@@ -126,15 +126,15 @@ with Ticking() as ticking:
 """,
         servers,
     )
-    assert said[0] == str(hung == 1)
-    assert hung == 1 or int(said[1]) > 10  # a fast machine reaches 200 to 300
+    assert output[0] == str(hung == 1)
+    assert hung == 1 or int(output[1]) > 10  # a fast machine reaches 200 to 300
     nothing_left(servers[hung:])
 
 
-def test_lock_works_with_a_host_name(program, masters):
+def test_lock_with_host_name(program, masters):
     """The engine looks up the name in its own thread, which monkey-patching does not affect."""
     (server,) = masters(1)
-    said = program(
+    output = program(
         """
 dlm = Redlock([urls[0].replace("127.0.0.1", "localhost")])
 lock = dlm.lock("r", 20_000)
@@ -143,13 +143,13 @@ say(bool(lock))
 """,
         [server],
     )
-    assert said == ["True"]
+    assert output == ["True"]
     nothing_left([server])
 
 
-def test_lock_works_while_no_descriptor_is_free(program, masters):
+def test_lock_with_descriptors_exhausted(program, masters):
     servers = masters(3)
-    said = program(
+    output = program(
         """
 import resource
 dlm.unlock(dlm.lock("r", 20_000))
@@ -167,14 +167,14 @@ say(bool(lock))
 """,
         servers,
     )
-    assert said == ["True"]
+    assert output == ["True"]
     nothing_left(servers)
 
 
-def test_greenlets_exclude_each_other(program, masters):
+def test_greenlet_mutual_exclusion(program, masters):
     """Twenty greenlets share a manager. Each reads a counter and writes it a little later."""
     servers = masters(3)
-    said = program(
+    output = program(
         """
 counter = 0
 def work():
@@ -190,14 +190,14 @@ say(counter)
 """,
         servers,
     )
-    assert said == ["100"]
+    assert output == ["100"]
     nothing_left(servers)
 
 
-def test_timeout_ends_the_wait_and_does_not_affect_the_holder(program, masters):
+def test_timeout_interrupts_wait(program, masters):
     servers = masters(3)
     held = manager(servers).lock("r", TTL)
-    said = program(
+    output = program(
         """
 with Ticking() as ticking:
     try:
@@ -210,11 +210,11 @@ say(dlm.lock("r", 20_000), bool(dlm.lock("s", 20_000)))
 """,
         servers,
     )
-    assert said == ["timeout", "True", "False", "True"]
+    assert output == ["timeout", "True", "False", "True"]
     assert [server.get("r") for server in servers].count(held.key) >= 2
 
 
-MIDDLE = {
+INTERRUPTIONS = {
     "timeout": """
 try:
     with Timeout(0.2):
@@ -245,14 +245,14 @@ while not victim.dead:
 }
 
 
-@pytest.mark.parametrize("end", MIDDLE)
-def test_exception_in_the_middle_of_a_round_is_raised_after_the_release(program, masters, end):
+@pytest.mark.parametrize("end", INTERRUPTIONS)
+def test_exception_mid_round_releases_grant(program, masters, end):
     """One master has granted and two hang. The key is gone from the first one when the caller gets the exception."""
     servers = masters(3)
     for server in servers[1:]:
         server.freeze()
-    said = program(
-        MIDDLE[end]
+    output = program(
+        INTERRUPTIONS[end]
         + """
 import redis
 left = redis.Redis.from_url(urls[0]).keys()
@@ -260,16 +260,16 @@ say(left)
 """,
         servers,
     )
-    assert said == ["raised", "[]"]
+    assert output == ["raised", "[]"]
     for server in servers[1:]:
         server.thaw()
     nothing_left(servers)
 
 
-def test_monkey_patched_program_can_lock_in_parent_and_child_after_a_fork(program, masters):
+def test_fork_after_monkey_patching(program, masters):
     """gunicorn's gevent workers do so: the parent is patched and forks, and then both processes use the manager."""
     servers = masters(3)
-    said = program(
+    output = program(
         """
 def pairs(name):
     for _ in range(20):
@@ -287,15 +287,15 @@ say(os.waitpid(child, 0)[1])
 """,
         servers,
     )
-    assert said == ["True", "0"]
+    assert output == ["True", "0"]
     nothing_left(servers)
 
 
 @pytest.mark.timing
-def test_renewed_lease_is_kept_while_greenlets_run(program, masters):
+def test_renewal_while_greenlets_run(program, masters):
     """The thread that handles renewals is a greenlet here, too. A wait for the loss lets the others run."""
     servers = masters(3)
-    count, lost, in_time, told = program(
+    count, lost, in_time, notified = program(
         """
 with Ticking() as ticking, dlm.mutex("r", ttl=0.6) as lease:
     sleep(1.5)
@@ -309,12 +309,12 @@ say(short.lease.lost.wait())
         servers,
     )
     assert int(count) > 20  # a fast machine reaches 300
-    assert (lost, in_time, told) == ("False", "True", "True")
+    assert (lost, in_time, notified) == ("False", "True", "True")
     nothing_left(servers)
 
 
 @pytest.mark.timing
-def test_descriptors_beyond_the_limit_of_select_are_waited_for(program, servers):
+def test_descriptors_above_fd_setsize(program, servers):
     source = """
 import resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
@@ -379,14 +379,14 @@ while not calls:
 
 
 @pytest.mark.parametrize("subset", SUBSETS)
-def test_every_wait_yields_with_any_subset_of_the_patches(program, masters, subset):
+def test_waits_yield_with_partial_patching(program, masters, subset):
     servers = masters(1)
-    said = program(EVERY_KIND_OF_WAIT, servers, **{module: module in subset for module in MODULES})
-    assert said == ["locked"] * 3 + ["entered"] * 6 + ["True", "released", "True"]
+    output = program(EVERY_KIND_OF_WAIT, servers, **{module: module in subset for module in MODULES})
+    assert output == ["locked"] * 3 + ["entered"] * 6 + ["True", "released", "True"]
     nothing_left(servers)
 
 
-def test_a_wait_does_not_yield_if_nothing_is_patched(masters):
+def test_wait_does_not_yield_without_patching(masters):
     """Code that does not patch expects to be switched out only where it calls gevent."""
     pytest.importorskip("gevent")
     source = """
@@ -399,7 +399,7 @@ def test_a_wait_does_not_yield_if_nothing_is_patched(masters):
     assert run(source, masters(1)[0].url).split() == ["False", "switched"]
 
 
-def test_a_native_thread_without_greenlets_waits_without_a_hub(masters):
+def test_native_thread_does_not_create_hub(masters):
     """At exit, Python may unwind a daemon thread that runs a hub, which is not safe below a Rust frame."""
     pytest.importorskip("gevent")
     source = """
@@ -413,7 +413,7 @@ def test_a_native_thread_without_greenlets_waits_without_a_hub(masters):
     assert run(source, masters(1)[0].url).split() == ["False", "None"]
 
 
-def test_a_greenlet_that_waits_for_the_loss_sees_it_in_a_forked_child(program, masters):
+def test_loss_waiter_wakes_in_forked_child(program, masters):
     source = """
 import warnings; warnings.simplefilter("ignore")  # the fork happens while the driver thread runs
 lease = take(dlm, renew=False)

@@ -19,7 +19,7 @@ from support.locks import TTL, amanager, held, manager, nothing_left
 from support.programs import Program, run
 from support.servers import wait_until
 
-LIVELY = 20.0  # seconds: a program that takes longer hangs
+HANG_TIMEOUT = 20.0  # seconds: a program that takes longer hangs
 
 needs_proc = pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="counts descriptors in /proc")  # noqa: PTH112
 
@@ -41,12 +41,12 @@ WAITS = {
     "to release on hung masters": """
     wait = lambda: dlm.unlock(Lock(0, "r", b"key"))
     """,
-    "in a client's own methods": """
+    "in a custom client": """
     dlm = Redlock([url + "?encoding=latin-1" for url in urls], 100_000, 0.05)
     wait = lambda: dlm.lock("r", 20_000)
     """,
 }
-ENDS = {
+EXITS = {
     "return": "",
     "sys.exit": "sys.exit(0)",
     "_exit": "os._exit(0)",
@@ -55,9 +55,9 @@ ENDS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("end", EXITS)
 @pytest.mark.parametrize("wait", WAITS)
-def test_process_exits_quietly_while_daemon_threads_wait(masters, wait, end):
+def test_clean_exit_while_daemon_threads_wait(masters, wait, end):
     """There is no crash, message or hang, although the interpreter is gone when a thread returns from its wait."""
     servers = masters(3)
     if "hung" in wait:
@@ -73,17 +73,17 @@ def test_process_exits_quietly_while_daemon_threads_wait(masters, wait, end):
     for _ in range(8):
         threading.Thread(target=work, daemon=True).start()
     time.sleep(0.3)
-    {ENDS[end]}
+    {EXITS[end]}
     """
-    with Program(source, *urls(servers), timeout=LIVELY) as program:
+    with Program(source, *urls(servers), timeout=HANG_TIMEOUT) as program:
         code, out, err = program.finish()
     assert (code, out, err) == (-15 if end == "SIGTERM" else 0, "", "")
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs on_exit of glibc")
-def test_threads_that_outlive_the_interpreter_are_quiet(masters):
-    """The threads return from a long wait when the interpreter is gone: the C library sleeps after its end."""
+def test_threads_outliving_interpreter_are_quiet(masters):
+    """The threads return from a long wait when the interpreter is gone: the C library sleeps after finalization."""
     servers = masters(3)
     source = """
     import ctypes
@@ -98,11 +98,11 @@ def test_threads_that_outlive_the_interpreter_are_quiet(masters):
     libc.on_exit(libc.sleep, None)  # the exit code is the number of seconds
     sys.exit(3)
     """
-    with Program(source, *urls(servers), timeout=LIVELY) as program:
+    with Program(source, *urls(servers), timeout=HANG_TIMEOUT) as program:
         assert program.finish() == (3, "", "")
 
 
-def test_lock_and_unlock_work_while_the_interpreter_exits(masters):
+def test_lock_during_interpreter_shutdown(masters):
     """An `atexit` function and the `__del__` of a global do this while modules are already being removed."""
     servers = masters(3)
     source = """
@@ -125,7 +125,7 @@ def test_lock_and_unlock_work_while_the_interpreter_exits(masters):
     nothing_left(servers)
 
 
-def test_thread_can_lock_after_the_main_thread_has_ended(masters):
+def test_lock_after_main_thread_exits(masters):
     servers = masters(3)
     source = """
     dlm = Redlock(sys.argv[1:], 100, 0.05)
@@ -145,7 +145,7 @@ def test_thread_can_lock_after_the_main_thread_has_ended(masters):
 # -- garbage-collected managers ----------------------------------------------------------------------------------------
 
 
-DRIVER_LEAVES = 30  # seconds: the driver tries to release a lock on a hung master until the TTL is over
+DRIVER_EXIT_TIMEOUT = 30  # seconds: the driver tries to release a lock on a hung master until the TTL expires
 
 
 def descriptors():
@@ -156,7 +156,7 @@ def descriptors():
 @needs_proc
 @pytest.mark.parametrize("hung", [0, 1, 3])
 def test_collected_managers_leave_no_descriptors(masters, hung):
-    """Each manager has idle sessions of 16 threads, and connections that are still being made."""
+    """Each manager has idle sessions of 16 threads, and connections that are still being opened."""
     servers = masters(3)
     lock_and_collect(servers)  # redis-py, hashlib and others open their own files at first
     close_unused()
@@ -166,7 +166,7 @@ def test_collected_managers_leave_no_descriptors(masters, hung):
     for _ in range(3):
         lock_and_collect(servers)
     close_unused()  # some connections would be kept for another manager
-    wait_until(lambda: descriptors() <= before, DRIVER_LEAVES, "as many descriptors as before")
+    wait_until(lambda: descriptors() <= before, DRIVER_EXIT_TIMEOUT, "as many descriptors as before")
     nothing_left(servers[hung:])
 
 
@@ -186,7 +186,7 @@ def lock_and_collect(servers):
 
 
 @needs_proc
-def test_call_in_a_thread_keeps_its_manager_alive(masters):
+def test_pending_call_keeps_manager_alive(masters):
     """The program deletes its last reference to the manager during the call."""
     servers = masters(3)
     before = descriptors()
@@ -198,12 +198,12 @@ def test_call_in_a_thread_keeps_its_manager_alive(masters):
     thread.start()
     del dlm
     holder.unlock(lock)
-    thread.join(LIVELY)
+    thread.join(HANG_TIMEOUT)
     assert results[0]
     assert held(servers).count(results[0].key) >= 2
     del thread, holder
     close_unused()
-    wait_until(lambda: descriptors() <= before, DRIVER_LEAVES, "as many descriptors as before")
+    wait_until(lambda: descriptors() <= before, DRIVER_EXIT_TIMEOUT, "as many descriptors as before")
 
 
 # -- subinterpreters ---------------------------------------------------------------------------------------------------
@@ -249,9 +249,9 @@ def test_subinterpreter_works_or_raises_import_error(masters, used):
     """The process does not crash, and the main interpreter can still use its own module."""
     servers = masters(3)
     source = SUBINTERPRETER.format(first=PAIR if used == "before" else "", last=PAIR)
-    said = run(source, *urls(servers)).splitlines()
-    assert set(said) - {"main True"} in ({"works"}, {"ImportError"})
-    assert said[-1] == "main True"
+    output = run(source, *urls(servers)).splitlines()
+    assert set(output) - {"main True"} in ({"works"}, {"ImportError"})
+    assert output[-1] == "main True"
     nothing_left(servers)
 
 
@@ -339,7 +339,7 @@ def test_16_threads_share_one_lease(servers):
 # -- panics ------------------------------------------------------------------------------------------------------------
 
 
-def test_caller_gets_an_exception_if_its_operation_panics(masters):
+def test_engine_panic_raises_in_caller(masters):
     """No manager has a quorum of 2 ** 64 - 1, with which the engine cannot calculate."""
     servers = masters(3)
     dlm, adlm = manager(servers), amanager(servers)
@@ -350,4 +350,4 @@ def test_caller_gets_an_exception_if_its_operation_panics(masters):
     with pytest.raises(BaseException, match="overflow"):
         dlm.unlock(lock)
     with pytest.raises(RuntimeError, match="panicked"):
-        asyncio.run(asyncio.wait_for(adlm.unlock(lock), LIVELY))
+        asyncio.run(asyncio.wait_for(adlm.unlock(lock), HANG_TIMEOUT))

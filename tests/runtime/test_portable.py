@@ -53,7 +53,7 @@ def for_redis_py(urls):
     return [f"{url}?socket_keepalive=no" for url in urls]
 
 
-def test_a_lock_excludes_others_until_it_is_released(urls):
+def test_lock_is_exclusive_until_released(urls):
     dlm, other = Redlock(urls), Redlock(urls)
     for _ in range(20):
         lock = dlm.lock("r", TTL)
@@ -62,7 +62,7 @@ def test_a_lock_excludes_others_until_it_is_released(urls):
         dlm.unlock(lock)
 
 
-def test_the_engine_takes_the_keepalive_options_of_this_system(urls):
+def test_platform_keepalive_options_are_native(urls):
     """Each system has its own numbers for them. redis-py 8 sets them by default."""
     names = ("TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT")
     options = {getattr(socket, name): 9 for name in names}
@@ -73,7 +73,7 @@ def test_the_engine_takes_the_keepalive_options_of_this_system(urls):
 
 
 @pytest.mark.parametrize("fault", ["dead", "hung"])
-def test_a_lock_needs_only_a_majority(urls, fault):
+def test_lock_needs_only_majority(urls, fault):
     with socket.socket() as broken:
         broken.bind(("127.0.0.1", 0))
         if fault == "hung":
@@ -84,7 +84,7 @@ def test_a_lock_needs_only_a_majority(urls, fault):
         assert not Redlock([url, urls[0]], 1).lock(fault, SHORT_TTL)
 
 
-def test_threads_wait_and_get_the_lock_one_after_another(urls):
+def test_thread_mutual_exclusion(urls):
     dlm, holders, seen = Redlock(urls), [], []
 
     def work(number):
@@ -105,7 +105,7 @@ def test_threads_wait_and_get_the_lock_one_after_another(urls):
     assert sorted(seen) == [[number] for number in range(8)]
 
 
-def test_a_lease_is_extended_for_longer_than_its_ttl(urls):
+def test_renewal_outlasts_ttl(urls):
     dlm = Redlock(urls)
     with dlm.mutex("lease", ttl=SHORT_TTL / 1000) as lease:
         time.sleep(3 * SHORT_TTL / 1000)
@@ -115,7 +115,7 @@ def test_a_lease_is_extended_for_longer_than_its_ttl(urls):
     assert not lease.lost
 
 
-def test_the_holder_learns_of_a_lost_lease(urls):
+def test_lost_lease_calls_on_lost(urls):
     dlm, lost = Redlock(for_redis_py(urls)), threading.Event()
     with pytest.raises(LockLost), dlm.mutex("lost", ttl=3, on_lost=lambda _: lost.set()):
         for server in dlm.servers:
@@ -123,7 +123,7 @@ def test_the_holder_learns_of_a_lost_lease(urls):
         assert lost.wait(30)
 
 
-def test_a_process_ends_although_its_lease_is_renewed(urls):
+def test_renewal_does_not_block_exit(urls):
     program = f"import redlock; mutex = redlock.Redlock({urls}).mutex('exit', ttl=3, timeout=30); mutex.acquire()"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
     with Redlock(urls).mutex("exit", ttl=TTL_SECONDS, timeout=30):
@@ -131,7 +131,7 @@ def test_a_process_ends_although_its_lease_is_renewed(urls):
 
 
 @pytest.mark.timing
-def test_ctrl_c_ends_a_wait(urls):
+def test_ctrl_c_interrupts_wait(urls):
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job starts with this signal ignored
     dlm = Redlock(urls)
     with dlm.mutex("taken", ttl=TTL_SECONDS, renew=False):
@@ -143,7 +143,7 @@ def test_ctrl_c_ends_a_wait(urls):
 
 
 @pytest.mark.parametrize("make_loop", LOOPS)
-def test_tasks_exclude_each_other_in_every_event_loop(urls, make_loop):
+def test_task_mutual_exclusion_and_renewal(urls, make_loop):
     async def main():
         adlm = AsyncRedlock(urls)
         held = 0
@@ -174,7 +174,7 @@ def redlock(urls, *arguments):
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
-def test_command_locks_and_unlocks(urls):
+def test_cli_lock_and_unlock(urls):
     key = redlock(urls, "lock", "shell", str(TTL)).stdout.strip()
     assert key
     assert redlock(urls, "lock", "--retry-count=0", "shell", str(TTL)).returncode == 1
@@ -190,7 +190,7 @@ def test_command_locks_and_unlocks(urls):
         ("doctor", "ok test-lock"),
     ],
 )
-def test_commands_that_report(urls, words, shown):
+def test_cli_reporting_commands(urls, words, shown):
     """On Windows, a pipe has an encoding that lacks most letters."""
     with Redlock(urls).mutex("seen-ł", ttl=5 * TTL_SECONDS, renew=False):
         done = redlock(for_redis_py(urls), *words.split())
@@ -199,7 +199,7 @@ def test_commands_that_report(urls, words, shown):
 
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="works on other systems")
-def test_unsupported_features_are_refused_on_windows(urls):
+def test_unsupported_features_fail_on_windows(urls):
     for arguments in (["run", "name", "--", "cmd"], ["demo"]):
         refused = redlock(urls, *arguments)
         assert refused.returncode == 2

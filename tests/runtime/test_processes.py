@@ -23,7 +23,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 
-LIVELY = 20.0  # seconds; a program that takes longer hangs
+HANG_TIMEOUT = 20.0  # seconds; a program that takes longer hangs
 
 
 def urls(places):
@@ -35,7 +35,7 @@ def urls(places):
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("workers", [16, 64])
-def test_threads_share_a_manager_and_exclude_each_other(masters, workers):
+def test_thread_mutual_exclusion(masters, workers):
     """Each thread reads a counter and writes it a little later. No increment is lost."""
     servers = masters(3)
     dlm = manager(servers, retry_count=100_000, retry_delay=0.005)
@@ -56,7 +56,7 @@ def test_threads_share_a_manager_and_exclude_each_other(masters, workers):
 
 
 @pytest.mark.slow
-def test_threads_with_different_resources_get_only_their_own_locks(masters):
+def test_threads_get_only_their_own_replies(masters):
     """Every thread gets its own lock and never the reply to another thread."""
     servers = masters(3)
     dlm = manager(servers, retry_count=1)
@@ -65,7 +65,7 @@ def test_threads_with_different_resources_get_only_their_own_locks(masters):
     def work(name):
         for turn in range(50):
             lock = dlm.lock(name, TTL)
-            if not lock or lock.resource != name or servers_say(servers, name) != lock.key:
+            if not lock or lock.resource != name or majority_value(servers, name) != lock.key:
                 wrong.append((name, turn, lock))
             dlm.unlock(lock)
 
@@ -74,7 +74,7 @@ def test_threads_with_different_resources_get_only_their_own_locks(masters):
     nothing_left(servers)
 
 
-def servers_say(servers, name):
+def majority_value(servers, name):
     """Return the value that a majority of servers holds."""
     clients = [server.client() for server in servers]
     try:
@@ -85,8 +85,8 @@ def servers_say(servers, name):
     return max(values, key=lambda value: (values.count(value), value is not None))
 
 
-def test_number_of_connections_does_not_exceed_concurrent_calls(masters):
-    """Sixteen threads that run one after another need one connection. Concurrent threads need at most one each."""
+def test_connections_are_bounded_by_concurrency(masters):
+    """Sixteen threads that run sequentially need one connection. Concurrent threads need at most one each."""
     (server,) = masters(1)
     dlm = manager([server])
 
@@ -103,7 +103,7 @@ def test_number_of_connections_does_not_exceed_concurrent_calls(masters):
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_waiting_threads_do_not_block_the_release(masters):
+def test_waiting_threads_do_not_block_release(masters):
     """Neither the GIL nor a pool is held during the wait, so the holder can release its lock."""
     servers = masters(1)
     dlm = manager(servers, retry_count=1000, retry_delay=0.01)
@@ -115,13 +115,13 @@ def test_waiting_threads_do_not_block_the_release(masters):
     time.sleep(0.1)
     dlm.unlock(lock)
     for waiter in waiters:
-        waiter.join(LIVELY)
+        waiter.join(HANG_TIMEOUT)
     assert len(taken) == 8
     assert all(taken)
 
 
 def join(threads):
-    """Start the threads and wait for their end. If one hangs, the test fails, but the test suite does not hang."""
+    """Start and join the threads. If one hangs, the test fails, but the test suite does not hang."""
     everyone = list(threads)
     for thread in everyone:
         thread.daemon = True
@@ -136,7 +136,7 @@ def join(threads):
 
 
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "tls"])
-def test_forked_child_sends_nothing_on_its_parents_connections(masters, through, fronts, authority, encrypted):
+def test_child_does_not_use_parents_connections(masters, through, fronts, authority, encrypted):
     """Replies could go to the wrong process. Even closing messages (QUIT, a TLS alert, a shutdown) are not allowed."""
     servers = masters(3)
     proxies = [through(fronts(server, authority.server) if encrypted else server) for server in servers]
@@ -188,7 +188,7 @@ def test_forked_child_sends_nothing_on_its_parents_connections(masters, through,
 
 
 @pytest.mark.every_kind
-def test_parent_and_forked_children_can_lock_at_the_same_time(masters):
+def test_mutual_exclusion_across_forks(masters):
     """Five processes use the same manager and write to one file, which two concurrent holders would corrupt."""
     servers = masters(3)
     source = """
@@ -228,14 +228,13 @@ def test_parent_and_forked_children_can_lock_at_the_same_time(masters):
     say(open(counter.name).read())
     """
     assert run(source, *urls(servers)).strip() == "125"
-    # `os._exit` right after a release may leave a place in the queue, as if the process had been killed. It ends by
-    # itself.
+    # `os._exit` right after a release may leave a queue ticket, as if the process had been killed. The ticket expires.
     nothing_left(servers, timeout=10)
 
 
 @pytest.mark.timing
-def test_release_is_sent_even_if_the_process_exits_right_after_it(masters, through):
-    """The driver took the lock because the caller had to wait. So the driver must also send the release in time."""
+def test_release_is_sent_before_immediate_exit(masters, through):
+    """The driver acquired the lock because the caller had to wait. So the driver must also send the release in time."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
     holder = manager(servers)
@@ -257,7 +256,7 @@ def test_release_is_sent_even_if_the_process_exits_right_after_it(masters, throu
     wait_until(lambda: held(servers) == [None] * 3)  # its queue entry may stay for three seconds
 
 
-def test_forked_child_can_lock_while_threads_of_its_parent_are_locking(masters):
+def test_fork_while_threads_are_locking(masters):
     """The child must not wait for a mutex or a session that another thread held at the fork."""
     servers = masters(3)
     source = """
@@ -315,8 +314,8 @@ def test_calls_import_no_modules(masters):
     assert run(source, *urls(masters(3))).strip() == "set()"
 
 
-def test_forked_child_neither_holds_nor_releases_its_parents_lock(masters):
-    """The process forks while it holds a lock. The child cannot take the lock, and its exit does not release it."""
+def test_child_neither_holds_nor_releases_parents_lock(masters):
+    """The process forks while it holds a lock. The child cannot acquire the lock, and its exit does not release it."""
     servers = masters(3)
     source = """
     dlm = Redlock(sys.argv[1:], 1)
@@ -340,8 +339,8 @@ def test_forked_child_neither_holds_nor_releases_its_parents_lock(masters):
     nothing_left(servers)
 
 
-def test_forked_child_can_unlock_its_parents_lock(masters):
-    """A lock consists of a name and a key. Any process that has both can unlock it."""
+def test_child_can_unlock_parents_lock(masters):
+    """A lock consists of a name and a value. Any process that has both can unlock it."""
     servers = masters(3)
     source = """
     dlm = Redlock(sys.argv[1:], 1)
@@ -390,7 +389,7 @@ USES = {
     dlm.unlock(dlm.lock("r", 20000))
     say(all_open(mine))
     """,
-    "a manager that is collected": """
+    "a collected manager": """
     dlm = Redlock(urls, 1)
     dlm.unlock(dlm.lock("r", 20000))
     mine = daemonize()
@@ -449,7 +448,7 @@ USES = {
 
 @pytest.mark.parametrize("kind_of_file", ["files", "sockets"])
 @pytest.mark.parametrize("use", USES)
-def test_daemon_files_that_reuse_descriptors_of_connections_stay_open(masters, use, kind_of_file):
+def test_daemon_keeps_reused_descriptors_open(masters, use, kind_of_file):
     """Inherited connections must not close descriptors that now belong to the daemon's own files."""
     servers = masters(3)
     source = DAEMON + USES[use]
@@ -459,7 +458,7 @@ def test_daemon_files_that_reuse_descriptors_of_connections_stay_open(masters, u
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_lock_works_in_multiprocessing_workers(masters, tmp_path, method):
+def test_multiprocessing_workers(masters, tmp_path, method):
     """Each worker of a pool creates a manager from the same URLs or, with fork, uses the inherited one."""
     servers = masters(3)
     script = tmp_path / "program.py"
@@ -491,8 +490,8 @@ if __name__ == "__main__":
 
 @pytest.mark.timing
 @pytest.mark.linux("an inode for each TCP socket")
-def test_forked_child_closes_the_connections_of_its_parents_driver(masters):
-    """The parent ends, and only the connections that the child has made are left."""
+def test_child_closes_inherited_driver_connections(masters):
+    """The parent exits, and only the connections that the child opened remain."""
     servers = masters(3)
     source = """
     import warnings
@@ -521,8 +520,8 @@ def test_forked_child_closes_the_connections_of_its_parents_driver(masters):
 LAST_PID = "/proc/sys/kernel/ns_last_pid"
 
 
-@pytest.mark.skipif(os.geteuid() or not os.access(LAST_PID, os.W_OK), reason="cannot choose the number of a process")
-def test_worker_with_the_process_id_of_a_dead_ancestor_can_wait_for_a_lock(masters):
+@pytest.mark.skipif(os.geteuid() or not os.access(LAST_PID, os.W_OK), reason="cannot choose a process ID")
+def test_child_reusing_ancestors_pid_can_wait(masters):
     """The worker has a copy of the ancestor's driver, which has no thread here."""
     source = """
     import warnings
@@ -559,13 +558,13 @@ def test_worker_with_the_process_id_of_a_dead_ancestor_can_wait_for_a_lock(maste
         if os.waitpid(worker, 0)[1] == 0:
             os._exit(0)
     """
-    with Program(source, LAST_PID, *urls(masters(3)), timeout=LIVELY) as program:
+    with Program(source, LAST_PID, *urls(masters(3)), timeout=HANG_TIMEOUT) as program:
         assert program.hear() == "refused"
 
 
 @pytest.mark.parametrize("ends", ["handler returns", "handler exits"])
-def test_fork_in_a_signal_handler_leaves_the_waiting_call_to_the_parent(masters, through, ends):
-    """The child neither sends a byte on its parent's connections nor releases the lock that its parent takes."""
+def test_fork_in_signal_handler_leaves_wait_to_parent(masters, through, ends):
+    """The child neither sends a byte on its parent's connections nor releases the lock that its parent acquires."""
     servers = masters(3)
     lock = manager(servers).lock("r", TTL)
     proxies = [through(server) for server in servers]
@@ -609,8 +608,8 @@ def test_fork_in_a_signal_handler_leaves_the_waiting_call_to_the_parent(masters,
 
 
 @pytest.mark.timing
-def test_ctrl_c_interrupts_the_wait_for_a_held_lock(masters):
-    """`lock` raises KeyboardInterrupt at once, in the middle of a pause, and only the holder's key remains."""
+def test_ctrl_c_interrupts_wait(masters):
+    """`lock` raises KeyboardInterrupt immediately, during a retry delay, and only the holder's key remains."""
     servers = masters(3)
     holder = manager(servers)
     lock = holder.lock("r", TTL)
@@ -634,8 +633,8 @@ def test_ctrl_c_interrupts_the_wait_for_a_held_lock(masters):
 
 
 @pytest.mark.parametrize("warm", [True, False])
-def test_ctrl_c_in_the_middle_of_a_round_leaves_no_key(masters, warm):
-    """Two of three masters hang and one has granted. Its key is removed at once, theirs when they resume."""
+def test_ctrl_c_mid_round_leaves_no_key(masters, warm):
+    """Two of three masters hang and one has granted. Its key is removed immediately, theirs when they resume."""
     servers = masters(3)
     source = """
     dlm = Redlock(sys.argv[2:], 1000, 0.001)
@@ -664,7 +663,7 @@ def test_ctrl_c_in_the_middle_of_a_round_leaves_no_key(masters, warm):
 
 
 @pytest.mark.timing
-def test_ctrl_c_at_random_moments_leaves_no_keys(masters):
+def test_random_ctrl_c_leaves_no_keys(masters):
     """A loop that locks and unlocks is interrupted at random moments. It unlocks every lock that was returned."""
     servers = masters(3)
     source = """
@@ -696,7 +695,7 @@ def test_ctrl_c_at_random_moments_leaves_no_keys(masters):
     wait_until(lambda: len(set().union(*(server.keys() for server in servers))) <= 4, 2)
 
 
-def test_wait_continues_after_a_signal_handler_returns(masters):
+def test_wait_resumes_after_signal_handler(masters):
     """As in PEP 475, handlers run during the call and the call continues, whether it was waiting or working."""
     servers = masters(3)
     holder = manager(servers)
@@ -718,7 +717,7 @@ def test_wait_continues_after_a_signal_handler_returns(masters):
         assert program.finish() == (0, "", "")
 
 
-def test_lock_raises_the_exception_of_a_signal_handler(masters):
+def test_signal_handler_exception_propagates(masters):
     """`lock` raises any exception that the handler raises, here while the master hangs."""
     servers = masters(1)
     servers[0].freeze()
@@ -741,8 +740,8 @@ def test_lock_raises_the_exception_of_a_signal_handler(masters):
 
 
 @pytest.mark.timing
-def test_second_exception_during_a_call_is_raised_with_the_first_as_its_context(masters):
-    """The release goes on after the first signal, since two of three masters hang."""
+def test_second_exception_is_chained_to_first(masters):
+    """The release continues after the first signal, since two of three masters hang."""
     servers = masters(3)
     source = """
     class TimeLimit(Exception):
@@ -780,7 +779,7 @@ def test_second_exception_during_a_call_is_raised_with_the_first_as_its_context(
         assert program.finish() == (0, "", "")
 
 
-def test_signal_handler_can_lock_during_a_waiting_call(masters):
+def test_signal_handler_can_lock_during_wait(masters):
     """A handler runs inside the waiting call and may use the same manager."""
     servers = masters(3)
     holder = manager(servers)
@@ -815,15 +814,15 @@ RAISE = """
     class TimeLimit(BaseException):
         pass
 
-    def set_in(thread):
+    def inject(thread):
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(TimeLimit))
 """
 
 
 @pytest.mark.parametrize("thread", ["main", "another"])
 @pytest.mark.parametrize("call", ["lock", "acquire"])
-def test_asynchronous_exception_ends_the_wait_of_a_thread(masters, thread, call):
-    """Job queues limit the time of a job in this way. Another client holds the lock, and no lock is taken."""
+def test_injected_exception_interrupts_wait(masters, thread, call):
+    """Job queues limit the time of a job in this way. Another client holds the lock, and none is acquired."""
     servers = masters(3)
     lock = manager(servers).lock("r", TTL)
     source = (
@@ -841,18 +840,18 @@ def test_asynchronous_exception_ends_the_wait_of_a_thread(masters, thread, call)
 
     if sys.argv[1] == "main":
         # Without the GIL, this thread would finalize a dropped timer, and the exception could be lost in there.
-        (timer := threading.Timer(0.5, set_in, [threading.main_thread()])).start()
+        (timer := threading.Timer(0.5, inject, [threading.main_thread()])).start()
         work()
     else:
         worker = threading.Thread(target=work)
         worker.start()
         time.sleep(0.5)
-        set_in(worker)
+        inject(worker)
         worker.join()
     hear()
     """
     )
-    with Program(source, thread, call, *urls(servers), timeout=LIVELY) as program:
+    with Program(source, thread, call, *urls(servers), timeout=HANG_TIMEOUT) as program:
         assert program.hear() == "waiting"
         assert program.hear() == "raised"
         assert is_held(servers, lock)
@@ -863,7 +862,7 @@ def test_asynchronous_exception_ends_the_wait_of_a_thread(masters, thread, call)
 
 
 @pytest.mark.timing
-def test_asynchronous_exceptions_at_random_moments_leave_no_keys(masters):
+def test_random_injected_exceptions_leave_no_keys(masters):
     """If the exception arrives just when the lock is granted, the lock is released."""
     servers = masters(3)
     source = (
@@ -877,7 +876,7 @@ def test_asynchronous_exceptions_at_random_moments_leave_no_keys(masters):
             go.wait()
             go.clear()
             time.sleep(0.002 + random.random() / 100)
-            set_in(thread)
+            inject(thread)
 
     (limiter := threading.Thread(target=limit, args=[threading.main_thread()])).start()
     for number in range(100):
@@ -904,7 +903,7 @@ def test_asynchronous_exceptions_at_random_moments_leave_no_keys(masters):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["return", "sys.exit", "exception"])
-def test_process_exits_cleanly_while_daemon_threads_lock_and_wait(masters, way):
+def test_clean_exit_while_daemon_threads_lock(masters, way):
     """The interpreter exits during these calls without a crash, a message or a hang."""
     servers = masters(3)
     source = """
@@ -924,12 +923,12 @@ def test_process_exits_cleanly_while_daemon_threads_lock_and_wait(masters, way):
         raise SystemExit
     """
     for _ in range(5):
-        assert run(source, way, *urls(servers), timeout=LIVELY) == ""
+        assert run(source, way, *urls(servers), timeout=HANG_TIMEOUT) == ""
         for server in servers:
             server.admin.flushall()
 
 
-def test_process_exit_waits_for_locks_in_non_daemon_threads(masters):
+def test_exit_waits_for_non_daemon_threads(masters):
     servers = masters(3)
     source = """
     dlm = Redlock(sys.argv[1:], 100_000, 0.01)
@@ -942,11 +941,11 @@ def test_process_exit_waits_for_locks_in_non_daemon_threads(masters):
     for number in range(4):
         threading.Thread(target=work).start()
     """
-    assert run(source, *urls(servers), timeout=LIVELY).split() == ["done"] * 4
+    assert run(source, *urls(servers), timeout=HANG_TIMEOUT).split() == ["done"] * 4
     nothing_left(servers)
 
 
-def test_lock_can_be_released_in_an_atexit_function(masters):
+def test_unlock_in_atexit_handler(masters):
     """Programs often unlock in `atexit` functions and in finalizers of module globals."""
     servers = masters(3)
     source = """
@@ -959,7 +958,7 @@ def test_lock_can_be_released_in_an_atexit_function(masters):
     nothing_left(servers)
 
 
-def test_close_unused_closes_connections_that_no_manager_uses(masters):
+def test_close_unused_closes_orphaned_connections(masters):
     servers = masters(3)
     dlm = manager(servers)
     dlm.unlock(dlm.lock("r", TTL))
@@ -975,7 +974,7 @@ def test_close_unused_closes_connections_that_no_manager_uses(masters):
 
 @pytest.mark.check  # only the optimized engine has stack frames this small
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_a_thread_with_64_kib_of_stack_can_lock(masters, fronts, authority, tls):
+def test_lock_with_64_kib_stack(masters, fronts, authority, tls):
     source = """
     def work():
         dlm = Redlock(sys.argv[1:])
@@ -996,7 +995,7 @@ def test_a_thread_with_64_kib_of_stack_can_lock(masters, fronts, authority, tls)
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 @pytest.mark.check
-def test_memory_does_not_grow_over_100_000_pairs_of_lock_and_unlock(masters):
+def test_no_memory_leak(masters):
     source = """
     def rss():
         with open("/proc/self/statm") as file:
@@ -1018,7 +1017,7 @@ def test_memory_does_not_grow_over_100_000_pairs_of_lock_and_unlock(masters):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
-def test_number_of_file_descriptors_does_not_grow_while_masters_fail(masters):
+def test_no_descriptor_leak_while_masters_fail(masters):
     """One of three masters is dead and one hangs. Every call reconnects, or waits to reconnect, and fails."""
     servers = masters(3)
     source = """
@@ -1050,5 +1049,5 @@ def test_number_of_file_descriptors_does_not_grow_while_masters_fail(masters):
 @pytest.mark.slow
 @pytest.mark.linux("valgrind")
 @pytest.mark.skipif(shutil.which("valgrind") is None, reason="needs valgrind")
-def test_the_package_can_be_imported_under_valgrind():
+def test_import_under_valgrind():
     subprocess.run(["valgrind", "--quiet", "--tool=none", sys.executable, "-c", "import redlock"], check=True)

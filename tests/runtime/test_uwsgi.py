@@ -75,7 +75,7 @@ def serving(source, servers, folder, *options):
     assert "Traceback" not in log.read_text()
 
 
-def test_renewed_leases_work_while_workers_are_recycled(servers, tmp_path):
+def test_renewal_survives_worker_recycling(servers, tmp_path):
     with serving(APP, servers, tmp_path, "--max-requests=2", "--min-worker-lifetime=0") as get:
         assert len({int(get("")) for _ in range(6)}) > 1
         assert "--enable-threads" in get("on_lost")
@@ -89,7 +89,7 @@ def test_renewed_leases_work_while_workers_are_recycled(servers, tmp_path):
         ("AsyncRedlock", "asyncio.run(leader.acquire())"),
     ],
 )
-def test_workers_serve_after_the_master_has_taken_a_lock(servers, tmp_path, manager, last_line):
+def test_workers_serve_after_prefork_acquire(servers, tmp_path, manager, last_line):
     for _ in range(8):  # it is a race, which about half of the starts would lose
         with serving(PRELOADED.format(manager, last_line), servers, tmp_path, "--enable-threads") as get:
             assert get("") == "served"
