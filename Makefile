@@ -34,6 +34,8 @@ TESTABLE := .venv/.engine .venv/.test .venvs/redlock-py/.installed
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= 4
 # Don't restart workers: the replacement would rerun the test that killed the previous worker, and hang again.
 PARALLEL := --numprocesses=auto --dist=loadfile --max-worker-restart=0
+# The Python tests of `make test`. The markers are defined in pyproject.toml.
+FAST := -m 'not (slow or timing or check)'
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
@@ -51,9 +53,8 @@ demo-picture: release # regenerate docs/img/demo.svg from a real run
 test: $(TESTABLE) ## run the Rust tests, a short simulation, and the Python tests against real servers
 	@.ci/total test-python test-rust
 
-check: dev $(WHEEL) ## run slow tests, linters and type checks; test docs, recipes, mutants, other Pythons, dependents
-	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py' \
-		'test-dependents lint check-groups test-schedules test-mutants'
+check: ## run slow and timing tests, linters and type checks; test docs, recipes, mutants, other Pythons, dependents
+	@.ci/total 'check-untimed test-timing'
 
 dev: $(TESTABLE) .venv/.check # set up .venv with the engine and all tools; Python edits need no rebuild
 
@@ -110,6 +111,10 @@ clean: ## remove all build artifacts and virtual environments
 	rm -rf .venv .venvs target fuzz/target fuzz/corpus fuzz/artifacts python/redlock/*.so
 
 # ---- individual steps of `test` and `check` ----
+
+check-untimed: dev $(WHEEL) # run the steps of `check` that can share the machine
+	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py' \
+		'test-dependents lint check-groups test-schedules test-mutants $(if $(OLDEST_RUST),check-oldest-rust)'
 
 lint-rust: | .venv/bin/python # PyO3 reads the Python version from this interpreter
 	cargo fmt --check
@@ -212,21 +217,25 @@ chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=5
 	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
 test-python: $(TESTABLE)
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or check)'
+	$(BIN)/python -m pytest $(PARALLEL) $(FAST)
 
 test-slow: $(TESTABLE) # run the slow tests, including the variants for other event loops and servers
-	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not check'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check)'
+
+test-timing: dev $(WHEEL) release # run the tests that depend on real durations; needs an idle machine
+	$(BIN)/python -m pytest $(PARALLEL) -m timing
+	.ci/matrix timing $(PARALLEL)
 
 test-recipes: dev docs-site $(WHEEL) release # test the docs examples and wheel contents, and run the largest tests
-	$(BIN)/python -m pytest $(PARALLEL) -m check
+	$(BIN)/python -m pytest $(PARALLEL) -m 'check and not timing'
 
 test-matrix: $(TESTABLE) $(WHEEL) # test on other Python versions
-	.ci/matrix $(PARALLEL)
+	.ci/matrix untimed $(PARALLEL)
 
 test-wheel: .venvs/redlock-py/.installed # run the fast Python tests against the release wheel in dist/
 	$(UV) venv --quiet --clear --python $(BIN)/python .venvs/wheel
 	$(INSTALL) --python .venvs/wheel --group test dist/*.whl
-	.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (slow or check)'
+	.venvs/wheel/bin/python -m pytest $(PARALLEL) $(FAST)
 
 test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py against our wheel; needs PyPI
 	$(BIN)/python -m pytest tests/dependents/dependents.py
@@ -234,7 +243,7 @@ test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py 
 # PYTHONPATH makes the oldest redis-py shadow the ones in .venv and redlock-py's environment, including in subprocesses.
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version
 	packages=$$(ls -d "$(CURDIR)"/.venvs/oldest-redis-py/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis} \
-		$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or check)' \
+		$(BIN)/python -m pytest $(PARALLEL) $(FAST) \
 		tests/cli/test_{doctor,output_and_options}.py \
 		tests/compat/test_{constructor,differential,overrides_and_doubles}.py \
 		tests/failover/test_{cluster,sentinel}.py \
