@@ -14,7 +14,7 @@ import valkey.asyncio
 
 from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, held, manager, nothing_left, occupy, take
+from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, held, manager, nothing_left, occupy, patient, take
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -30,11 +30,10 @@ def test_entering_released_lease_raises(interface, servers):
     assert caught.value.reason == "released"
 
 
-@pytest.mark.timing
 def test_entering_expired_lease_raises(interface, servers):
-    lease = take(interface.manager(servers), "r", ttl=0.3, renew=False)
-    time.sleep(0.3)
-    with pytest.raises(LockLost, match=r"ttl 0\.3 s"), lease:
+    lease = take(interface.manager(servers), "r", ttl=TTL_SECONDS, renew=False)
+    lease._state.advance(TTL_SECONDS)
+    with pytest.raises(LockLost, match="ttl 20 s"), lease:
         pytest.fail("the block ran")
 
 
@@ -93,10 +92,10 @@ def test_force_release_in_same_process_raises_on_exit(interface, servers):
         assert manager(servers).lock("r", TTL)
 
 
-@pytest.mark.timing
-def test_release_waits_for_deciding_reply(interface, servers, through):
+def test_release_waits_for_deciding_reply(interface, servers, through, timed):
     slow = through(servers[2])
-    with pytest.raises(LockLost), interface.manager([*servers[:2], slow]).mutex("r", ttl=TTL_SECONDS, renew=False):
+    dlm = interface.manager([*servers[:2], slow if timed else patient(slow)])
+    with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         wait_until(lambda: all(held(servers)))
         occupy(servers[1:])
         slow.delay = 0.1
@@ -113,21 +112,19 @@ def test_nil_from_unlock_script_does_not_lose_lease(servers):
 # -- reporting a loss --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 def test_lost_is_truthy_only_after_loss(interface, servers):
     dlm = interface.manager(servers)
-    healthy, expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False), take(dlm, "s", ttl=0.3, renew=False)
-    time.sleep(0.3)
+    healthy, expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False), take(dlm, "s", ttl=TTL_SECONDS, renew=False)
+    expired._state.advance(TTL_SECONDS)
     assert (bool(healthy.lost), bool(expired.lost)) == (False, True)
     healthy.release()
     assert not healthy.lost
 
 
-@pytest.mark.timing
 def test_stats_count_unnoticed_expiry(interface, servers):
     dlm = interface.manager(servers)
-    lease = take(dlm, "r", ttl=0.3, renew=False)
-    time.sleep(0.3)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    lease._state.advance(TTL_SECONDS)
     assert (dlm.stats().held, dlm.stats().lost) == (0, 1)
     with pytest.raises(LockLost):
         lease.release()
@@ -162,6 +159,7 @@ POLLING = {
 }
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("source", POLLING.values(), ids=POLLING)
 def test_on_lost_is_called_if_holder_detects_loss_first(servers, source):
     with Program(source, *(server.url for server in servers)) as holder:
@@ -192,7 +190,6 @@ def test_managers_share_event_thread(servers):
 @pytest.mark.parametrize(
     "acquire", ["take(Redlock(urls), ttl=0.5, renew=False)", "asyncio.run(atake(Async(urls), ttl=0.5, renew=False))"]
 )
-@pytest.mark.slow
 def test_acquire_retries_if_lock_expires_during_stall(masters, acquire):
     (server,) = masters(1)
     source = f"""
@@ -281,8 +278,8 @@ def test_bool_of_unawaited_acquire_raises(servers):
 # -- units -------------------------------------------------------------------------------------------------------------
 
 
-def test_durations_accept_timedelta(interface, servers):
-    dlm, second = interface.manager(servers), timedelta(seconds=1)
+def test_durations_accept_timedelta(interface):
+    dlm, second = interface.redlock(MemoryServers()), timedelta(seconds=1)
     lease = take(dlm, "r", ttl=20 * second, timeout=second, max_hold=60 * second)
     assert 15 < lease.remaining < 20
     lease.extend(40 * second)
@@ -293,9 +290,9 @@ def test_durations_accept_timedelta(interface, servers):
     lock = dlm.lock("r", 10 * second)
     assert 5000 < lock.validity < 10_000
     assert 15_000 < dlm.extend(lock, 20 * second).validity < 20_000
-    occupy(servers, "t")
+    assert dlm.lock("t", TTL)
     with pytest.raises(LockContended):
-        take(dlm, "t", ttl=second, renew=False, timeout=second / 2)
+        take(dlm, "t", ttl=20 * second, renew=False, timeout=second / 20)
     with pytest.raises(ValueError, match="timeout"):
         take(dlm, "t", ttl=second, renew=False, timeout=-second)
 

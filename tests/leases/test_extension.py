@@ -185,10 +185,13 @@ def test_failed_extend_does_not_shorten_lock(servers, dlm):
         assert min(server.admin.pttl("r") for server in servers) >= 1000 * lease.remaining > TTL
 
 
-@pytest.mark.timing
 def test_extend_after_expiry_raises(servers, dlm):
-    lease = take(dlm, "r", ttl=SHORT, renew=False)
-    wait_until(lease.lost.is_set)
+    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    wait_until(lambda: held(servers) == [lease.key] * 3)
+    lease._state.advance(TTL_SECONDS)
+    assert lease.lost.is_set()
+    for server in servers:
+        server.admin.pexpire("r", 50)  # keys outlive their lease by the drift allowance
     with pytest.raises(LockLost) as caught:
         lease.extend(TTL_SECONDS)
     assert caught.value.reason == "expired"
@@ -221,16 +224,15 @@ def test_extend_rejects_invalid_ttl(servers, dlm, ttl, error):
         assert held(servers) == [lease.key] * 3
 
 
-@pytest.mark.timing
 def test_any_manager_can_extend_plain_lock(servers, interface, dlm):
-    lock = dlm.lock("r", 500)
+    lock = dlm.lock("r", TTL)
     other = interface.manager(servers)
-    longer = other.extend(pickle.loads(pickle.dumps(lock)), TTL)
+    longer = other.extend(pickle.loads(pickle.dumps(lock)), 4 * TTL)
     assert isinstance(longer, Lock)
     assert (longer.resource, longer.key) == ("r", lock.key)
-    assert 500 < longer.validity < TTL
-    assert sum(server.admin.pttl("r") > 500 for server in servers) >= 2  # a new session may not reach all at first
-    assert all(each.extend(lock, TTL).validity > TTL / 2 for each in (dlm, manager(servers)))
+    assert TTL < longer.validity < 4 * TTL
+    assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2  # a new session may not reach all at first
+    assert all(each.extend(lock, 4 * TTL).validity > 2 * TTL for each in (dlm, manager(servers)))
     other.unlock(longer)
     assert other.extend(longer, TTL) is False
     with pytest.raises(AttributeError, match="resource"):
@@ -273,24 +275,28 @@ def test_renewal_does_not_undo_extend_on_blocked_loop(servers, through):
     asyncio.run(main())
 
 
-@pytest.mark.timing
 @pytest.mark.every_kind
 def test_renewal_does_not_undo_extend_by_other_manager(servers, interface):
     dlm = interface.manager(servers)
-    with dlm.mutex("r", ttl=2) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
         assert manager(servers).extend(Lock(0, "r", lease.key), 1000 * LONG)
+        for _ in range(2):
+            lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
+            wait_until(lambda: lease.remaining > TTL_SECONDS / 2)
         wait_until(lambda: dlm.stats().extended >= 2)
         assert sum(server.admin.pttl("r") > 1000 * LONG / 2 for server in servers) >= 2
 
 
-@pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.every_kind
-def test_lease_is_renewed_at_maxmemory(spawn, interface):
-    server = spawn("--maxmemory-policy", "noeviction")
-    with interface.manager([server]).mutex("r", ttl=1.5) as lease:
+def test_lease_is_renewed_at_maxmemory(masters, interface):
+    (server,) = masters(1)
+    server.admin.config_set("maxmemory-policy", "noeviction")
+    with interface.manager([server]).mutex("r", ttl=TTL_SECONDS) as lease:
+        server.admin.pexpire("r", TTL // 2)
         server.admin.config_set("maxmemory", 1)
-        time.sleep(2)
+        lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
+        wait_until(lambda: lease.remaining > TTL_SECONDS / 2)
+        assert server.admin.pttl("r") > TTL // 2
         assert not lease.lost.is_set()
         assert held([server]) == [lease.key]
 

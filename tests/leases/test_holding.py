@@ -89,10 +89,10 @@ def test_loss_does_not_mask_exception(servers, dlm):
     nothing_left(servers)
 
 
-@pytest.mark.timing
 def test_release_after_expiry_raises_and_warns(servers, dlm, caplog):
-    with pytest.raises(LockLost), dlm.mutex("r", ttl=SHORT, renew=False) as lease:
-        wait_until(lease.lost.is_set)
+    with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
+        lease._state.advance(TTL_SECONDS)
+        assert lease.lost.is_set()
         occupy(servers)
     assert lease.lost
     assert lease.lost.reason == "expired"
@@ -208,7 +208,6 @@ def test_acquire_raises_if_majority_hangs(servers, dlm):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
 def test_outage_takes_precedence_over_contention(servers, interface, through, fail):
     """With one server left, no client can acquire the lock. The error is the same once the failures are known."""
@@ -287,9 +286,10 @@ def test_lock_lost_pickle_and_copy(dlm):
         assert (made.name, made.reason) == ("r", "released")
 
 
-@pytest.mark.timing
-def test_lost_is_set_on_expiry(dlm):
-    lease = take(dlm, "r", ttl=SHORT, renew=False)
+def test_lost_is_set_on_expiry(dlm, timed):
+    lease = take(dlm, "r", ttl=SHORT if timed else TTL_SECONDS, renew=False)
+    if not timed:
+        lease._state.advance(lease.remaining - 0.05)
     deadline = now() + lease.remaining
     assert lease.lost.wait() is True
     assert now() >= deadline
@@ -335,12 +335,14 @@ def test_multiple_names_share_lock_value(servers, dlm):
     nothing_left(servers)
 
 
-def test_multiple_names_are_all_or_nothing(servers, dlm):
+def test_multiple_names_are_all_or_nothing(servers, dlm, timed):
     occupy(servers, "b")
     error = refusal(dlm, ["a", "b", "c"], timeout=0)
     assert error.name == ["a", "b", "c"]
     assert type(error) is LockContended
-    assert all(server.keys() == {b"b"} for server in servers)
+    if timed:  # the call does not wait for a slow minority
+        assert all(server.keys() == {b"b"} for server in servers)
+    wait_until(lambda: all(server.keys() == {b"b"} for server in servers))
 
 
 def test_opposite_name_order_does_not_deadlock(servers, dlm):
@@ -387,7 +389,6 @@ def test_locked_raises_if_majority_is_down(servers, dlm):
 # -- counting ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 def test_stats_count_outcomes(servers, dlm):
     before = dlm.stats()
     dlm.unlock(dlm.lock("r", TTL))
@@ -396,8 +397,9 @@ def test_stats_count_outcomes(servers, dlm):
         assert dlm.stats().held == 1
         assert dlm.lock("r", TTL) is False
         refusal(dlm, timeout=0)
-    expired = take(dlm, "r", ttl=SHORT, renew=False)
-    wait_until(expired.lost.is_set)
+    expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    expired._state.advance(TTL_SECONDS)
+    assert expired.lost.is_set()
     with pytest.raises(LockLost):
         expired.release()
     for server in servers[:2]:

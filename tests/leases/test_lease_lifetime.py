@@ -19,7 +19,6 @@ LONG = 1.0  # seconds: short enough to wait for expiry, long enough to survive a
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
 def test_dropped_lease_expires_with_a_warning(interface, servers, caplog, renew):
     dlm = interface.manager(servers)
@@ -40,7 +39,6 @@ def drop(lease):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_lease_dropped_during_renewal_expires(servers, through):
     proxies = [through(server) for server in servers]
     dlm = manager(proxies)
@@ -56,7 +54,6 @@ def test_lease_dropped_during_renewal_expires(servers, through):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_dropped_leases_do_not_stop_other_renewals(servers):
     dlm = manager(servers)
     warm(dlm, servers)
@@ -78,13 +75,13 @@ def test_dropping_released_lease_does_not_warn(servers):
     assert drop(leases) == []
 
 
-@pytest.mark.timing
 def test_dropping_lost_lease_does_not_warn(servers):
     dlm = manager(servers)
     warm(dlm, servers)
-    leases = [take(dlm, "r", ttl=LONG)]
+    leases = [take(dlm, "r", ttl=TTL_SECONDS)]
     for server in servers:
         server.admin.set("r", "another", px=TTL)
+    leases[0]._state.advance(TTL_SECONDS / 2)  # renewal is now due
     assert leases[0].lost.wait(PROMPT)
     assert drop(leases) == []
     assert held(servers) == [b"another"] * 3
@@ -125,7 +122,8 @@ from redlock import Lock
 """
     with Program(source, *(server.url for server in servers), prelude="") as program:
         assert program.hear() == "working"
-        assert not manager(servers).mutex("r", ttl=1).acquire(timeout=0.2)
+        time.sleep(0.2)  # let a premature release reach the servers
+        assert not manager(servers).mutex("r").acquire(timeout=0)
         program.say()
         assert program.finish() == (0, "", "")
     assert held(servers).count(None) >= 2

@@ -11,7 +11,7 @@ import pytest
 
 from redlock import LockLost, QuorumUnavailable
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, amanager, nothing_left, occupy, take, warm
+from support.locks import PROMPT, amanager, nothing_left, occupy, patient, take, warm
 from support.loops import new_loop
 from support.programs import Program
 from support.servers import wait_until
@@ -48,8 +48,7 @@ def test_release_with_one_failed_and_one_slow_server(interface, servers, through
     nothing_left(servers[1:])
 
 
-@pytest.mark.timing
-def test_concurrent_releases_with_failed_and_slow_server(interface, servers, through):
+def test_concurrent_releases_with_failed_and_slow_server(interface, servers, through, timed):
     slow = through(servers[2])
     slow.delay = slow.delay_requests = 0.035
     dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
@@ -62,20 +61,29 @@ def test_concurrent_releases_with_failed_and_slow_server(interface, servers, thr
         return time.monotonic() - start
 
     with ThreadPoolExecutor(16) as threads:
-        assert max(threads.map(work, range(16))) < BOUND
+        longest = max(threads.map(work, range(16)))
+    if timed:
+        assert longest < BOUND
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("lock, block", [*((lock, 0) for lock in LOCKS), ("mutex", 0.3)])
+@pytest.mark.parametrize(
+    "lock, block, timed",
+    [
+        ("mutex", 0, False),
+        pytest.param("mutex", 0.3, True, marks=pytest.mark.timing),
+        *(pytest.param(lock, 0, True, marks=pytest.mark.timing) for lock in LOCKS),
+    ],
+)
 @pytest.mark.parametrize("fault, repair", [("kill", "start"), ("freeze", "thaw")])
-def test_release_is_retried_if_only_server_fails(interface, spawn, caplog, fault, repair, lock, block):
+def test_release_is_retried_if_only_server_fails(interface, spawn, caplog, fault, repair, lock, block, timed):
     server = spawn(aof=True)
     dlm = interface.redlock([server.url])
     with LOCKS[lock](dlm) as lease:
         time.sleep(block)
         getattr(server, fault)()
         start = time.monotonic()
-    assert time.monotonic() - start < BOUND
+    if timed:
+        assert time.monotonic() - start < BOUND
     assert [record.levelname for record in caplog.records if WARNING in record.message] == ["WARNING"]
     getattr(server, repair)()
     nothing_left([server], timeout=5)
@@ -143,9 +151,10 @@ def test_hung_server_does_not_delay_release_after_split_vote(interface, servers)
     assert time.monotonic() - start < 0.45
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 def test_empty_block_sends_two_commands(interface, masters):
-    """Neither command includes the source of a script."""
+    """Neither command includes the source of a script. After 250 ms, the release would read the key first."""
     (server,) = masters(1)
     dlm = interface.redlock([server.url])
     take(dlm, "first").release()
@@ -160,7 +169,6 @@ def test_empty_block_sends_two_commands(interface, masters):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("block", [0, 0.3])
 def test_transient_auth_failure_does_not_lose_lease(interface, spawn, block):
     server = spawn()
@@ -181,19 +189,20 @@ def fail_over(proxy, old, new, delay):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("block, delay", [(0, 0), (0.3, 0.2)])
+@pytest.mark.parametrize("block, delay", [(0, 0), pytest.param(0.3, 0.2, marks=pytest.mark.timing)])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_new_primary_decides_loss_after_failover(interface, spawn, through, block, delay, is_lost):
     old, new = spawn(), spawn()
     proxy = through(old)
     outcome = pytest.raises(LockLost) if is_lost else contextlib.nullcontext()
-    with outcome, interface.redlock([proxy.url]).mutex("r") as lease:
+    with outcome, interface.redlock([proxy.url if delay else patient(proxy).url]).mutex("r") as lease:
         time.sleep(block)
         occupy([new], value="another" if is_lost else lease.key)
         fail_over(proxy, old, new, delay)
     assert new.get("r") == (b"another" if is_lost else None)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("release", ["mutex.release()", "dlm.unlock(Lock(0, 'r', mutex.lease.key))"])
 def test_release_reaches_new_primary_before_exit(spawn, through, release):
     old, new = spawn(), spawn()
@@ -247,7 +256,6 @@ def test_release_waits_out_brief_outage(interface, masters, through, block):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_hung_custom_client_does_not_time_out_other_servers(interface, servers, caplog):
     with interface.redlock(interface.clients(servers, socket_timeout=1)).mutex("r"):
         servers[0].freeze()

@@ -64,6 +64,25 @@ def is_lost_soon(lease):
 @pytest.mark.every_kind
 def test_renewal_keeps_lock_beyond_ttl(servers, dlm):
     other = manager(servers, retry_count=1)
+    with dlm.mutex(["r", "s"], ttl=60) as lease:
+        for _ in range(4):
+            # Skip to just before the next renewal, so that the driver's timer still has to fire.
+            for server in servers:
+                server.admin.pipeline().pexpire("r", 40_000).pexpire("s", 40_000).execute()
+            lease._state.advance(lease.remaining - 40.1)
+            assert other.lock("r", TTL) is False
+            assert dlm.lock("s", TTL) is False
+            wait_until(lambda: lease.remaining > 41)
+            for name in "rs":
+                assert sum(server.admin.pttl(name) > 40_000 for server in servers) >= 2
+    assert not lease.lost
+    assert dlm.stats().lost == 0
+    nothing_left(servers)
+
+
+@pytest.mark.timing
+def test_renewal_keeps_lock_in_real_time(servers, dlm):
+    other = manager(servers, retry_count=1)
     with dlm.mutex(["r", "s"], ttl=1.5) as lease:
         end = now() + 2.5
         while now() < end:
@@ -87,7 +106,6 @@ def test_renewal_does_not_need_gil(servers, interface):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_extend_does_not_change_renewal_ttl(dlm):
     with dlm.mutex("r", ttl=SHORT) as lease:
         for _ in range(50):
@@ -115,7 +133,6 @@ def test_lease_survives_outage_shorter_than_ttl(servers, dlm):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_many_leases_are_renewed_in_parallel(servers, through, interface):
     """At 60 ms each, sequential renewals would take longer than the TTL."""
     proxies = [through(server) for server in servers]
@@ -156,7 +173,6 @@ def test_renewed_lease_memory_usage(servers, dlm):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_event_thread_runs_only_while_needed(servers, dlm):
     wait_for_no_event_thread()
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
@@ -199,18 +215,18 @@ def test_driver_thread_runs_only_while_needed(servers, interface):
 # -- loss --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
-def test_outage_is_reported_before_expiry(servers, dlm, fail):
+def test_outage_is_reported_before_expiry(servers, dlm, fail, timed):
     notified = []
 
     def on_lost(lost):
         notified.append((lost, lost.lost.is_set(), now()))
 
-    with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=LONG, on_lost=on_lost) as lease:
+    with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=LONG if timed else 600, on_lost=on_lost) as lease:
         for server in servers[1:]:
             fail(server)
+        if not timed:
+            lease._state.advance(lease.remaining - 30.1)  # the holder gets 5% of the TTL as notice
         deadline = now() + lease.remaining
         assert is_lost_soon(lease)
         assert now() < deadline
@@ -225,43 +241,55 @@ def test_outage_is_reported_before_expiry(servers, dlm, fail):
     wait_for_no_event_thread()
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize(
     "fault, reason, text, left",
     [(occupy, "taken over", "another client", b"another"), (flush, "expired", "the key is gone", None)],
     ids=["taken over", "deleted"],
 )
 def test_renewal_detects_loss(servers, dlm, fault, reason, text, left):
-    with pytest.raises(LockLost, match=text), dlm.mutex("r", ttl=LONG) as lease:
+    with pytest.raises(LockLost, match=text), dlm.mutex("r", ttl=TTL_SECONDS) as lease:
         fault(servers)
+        lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
         assert is_lost_soon(lease)
         assert lease.lost.reason == reason
     wait_until(lambda: held(servers) == [left] * 3, 2)
 
 
-@pytest.mark.timing
 def test_on_lost_runs_only_on_loss_and_may_raise(servers, dlm, caplog):
     notified = []
-    leases = [take(dlm, "a", ttl=SHORT, on_lost=lambda _: 1 / 0), take(dlm, "b", ttl=SHORT, on_lost=notified.append)]
-    take(dlm, "released", ttl=SHORT, on_lost=notified.append).release()
+    leases = [
+        take(dlm, "a", ttl=TTL_SECONDS, on_lost=lambda _: 1 / 0),
+        take(dlm, "b", ttl=TTL_SECONDS, on_lost=notified.append),
+    ]
+    released = take(dlm, "released", ttl=TTL_SECONDS, on_lost=notified.append)
+    released.release()
+    released._state.advance(TTL_SECONDS)
     flush(servers)
-    time.sleep(2 * SHORT)
+    for lease in leases:
+        lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
+    wait_until(lambda: notified and "ZeroDivisionError" in caplog.text)
     assert [lease.name for lease in notified] == ["b"]
     assert all(lease.lost for lease in leases)
-    assert "ZeroDivisionError" in caplog.text
 
 
-@pytest.mark.timing
-@pytest.mark.slow
 def test_loss_does_not_affect_other_leases(servers, dlm):
     """Not even if its `on_lost` blocks."""
-    resume = threading.Event()
-    with dlm.mutex("b", ttl=LONG) as other:
-        lease = take(dlm, "a", ttl=LONG, on_lost=lambda _: resume.wait(PROMPT))
+    entered, resume = threading.Event(), threading.Event()
+
+    def on_lost(_):
+        entered.set()
+        resume.wait(3 * PROMPT)
+
+    with dlm.mutex("b", ttl=TTL_SECONDS) as other:
+        lease = take(dlm, "a", ttl=TTL_SECONDS, on_lost=on_lost)
         for server in servers:
             server.admin.delete("a")
-        wait_until(lease.lost.is_set, PROMPT)
-        time.sleep(2 * LONG)
+        lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
+        assert entered.wait(PROMPT)
+        assert lease.lost.is_set()
+        for _ in range(4):
+            other._state.advance(TTL_SECONDS / 2)
+            wait_until(lambda: other.remaining > TTL_SECONDS / 2)
         other.ensure()
         resume.set()
 
@@ -286,11 +314,11 @@ def test_hung_renewal_does_not_delay_other_loss(servers, dlm):
         short.release()
 
 
-@pytest.mark.timing
 def test_stats_count_loss_detected_by_renewal(servers, dlm):
     before = dlm.stats()
-    lease = take(dlm, "r", ttl=SHORT)
+    lease = take(dlm, "r", ttl=TTL_SECONDS)
     flush(servers)
+    lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
     wait_until(lambda: dlm.stats().lost > before.lost)
     with pytest.raises(LockLost):
         lease.release()
@@ -302,7 +330,6 @@ def test_stats_count_loss_detected_by_renewal(servers, dlm):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_lease_with_long_ttl_expires_at_max_hold(servers, dlm):
     start = now()
     with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=600, max_hold=2) as lease:
@@ -327,7 +354,6 @@ def test_last_renewal_does_not_exceed_max_hold(servers, dlm):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_no_renewal_after_release(servers, dlm):
     """The holder releases the lease just before, during and just after a renewal."""
 
@@ -348,7 +374,6 @@ def test_no_renewal_after_release(servers, dlm):
     wait_for_no_event_thread()
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("renew", [True, False])
 def test_release_waits_for_pending_extend(servers, through, interface, renew):
     proxies = [through(server) for server in servers]
@@ -372,7 +397,6 @@ def test_release_waits_for_pending_extend(servers, through, interface, renew):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_concurrent_extend_release_and_renewal(servers, dlm):
     for turn in range(30):
         lease = take(dlm, "r", ttl=6)
@@ -403,7 +427,6 @@ def test_concurrent_extend_release_and_renewal(servers, dlm):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_fork_during_renewal(servers):
     """The child has lost the leases of its parent, and renews its own."""
@@ -435,7 +458,6 @@ def test_fork_during_renewal(servers):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_paused_process_detects_loss_on_resume(servers):
     """The first check after it resumes already reports the loss. `on_lost` is called without any check."""
     with Program(
@@ -467,7 +489,6 @@ def test_paused_process_detects_loss_on_resume(servers):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_interpreter_exit_releases_renewed_leases(servers):
     run(
         """

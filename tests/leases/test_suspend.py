@@ -19,7 +19,7 @@ pytestmark = pytest.mark.once
 
 TTL = 90_000  # ms
 TTL_SECONDS = TTL / 1000
-SOON = 8.0  # seconds: usually one, but more on a slow machine
+SOON = 8.0  # seconds: a hang limit; the loss is normally reported within one
 
 
 def suspend(lease):
@@ -31,7 +31,6 @@ def url_list(servers):
     return [server.url for server in servers]
 
 
-@pytest.mark.timing
 def test_suspend_wakes_thread_waiting_on_lost(servers):
     lease = take(Redlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
     waiter = threading.Thread(target=lease.lost.wait, daemon=True)
@@ -42,7 +41,6 @@ def test_suspend_wakes_thread_waiting_on_lost(servers):
     assert not waiter.is_alive()
 
 
-@pytest.mark.timing
 def test_suspend_cancels_async_block(servers):
     async def main():
         begin = time.monotonic()
@@ -56,7 +54,6 @@ def test_suspend_cancels_async_block(servers):
     asyncio.run(main())
 
 
-@pytest.mark.timing
 def test_suspend_wakes_task_waiting_on_lost(servers):
     async def main():
         lease = await atake(AsyncRedlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)

@@ -163,7 +163,6 @@ def test_interrupted_release_during_extend_completes(servers, through, renew):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_signal_during_renewal_leaves_no_keys(servers, through):
     proxies = [through(server) for server in servers]
     for proxy in proxies:
@@ -315,11 +314,10 @@ def test_forked_child_does_not_inherit_lease(servers):
 
 
 def test_ctrl_c_interrupts_acquire(servers):
-    occupy(servers, ttl=TTL)
+    occupy(servers, ttl=3 * TTL)
     with Program(
         """
         dlm = Redlock(sys.argv[1:])
-        say("waiting")
         try:
             take(dlm, "r", ttl=20, renew=False)
         except KeyboardInterrupt:
@@ -327,8 +325,7 @@ def test_ctrl_c_interrupts_acquire(servers):
         """,
         *(server.url for server in servers),
     ) as program:
-        assert program.hear() == "waiting"
-        time.sleep(0.2)
+        wait_until(lambda: any(server.waiters() for server in servers), 3 * PROMPT)
         program.interrupt()
         assert program.hear() == "interrupted"
         assert program.finish()[0] == 0
