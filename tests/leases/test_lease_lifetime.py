@@ -32,10 +32,11 @@ def test_dropped_lease_expires_with_a_warning(interface, servers, caplog, renew)
 
 def drop(lease):
     """Drop a lease and return its warnings. The list must hold the only reference to it: `drop([lease])`."""
+    gc.collect()  # leases left by earlier tests
     with mock.patch("redlock._core.registry.logger.warning") as warning:
         lease.clear()
         gc.collect()
-    return [call for call in warning.call_args_list if "dropped" in call.args[0]]
+    return [call for call in warning.call_args_list if "garbage-collected" in call.args[0]]
 
 
 @pytest.mark.timing
@@ -64,6 +65,10 @@ def test_dropped_leases_do_not_stop_other_renewals(servers):
         lease.ensure()
         assert dlm.stats().held == 1
         assert set().union(*(server.keys() for server in servers)) <= {"r", b"r"}
+
+
+def test_dropping_held_lease_warns(servers):
+    assert len(drop([take(manager(servers), "r", renew=False)])) == 1
 
 
 def test_dropping_released_lease_does_not_warn(servers):
