@@ -118,7 +118,7 @@ check-untimed: dev $(WHEEL) # run the steps of `check` that can share the machin
 
 lint-rust: | .venv/bin/python # PyO3 reads the Python version from this interpreter
 	cargo fmt --check
-	cargo clippy --locked --all-targets -- -D warnings
+	cargo clippy --locked --all-targets --features model -- -D warnings
 	cargo clippy --locked --all-targets --features python -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --document-private-items --quiet
 
@@ -139,7 +139,7 @@ lint-words: .venv/.check # check spelling
 		*.md *.toml .ci .github benches docs examples python src tests
 
 # These tests run in a copy of the package with mutants the simulation must catch. See tests/simulation/mutants.diff.
-RUST_TESTS := cargo test --locked --quiet --features mutants --manifest-path target/mutants/Cargo.toml --target-dir target
+RUST_TESTS := cargo test --locked --quiet --features mutants,model --manifest-path target/mutants/Cargo.toml --target-dir target
 
 # Short tests take longer to optimize than to run. The dev profile also reuses the dependencies built for .venv.
 SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
@@ -149,7 +149,7 @@ mutants: | .venv/bin/python
 
 test-rust: .venv/.test # the tests skipped here run in `test-mutants`, with optimizations
 	SEEDS=20 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
-		--skip broken_assumptions --skip replays --skip no_bytes_make
+		--skip broken_assumptions --skip replays --skip arbitrary_replies
 	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SHORT_TESTS) --test simulation -- --ignored real_script
 
 test-schedules: # test many thread interleavings
@@ -169,7 +169,7 @@ check-groups: | $(UV) # check that the dependencies of `demo` and `test` have wh
 check-oldest-rust: # check that all targets compile with the minimum Rust version in Cargo.toml
 	$(if $(OLDEST_RUST),PATH="$(OLDEST_RUST):$$PATH",rustup run --install $(RUST_VERSION)) \
 		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 nice -n 19 \
-		cargo check --locked --quiet --all-targets --features python --target-dir target/oldest-rust
+		cargo check --locked --quiet --all-targets --features python,model --target-dir target/oldest-rust
 
 test-windows: .venv/.build .venv/.test # test the Windows wheel under Wine; needs micromamba, and runs apt-get install
 	.ci/windows
@@ -198,11 +198,11 @@ SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
 sim: mutants # simulate thousands of scenarios; SEED=n replays one (BUG=NoDrift, BROKEN=Forgets)
-	$(SIM) $(if $(SEED),no_world_breaks_a_rule) -- --nocapture
+	$(SIM) $(if $(SEED),invariants_hold) -- --nocapture
 
 soak: mutants ## simulate new seeds for SECONDS=n (default: 600) or SEEDS=n; FIRST_SEED=n reproduces a run
 	env FIRST_SEED=$(or $(FIRST_SEED),$$(date +%s%N)) $(if $(SEEDS),SEEDS=$(SEEDS),SECONDS=$(or $(SECONDS),600)) \
-		$(SOAK) --test simulation no_world_breaks_a_rule -- --nocapture
+		$(SOAK) --test simulation invariants_hold -- --nocapture
 
 model: mutants # model-check the fencing protocol with large bounds; takes minutes and at most 8 GiB of memory
 	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
