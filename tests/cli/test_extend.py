@@ -16,7 +16,7 @@ TTL = "20s"
 
 def test_extend_increases_ttl(masters, run):
     servers = masters(3)
-    _, key, _ = run(*urls(servers), "lock", "r", "5s")
+    _, key, _ = run(*urls(servers), "lock", "r", TTL)
     key = key.strip()
     assert run(*urls(servers), "extend", "r", key, "1h") == (0, "", "ok\n")
     assert sum(server.admin.pttl("r") > 3_000_000 for server in servers) >= 2

@@ -23,7 +23,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-TTL = "20000"
+TTL = "300000"  # ms; outlasts many process startups on a busy machine
 
 
 def test_lock_prints_key_that_unlock_accepts(masters):
@@ -239,7 +239,7 @@ def test_signal_while_printing_key_releases_lock(masters, number):
             os.write(writer, bytes(4096))  # until the pipe is full
     os.set_blocking(writer, True)
     with Command([*WORDS, *urls(servers), "lock", "r", "60s"], env=environment(), stdout=writer) as process:
-        wait_until(lambda: held(servers).count(None) <= 1)
+        wait_until(lambda: held(servers).count(None) <= 1, 60)
         time.sleep(0.2)
         process.send_signal(number)
         assert process.wait(timeout=60) == -number
@@ -252,9 +252,10 @@ def test_ignored_signal_does_not_interrupt_wait(masters):
     servers = masters(1)
     _, out, _ = redlock_(*urls(servers), "lock", "r", "60s")
     words = [*WORDS, *urls(servers), "lock", "r", "60s", "--retry-count=-1", "--retry-delay=10"]
-    with Command(["nohup", *words], env=environment(), stdout=subprocess.PIPE, text=True) as waiting:
-        wait_until(servers[0].connections)
-        time.sleep(0.2)
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with Command(["nohup", *words], env=environment(), text=True, **streams) as waiting:
+        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
+        wait_until(servers[0].waiters)
         waiting.send_signal(signal.SIGHUP)
         redlock_(*urls(servers), "unlock", "r", out.strip())
         key, _ = waiting.communicate(timeout=60)

@@ -124,12 +124,14 @@ def test_doctor_help_examples_use_existing_checks(run):
 # -- JSON, files, and options in any position --------------------------------------------------------------------------
 
 
-def test_json_for_lock_and_unlock(masters, decoded):
+def test_json_for_lock_and_unlock(masters, decoded, timed):
     servers = masters(3)
     code, facts = decoded(*urls(servers), "lock", "r", TTL)
     assert code == 0
     assert (facts["name"], len(facts["key"])) == ("r", 22)
-    assert 19_000 < facts["validity_ms"] < 20_000
+    assert 0 < facts["validity_ms"] < 20_000
+    if timed:
+        assert facts["validity_ms"] > 19_000
     code, refused = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
     assert (code, refused["error"]) == (1, "not acquired")
     assert {each["said"] for each in refused["servers"]} <= {"granted", "refused", "not asked", "not awaited"}
@@ -384,7 +386,7 @@ def test_every_subcommand_applies_prefix(masters, run, decoded, monkeypatch, sou
 
 def test_child_does_not_inherit_prefix_option(masters):
     (server,) = masters(1)
-    server.admin.set("backup", "k" * 22, px=20_000)
+    server.admin.set("backup", "k" * 22, px=300_000)
     script = '"$@" --prefix=app: extend "$REDLOCK_NAME" "$REDLOCK_KEY" 1m && "$@" status backup'
     words = ["run", "--prefix=app:", "r", "--", "sh", "-c", script, "sh", *WORDS]
     code, out, _ = redlock_(*words, env={"REDLOCK_URLS": server.url})

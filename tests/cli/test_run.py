@@ -25,10 +25,13 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-SHORT_TTL = 600  # ms: a TTL that is renewed several times within a test
+SHORT_TTL = 600  # ms; only for `timing` tests, because a brief stall loses the lock
+SAFE_TTL = 2400  # ms; renewed within a second, and survives a renewal that is 1.4 s late
 
 # This polls, since dash misses a signal that comes just before a `read`. It hides the report of a killed `sleep`.
 AWAIT_SIGNAL = "exec 2>/dev/null; while :; do sleep 0.05; done"
+
+ECHO_WINCH = "trap 'echo resized' WINCH"  # see `Run.wait_for_guard`
 
 # Starts a program as a shell with job control does: only such a program can be stopped by SIGTSTP.
 AS_JOB = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execv(sys.argv[1], sys.argv[1:])")
@@ -79,6 +82,11 @@ class Run:
     def send(self, number):
         self.process.send_signal(number)
 
+    def wait_for_guard(self):
+        """Wait for a forwarded signal, which proves that the guard is armed. The script must have run `ECHO_WINCH`."""
+        self.send(signal.SIGWINCH)
+        assert self.hear() == "resized"
+
     def finish(self):
         self.process.wait(timeout=60)  # before `communicate` closes its standard input: a script may be reading it
         out, err = self.process.communicate()
@@ -114,12 +122,12 @@ def test_run_forwards_stdio_environment_and_exit_code(masters):
     nothing_left(servers)
 
 
-@pytest.mark.timing
-def test_lock_is_renewed_while_child_runs(masters):
+@pytest.mark.parametrize("ttl, lifetimes", [(SAFE_TTL, 1.1), pytest.param(SHORT_TTL, 3, marks=pytest.mark.timing)])
+def test_lock_is_renewed_while_child_runs(masters, ttl, lifetimes):
     servers = masters(3)
-    with Run(servers, "echo $REDLOCK_KEY; read line", f"--ttl={SHORT_TTL}ms") as run:
+    with Run(servers, "echo $REDLOCK_KEY; read line", f"--ttl={ttl}ms") as run:
         key = run.hear().encode()
-        time.sleep(SHORT_TTL * 3 / 1000)
+        time.sleep(ttl * lifetimes / 1000)
         assert held(servers).count(key) >= 2
         run.say()
         assert run.finish() == (0, "", "")
@@ -273,8 +281,8 @@ def test_shared_admits_readers_until_writer_waits(masters):
         assert "  reader: held by first (" in shown
         assert "  reader  " in redlock_(*urls(servers), "list")[1]
         assert redlock_(*words, "r", "--", "true")[0] == 75
-        writer = subprocess.Popen([*WORDS, *words, "--wait=30s", "r", "--", "true"], stderr=subprocess.DEVNULL)
-        wait_until(lambda: redlock_(*words, "-s", "r", "--", "true")[0] == 75)
+        writer = subprocess.Popen([*WORDS, *words, "--wait=2m", "r", "--", "true"], stderr=subprocess.DEVNULL)
+        wait_until(lambda: redlock_(*words, "-s", "r", "--", "true")[0] == 75, 60)
     assert writer.wait(PROMPT) == 0
     nothing_left(servers)
     assert redlock_(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
@@ -367,9 +375,8 @@ def test_sigtstp_while_waiting_stops_only_run(masters):
 # -- lost locks --------------------------------------------------------------------------------------------------------
 
 
-def lose_by_deletion(servers):
+def lose_by_takeover(servers):
     for server in servers:
-        server.admin.delete("r")
         server.admin.set("r", "another")
 
 
@@ -378,14 +385,18 @@ def lose_by_outage(servers):
         server.kill()
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("quiet", [[], ["--quiet"]])
-@pytest.mark.parametrize("lose, reason", [(lose_by_deletion, "taken over"), (lose_by_outage, "unavailable")])
-def test_lost_lock_terminates_child_and_exits_76(masters, lose, reason, quiet):
+@pytest.mark.parametrize(
+    "lose, ttl, reason",
+    [
+        (lose_by_takeover, SAFE_TTL, "taken over"),
+        # A process that stalls just before the deadline reports "expired" instead.
+        pytest.param(lose_by_outage, SHORT_TTL, "unavailable", marks=pytest.mark.timing),
+    ],
+)
+def test_lost_lock_terminates_child_and_exits_76(masters, lose, ttl, reason, quiet):
     servers = masters(3)
-    with Run(
-        servers, f"trap 'echo told; exit 4' TERM; echo ready; {AWAIT_SIGNAL}", f"--ttl={SHORT_TTL}ms", *quiet
-    ) as run:
+    with Run(servers, f"trap 'echo told; exit 4' TERM; echo ready; {AWAIT_SIGNAL}", f"--ttl={ttl}ms", *quiet) as run:
         assert run.hear() == "ready"
         lose(servers)
         code, out, err = run.finish()
@@ -394,26 +405,33 @@ def test_lost_lock_terminates_child_and_exits_76(masters, lose, reason, quiet):
     assert errors == [f"error: r: the lock was lost ({reason}); the command exited with code 4"]
 
 
-@pytest.mark.timing
+@pytest.mark.slow
+def test_outage_terminates_child(servers):
+    with Run(servers, "echo $$; read line", f"--ttl={SAFE_TTL}ms") as run:
+        pid = int(run.hear())
+        lose_by_outage(servers)
+        assert run.finish()[0] == 76
+        assert is_gone(pid)
+
+
 def test_lost_lock_kills_processes_that_ignore_sigterm(masters):
     servers = masters(1)
     script = """
         sh -c 'trap "" TERM; echo $$; while :; do sleep 0.05; done' &
         trap "exit 4" TERM; wait; wait
     """
-    with Run(servers, script, f"--ttl={SHORT_TTL}ms", "--kill-after=300ms") as run:
+    with Run(servers, script, f"--ttl={SAFE_TTL}ms", "--kill-after=300ms") as run:
         pid = int(run.hear())
-        lose_by_deletion(servers)
+        lose_by_takeover(servers)
         assert run.finish()[0] == 76
         wait_until(lambda: is_gone(pid))
 
 
-@pytest.mark.timing
 def test_kill_after_0_skips_sigterm(masters):
     servers = masters(1)
-    with Run(servers, "trap 'echo told' TERM; echo ready; read line", f"--ttl={SHORT_TTL}ms", "--kill-after=0") as run:
+    with Run(servers, "trap 'echo told' TERM; echo ready; read line", f"--ttl={SAFE_TTL}ms", "--kill-after=0") as run:
         assert run.hear() == "ready"
-        lose_by_deletion(servers)
+        lose_by_takeover(servers)
         code, out, err = run.finish()
     assert (code, out) == (76, "")
     assert err.endswith("the command exited with code 137\n")
@@ -432,14 +450,13 @@ main()
 """
 
 
-@pytest.mark.timing
 def test_lost_lock_reports_unkillable_processes(masters):
     servers = masters(1)
     script = "exec 2>&-; echo ready; read line"  # without stderr, which would stay open if `run` was killed
-    options = [f"--ttl={SHORT_TTL}ms", "--kill-after=100ms"]
+    options = [f"--ttl={SAFE_TTL}ms", "--kill-after=100ms"]
     with Run(servers, script, *options, prefix=(sys.executable, "-c", DENY_SIGNALS)) as run:
         assert run.hear() == "ready"
-        lose_by_deletion(servers)
+        lose_by_takeover(servers)
         expected = "error: r: another user's processes are still running without the lock; use `sudo redlock run`\n"
         assert run.stderr_line() == expected
         run.say()
@@ -463,6 +480,7 @@ main()
 """
 
 
+@pytest.mark.timing
 @pytest.mark.linux("os.waitid")
 def test_zombie_is_not_reported_as_unkillable(masters):
     with Run(
@@ -472,15 +490,14 @@ def test_zombie_is_not_reported_as_unkillable(masters):
     assert (code, err) == (76, "error: r: the lock was lost (--max-hold elapsed); the command exited with code 143\n")
 
 
-@pytest.mark.timing
 def test_lost_lock_terminates_stopped_child(masters):
     servers = masters(1)
     with Run(
-        servers, "trap 'exit 4' TERM; echo $$; kill -STOP $$; read line", f"--ttl={SHORT_TTL}ms", "--kill-after=1h"
+        servers, "trap 'exit 4' TERM; echo $$; kill -STOP $$; read line", f"--ttl={SAFE_TTL}ms", "--kill-after=1h"
     ) as run:
         pid = int(run.hear())
         wait_until(lambda: state(pid) == "T")
-        lose_by_deletion(servers)
+        lose_by_takeover(servers)
         assert run.finish()[0] == 76
         assert is_gone(pid)
 
@@ -495,7 +512,7 @@ def test_loss_handling_does_not_start_thread(masters):
         time.sleep(SHORT_TTL / 2000)  # until the lease is renewed
         size = int(Path(f"/proc/{run.process.pid}/statm").read_text().split()[0]) * resource.getpagesize()
         resource.prlimit(run.process.pid, resource.RLIMIT_AS, (size + (4 << 20), resource.RLIM_INFINITY))
-        lose_by_deletion(servers)
+        lose_by_takeover(servers)
         assert run.finish()[0] == 76
 
 
@@ -557,14 +574,12 @@ def test_guard_terminates_child_if_run_is_stopped(masters, tmp_path, monkeypatch
     assert out.stat().st_size == size
 
 
-@pytest.mark.timing
 def test_guard_kills_child_that_ignores_sigterm(masters):
     servers = masters(1)
-    with Run(
-        servers, "trap '' TERM; echo $$; while :; do sleep 0.05; done", f"--ttl={SHORT_TTL}ms", "--kill-after=300ms"
-    ) as run:
+    script = f"trap '' TERM; {ECHO_WINCH}; echo $$; {AWAIT_SIGNAL}"
+    with Run(servers, script, f"--ttl={SAFE_TTL}ms", "--kill-after=300ms") as run:
         pid = int(run.hear())
-        time.sleep(SHORT_TTL / 1000)  # `run` may not have armed the guard yet
+        run.wait_for_guard()
         run.send(signal.SIGSTOP)
         wait_until(lambda: is_gone(pid))
         run.send(signal.SIGCONT)
@@ -597,7 +612,7 @@ def test_loss_detected_on_release_exits_76(masters):
     servers = masters(1)
     with Run(servers, "echo ready; read line; exit 3") as run:
         assert run.hear() == "ready"
-        lose_by_deletion(servers)
+        lose_by_takeover(servers)
         run.say()
         code, _, err = run.finish()
     assert code == 76
@@ -606,9 +621,9 @@ def test_loss_detected_on_release_exits_76(masters):
 
 def test_guard_terminates_child_if_run_is_killed(masters):
     servers = masters(1)
-    # The script waits first: a `run` that is killed while it starts the child has not armed the guard yet.
-    with Run(servers, "sleep 60 & sleep 0.5; echo $$ $!; wait", "--kill-after=100ms") as run:
+    with Run(servers, f"sleep 60 & {ECHO_WINCH}; echo $$ $!; {AWAIT_SIGNAL}", "--kill-after=100ms") as run:
         pids = list(map(int, run.hear().split()))
+        run.wait_for_guard()
         run.send(signal.SIGKILL)
         wait_until(lambda: all(map(is_gone, pids)))
 
@@ -704,7 +719,7 @@ def test_child_in_background_pipeline_has_no_stdin(masters, tmp_path):
     line = shlex.join(run_script(masters(1), "read line || echo none"))
     with in_terminal(*SHELL) as (_, terminal):
         os.write(terminal, f"{line} | cat > {tmp_path}/out &\n".encode())
-        wait_until(lambda: (tmp_path / "out").exists() and (tmp_path / "out").read_text() == "none\n")
+        wait_until(lambda: (tmp_path / "out").exists() and (tmp_path / "out").read_text() == "none\n", 60)
 
 
 def test_child_can_read_terminal_after_fg(masters, tmp_path):

@@ -14,7 +14,7 @@ import pytest
 
 from redlock.cli import status
 from support.command import command, urls
-from support.locks import TTL, manager, nothing_left, warm
+from support.locks import TTL, held, manager, nothing_left, warm
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -32,6 +32,7 @@ def dlm(servers):
 
 def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
     with dlm.mutex("r", owner="worker-7") as lease:
+        wait_until(lambda: all(held(servers)))
         code, facts = decoded(*urls(servers), "status", "r")
         assert (code, facts["name"], facts["held"], facts["owner"], facts["servers"]) == (0, "r", True, "worker-7", 3)
         assert datetime.fromisoformat(facts["since"]) == dlm.status("r").since
@@ -45,10 +46,11 @@ def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
 
 
 def test_waiter_count_is_labeled_as_processes(servers, run):
-    _, key, _ = run(*urls(servers), "lock", "r", "20s")
+    _, key, _ = run(*urls(servers), "lock", "r", "5m")
     with command(*urls(servers), "lock", "r", "20s", "--retry-count=-1") as waiting:
+        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         wait_until(lambda: run(*urls(servers), "status", "r")[1].endswith("; 1 process waiting\n"))
-        assert " 1 process " in run(*urls(servers), "list")[1]
+        wait_until(lambda: " 1 process " in run(*urls(servers), "list")[1])
         run(*urls(servers), "unlock", "r", key.strip())
         assert waiting.wait(timeout=60) == 0
 
@@ -56,6 +58,7 @@ def test_waiter_count_is_labeled_as_processes(servers, run):
 @pytest.mark.parametrize("words", [["status", "r"], ["list"]])
 def test_outage_exits_3_but_dead_minority_does_not(servers, dlm, run, words):
     assert dlm.lock("r", TTL)
+    wait_until(lambda: all(held(servers)))
     servers[0].kill()
     assert run(*urls(servers), *words)[0] == 0
     servers[1].kill()

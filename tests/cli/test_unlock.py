@@ -36,7 +36,10 @@ def test_force_unlock_prompts_on_terminal(masters, run, monkeypatch, answer, cod
     assert (found, out) == (code, "")
     assert err.startswith("r: held by worker-7 (")
     assert err.endswith(f"\nRelease r? [y/N] {end}")
-    assert any(held(servers)) == bool(code)
+    if code:
+        assert any(held(servers))
+    else:
+        nothing_left(servers)
 
 
 def test_force_unlock_wakes_waiter(masters, run):

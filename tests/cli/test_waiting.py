@@ -16,7 +16,7 @@ WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "
 CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "Redis at 127.0.0.1:{}/0 timed out"}
 LIMIT = 1.5  # the guaranteed second, plus a margin for a busy machine
 
-pytestmark = [pytest.mark.once, pytest.mark.timing, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
+pytestmark = [pytest.mark.once, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
 
 
 def next_line(process, timeout):
@@ -31,6 +31,7 @@ def check_warning(line, failed, fault):
         assert CAUSES[fault].format(server.port) in line
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", CAUSES)
 def test_outage_at_start_of_wait_is_reported(masters, words, fault):
     servers = masters(3)
@@ -46,7 +47,7 @@ def test_outage_at_start_of_wait_is_reported(masters, words, fault):
         assert waiting.wait(timeout=60) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", CAUSES)
 def test_outage_during_wait_is_reported(masters, words, fault):
     servers = masters(3)

@@ -40,7 +40,6 @@ def test_adapter_acquires_and_releases_lock(masters, adapter):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["mutex", "async_mutex"])
 def test_load_keeps_rate_and_timeout_while_lock_is_held(masters, adapter):
     (server,) = masters(1)

@@ -16,15 +16,21 @@ from support.locks import PROMPT
 from support.loop import _FIRST, BUS, free_port, reserve_port
 from support.proxy import Mode, syn_black_hole
 from support.scripted import NIL, Act, Late
-from support.servers import NO_SETINFO, ServerKind
+from support.servers import NO_SETINFO, ServerKind, wait_until
 
 VERSIONS = {ServerKind.REDIS62: (6, 2), ServerKind.REDIS82: (8, 2), ServerKind.VALKEY91: (9, 0)}
 
 
 def client_of(place, **options) -> redis.Redis:
-    """Return a redis-py client of a server, proxy or script. It times out after 0.2 s and never retries."""
-    settings = {"protocol": 2, "retry": Retry(NoBackoff(), 0), "socket_timeout": 0.2, **NO_SETINFO}
+    """Return a redis-py client of a server, proxy or script. The client never retries."""
+    settings = {"protocol": 2, "retry": Retry(NoBackoff(), 0), "socket_timeout": PROMPT, **NO_SETINFO}
     return redis.Redis(host=place.host, port=place.port, **settings | options)
+
+
+def assert_no_reply(client, *words):
+    """Send a command on a single-connection client, and check that the connection stays open without a reply."""
+    client.connection.send_command(*words)
+    assert not client.connection.can_read(timeout=0.2)
 
 
 # -- servers -----------------------------------------------------------------------------------------------------------
@@ -71,7 +77,7 @@ def test_pool_revives_killed_or_frozen_server(masters, fault):
 
 def test_frozen_server_is_unresponsive_until_thawed(masters):
     (server,) = masters(1)
-    client = client_of(server)
+    client = client_of(server, socket_timeout=0.2)
     server.freeze()
     with pytest.raises(redis.TimeoutError):
         client.set("k", "v")
@@ -122,7 +128,7 @@ def test_connections_lists_only_other_clients(masters):
 def proxied(masters, through):
     (server,) = masters(1)
     proxy = through(server)
-    client = client_of(proxy)
+    client = client_of(proxy, single_connection_client=True)
     assert client.ping()
     return server, proxy, client
 
@@ -141,7 +147,7 @@ def test_proxy_delays_requests_and_replies(proxied, attribute):
     _, proxy, _ = proxied
     setattr(proxy, attribute, 0.1)
     start = time.monotonic()
-    with client_of(proxy, socket_timeout=PROMPT) as client:
+    with client_of(proxy) as client:
         for _ in range(3):
             client.ping()
     assert time.monotonic() - start > 0.05  # the sum of the seeded jitter is larger, too
@@ -150,22 +156,20 @@ def test_proxy_delays_requests_and_replies(proxied, attribute):
 def test_proxy_can_drop_all_traffic(proxied):
     server, proxy, client = proxied
     proxy.mode = Mode.SWALLOW
-    with pytest.raises(redis.TimeoutError):
-        client.set("k", "v")
+    assert_no_reply(client, "SET", "k", "v")
     assert server.keys() == set()
 
 
 def test_proxy_can_drop_only_replies(proxied):
     server, proxy, client = proxied
     proxy.mode = Mode.SWALLOW_REPLIES
-    with pytest.raises(redis.TimeoutError):
-        client.set("k", "v")
-    assert server.get("k") == b"v"
+    assert_no_reply(client, "SET", "k", "v")
+    wait_until(lambda: server.get("k") == b"v")
 
 
 def test_proxy_can_deliver_single_bytes(proxied):
     _, proxy, _ = proxied
-    client = client_of(proxy, socket_timeout=30)  # the 14 bytes of the command alone take 0.14 s
+    client = client_of(proxy)
     proxy.mode, proxy.drip = Mode.DRIP, 0.01
     start = time.monotonic()
     assert client.ping()
@@ -175,9 +179,8 @@ def test_proxy_can_deliver_single_bytes(proxied):
 def test_proxy_can_leave_connection_half_open(proxied):
     server, proxy, client = proxied
     proxy.mode = Mode.HALF_OPEN
-    with pytest.raises(redis.TimeoutError):
-        client.ping()
-    assert server.connections() == []
+    assert_no_reply(client, "PING")
+    wait_until(lambda: server.connections() == [])
 
 
 @pytest.mark.parametrize("end", ["reset", "close"])
@@ -235,16 +238,16 @@ def test_scripted_server_mimics_redis_by_default(scripted):
     assert set(server.commands[0].words) == {b"SET", b"k", b"v", b"PX", b"10000", b"NX"}
 
 
-@pytest.mark.timing
 def test_scripted_server_follows_script(scripted):
-    replies = iter([b"-LOADING wait\r\n", NIL, Act.SILENCE, Late(0.5, b"+OK\r\n")])
+    replies = iter([b"-LOADING wait\r\n", NIL, Late(0.2, b"+OK\r\n"), Act.SILENCE])
     server = scripted(lambda command: next(replies) if command.name == "SET" else None)
     with pytest.raises(redis.exceptions.BusyLoadingError):
         client_of(server).set("k", "v")
     assert client_of(server).set("k", "v") is None
-    for _ in range(2):
-        with pytest.raises(redis.TimeoutError):
-            client_of(server).set("k", "v")
+    start = time.monotonic()
+    assert client_of(server).set("k", "v")
+    assert time.monotonic() - start >= 0.2
+    assert_no_reply(client_of(server, single_connection_client=True), "SET", "k", "v")
     assert client_of(server).ping()
 
 
