@@ -44,7 +44,7 @@ def clusters_by_kind():
 @pytest.fixture
 def cluster(clusters_by_kind, kind):
     """A cluster of three shards. The next test uses it too, so leave all nodes running."""
-    cluster = clusters_by_kind.get(kind) or clusters_by_kind.setdefault(kind, Cluster(kind))
+    cluster = clusters_by_kind.get(kind) or clusters_by_kind.setdefault(kind, Cluster(kind, node_timeout=30_000))
     for node in cluster.nodes:
         node.admin.flushall()
     return cluster

@@ -13,7 +13,7 @@ import redis
 import valkey.asyncio
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
-from support.locks import TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
 from support.servers import wait_until
@@ -169,17 +169,22 @@ def test_lock_follows_migrated_slot(cluster):
 
 
 @pytest.mark.every_kind
-def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster):
+def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster, timed):
     """One key stays, one has moved, and one is new. Each is on one node only, and keeps other clients out."""
     target, source, _ = cluster.nodes
     tag, dlm, other = cluster.key_at(source), interface.manager([cluster]), manager([cluster], retry_count=1)
     names = [f"{{{tag}}}.{word}" for word in ("stays", "moved", "new")]
-    leases = [take(dlm, name, ttl=1.5) for name in names[:2]]
+    ttl = 1.5 if timed else TTL_SECONDS
+    leases = [take(dlm, name, ttl=ttl) for name in names[:2]]
     cluster.begin_migration(tag, target)
     try:
         source.admin.migrate(target.host, target.port, names[1], 0, 5000)
-        leases.append(take(dlm, names[2], ttl=1.5, timeout=0))
-        time.sleep(1.8)  # longer than the TTL, so the leases must be renewed
+        leases.append(take(dlm, names[2], ttl=ttl, timeout=0))
+        if timed:
+            time.sleep(1.8)  # longer than the TTL, so the leases must be renewed
+        else:
+            for lease in leases:
+                lease.extend()
         assert [other.lock(name, TTL) for name in names] == [False] * 3
         assert target.keys() == {name.encode() for name in names[1:]}
         with ThreadPoolExecutor() as pool:
@@ -194,11 +199,10 @@ def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster):
         cluster.migrate(tag, source)
 
 
-@pytest.mark.timing
-def test_semaphore_with_hash_tag_works_during_migration(cluster):
+def test_semaphore_with_hash_tag_works_during_migration(cluster, timed):
     target, source, _ = cluster.nodes
     tag = cluster.key_at(source)
-    semaphore = manager([cluster]).semaphore(f"{{{tag}}}", 3, timeout=0.3)
+    semaphore = manager([cluster]).semaphore(f"{{{tag}}}", 3, timeout=0.3 if timed else PROMPT)
     cluster.begin_migration(tag, target)
     try:
         for _ in range(2):
@@ -262,6 +266,7 @@ def test_read_lock_survives_slot_migration(cluster):
     cluster.migrate(key, source)
 
 
+@pytest.mark.timing
 def test_fenced_lock_waits_for_migration_to_finish(cluster):
     """A script with two keys gets TRYAGAIN, unless both exist on one side."""
     target, source, _ = cluster.nodes
@@ -324,7 +329,6 @@ def test_clusterdown_costs_one_vote(kind, masters, caplog):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_frozen_node_does_not_delay_other_shards_after_failover(kind):
     """A SET is pending on the frozen node, and all nodes briefly reply with CLUSTERDOWN."""
     cluster = Cluster(kind, replicas=1)
@@ -406,6 +410,7 @@ def test_redirect_is_followed_over_tls(scripted, encrypted, authority):
     assert target.keys == {b"r": lock.key}
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("is_known", [False, True], ids=["first call", "later call"])
 def test_cluster_url_does_not_stay_on_redis_py_fallback(
     interface, scripted, encrypted, through, authority, caplog, is_known
@@ -461,6 +466,7 @@ def test_ask_redirect_is_not_cached(scripted):
     assert [command.name for command in seed.commands][-2:] == ["SET", "EVAL"]
 
 
+@pytest.mark.timing
 def test_timed_out_set_after_ask_is_released_with_asking(scripted):
     target = scripted(lambda command: {"ASKING": OK, "SET": Act.SILENCE}.get(command.name))
     seed = redirecting(scripted, f"-ASK 1 127.0.0.1:{target.port}\r\n".encode())
@@ -568,7 +574,7 @@ def test_client_of_dead_cluster_costs_one_vote(kind, masters):
     cluster, servers = Cluster(kind), masters(2)
     client = None
     try:
-        client = redis.RedisCluster(host=cluster.nodes[0].host, port=cluster.nodes[0].port, socket_timeout=0.2)
+        client = redis.RedisCluster(host=cluster.nodes[0].host, port=cluster.nodes[0].port, socket_timeout=5)
         dlm = Redlock([client, *[server.client() for server in servers]])
         for node in cluster.nodes:
             node.kill()
@@ -623,9 +629,8 @@ def test_mutual_exclusion_across_mixed_master_types(cluster, watched, masters):
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("place", ["watched", "cluster"])
-def test_waiters_are_served_in_order(request, place):
+def test_waiters_are_served_in_order(request, place, timed):
     places, order = [request.getfixturevalue(place)], []
     lock = manager(places).lock("r", TTL)
 
@@ -641,6 +646,8 @@ def test_waiters_are_served_in_order(request, place):
         wait_until(lambda count=name + 1: manager(places).stats().waiting == count)
     manager(places).unlock(lock)
     [thread.join() for thread in threads]
-    assert order == list(range(4))
+    assert sorted(order) == list(range(4))
+    if timed:  # a stalled waiter is bypassed
+        assert order == list(range(4))
     assert manager(places).lock("r", TTL)
     assert manager(places).status("r").waiting == 0

@@ -18,7 +18,7 @@ from support.locks import PROMPT, TTL, occupy, take
 from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.once, pytest.mark.slow, pytest.mark.timing]
+pytestmark = [pytest.mark.once, pytest.mark.timing]
 
 WITH_TRACKING = ["one server", "three servers", "Sentinel", "Cluster"]
 WITHOUT_TRACKING = ["ACL", "RESP2", "three servers over RESP2", pytest.param("twemproxy", marks=pytest.mark.check)]

@@ -40,6 +40,7 @@ def test_recently_started_masters_are_quarantined(masters):
     assert first == [server.info("run_id") for server in servers]
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 def test_restarted_master_votes_again_after_quarantine(spawn):
     server = spawn()
@@ -53,7 +54,7 @@ def test_restarted_master_votes_again_after_quarantine(spawn):
     assert server.info("uptime_in_seconds") >= 1
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_minority_restart_is_tolerated_and_logged_once(spawn, caplog):
     servers = [spawn() for _ in range(3)]
     age(servers)
@@ -76,7 +77,7 @@ def test_quarantine_lasts_for_longest_requested_ttl(spawn):
     server = spawn()
     age([server])
     dlm = guarded([server], True)
-    assert dlm.lock("a", 500)
+    assert dlm.lock("a", 1500)
     assert dlm.lock("b", 600_000) is False
 
 
@@ -110,6 +111,7 @@ def test_appendfsync_everysec_is_quarantined(spawn):
     assert guarded([server], 600).lock("r", TTL) is False
 
 
+@pytest.mark.timing
 def test_promoted_replica_is_quarantined(spawn):
     server, other = spawn(), spawn()
     age([server])

@@ -66,7 +66,6 @@ def test_server_without_wait_cannot_vote(spawn, options):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_renewal_requires_replica_ack(pair):
     master, replica = pair
     lease = take(manager(master), "r", ttl=1.5)
@@ -76,7 +75,6 @@ def test_renewal_requires_replica_ack(pair):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_backfilled_master_requires_replica_ack(pair, spawn):
     second, late = spawn(), spawn()
     replicate(second, spawn())
@@ -141,7 +139,6 @@ def test_wait_is_pipelined_with_set(pair, through):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_concurrent_renewals_share_one_wait(pair):
     master, _ = pair
 

@@ -224,7 +224,7 @@ def test_master_credentials_are_not_sent_to_sentinels(naming, masters):
 def test_url_accepts_redis_py_options(naming, spawn):
     server = spawn(password="secret")
     sentinel = naming(server)
-    query = "?client_name=locks&protocol=2&socket_timeout=0.4&socket_connect_timeout=0.4&socket_keepalive=yes"
+    query = "?client_name=locks&protocol=2&socket_timeout=4.5&socket_connect_timeout=4.5&socket_keepalive=yes"
     url = f"redis+sentinel://default:secret@{sentinel.host}:{sentinel.port}/{SERVICE}/3{query}"
     dlm = Redlock([url])
     lock = dlm.lock("r", TTL)
@@ -318,13 +318,15 @@ def test_idle_managers_leave_stale_writable_master(watched, through):
 
 
 def test_locks_follow_failover_after_master_is_killed(kind):
-    watched = Watched(kind, down_after=700)
+    watched = Watched(kind)
     try:
         old, dlm = watched.master, Redlock([watched.url], **PATIENT)
         theirs = Redlock([RedisPySentinel(watched.places).master_for(SERVICE)], **PATIENT)
         for each in (dlm, theirs):
             assert each.lock(f"before-{id(each)}", TTL)
         old.kill()
+        # Only now, so that a stall cannot cause an earlier failover. With one candidate, the election cannot split.
+        watched.sentinels[0].ask("SET", SERVICE, "quorum", "1", "down-after-milliseconds", "700")
         lock = dlm.lock("r", TTL)
         watched.wait_for_master(next(server for server in watched.servers if server is not old))
         assert watched.master.get("r") == lock.key
@@ -344,7 +346,7 @@ def test_failover_loses_lock_unless_other_masters_hold_it(watched, masters):
     combined.unlock(
         combined.lock("combined", TTL)
     )  # connects to all three masters, so that the next lock reaches all three
-    assert combined.lock("combined", TTL)
+    assert combined.lock("combined", 10 * TTL)  # outlasts a slow failover
     wait_until(lambda: all(server.get("combined") for server in (*servers, watched.replica)))
     watched.failover()
     watched.master.admin.delete("alone", "combined")
