@@ -102,7 +102,6 @@ def test_only_minority_failure_is_tolerated(dlm, stores, kill, caplog):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_renewed_lease_survives_rolling_data_loss(dlm, how, stores):
     with dlm.mutex("r", ttl=SHORT) as lease:
         for store in stores:
@@ -114,7 +113,6 @@ def test_renewed_lease_survives_rolling_data_loss(dlm, how, stores):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_renewed_lease_is_lost_without_majority(dlm, how, stores, kill):
     lease = take(dlm, "r", ttl=SHORT)
     kill(0)
@@ -126,7 +124,6 @@ def test_renewed_lease_is_lost_without_majority(dlm, how, stores, kill):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_retry_delays_match_redlock_py(dlm, stores):
     all_have(stores, dlm.lock("r", TTL).key)
     start = time.monotonic()
@@ -164,10 +161,12 @@ def test_fencing_tokens_increase_where_supported(dlm, how):
             token()
 
 
-def test_custom_lock_value_and_unlock_script(dlm, how, stores):
+def test_custom_lock_value_and_unlock_script(dlm, how, stores, timed):
     dlm.get_unique_id = lambda: "mine"
     if how != "memory":
-        dlm.unlock_script = 'return redis.call("append", KEYS[1], " no more")'
+        # A release that stalls is sent twice, so the untimed script is idempotent.
+        command = '"append", KEYS[1]' if timed else '"setrange", KEYS[1], #ARGV[1]'
+        dlm.unlock_script = f'return redis.call({command}, " no more")'
     lock = dlm.lock("own", TTL)
     all_have(stores, b"mine", "own")
     dlm.unlock(dlm.extend(lock, TTL))

@@ -16,9 +16,18 @@ def dlm(servers):
     return made
 
 
+def acquire_everywhere(dlm, servers, *names):
+    """Acquire a lease without renewal, and wait until the minority has it too."""
+    lease = take(dlm, list(names), ttl=TTL_SECONDS, renew=False)
+    wait_until(lambda: all(server.get(name) == lease.key for server in servers for name in names))
+    return lease
+
+
 @pytest.mark.every_kind
 def test_extend_updates_ttl_and_validity(servers, dlm):
-    lock, before = dlm.lock("r", TTL), time.monotonic()
+    lock = dlm.lock("r", TTL)
+    wait_until(lambda: held(servers) == [lock.key] * 3)
+    before = time.monotonic()
     longer = dlm.extend(lock, 40_000)
     assert longer.key == lock.key
     assert 39_597 - (time.monotonic() - before) * 1000 <= longer.validity <= 39_598
@@ -27,7 +36,7 @@ def test_extend_updates_ttl_and_validity(servers, dlm):
 
 @pytest.mark.every_kind
 def test_extend_does_not_recreate_lost_lock(servers, dlm):
-    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
+    lock = acquire_everywhere(dlm, servers, b"r")
     for server in servers[:2]:
         server.admin.delete("r")
     with pytest.raises(LockLost):
@@ -49,7 +58,7 @@ def test_extend_does_not_affect_other_holder(servers, dlm):
 
 @pytest.mark.every_kind
 def test_extend_restores_key_on_minority(servers, dlm):
-    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
+    lock = acquire_everywhere(dlm, servers, b"r")
     servers[0].admin.delete("r")
     # Retry, because this master's reply may arrive after the quorum has decided.
     deadline = time.monotonic() + PROMPT
@@ -59,7 +68,7 @@ def test_extend_restores_key_on_minority(servers, dlm):
 
 
 def test_extend_does_not_restore_possibly_expired_lock(servers, dlm):
-    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
+    lock = acquire_everywhere(dlm, servers, b"r")
     servers[0].admin.delete("r")
     for _ in range(50):
         dlm.extend(Lock(0, "r", lock.key), TTL)
@@ -67,7 +76,7 @@ def test_extend_does_not_restore_possibly_expired_lock(servers, dlm):
 
 
 def test_extend_tolerates_minority_failure(servers, dlm):
-    lock = take(dlm, [b"r"], ttl=TTL_SECONDS, renew=False)
+    lock = acquire_everywhere(dlm, servers, b"r")
     servers[2].kill()
     assert dlm.extend(Lock(0, "r", lock.key), TTL)
     servers[1].kill()
@@ -82,16 +91,16 @@ def test_multi_name_acquire_and_release(servers, dlm):
     nothing_left(servers)
 
 
-def test_multi_name_acquire_is_all_or_nothing(servers, dlm):
+def test_multi_name_acquire_is_all_or_nothing(servers, dlm, timed):
     for server in servers:
         server.admin.set("b", "another", px=TTL)
     with pytest.raises(LockContended):
         take(dlm, ["a", "b", "c"], ttl=TTL_SECONDS, renew=False, timeout=0)
-    assert all(server.keys() == {b"b"} for server in servers)
+    wait_until(lambda: all(server.keys() == {b"b"} for server in servers), 0 if timed else PROMPT)
 
 
 def test_multi_name_extend_is_all_or_nothing(servers, dlm):
-    lock = take(dlm, [b"a", b"b"], ttl=TTL_SECONDS, renew=False)
+    lock = acquire_everywhere(dlm, servers, b"a", b"b")
     for server in servers:
         server.admin.delete("b")
     with pytest.raises(LockLost):
@@ -99,7 +108,6 @@ def test_multi_name_extend_is_all_or_nothing(servers, dlm):
     assert lock.lost.reason == "expired"
 
 
-@pytest.mark.timing
 def test_timeout_bounds_retries(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)

@@ -15,7 +15,7 @@ import redis
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support import programs
-from support.locks import TTL, held, manager, nothing_left, refusal, take, warm
+from support.locks import TTL, held, manager, nothing_left, occupy, refusal, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 from support.topology import Cluster
@@ -41,7 +41,6 @@ def hold_permits(dlm, name, permits, keep):
 # -- status ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 @pytest.mark.every_kind
 @pytest.mark.parametrize("fencing", [False, True])
 def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencing):
@@ -49,9 +48,9 @@ def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencin
     warm(dlm, servers)
     assert dlm.status("r") is None
     before = time.time()
-    with dlm.mutex("r", ttl=0.9, fencing=fencing) as lease:
+    with dlm.mutex("r", ttl=3, fencing=fencing) as lease:
         after = time.time()
-        time.sleep(0.5)  # a renewal does not change the timestamp
+        wait_until(lambda: dlm.stats().extended)  # a renewal does not change the timestamp
         status = dlm.status("r")
         (holder,) = status.holders
         assert (status.name, status.owner, status.waiting, status.servers) == ("r", ME, 0, 3)
@@ -63,7 +62,7 @@ def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencin
         )
         assert before - 0.001 <= status.since.timestamp() <= after
         assert holder.age >= 0.5
-        assert 0 < status.remaining <= 0.9
+        assert 0 < status.remaining <= 3
         assert lease.key[-22:].decode() not in repr(status)
     assert dlm.status("r") is None
 
@@ -75,10 +74,9 @@ def test_status_reports_owner_and_process(interface, servers, owner):
         assert (status.owner, str(status.holders[0])) == (owner, f"{owner} ({ME})")
 
 
-@pytest.mark.timing
 def test_acquisition_time_excludes_wait(interface, servers):
-    manager(servers).lock("r", 500)
     start = datetime.now(timezone.utc)
+    occupy(servers, ttl=500)
     with interface.manager(servers).mutex("r"):
         assert (manager(servers).status("r").since - start).total_seconds() > 0.3
 
@@ -121,13 +119,13 @@ def test_status_requires_possible_majority(interface, servers):
             call("r")
 
 
-@pytest.mark.timing
-def test_status_reports_blocking_minority_keys(servers):
+def test_status_reports_blocking_minority_keys(servers, timed):
     for server, letter in zip(servers, "ab", strict=False):
         server.admin.set("r", letter * 22, px=TTL)
     dlm = manager(servers)
     assert [dlm.status("r").servers, dlm.locks()[0].servers, dlm.locked("r")] == [1, 1, False]
-    assert "it was held, or other waiters were ahead" in str(refusal(dlm, timeout=0.05))
+    if timed:
+        assert "it was held, or other waiters were ahead" in str(refusal(dlm, timeout=0.05))
 
 
 def test_status_reports_majority_ttl(servers):
@@ -147,13 +145,13 @@ def test_waiting_threads_count_as_one_process(servers):
         assert [dlm.status("r").waiting, dlm.locks()[0].waiting] == [1, 1]
 
 
-@pytest.mark.timing
-def test_status_reports_min_hold(interface, servers):
+def test_status_reports_min_hold(interface, servers, timed):
     dlm = interface.manager(servers)
     with dlm.mutex("r", min_hold=60):
         assert dlm.status("r").holders[0].state == "held"
     assert [(each.owner, each.holders[0].state) for each in (dlm.status("r"), *dlm.locks())] == [(ME, "min_hold")] * 2
-    assert f"the min_hold of {ME}" in str(refusal(dlm, timeout=0.05))
+    if timed:  # the holder lookup has 100 ms
+        assert f"the min_hold of {ME}" in str(refusal(dlm, timeout=0.05))
 
 
 @pytest.mark.every_kind
@@ -290,6 +288,7 @@ def test_listing_tolerates_frozen_server(interface, servers):
     dlm = interface.manager(servers)
     warm(dlm, servers)
     with dlm.mutex("r"):
+        wait_until(lambda: all(held(servers)))
         servers[0].freeze()
         assert [(each.name, each.servers) for each in dlm.locks()] == [("r", 2)]
         servers[0].thaw()
@@ -325,12 +324,13 @@ def test_listing_respects_acl(spawn, permission):
     assert [each.name for each in dlm.locks()] == ["lock:a"]
 
 
-def test_listing_with_memory_servers_and_custom_clients(interface, spawn):
+def test_listing_with_memory_servers_and_custom_clients(interface, spawn, timed):
     memory = interface.redlock(in_memory := MemoryServers())
     with memory.mutex("r", owner="me"):
         assert [each.owner for each in (memory.status("r"), *memory.locks())] == ["me", "me"]
-        with ThreadPoolExecutor() as pool:
-            assert "held by me" in str(pool.submit(refusal, Redlock(in_memory), timeout=0.01).result())
+        if timed:  # the holder lookup has 100 ms
+            with ThreadPoolExecutor() as pool:
+                assert "held by me" in str(pool.submit(refusal, Redlock(in_memory), timeout=0.01).result())
 
     class Own(redis.Redis):
         def set(self, *args, **kwargs):

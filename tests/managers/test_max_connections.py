@@ -45,6 +45,7 @@ def at_most(limit, proxy):
     (counter := threading.Thread(target=count)).start()
     try:
         yield
+        counts.append(open_links(proxy))  # the thread may not have run yet
     finally:
         done.set()
         counter.join()

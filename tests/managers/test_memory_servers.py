@@ -86,11 +86,11 @@ def test_memory_servers_reply_like_real_servers(clients):
         client.set("r", "key", px=0)
 
 
-@pytest.mark.timing
-def test_keys_expire_in_real_time(clients):
+def test_keys_expire_in_real_time(clients, timed):
     client = clients[0]
     client.set("r", "key", px=50)
-    assert client.set("r", "another", nx=True, px=TTL) is None
+    if timed:
+        assert client.set("r", "another", nx=True, px=TTL) is None
     wait_until(lambda: client.get("r") is None)
     assert client.set("r", "another", nx=True, px=TTL) is True
 

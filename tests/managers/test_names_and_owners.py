@@ -262,9 +262,8 @@ def test_extend_after_force_release_raises(interface, delegates, servers):
     nothing_left(servers)
 
 
-@pytest.mark.timing
 def test_renewal_does_not_undo_force_release(servers):
-    with pytest.raises(LockLost), manager(servers).mutex("r", ttl=0.6) as lease:
+    with pytest.raises(LockLost), manager(servers).mutex("r", ttl=3) as lease:
         wait_until(lambda: None not in held(servers), what="every master has it")
         assert manager(servers).force_release("r")
         assert lease.lost.wait(10)

@@ -239,7 +239,7 @@ def test_span_processor_error_leaves_no_plain_lock(servers, moment, make):
 
 
 @pytest.mark.parametrize("make", [manager, amanager])
-def test_hook_is_called_for_every_operation(servers, make):
+def test_hook_is_called_for_every_operation(masters, make):
     seen = []
 
     @contextlib.contextmanager
@@ -248,7 +248,7 @@ def test_hook_is_called_for_every_operation(servers, make):
         yield
         seen.append((call.operation, *call.names, call.ttl, call.outcome, call.attempts > 0))
 
-    dlm = make(servers)
+    dlm = make(masters(1))  # with more servers, the second unlock could find the lock on a late one
     dlm.hooks = [lambda _: None, hook]
 
     async def main():

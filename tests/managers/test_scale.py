@@ -19,7 +19,6 @@ TTL_SECONDS = TTL / 1000
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_burst_of_fenced_calls_keeps_connection(masters, through):
     """Their replies arrive together, and are longer than what a server may send without a request."""
     (server,) = masters(1)

@@ -15,7 +15,7 @@ import redis
 
 from redlock import AsyncRedlock, Redlock
 from redlock._redlock import close_unused
-from support.locks import TTL, held, manager, warm
+from support.locks import PROMPT, TTL, held, manager, warm
 from support.servers import wait_until
 
 
@@ -40,11 +40,11 @@ def three(masters):
     return servers, ids(servers)
 
 
-def test_manager_per_call_reuses_connections(three):
+def test_manager_per_call_reuses_connections(three, timed):
     servers, first = three
     for _ in range(20):
         lock_and_unlock(manager(servers))
-    assert ids(servers) == first
+    wait_until(lambda: ids(servers) == first, 0 if timed else PROMPT)  # after a stall, the driver connects too
 
 
 @pytest.mark.skipif(not redis.Connection().socket_keepalive, reason="this redis-py has no keepalive by default")
@@ -57,10 +57,10 @@ def test_manager_per_call_reuses_connections(three):
     ],
     ids=["clients", "mappings", "bytes"],
 )
-def test_connections_are_shared_across_item_types(three, make):
+def test_connections_are_shared_across_item_types(three, make, timed):
     servers, first = three
     lock_and_unlock(make([server.url for server in servers]))
-    assert ids(servers) == first
+    wait_until(lambda: ids(servers) == first, 0 if timed else PROMPT)  # after a stall, the driver connects too
 
 
 def test_outage_is_logged_once_for_all_managers(masters, caplog):
@@ -351,7 +351,6 @@ def test_manager_deletion_during_slow_authentication(masters, through):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_unreleased_locks_share_high_latency_connections(servers, through, interface):
     slow = through(servers[0])
     slow.delay = 0.1
