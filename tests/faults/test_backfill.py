@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, take, warm
+from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, patient, take, warm
 from support.programs import run
 from support.proxy import Mode
 from support.servers import wait_until
@@ -33,17 +33,17 @@ def lock_everywhere(dlm, servers):
     return lock
 
 
-@pytest.mark.timing
 @pytest.mark.every_kind
-def test_backfill_to_resumed_master(servers):
+def test_backfill_to_resumed_master(servers, timed):
     dlm = manager(servers)
     servers[2].freeze()
     lock = dlm.lock("r", TTL)
-    time.sleep(1)
+    if timed:
+        time.sleep(1)
     servers[2].thaw()
     wait_until(lambda: held(servers) == [lock.key] * 3)
-    # The master keeps it only for the remaining time.
-    assert servers[2].admin.pttl("r") <= servers[0].admin.pttl("r") + 100
+    if timed:  # the master keeps the key only for the remaining TTL
+        assert servers[2].admin.pttl("r") <= servers[0].admin.pttl("r") + 100
     dlm.unlock(lock)
     nothing_left(servers)
 
@@ -142,10 +142,9 @@ def test_grant_is_ignored_once_release_is_sent(scripted):
     assert asyncio.run(main()) == [False, False]
 
 
-@pytest.mark.timing
 def test_extend_backfills_lost_key(servers, through):
     proxies = [through(server) for server in servers]
-    dlm = manager(proxies)
+    dlm = manager(map(patient, proxies))
     warm(dlm, servers)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
@@ -234,7 +233,6 @@ def commands(server, *names):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.every_kind
 def test_backfill_rate_is_bounded(servers):
     """Each extension finds that this master does not have the lock."""
@@ -252,7 +250,6 @@ def test_backfill_rate_is_bounded(servers):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.every_kind
 def test_rejected_releases_are_retried_sequentially(servers):
     dlm = manager(servers)

@@ -7,7 +7,6 @@ import time
 import pytest
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from redlock._redlock import close_unused
 from support.locks import PROMPT, TTL, TTL_SECONDS, manager, take
 from support.scripted import NIL, OK, PUSH, Act, Late
 from support.servers import wait_until
@@ -299,7 +298,7 @@ def test_each_attempt_has_unique_lock_value(scripted):
     assert len(keys) == len(set(keys)) == 5
 
 
-@pytest.mark.parametrize("reply", [Act.SILENCE, ERRORS["BUSY"], Late(0.7, OK)])
+@pytest.mark.parametrize("reply", [Act.SILENCE, ERRORS["BUSY"], pytest.param(Late(0.7, OK), marks=pytest.mark.timing)])
 def test_uncertain_set_is_released_on_same_connection(scripted, reply):
     """A release on another connection can overtake its SET. On the same connection it cannot."""
     servers = [scripted(always("SET", reply)), scripted(always("SET", reply)), scripted()]
@@ -321,6 +320,7 @@ def test_failed_attempt_releases_minority_grant(scripted):
     wait_until(lambda: not servers[0].keys, 2)
 
 
+@pytest.mark.timing
 def test_retries_contact_one_master_first(scripted):
     """Contenders that contact all masters in parallel split the vote. Only the first attempt does so."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
@@ -331,6 +331,7 @@ def test_retries_contact_one_master_first(scripted):
     assert sum(others) >= 2  # the masters that were connected when the first attempt was decided
 
 
+@pytest.mark.timing
 def test_managers_agree_on_first_master(scripted):
     """Two managers must contact the same master first. Otherwise it could not decide between them."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
@@ -358,12 +359,17 @@ def test_late_reply_does_not_desync_connection(scripted, protocol, between):
     """FIRST gets its OK after its deadline. SECOND is held by another client and must not be granted."""
     if between and protocol == 2:
         between = b""  # RESP2 has no pushes on such a connection
-    late = [Late(0.7, between + OK)]
+    pending = set()  # connections that still owe the reply to FIRST
 
     def script(command):
-        if command.name != "SET":
-            return None
-        return late.pop() if command.words[1] == b"FIRST" and late else NIL
+        if command.words[:2] == (b"SET", b"FIRST"):
+            pending.add(command.connection)
+            return Act.SILENCE
+        reply = NIL if command.name == "SET" else server._store.answer(command)
+        if command.connection in pending:  # the next command shows that FIRST has timed out
+            pending.remove(command.connection)
+            return [Late(0.3, between + OK), reply]
+        return reply
 
     server = scripted(script)
     dlm = Redlock([f"{server.url}?protocol={protocol}&socket_timeout=0.4"], 1)
@@ -455,16 +461,12 @@ def test_set_is_not_resent_after_connection_reset(scripted):
         assert server.keys == {b"r": lock.key}
 
 
-@pytest.mark.timing
 def test_slow_handshake_reduces_validity(scripted):
     """The client must complete the handshake before it can send the SET."""
     server = scripted(lambda command: Late(0.2, OK) if command.name == "SELECT" else None)
-    locks = []
-    for number in range(5):
-        close_unused()
-        locks.append(Redlock([f"{server.url}/1"], 1).lock(f"r{number}", TTL))
-    assert any(locks)
-    assert all(lock.validity <= TTL - 200 - (TTL // 100 + 2) for lock in locks if lock)
+    lock = Redlock([f"{server.url}/1"], 1).lock("r", TTL)
+    assert lock
+    assert lock.validity <= TTL - 200 - (TTL // 100 + 2)
 
 
 @pytest.mark.slow

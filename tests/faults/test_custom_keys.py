@@ -48,7 +48,6 @@ def test_failed_attempt_does_not_release_holder(interface, delegates, servers):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_extend_reaches_server_with_grant_in_flight(servers, through):
     proxy = through(servers[2])
     dlm = connected([*servers[:2], patient(proxy)], servers)
@@ -61,7 +60,6 @@ def test_extend_reaches_server_with_grant_in_flight(servers, through):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("through_copy", [False, True])
 @also_through_delegates
 def test_unlock_of_original_lock_after_extend(interface, delegates, servers, through_copy):
@@ -83,7 +81,6 @@ def test_duplicate_lock_value_warns_once(masters, caplog):
     assert reports == [0, 0, 1, 1, 1, 1]
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("is_free", [True, False])
 def test_grant_arriving_after_release_is_released(servers, through, is_free):
     proxy = through(servers[2])
@@ -104,7 +101,6 @@ class CustomClient(redis.asyncio.Redis):
         return await super().set(*args, **kwargs)
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("is_native", [True, False])
 def test_cancelled_attempt_releases_grant(masters, through, is_native):
     (server,) = masters(1)

@@ -13,7 +13,6 @@ import pytest
 import redis
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from redlock._redlock import close_unused
 from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_held, manager, nothing_left, patient, take, warm
 from support.proxy import Mode, syn_black_hole
 from support.scripted import Late
@@ -50,6 +49,14 @@ def stays_free(servers, resource="r", seconds=0.3):
         time.sleep(0.01)
 
 
+def short_lock(dlm, ttl):
+    """Acquire a lock with a short TTL, retrying if a stall of the machine uses up its validity."""
+    end = time.monotonic() + PROMPT
+    while not (lock := dlm.lock("r", ttl)):
+        assert time.monotonic() < end
+    return lock
+
+
 # -- healthy -----------------------------------------------------------------------------------------------------------
 
 
@@ -79,37 +86,25 @@ def test_contended_lock_returns_false(masters, count):
     assert other.lock("r", TTL)
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("count", SIZES)
-def test_expired_lock_can_be_reacquired(masters, count):
-    servers = masters(count)
-    first, second = manager(servers), manager(servers, retry_count=1000)
-    assert first.lock("r", 500)
-    taken = second.lock("r", TTL)
-    assert taken
-    wait_until(lambda: is_held(servers, taken))
-
-
 @pytest.mark.every_kind
 @pytest.mark.parametrize("count", SIZES)
 def test_stale_unlock_keeps_next_holders_key(masters, count):
     """The first holder's lock expires, a second client acquires it, and then the first one unlocks."""
     servers = masters(count)
     first, second = manager(servers), manager(servers, retry_count=1000)
-    expired = first.lock("r", 500)
-    assert expired
+    expired = short_lock(first, 500)
     taken = second.lock("r", TTL)
+    assert taken
     wait_until(lambda: is_held(servers, taken))
     first.unlock(expired)
     first.unlock(expired)
     assert is_held(servers, taken)
 
 
-@pytest.mark.timing
 def test_unlock_after_expiry_returns_none(masters):
     servers = masters(3)
     dlm = manager(servers)
-    lock = dlm.lock("r", 100)
+    lock = short_lock(dlm, 100)
     wait_until(lambda: held(servers) == [None] * 3)
     assert dlm.unlock(lock) is None
     assert dlm.lock("r", TTL)
@@ -443,7 +438,6 @@ def test_release_does_not_overtake_set(masters, through):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_network_jitter_leaves_no_key(masters, through):
     """Requests are delayed randomly, and rounds time out before the replies arrive."""
     servers = masters(3)
@@ -469,19 +463,15 @@ def test_network_jitter_leaves_no_key(masters, through):
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
 def test_connect_time_reduces_validity(spawn, through):
     """The time that connecting takes is subtracted from the validity."""
     server = spawn(password="secret")
     proxy = through(server)
     proxy.delay = 0.08
     url = f"redis://:secret@{proxy.host}:{proxy.port}"
-    locks = []
-    for number in range(5):
-        close_unused()  # so that each lock uses a new connection
-        locks.append(Redlock([url], 1).lock(f"r{number}", TTL))
-    assert any(locks)
-    assert all(lock.validity <= TTL - 2 * 80 - (TTL // 100 + 2) for lock in locks if lock)
+    lock = Redlock([url], 1).lock("r", TTL)
+    assert lock
+    assert lock.validity <= TTL - 2 * 80 - (TTL // 100 + 2)
 
 
 def test_lock_fails_if_connecting_consumes_ttl(spawn, through):
@@ -493,17 +483,16 @@ def test_lock_fails_if_connecting_consumes_ttl(spawn, through):
     nothing_left([server])
 
 
-@pytest.mark.timing
 def test_slowest_quorum_reply_determines_validity(masters, through):
-    """Replies are delayed by 0.1, 0.4 and 0.45 of the TTL. The second reply completes the quorum."""
+    """Replies are delayed by 0.1, 0.4 and 0.45 seconds. The second reply completes the quorum."""
     proxies = [through(server) for server in masters(3)]
     dlm = manager(proxies, retry_count=20)
     dlm.unlock(dlm.lock("warm", TTL))
-    for proxy, part in zip(proxies, (0.1, 0.4, 0.45), strict=True):
-        proxy.delay = part * 1.0
-    lock = dlm.lock("r", 1000)
+    for proxy, delay in zip(proxies, (0.1, 0.4, 0.45), strict=True):
+        proxy.delay = delay
+    lock = dlm.lock("r", TTL)
     assert lock
-    assert lock.validity <= 1000 - 400 - 12
+    assert lock.validity <= TTL - 400 - (TTL // 100 + 2)
 
 
 def test_lock_fails_if_grants_arrive_after_expiry(masters, through):

@@ -57,6 +57,7 @@ def test_waiters_acquire_expired_lock(interface, full):
 
 def test_mutual_exclusion_over_shared_connection(full):
     server, url, fill = full
+    url += "?socket_timeout=4"  # a timeout during a stall would close the only connection
     dlm, inside, most = Redlock([url]), [], []
     assert not dlm.locked("r")
     fill()

@@ -223,7 +223,6 @@ def take_over(servers, name):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("error", [OSError, SystemExit])
 @pytest.mark.parametrize("is_custom", [False, True], ids=["engine", "custom clients"])
 def test_on_lost_runs_despite_log_handler_error(masters, handler, is_custom, error):
@@ -244,7 +243,6 @@ def test_on_lost_runs_despite_log_handler_error(masters, handler, is_custom, err
         client.close()
 
 
-@pytest.mark.timing
 def test_loss_cancels_task_despite_log_handler_error(masters, handler):
     servers, losses = masters(3), []
 

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.once
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize("fencing", [False, True])
 def test_lease_on_high_latency_server(interface, masters, through, fencing):
     servers = masters(1)

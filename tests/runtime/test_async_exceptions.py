@@ -169,17 +169,17 @@ def storm(servers, source):
     return int(output)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_signal_handler_exceptions_leave_no_keys(masters):
     assert storm(masters(3), SET_UP + BY_SIGNALS + AFTERWARDS) > 10
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_injected_exceptions_leave_no_keys(masters):
     assert storm(masters(3), SET_UP + INTO_THREADS + AFTERWARDS) > 10
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.skipif(importlib.util.find_spec("gevent") is None, reason="gevent is not installed")
 def test_gevent_timeouts_leave_no_keys(masters):
     patch = "from gevent import monkey; monkey.patch_all()\nimport gevent\n"

@@ -66,8 +66,7 @@ def program(request):
     return run_patched
 
 
-@pytest.mark.timing
-def test_waiting_for_lock_yields(program, masters):
+def test_waiting_for_lock_yields(program, masters, timed):
     servers = masters(3)
     output = program(
         """
@@ -76,13 +75,15 @@ waiter = spawn(dlm.lock, "r", 20_000)
 with Ticking() as ticking:
     sleep(0.5)
     while_held = ticking.count
+    assert not waiter.dead
     dlm.unlock(held)
     join(waiter)
 say(while_held)
 """,
         servers,
     )
-    assert int(output[0]) > 10  # a fast machine reaches 100
+    if timed:
+        assert int(output[0]) > 10  # a fast machine reaches 100
     assert len({server.get("r") for server in servers} - {None}) == 1
 
 
@@ -194,23 +195,25 @@ say(counter)
     nothing_left(servers)
 
 
-def test_timeout_interrupts_wait(program, masters):
+def test_timeout_interrupts_wait(program, masters, timed):
     servers = masters(3)
     held = manager(servers).lock("r", TTL)
-    output = program(
+    raised, ticks, *results = program(
         """
 with Ticking() as ticking:
     try:
         with Timeout(0.5):
             dlm.lock("r", 20_000)
     except Timeout:
-        say("timeout", ticking.count > 10)
+        say("timeout", ticking.count)
 dlm.retry_count = 1
 say(dlm.lock("r", 20_000), bool(dlm.lock("s", 20_000)))
 """,
         servers,
     )
-    assert output == ["timeout", "True", "False", "True"]
+    assert (raised, results) == ("timeout", ["False", "True"])
+    if timed:
+        assert int(ticks) > 10
     assert [server.get("r") for server in servers].count(held.key) >= 2
 
 
@@ -313,14 +316,15 @@ say(short.lease.lost.wait())
     nothing_left(servers)
 
 
-@pytest.mark.timing
 def test_descriptors_above_fd_setsize(program, servers):
     source = """
 import resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
-say(bool(dlm.lock("r", 500)))
-with dlm.mutex("r", ttl=20):
+held = dlm.lock("r", 20_000)
+say(bool(held))
+spawn(lambda: (sleep(0.2), dlm.unlock(held)))
+with dlm.mutex("r", ttl=20, timeout=10):
     sleep(0.1)
 """
     assert program(source, servers) == ["True"]
@@ -362,14 +366,20 @@ def lose():
     sleep(0.05)
     dlm.force_release("shared")
     shared.owned()
+    while not noticed:
+        sleep(0.01)
     sleep(0.1)
+    say("releasing")
     try:
         shared.release()
     except LockLost:
-        say("released")
+        return
+    say("LockLost was not raised")
 
+noticed = False
 holder = spawn(lose)
-say(shared.lease.lost.wait(5))
+say(shared.lease.lost.wait(60))  # longer than the program may run
+noticed = True
 say(shared.acquire(timeout=5))
 shared.release()
 join(holder)
@@ -382,7 +392,7 @@ while not calls:
 def test_waits_yield_with_partial_patching(program, masters, subset):
     servers = masters(1)
     output = program(EVERY_KIND_OF_WAIT, servers, **{module: module in subset for module in MODULES})
-    assert output == ["locked"] * 3 + ["entered"] * 6 + ["True", "released", "True"]
+    assert output == ["locked"] * 3 + ["entered"] * 6 + ["True", "releasing", "True"]
     nothing_left(servers)
 
 

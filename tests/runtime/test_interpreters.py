@@ -131,7 +131,7 @@ def test_lock_after_main_thread_exits(masters):
     dlm = Redlock(sys.argv[1:], 100, 0.05)
 
     def work():
-        time.sleep(0.2)  # until the main thread waits in threading._shutdown
+        threading.main_thread().join()  # until the main thread waits in threading._shutdown
         lock = dlm.lock("r", 20_000)
         dlm.unlock(lock)
         say(bool(lock))

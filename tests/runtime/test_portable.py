@@ -9,6 +9,7 @@ from other files::
 
 import _thread
 import asyncio
+import contextlib
 import os
 import signal
 import socket
@@ -105,6 +106,7 @@ def test_thread_mutual_exclusion(urls):
     assert sorted(seen) == [[number] for number in range(8)]
 
 
+@pytest.mark.timing
 def test_renewal_outlasts_ttl(urls):
     dlm = Redlock(urls)
     with dlm.mutex("lease", ttl=SHORT_TTL / 1000) as lease:
@@ -143,7 +145,7 @@ def test_ctrl_c_interrupts_wait(urls):
 
 
 @pytest.mark.parametrize("make_loop", LOOPS)
-def test_task_mutual_exclusion_and_renewal(urls, make_loop):
+def test_task_mutual_exclusion(urls, make_loop):
     async def main():
         adlm = AsyncRedlock(urls)
         held = 0
@@ -157,15 +159,21 @@ def test_task_mutual_exclusion_and_renewal(urls, make_loop):
                 held -= 1
 
         await asyncio.gather(*(work() for _ in range(8)))
-        async with adlm.mutex("lease", ttl=SHORT_TTL / 1000) as lease:
+
+    with contextlib.closing(make_loop()) as loop:
+        loop.run_until_complete(main())
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("make_loop", LOOPS)
+def test_async_renewal_outlasts_ttl(urls, make_loop):
+    async def main():
+        async with AsyncRedlock(urls).mutex("lease", ttl=SHORT_TTL / 1000) as lease:
             await asyncio.sleep(3 * SHORT_TTL / 1000)
             lease.ensure()
 
-    loop = make_loop()
-    try:
+    with contextlib.closing(make_loop()) as loop:
         loop.run_until_complete(main())
-    finally:
-        loop.close()
 
 
 def redlock(urls, *arguments):

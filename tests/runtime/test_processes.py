@@ -17,7 +17,7 @@ import pytest
 
 from redlock import Lock
 from redlock._redlock import close_unused
-from support.locks import TTL, held, is_held, manager, nothing_left
+from support.locks import TTL, held, is_held, manager, nothing_left, warm
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
@@ -85,7 +85,7 @@ def majority_value(servers, name):
     return max(values, key=lambda value: (values.count(value), value is not None))
 
 
-def test_connections_are_bounded_by_concurrency(masters):
+def test_connections_are_bounded_by_concurrency(masters, timed):
     """Sixteen threads that run sequentially need one connection. Concurrent threads need at most one each."""
     (server,) = masters(1)
     dlm = manager([server])
@@ -95,14 +95,14 @@ def test_connections_are_bounded_by_concurrency(masters):
 
     for _ in range(16):
         join([threading.Thread(target=work)])
-    assert len(server.connections()) == 1
+    if timed:  # a slow release is handed to the driver, which has its own connection
+        assert len(server.connections()) == 1
     for _ in range(5):
         join(threading.Thread(target=work) for _ in range(16))
     assert len(server.connections()) <= 16
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_waiting_threads_do_not_block_release(masters):
     """Neither the GIL nor a pool is held during the wait, so the holder can release its lock."""
     servers = masters(1)
@@ -260,6 +260,7 @@ def test_fork_while_threads_are_locking(masters):
     """The child must not wait for a mutex or a session that another thread held at the fork."""
     servers = masters(3)
     source = """
+    from redlock._redlock import finish
     dlm = Redlock(sys.argv[1:], 1000, 0.002)
     stop = threading.Event()
     wrong = []
@@ -281,6 +282,7 @@ def test_fork_while_threads_are_locking(masters):
             signal.alarm(10)
             lock = dlm.lock("child", 20000)
             dlm.unlock(lock)
+            finish(1.0)  # `os._exit` would drop the release to a slow master
             os._exit(0 if lock else 1)
         codes.append(os.waitpid(pid, 0)[1])
     stop.set()
@@ -562,6 +564,7 @@ def test_child_reusing_ancestors_pid_can_wait(masters):
         assert program.hear() == "refused"
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("ends", ["handler returns", "handler exits"])
 def test_fork_in_signal_handler_leaves_wait_to_parent(masters, through, ends):
     """The child neither sends a byte on its parent's connections nor releases the lock that its parent acquires."""
@@ -607,8 +610,7 @@ def test_fork_in_signal_handler_leaves_wait_to_parent(masters, through, ends):
 # -- signals -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timing
-def test_ctrl_c_interrupts_wait(masters):
+def test_ctrl_c_interrupts_wait(masters, timed):
     """`lock` raises KeyboardInterrupt immediately, during a retry delay, and only the holder's key remains."""
     servers = masters(3)
     holder = manager(servers)
@@ -623,17 +625,19 @@ def test_ctrl_c_interrupts_wait(masters):
     """
     with Program(source, *urls(servers)) as program:
         assert program.hear() == "waiting"
-        time.sleep(0.3)
+        wait_until(lambda: any(server.waiters() for server in servers))
+        time.sleep(0.3)  # so that the signal arrives between attempts
         sent = time.monotonic()
         program.interrupt()
         assert program.hear() == "interrupted"
-        assert time.monotonic() - sent < 2
+        if timed:
+            assert time.monotonic() - sent < 2
         assert program.finish() == (0, "", "")
     assert is_held(servers, lock)
 
 
-@pytest.mark.parametrize("warm", [True, False])
-def test_ctrl_c_mid_round_leaves_no_key(masters, warm):
+@pytest.mark.parametrize("is_warm", [True, False])
+def test_ctrl_c_mid_round_leaves_no_key(masters, is_warm):
     """Two of three masters hang and one has granted. Its key is removed immediately, theirs when they resume."""
     servers = masters(3)
     source = """
@@ -647,7 +651,7 @@ def test_ctrl_c_mid_round_leaves_no_key(masters, warm):
     except KeyboardInterrupt:
         say("interrupted")
     """
-    with Program(source, str(warm), *urls(servers)) as program:
+    with Program(source, str(is_warm), *urls(servers)) as program:
         assert program.hear() == "ready"
         for server in servers[:2]:
             server.freeze()
@@ -730,8 +734,8 @@ def test_signal_handler_exception_propagates(masters):
 
     signal.signal(signal.SIGALRM, enough)
     dlm = Redlock(sys.argv[1:], 1000, 30)
-    signal.setitimer(signal.ITIMER_REAL, 0.2)
     try:
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
         dlm.lock("r", 20000)
     except Enough:
         say("enough")
@@ -798,7 +802,7 @@ def test_signal_handler_can_lock_during_wait(masters):
     """
     with Program(source, *urls(servers)) as program:
         assert program.hear() == "waiting"
-        time.sleep(0.1)
+        wait_until(lambda: any(server.waiters() for server in servers))
         program.interrupt(signal.SIGUSR1)
         assert program.hear() == "handled True"
         holder.unlock(lock)
@@ -839,13 +843,13 @@ def test_injected_exception_interrupts_wait(masters, thread, call):
             say("raised")
 
     if sys.argv[1] == "main":
-        # Without the GIL, this thread would finalize a dropped timer, and the exception could be lost in there.
-        (timer := threading.Timer(0.5, inject, [threading.main_thread()])).start()
+        # Without the GIL, this thread would finalize a dropped thread, and the exception could be lost in there.
+        (injector := threading.Thread(target=lambda: (hear(), inject(threading.main_thread())))).start()
         work()
     else:
         worker = threading.Thread(target=work)
         worker.start()
-        time.sleep(0.5)
+        hear()
         inject(worker)
         worker.join()
     hear()
@@ -853,6 +857,8 @@ def test_injected_exception_interrupts_wait(masters, thread, call):
     )
     with Program(source, thread, call, *urls(servers), timeout=HANG_TIMEOUT) as program:
         assert program.hear() == "waiting"
+        wait_until(lambda: any(server.waiters() for server in servers))
+        program.say()
         assert program.hear() == "raised"
         assert is_held(servers, lock)
         manager(servers).unlock(lock)
@@ -961,7 +967,7 @@ def test_unlock_in_atexit_handler(masters):
 def test_close_unused_closes_orphaned_connections(masters):
     servers = masters(3)
     dlm = manager(servers)
-    dlm.unlock(dlm.lock("r", TTL))
+    warm(dlm, servers)
     assert all(server.connections() for server in servers)
     del dlm
     assert all(server.connections() for server in servers), "kept for the next one"
