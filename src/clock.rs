@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_boot_clock_goes_forward() {
+    fn boot_clock_is_monotonic() {
         let first = BootClock.now();
         assert!(BootClock.now() >= first);
         assert!(first.since_zero() > Duration::ZERO);

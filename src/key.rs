@@ -72,14 +72,14 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn keys_are_22_letters_and_digits() {
+    fn value_is_22_alphanumerics() {
         let key = generate(|bytes| System::default().fill_random(bytes));
         assert_eq!(key.len(), 22);
         assert!(key.iter().all(u8::is_ascii_alphanumeric), "{key:?}");
     }
 
     #[test]
-    fn a_key_records_its_holder_and_the_time() {
+    fn value_records_holder_and_timestamp() {
         let key = |holder: &[u8]| with_holder(holder, || Duration::from_millis(1500), b"k");
         assert_eq!(key(&holder(b"", "web-1.lan", 7)), b"redlock/web-1.lan/7/1500/k");
         assert_eq!(key(&holder(b"worker", "a/b c", 7)), b"worker:redlock/a_b_c/7/1500/k");
@@ -87,12 +87,12 @@ mod tests {
     }
 
     #[test]
-    fn six_bits_of_a_random_byte_choose_a_letter() {
+    fn low_six_bits_select_character() {
         assert_eq!(&generate(|bytes| bytes.fill(0b0100_0001)), &[b'B'; KEY_LEN]);
     }
 
     #[test]
-    fn keys_differ_and_use_every_letter() {
+    fn values_are_unique_and_cover_alphabet() {
         let mut random = StdRng::seed_from_u64(1);
         let keys: HashSet<Key> = (0..1000).map(|_| generate(|bytes| random.fill_bytes(bytes))).collect();
         assert_eq!(keys.len(), 1000);

@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn some_events_exclude_others_at_the_same_master() {
+    fn conflicting_events_are_rejected_per_master() {
         for (before, event, is_accepted) in [
             (&[Extended][..], Withdrawn, false),
             (&[Extended, Unconfirmed], Withdrawn, false),
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_needs_a_command_and_a_release_needs_the_end_of_the_lock() {
+    fn out_of_order_events_are_illegal() {
         let lock_state = after(&[]);
         for event in [Answered, Granted, RepairEnded(Need::Lock), Released] {
             assert!(!lock_state.at(1).is_legal(event, &lock_state.status()), "{event:?}");
@@ -587,14 +587,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_answer_says_whether_a_master_has_the_lock() {
+    fn last_reply_decides_has_lock() {
         for (yes, no) in [(Granted, Unconfirmed), (Found, Missing), (Extended, Missing)] {
             assert!(after(&[Sent, no, yes]).at(1).has_lock() && !after(&[Sent, yes, no]).at(1).has_lock());
         }
     }
 
     #[test]
-    fn a_master_may_have_what_was_sent_there_or_may_have_been() {
+    fn tracks_commands_sent_per_master() {
         let lock_state = after(&[Sent, Sent, Answered]);
         let states = [0, 1, 2].map(|master| (lock_state.at(master).is_untouched, lock_state.at(master).unanswered));
         assert_eq!(states, [(true, 0), (false, 1), (true, 0)]);
@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_to_one_pool_says_nothing_about_the_masters_of_another() {
+    fn master_state_is_per_pool() {
         let lock_state = Arc::new(LockState::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(PoolId(1)));
         assert!(
             lock_state.seen_from(PoolId(1)).at(0).is_untouched && !lock_state.seen_from(PoolId(2)).at(0).is_untouched
@@ -611,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_finds_nothing_shows_a_loss_unless_another_may_have_deleted_that_resource() {
+    fn absent_key_is_loss_unless_releases_race() {
         use DeleteResult::{Absent, Found, NotExecuted, Unknown};
         // The first result is for resource 0. `None` stands for a release that is still in flight.
         for (first, resource, second, expected) in [
@@ -637,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_decides_unless_a_release_may_have_come_first_or_a_replica_has_answered() {
+    fn read_decides_ownership_unless_raced_or_demoted() {
         for (is_deleting, has_it, is_demoted, expected) in [
             (false, true, false, Ownership::Held),
             (false, false, false, Ownership::Lost),
@@ -658,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_may_use_one_key_for_several_locks() {
+    fn identity_includes_value_and_resources() {
         let lock_state = |key: &str, resources: &[&str]| {
             let resources = resources.iter().map(|resource| resource.as_bytes().to_vec()).collect();
             LockState::new(resources, key.into(), Arc::default())
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn no_master_is_asked_for_a_lock_that_is_released_or_lost() {
+    fn send_is_rejected_after_release_or_loss() {
         let lock_state = after(&[Withdrawn]);
         for (event, is_releasing) in
             [(LockEvent::Lost, false), (LockEvent::ReleaseBegun, true), (LockEvent::Lost, true)]
@@ -685,7 +685,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extension_never_shortens_the_validity() {
+    fn extension_never_shortens_validity() {
         let (lock_state, at) = (after(&[]), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
         for (event, confirmed_at, until) in [
             (LockEvent::Confirmed(at(1), at(10)), 1, 10),
@@ -702,7 +702,7 @@ mod tests {
     }
 
     #[test]
-    fn other_sessions_are_woken_by_the_answer_to_a_release() {
+    fn release_reply_wakes_other_sessions() {
         let lock_state = after(&[]);
         lock_state.apply(LockEvent::ReleaseBegun);
         let mut progress = lock_state.release_progress().boxed();

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_lost_only_if_no_quorum_can_have_held_it() {
+    fn lost_only_if_quorum_is_impossible() {
         use Ownership::{Held, Lost, Unknown};
         for (masters, expected) in [
             (&[Held][..], Held),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn validity_is_what_redlock_py_computes() {
+    fn validity_matches_redlock_py() {
         assert_eq!(validity_ms(1000, ms(0), 12), Some(988));
         assert_eq!(validity_ms(1000, Duration::from_micros(1), 12), Some(987));
         assert_eq!(validity_ms(1000, ms(987), 12), Some(1));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_of_three_or_less_can_never_be_granted() {
+    fn ttl_below_4_ms_is_never_valid() {
         for ttl in 0..=3 {
             assert_eq!(validity_ms(ttl, Duration::from_nanos(1), 2), None, "ttl {ttl}");
         }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_ends_after_half_its_ttl_or_at_its_limit() {
+    fn deadlines_are_capped_by_half_ttl_and_limit() {
         let start = Instant::default();
         let deadlines = |ttl_ms, answer_timeout, stall_budget, limit| {
             let all = Deadlines::new(start, ttl_ms, ms(answer_timeout), ms(stall_budget), start.after(ms(limit)));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_over_as_soon_as_it_is_decided() {
+    fn verdict_is_reached_early() {
         assert_eq!(verdict(0, 3, 2), Verdict::Open);
         assert_eq!(verdict(0, 2, 2), Verdict::Open);
         assert_eq!(verdict(0, 1, 2), Verdict::Denied);
@@ -203,20 +203,20 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_possible_while_only_a_minority_is_lost() {
+    fn quorum_survives_minority_loss() {
         assert_eq!([0, 1, 2, 3].map(|lost| is_possible(3, lost, 2)), [true, true, false, false]);
         assert_eq!([2, 3].map(|lost| is_possible(5, lost, 3)), [true, false]);
     }
 
     proptest! {
         #[test]
-        fn two_majorities_always_meet(masters in 1usize..10_000) {
+        fn majorities_intersect(masters in 1usize..10_000) {
             prop_assert!(2 * majority(masters) > masters);
             prop_assert!(2 * (majority(masters) - 1) <= masters);
         }
 
         #[test]
-        fn validity_never_reaches_past_the_ttl(
+        fn validity_never_exceeds_ttl(
             ttl in any::<u64>(),
             elapsed in any::<Duration>(),
             drift in any::<u64>(),
@@ -229,7 +229,7 @@ mod tests {
         }
 
         #[test]
-        fn a_later_reply_never_lengthens_validity(
+        fn later_reply_never_lengthens_validity(
             ttl in 1u64..1 << 40,
             a in any::<Duration>(),
             b in any::<Duration>(),
@@ -240,7 +240,7 @@ mod tests {
         }
 
         #[test]
-        fn a_verdict_is_final_and_right(votes in prop::collection::vec(any::<bool>(), 1..12)) {
+        fn verdict_is_final_and_correct(votes in prop::collection::vec(any::<bool>(), 1..12)) {
             let quorum = majority(votes.len());
             let mut decided = Verdict::Open;
             for seen in 1..=votes.len() {

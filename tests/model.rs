@@ -27,10 +27,10 @@ fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// The most states that one check visits. They fit in 4 GiB, and take minutes.
+/// The maximum number of states per check. That many fit in 4 GiB, and take minutes.
 const MAX_STATES: usize = 200_000_000;
 
-/// Checks that all properties hold in every state. States that take the fewest steps are visited first.
+/// Checks that all properties hold in every state, in breadth-first order.
 fn holds(what: &str, model: &Protocol) {
     let checker = model.clone().checker().threads(threads()).target_state_count(MAX_STATES).spawn_bfs().join();
     let is_whole = checker.state_count() < MAX_STATES;
@@ -57,7 +57,7 @@ fn is_refuted(what: &str, property: &'static str, model: &Protocol) {
 }
 
 #[test]
-fn tokens_are_unique_and_grow_in_real_time() {
+fn tokens_are_unique_and_increase_in_real_time() {
     holds("any expiry, two attempts", &protocol(2, 1..=2));
     if is_large() {
         holds("any expiry, three attempts", &protocol(3, 1..=3));
@@ -65,7 +65,7 @@ fn tokens_are_unique_and_grow_in_real_time() {
 }
 
 #[test]
-fn tokens_follow_the_order_of_the_grants() {
+fn tokens_follow_acquisition_order() {
     let timely = |attempts, hints| Protocol { timely: true, ..protocol(attempts, hints) };
     holds("timely expiry, two attempts", &timely(2, 1..=3));
     holds("timely expiry, three attempts", &timely(3, 1..=2));
@@ -75,17 +75,17 @@ fn tokens_follow_the_order_of_the_grants() {
 }
 
 #[test]
-fn a_larger_quorum_tolerates_a_master_that_loses_data() {
+fn larger_quorum_tolerates_data_loss() {
     let all_of_three = |attempts, hints| Protocol { quorum: 3, forgets: 1, ..protocol(attempts, hints) };
-    holds("one of three forgets, all three asked", &all_of_three(2, 1..=1));
+    holds("one of three loses data, quorum of three", &all_of_three(2, 1..=1));
     if is_large() {
-        holds("one of three forgets, all three asked", &all_of_three(3, 1..=1));
+        holds("one of three loses data, quorum of three", &all_of_three(3, 1..=1));
     }
 }
 
 /// Shows what goes wrong without each rule of the protocol.
 #[test]
-fn every_rule_of_fencing_is_needed() {
+fn every_protocol_rule_is_necessary() {
     let counting = |hints| Protocol { rule: Rule::MaximumOfCounters, ..protocol(2, hints) };
     is_refuted("INCR on each, maximum of a quorum", UNIQUE, &counting(0..=0));
     is_refuted("INCR on each, maximum of a quorum", REAL_TIME, &counting(0..=0));
@@ -98,8 +98,8 @@ fn every_rule_of_fencing_is_needed() {
 }
 
 #[test]
-fn counters_do_not_tolerate_a_master_that_loses_data() {
+fn counters_do_not_tolerate_data_loss() {
     let counter = Protocol { forgets: 1, ..protocol(2, 1..=1) };
-    is_refuted("counter hints, one of three forgets", UNIQUE, &counter);
-    is_refuted("counter hints, one of three forgets", REAL_TIME, &counter);
+    is_refuted("counter hints, one of three loses data", UNIQUE, &counter);
+    is_refuted("counter hints, one of three loses data", REAL_TIME, &counter);
 }

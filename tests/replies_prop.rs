@@ -8,7 +8,7 @@ use std::path::Path;
 use proptest::prelude::*;
 use replies::{Act, Says, Step, decode, play};
 
-/// Answers that matter, right or wrong, and input that has broken parsers before.
+/// Significant replies, both valid and invalid, and input that has broken parsers before.
 const TELLING: [&[u8]; 24] = [
     b"+OK\r\n",
     b"$2\r\nOK\r\n",
@@ -61,7 +61,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_bytes_make_a_grant_that_was_not_given((masters, steps) in (1..6usize, steps())) {
+    fn arbitrary_replies_never_cause_false_grant((masters, steps) in (1..6usize, steps())) {
         play(masters, &steps);
     }
 }
@@ -73,17 +73,17 @@ fn all(masters: u8, times: usize, act: &Act) -> Vec<Step> {
 }
 
 #[test]
-fn the_lock_is_granted_if_all_masters_reply_ok() {
+fn acquires_if_all_masters_grant() {
     assert_eq!(play(3, &all(3, 6, &Act::Answer(Says::Yes))), [true, true]);
 }
 
 #[test]
-fn the_lock_is_refused_if_all_masters_refuse() {
+fn fails_if_all_masters_refuse() {
     assert_eq!(play(3, &all(3, 9, &Act::Answer(Says::No))), [false, false]);
 }
 
 #[test]
-fn only_an_exact_ok_is_a_grant() {
+fn only_exact_ok_grants() {
     for telling in &TELLING[1..] {
         assert_eq!(play(3, &all(3, 1, &Act::Send(telling.to_vec()))), [false, false], "{telling:?}");
     }
@@ -91,14 +91,14 @@ fn only_an_exact_ok_is_a_grant() {
 }
 
 #[test]
-fn a_flood_grants_nothing_and_ends() {
+fn flood_terminates_without_grant() {
     for telling in &TELLING[1..] {
         assert_eq!(play(1, &all(1, 1, &Act::Flood(telling.to_vec()))), [false, false], "{telling:?}");
     }
 }
 
 #[test]
-fn the_corpus_of_the_fuzzer_breaks_no_rule() {
+fn fuzz_corpus_preserves_invariants() {
     let seeds = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz_corpus/replies");
     let mut played = 0;
     for seed in std::fs::read_dir(seeds).unwrap() {

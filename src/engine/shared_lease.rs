@@ -350,14 +350,14 @@ mod tests {
     }
 
     #[test]
-    fn a_released_lease_is_over() {
+    fn release_updates_lock_state_and_notifies() {
         let (lease, _) = lease();
         assert!(lease.with(|state| state.begin_release(START)));
         assert!(has_changed(&lease) && !has_changed(&lease) && lease.lock_state().status().is_releasing());
     }
 
     #[test]
-    fn the_holder_is_told_of_a_loss_once() {
+    fn loss_is_reported_once() {
         let (lease, losses) = lease();
         assert_eq!(lease.extension_ended(START, TTL, Err(Reason::Unavailable)), Err(Reason::Unavailable));
         assert_eq!(*lock(&losses.0), []);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn another_extension_counts_if_it_is_as_good() {
+    fn equivalent_concurrent_extension_is_reused() {
         let (lease, _) = lease();
         assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));

@@ -199,7 +199,7 @@ mod tests {
     use crate::host::System;
 
     #[test]
-    fn a_result_that_comes_at_the_end_of_a_short_wait_is_found_before_a_long_one() {
+    fn result_is_checked_before_long_wait() {
         let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
         let (send, receiver) = oneshot::channel();
         let mut send = Some(send);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_several_interruptions_is_returned() {
+    fn last_interruption_is_returned() {
         let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
         let (send, receiver) = oneshot::channel();
         let (mut send, mut reasons) = (Some(send), vec!["last", "first"]);
@@ -229,7 +229,7 @@ mod tests {
 
     /// Every wait is capped regardless of the next deadline, because the clock may jump while nothing else happens.
     #[test]
-    fn no_wait_is_longer_than_the_longest() {
+    fn wait_is_capped() {
         for rest in [Some(Duration::from_secs(3600)), None] {
             let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
             let mut waits = Vec::new();

@@ -182,7 +182,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[test]
-    fn the_driver_goes_on_with_a_call_after_a_panic() {
+    fn call_is_retried_after_driver_panic() {
         let begun = Arc::new(AtomicUsize::new(0));
         let operation = move |_: SessionContext, _: Cancel| async move {
             assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "deliberate panic");

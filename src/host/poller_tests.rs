@@ -73,7 +73,7 @@ impl Loop {
 }
 
 #[test]
-fn one_descriptor_reports_each_change_once() {
+fn reports_each_event_once() {
     let mut one = Loop::new();
     let mut peers: Vec<_> = (0..MANY).map(|_| one.connect()).collect();
     assert!(!one.turn() && !one.is_readable_in(0));
@@ -90,7 +90,7 @@ fn one_descriptor_reports_each_change_once() {
 }
 
 #[test]
-fn an_end_that_comes_with_the_last_bytes_is_seen() {
+fn detects_eof_after_last_bytes() {
     let mut one = Loop::new();
     let mut peer = one.connect();
     one.turn();
@@ -104,7 +104,7 @@ fn an_end_that_comes_with_the_last_bytes_is_seen() {
 }
 
 #[test]
-fn a_closed_source_has_no_events_although_a_copy_is_open() {
+fn closed_source_is_unwatched_despite_duplicate() {
     let mut one = Loop::new();
     let (near, mut peer) = one.pair();
     one.turn();
@@ -117,7 +117,7 @@ fn a_closed_source_has_no_events_although_a_copy_is_open() {
 }
 
 #[test]
-fn a_source_is_watched_to_write_only_while_that_is_waited_for() {
+fn watches_writability_only_on_demand() {
     const LONG: usize = 1 << 22;
     let mut one = Loop::new();
     let (mut near, mut far) = one.pair();

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_of_the_same_masters_share_a_pool_and_others_do_not() {
+    fn pool_is_shared_only_for_equal_settings() {
         let cache = Cache::default();
         let one = take(&cache, endpoint(1));
         assert!(Arc::ptr_eq(&one, &take(&cache, endpoint(1))));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_recent_pool_without_a_manager_is_closed_first() {
+    fn unused_pools_are_evicted_in_lru_order() {
         let cache = Cache::default();
         let used = take(&cache, endpoint(9));
         let unused = [1, 2, 3, 1].map(|port| Arc::clone(&take(&cache, endpoint(port)).0));

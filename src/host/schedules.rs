@@ -80,7 +80,7 @@ fn receive(host_waker: Option<HostWaker>, wait: impl FnMut(&[Arc<Source>], Durat
 }
 
 #[test]
-fn a_parked_thread_is_woken() {
+fn parked_thread_is_woken() {
     explore(|| receive(host_waker(), wait));
 }
 
@@ -88,7 +88,7 @@ fn a_parked_thread_is_woken() {
 /// is lost.
 #[test]
 #[should_panic(expected = "deadlock")]
-fn a_lost_wake_up_is_found() {
+fn lost_wake_up_is_detected() {
     explore(|| {
         let waits = Arc::new(AtomicBool::new(false));
         let (is_waiting, wake) = (Arc::clone(&waits), host_waker().unwrap());
@@ -105,7 +105,7 @@ fn a_lost_wake_up_is_found() {
 }
 
 #[test]
-fn each_caller_gets_its_result_from_the_driver() {
+fn concurrent_callers_get_own_results() {
     explore(|| {
         let (driver, pool) = (Arc::default(), pool());
         let work = |number| {
@@ -121,7 +121,7 @@ fn each_caller_gets_its_result_from_the_driver() {
 }
 
 #[test]
-fn the_driver_ends_and_starts_again_while_threads_fork_and_call() {
+fn driver_survives_concurrent_forks_and_calls() {
     explore(|| {
         let (driver, pool) = (Arc::<Driver>::default(), pool());
         let fork = || {
@@ -143,7 +143,7 @@ fn the_driver_ends_and_starts_again_while_threads_fork_and_call() {
 }
 
 #[test]
-fn the_driver_starts_again_for_a_call_during_a_fork() {
+fn call_during_fork_restarts_driver() {
     explore(|| {
         let (driver, pool) = (Arc::<Driver>::default(), pool());
         call(&driver, &pool, 1);
@@ -193,7 +193,7 @@ fn connect(handle: &Handle) -> Connection {
 /// A thread sends a command and a `WAIT`, and stops running its session after the first reply. An edge-triggered event
 /// loop shares the connection and must still receive its own replies.
 #[test]
-fn a_shared_connection_does_not_depend_on_the_session_that_opened_it() {
+fn shared_connection_works_while_owner_is_idle() {
     explore(|| {
         let (mut owner, mut sharer) = (pool().wake_session(), pool().wake_session());
         let own = connect(owner.handle());
@@ -229,7 +229,7 @@ fn a_shared_connection_does_not_depend_on_the_session_that_opened_it() {
 
 /// One session reads a shared socket while the edge-triggered host of another reports the next reply.
 #[test]
-fn readiness_that_is_reported_during_a_read_is_not_lost() {
+fn readiness_during_read_is_not_lost() {
     explore(|| {
         let ((near, far), session) = (socket_pair().unwrap(), pool().wake_session());
         let (mut socket, far) = (Socket::new(Source::new(near), session.handle()), TcpStream::from(far));

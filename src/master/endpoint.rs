@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_shown_without_secrets() {
+    fn formatting_hides_secrets() {
         let mut endpoint = at("::1");
         endpoint.password = Some("canary".into());
         endpoint.username = Some("user".into());
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_shown_with_its_sentinels() {
+    fn display_lists_sentinels() {
         let sentinels = vec![("a".into(), 1), ("::1".into(), 2)];
         let mut endpoint = Endpoint::new(Address::Sentinel { service: "main".into(), sentinels });
         endpoint.sentinel_password = Some("canary".into());
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn sentinels_have_a_login_of_their_own() {
+    fn sentinels_use_separate_credentials() {
         let mut endpoint = at("redis");
         (endpoint.username, endpoint.password, endpoint.db) = (Some("user".into()), Some("secret".into()), 3);
         let open = endpoint.sentinel("a".into(), 1);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timeouts_of_an_endpoint_replace_the_defaults() {
+    fn timeouts_override_defaults() {
         let (short, long) = (Some(Duration::from_millis(100)), Some(Duration::from_secs(30)));
         let timeouts = |socket_timeout, connect_timeout| {
             let endpoint = Endpoint { socket_timeout, connect_timeout, ..at("redis") };

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn all_tasks_that_wait_for_the_key_are_notified() {
+    fn notifies_all_watchers_of_key() {
         let invalidations = Arc::new(Invalidations::default());
         let (mut one, mut two, mut other) =
             (watch_key(&invalidations, b"a"), watch_key(&invalidations, b"a"), watch_key(&invalidations, b"b"));
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_changes_every_key() {
+    fn flush_invalidates_all_keys() {
         let invalidations = Arc::new(Invalidations::default());
         let mut change = watch_key(&invalidations, b"a");
         invalidations.take(&push(PushKind::Invalidate, vec![Value::Nil]));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_connection_is_an_error() {
+    fn disconnect_fails_watchers() {
         let invalidations = Arc::new(Invalidations::default());
         let mut change = watch_key(&invalidations, b"a");
         invalidations.take(&push(PushKind::Disconnection, vec![]));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_change_leaves_nothing_behind() {
+    fn dropped_watcher_is_removed() {
         let invalidations = Arc::new(Invalidations::default());
         drop(watch_key(&invalidations, b"a"));
         assert!(lock(&invalidations.keys).is_empty());

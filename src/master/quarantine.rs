@@ -192,19 +192,19 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_started_a_while_ago_is_not_quarantined() {
+    fn long_running_master_is_not_quarantined() {
         let quarantine = MasterHistory::default().check_server(&server("a", 500, false), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards(10_000), at(1000)));
     }
 
     #[test]
-    fn a_master_may_have_started_before_the_machine_of_the_client() {
+    fn server_uptime_may_exceed_client_uptime() {
         let quarantine = MasterHistory::default().check_server(&server("a", 500, false), at(5)).unwrap();
         assert!(!quarantine.is_active(&guards(60_000), at(5)));
     }
 
     #[test]
-    fn a_master_that_restarted_stays_out_for_the_longest_ttl() {
+    fn restart_quarantines_for_longest_ttl() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, false), at(1000));
         let quarantine = history.check_server(&server("b", 2, false), at(1010)).unwrap();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_ttl_keeps_it_out_for_longer() {
+    fn longer_ttl_extends_quarantine() {
         let (guards, mut history) = (guards(1000), MasterHistory::default());
         let quarantine = history.check_server(&server("a", 2, false), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards, at(1000)));
@@ -225,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_server_that_restarts_is_not_quarantined() {
+    fn durable_restart_is_not_quarantined() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, true), at(1000));
         assert_eq!(history.check_server(&server("b", 2, true), at(1010)), None);
     }
 
     #[test]
-    fn another_server_is_quarantined_even_if_it_is_durable() {
+    fn durable_replacement_is_quarantined() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, true), at(1000));
         let quarantine = history.check_server(&server("b", 900, true), at(1010)).unwrap();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_server_is_not_quarantined() {
+    fn unchanged_server_is_not_quarantined() {
         let mut history = MasterHistory::default();
         history.check_server(&server("a", 500, false), at(1000));
         assert_eq!(history.check_server(&server("a", 510, false), at(1010)), None);

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_map_is_used_only_after_a_redirection_or_a_failure() {
+    fn routes_to_seed_until_redirected() {
         let mut topology = seeded();
         topology.record_map(shard(&[2, 3]), NOW);
         assert_eq!(topology.route(b"r"), Some(&node(1)));
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn after_failures_each_known_address_has_its_turn() {
+    fn failures_rotate_through_known_nodes() {
         let mut topology = seeded();
         topology.record_map(shard(&[2, 3]), NOW);
         topology.record_move(b"r", &node(2));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_replaces_all_nodes_unless_it_is_empty_or_old() {
+    fn map_replaces_nodes_unless_empty_or_stale() {
         let mut topology = seeded();
         topology.record_move(b"r", &node(2));
         topology.record_map(shard(&[4]), NOW);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_is_asked_for_sooner_after_a_redirection() {
+    fn redirection_triggers_early_refresh() {
         let mut topology = seeded();
         assert!(topology.begin_refresh(NOW) && !topology.begin_refresh(NOW.after(MAX_STALE_AGE)));
         topology.record_move(b"r", &node(2));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_host_is_on_the_host_that_was_asked() {
+    fn missing_host_defaults_to_queried_host() {
         let reply = b"*3\r\n*4\r\n:0\r\n:9\r\n*3\r\n$0\r\n\r\n:2\r\n$2\r\nid\r\n*2\r\n$-1\r\n:3\r\n\
             *3\r\n:5\r\n:20\r\n*2\r\n$1\r\nh\r\n:4\r\n*3\r\n:30\r\n:40\r\n*2\r\n$1\r\n?\r\n:5\r\n";
         let ranges = parse_slots(redis::parse_redis_value(reply).unwrap(), &node(1));

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unprompted_error_is_read_only_after_the_first_write() {
+    fn reads_only_after_first_write() {
         let (near, mut far) = tokio::io::duplex(64);
         far.write_all(b"-").now_or_never().unwrap().unwrap();
         let mut near = Bounded::new(near, Outstanding::default());
@@ -137,17 +137,17 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_ends_the_connection() {
+    fn flood_aborts_connection() {
         assert!(taken(0) <= 1 << 16);
     }
 
     #[test]
-    fn each_command_allows_for_one_more_answer() {
+    fn allowance_grows_with_outstanding_commands() {
         assert!((200 * 1024..=(1 << 16) + (1 << 20)).contains(&taken(1000)), "{}", taken(1000));
     }
 
     #[test]
-    fn an_answered_command_allows_for_nothing() {
+    fn completed_command_adds_no_allowance() {
         let outstanding = Outstanding::default();
         drop(outstanding.expect());
         assert_eq!(outstanding.allowance(), BASE_BYTES);

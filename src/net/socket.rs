@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_are_tried_in_turn() {
+    fn address_families_are_interleaved() {
         let (unreached, mixed) = (Unreached::default(), addresses(&["[::1]:1", "[::2]:1", "1.1.1.1:1", "2.2.2.2:1"]));
         assert_eq!(unreached.sorted(&mixed), addresses(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1"]));
         assert_eq!(unreached.sorted(&mixed[2..]), mixed[2..]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_attempt_waits_for_no_other_thread() {
+    fn dropping_attempt_does_not_block() {
         let (unreached, all) = (Unreached::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1"]));
         let held = lock(&unreached.0);
         drop(ConnectAttempt { address: all[0], unreached: &unreached, is_reached: false });
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_failed_is_tried_last_until_it_connects() {
+    fn failed_address_is_last_until_it_connects() {
         let (unreached, all) = (Unreached::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]));
         let attempt =
             |index: usize, is_reached| drop(ConnectAttempt { address: all[index], unreached: &unreached, is_reached });

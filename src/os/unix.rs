@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_another_one_than_an_ancestor_with_its_number() {
+    fn reused_pid_gets_new_identity() {
         let launcher = identify(7, 0);
         assert_eq!(identify(7, launcher), launcher, "forking does not change the parent's identifier");
         let daemon = identify(8, launcher);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_share_an_inode_are_closed_by_the_process_that_opened_them() {
+    fn identity_includes_pid_except_for_sockets() {
         let file = std::fs::File::open("Cargo.toml").unwrap();
         assert_eq!(Identity::of(&file).unwrap().process, Some(getpid()));
         assert_eq!(Identity::of(&socket_pair().unwrap().0).unwrap().process, None);

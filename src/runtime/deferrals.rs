@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_waits_only_for_the_deferrals_that_it_found() {
+    fn timeout_ignores_later_deferrals() {
         let deferrals = Deferrals::default();
         let earlier = deferrals.begin();
         let mut ended = deferrals.ended().boxed();

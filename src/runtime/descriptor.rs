@@ -77,14 +77,14 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_descriptor_closes_its_file() {
+    fn drop_closes_file() {
         let (descriptor, mut peer) = pair();
         drop(descriptor);
         assert_eq!(peer.read(&mut [0]).unwrap(), 0);
     }
 
     #[test]
-    fn a_number_that_belongs_to_another_file_stays_open() {
+    fn drop_does_not_close_reused_descriptor() {
         let (mut descriptor, _peer) = pair();
         let (other, mut others_peer) = UnixStream::pair().unwrap();
         // Simulate a process that closes all descriptors and then opens other files.

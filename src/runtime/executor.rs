@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_an_executor_that_is_dropped() {
+    fn dropped_executor_does_not_leak() {
         let (mut executor, _) = executor();
         let (shared, last) = (Arc::downgrade(&executor.handle.0), StartsAnother(executor.handle.clone()));
         executor.handle.spawn(async move {
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_waits_for_the_earliest_timer() {
+    fn deadline_is_earliest_timer() {
         let (mut executor, time) = executor();
         let sleeps = [2, 1].map(|seconds| executor.handle.sleep(SECOND * seconds));
         let [mut late, mut early] = sleeps.map(|sleep| start(&mut executor, sleep));
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_has_arrived_comes_before_its_deadline() {
+    fn ready_reply_wins_over_elapsed_timer() {
         let (mut executor, time) = executor();
         let (send, reply) = oneshot::channel();
         let race = select(executor.handle.sleep(SECOND), reply).map(|first| matches!(first, Either::Right(_)));
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_limit_stands_still_while_the_executor_is_parked() {
+    fn timeout_excludes_parked_time() {
         let (mut executor, time) = executor();
         let handle = executor.handle.clone();
         let mut result = start(&mut executor, async move { handle.within(SECOND, std::future::pending::<()>()).await });

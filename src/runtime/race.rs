@@ -74,13 +74,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_success_wins_whatever_hangs_or_fails_before_it() {
+    fn first_success_wins() {
         assert_eq!(raced(vec![None, Some(Err(1)), None, Some(Ok(2)), Some(Ok(3))]), Some(Ok(2)));
         assert_eq!(raced(vec![Some(Ok(1)), Some(Ok(2))]), Some(Ok(1)));
     }
 
     #[test]
-    fn without_a_success_the_last_failure_is_returned() {
+    fn returns_last_error_if_all_fail() {
         assert_eq!(raced(vec![Some(Err(1)), Some(Err(2))]), Some(Err(2)));
         assert_eq!(raced(vec![]), None);
     }

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_is_read_only_after_the_host_has_found_it_readable() {
+    fn read_waits_for_readiness() {
         let (mut socket, mut far, _executor) = connected();
         for _ in 0..2 {
             far.write_all(b"+OK").unwrap();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn one_event_is_enough_to_read_a_long_reply() {
+    fn one_event_reads_long_reply() {
         let (mut socket, mut far, _executor) = connected();
         far.write_all(&[0; 2 * READ_SIZE]).unwrap();
         socket.source.ready(true, false);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn one_event_is_enough_to_read_the_last_bytes_and_the_end() {
+    fn one_event_reads_last_bytes_and_eof() {
         let (mut socket, mut far, _executor) = connected();
         far.write_all(b"+OK").unwrap();
         far.shutdown(std::net::Shutdown::Write).unwrap();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_to_a_full_socket_waits_for_the_host() {
+    fn write_to_full_socket_waits_for_readiness() {
         let (mut socket, _far, _executor) = connected();
         socket.source.ready(false, true);
         assert!(std::iter::from_fn(|| socket.write(&[0; 4096]).now_or_never()).map(Result::unwrap).sum::<usize>() > 0);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn several_slices_are_sent_in_one_write() {
+    fn vectored_write_sends_all_slices() {
         let (mut socket, mut far, _executor) = connected();
         socket.source.ready(false, true);
         let slices = [IoSlice::new(b"ab"), IoSlice::new(b"c")];
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_is_watched_until_it_is_dropped() {
+    fn socket_is_watched_until_dropped() {
         let (socket, _far, executor) = connected();
         assert_eq!(executor.wait().sources.len(), 1);
         drop(socket);

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_exceeds_what_was_seen_and_follows_the_clock() {
+    fn proposal_exceeds_last_token_and_follows_clock() {
         let clock = Duration::from_micros(1_789_000_000_000_007);
         assert_eq!(propose(0, clock), 1_789_000_000_000_007);
         assert_eq!(propose(1_789_000_000_000_007, clock), 1_789_000_000_000_008);
@@ -194,14 +194,14 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_outlives_two_leases_and_a_day() {
+    fn fence_ttl_is_twice_lock_ttl_within_bounds() {
         assert_eq!(ttl_ms(1000), MIN_TTL_MS);
         assert_eq!(ttl_ms(MIN_TTL_MS), 2 * MIN_TTL_MS);
         assert_eq!(ttl_ms(u64::MAX), MAX_TTL_MS);
     }
 
     #[test]
-    fn replies_keep_every_digit() {
+    fn replies_keep_full_precision() {
         let accepted = answer(b"*3\r\n:1\r\n:1\r\n$16\r\n1789000000000001\r\n").unwrap();
         assert_eq!(accepted, Reply { granted: true, accepted: true, fence: 1_789_000_000_000_001 });
         let refused = answer(b"*3\r\n:0\r\n:0\r\n$1\r\n7\r\n").unwrap();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_reply_is_an_error() {
+    fn malformed_reply_is_rejected() {
         for line in [
             &b"+OK\r\n"[..],
             b":1\r\n",
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_runs_no_scripts_has_an_error_of_its_own() {
+    fn denied_script_reports_fencing_unavailable() {
         for line in [
             "-NOPERM this user has no permissions to run the 'eval' command\r\n",
             "-ERR unknown command 'EVAL', with args beginning with: 'x'\r\n",
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_names_the_lock_and_its_fence() {
+    fn command_declares_lock_and_fence_keys() {
         let words = |resource: &[u8], tagged| {
             let command = Invocation::bump(resource, b"key", 1000, 7).command(tagged);
             let words = command.args_iter().map(|word| match word {
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_of_acceptances_elects_a_token() {
+    fn token_needs_quorum_of_acceptances() {
         let accepted = Reply { granted: true, accepted: true, fence: 5 };
         let beaten = Reply { granted: true, accepted: false, fence: 9 };
         let refused = Reply { granted: false, accepted: false, fence: 20 };
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_taken_together_have_the_worse_answer() {
+    fn combined_reply_is_worst_of_both() {
         let good = Reply { granted: true, accepted: true, fence: 5 };
         let beaten = Reply { granted: true, accepted: false, fence: 7 };
         let refused = Reply { granted: false, accepted: false, fence: 3 };

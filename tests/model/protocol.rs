@@ -14,26 +14,26 @@ const MASTERS: usize = 3;
 /// The maximum number of attempts.
 const MAX_ATTEMPTS: usize = 3;
 
-/// The conditions, and the rules for making tokens.
+/// The bounds, assumptions and token rule of one model.
 #[derive(Debug, Clone)]
 pub struct Protocol {
-    /// How often a client tries to take the lock. Each attempt counts as another client: what clients remember only
-    /// affects their proposals, and any token may be proposed.
+    /// The number of acquisition attempts. Each counts as a separate client, because a client's state only affects its
+    /// proposals, and any token may be proposed.
     pub attempts: u8,
     /// How many masters must agree.
     pub quorum: usize,
-    /// The tokens that may be proposed. They cover everything that wrong clocks and old data can lead to.
+    /// The tokens that may be proposed. The range covers all effects of wrong clocks and stale data.
     pub hints: RangeInclusive<u8>,
-    /// How tokens are made.
+    /// How tokens are generated.
     pub rule: Rule,
     /// Whether a master keeps a lock for as long as its holder relies on it. Redlock assumes this of the clocks. If
     /// not, a lock may disappear at any time.
     pub timely: bool,
-    /// How often a master loses all its data.
+    /// How many times a master may lose all its data.
     pub forgets: u8,
 }
 
-/// How tokens are made.
+/// How tokens are generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// As implemented: a master accepts a proposal that is greater than its fence. If a quorum does not, the client
@@ -44,15 +44,15 @@ pub enum Rule {
     /// Wrong: the second round exceeds the fences of all masters, and does not check that the client holds the lock
     /// there.
     Unguarded,
-    /// Wrong: each master counts by itself, or uses the proposal if it is greater. The token is the maximum of a
-    /// quorum.
+    /// Wrong: each master increments its own counter, or uses the proposal if that is greater. The token is the maximum
+    /// over a quorum.
     MaximumOfCounters,
 }
 
-/// What an attempt has heard from one master in the current round.
+/// The reply that an attempt received from one master in the current round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Heard {
-    /// No answer, or a useless one: another client holds the lock.
+    /// No reply, or another client holds the lock.
     #[default]
     Nothing,
     /// Another client holds the lock, and this is the fence. Only `Unguarded` uses this.
@@ -63,7 +63,7 @@ pub enum Heard {
     Accepted,
 }
 
-/// One master: the keys `L` and `F`, and what the current attempts have heard from it.
+/// One master: the keys `L` and `F`, and its replies to the current attempts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Master {
     lock: Option<u8>,
@@ -92,7 +92,7 @@ struct Attempt {
     floor: u8,
 }
 
-/// The complete state. The masters are sorted, so that states are equal if only the numbers of the masters differ.
+/// The complete state. The masters are sorted for symmetry reduction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct State {
     masters: [Master; MASTERS],
@@ -103,9 +103,9 @@ pub struct State {
     wrong: Wrong,
 }
 
-/// What must never happen.
+/// The safety properties that have been violated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-#[expect(clippy::struct_excessive_bools, reason = "four theorems, each broken or not")]
+#[expect(clippy::struct_excessive_bools, reason = "one flag per property")]
 struct Wrong {
     repeated: bool,
     overtaken: bool,
@@ -113,20 +113,20 @@ struct Wrong {
     shared: bool,
 }
 
-/// What may happen next. `heard` is true if the answer reaches the client before it decides.
+/// A state transition. `heard` is true if the reply arrives before the client decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// A client begins to take the lock and asks all masters.
+    /// A client starts an attempt on all masters.
     Begin { proposal: u8 },
     /// `ACQ` arrives.
     Acquire { attempt: u8, master: usize, heard: bool },
     /// `BUMP` arrives.
     Bump { attempt: u8, master: usize, heard: bool },
-    /// The client decides with the answers that it has.
+    /// The client decides based on the replies so far.
     Decide { attempt: u8 },
-    /// The client gives up or unlocks, or its validity ends. It no longer relies on the lock.
+    /// The client stops relying on the lock: it gives up, releases the lock, or the lock expires.
     End { attempt: u8 },
-    /// A release arrives, or the TTL ends.
+    /// A release arrives, or the key expires.
     Free { master: usize },
     /// A master crashes and loses its data.
     Forget { master: usize },
@@ -153,13 +153,13 @@ impl State {
         self.attempts.iter().filter(|attempt| attempt.phase == Phase::Holding).count()
     }
 
-    /// Begins a phase, which has its own answers.
+    /// Enters a phase, discarding the replies of the previous one.
     fn enter(&mut self, attempt: u8, phase: Phase) {
         self.attempt(attempt).phase = phase;
         self.masters.iter_mut().for_each(|master| master.heard[usize::from(attempt)] = Heard::Nothing);
     }
 
-    /// Records an answer. Only the first one counts.
+    /// Records a reply. Duplicates are ignored.
     fn hear(&mut self, attempt: u8, master: usize, during: Phase, answer: Heard) {
         let heard = &mut self.masters[master].heard[usize::from(attempt)];
         if *heard == Heard::Nothing && self.attempts[usize::from(attempt)].phase == during {
@@ -167,7 +167,7 @@ impl State {
         }
     }
 
-    /// Grants the lock and `token` to `attempt`, and notes whether this breaks a promise.
+    /// Grants the lock and `token` to `attempt`, and records any violated property.
     fn grant(&mut self, attempt: u8, token: u8) {
         self.wrong.repeated |= self.tokens & 1 << token != 0;
         self.wrong.overtaken |= token <= self.attempt(attempt).floor;
@@ -212,7 +212,7 @@ impl Protocol {
         Heard::Accepted
     }
 
-    /// Decides with the answers that the client has heard.
+    /// Decides based on the replies so far.
     fn decide(&self, state: &mut State, attempt: u8) {
         let is_granted = |heard: &Heard| matches!(heard, Heard::Beaten(_) | Heard::Accepted);
         let granted = state.heard(attempt).filter(is_granted).count() >= self.quorum;
@@ -324,11 +324,11 @@ impl State {
     }
 }
 
-/// No two grants have the same token.
-pub const UNIQUE: &str = "T1: no token twice";
+/// No two acquisitions have the same token.
+pub const UNIQUE: &str = "T1: tokens are unique";
 /// A token is greater than all tokens that were granted before its attempt began.
-pub const REAL_TIME: &str = "T2: tokens grow in real time";
-/// Tokens grow in the order of the grants, even if attempts overlap.
-pub const GRANT_ORDER: &str = "T3: tokens grow in the order of the grants";
-/// Redlock's own promise. Without it, the grants have no order.
+pub const REAL_TIME: &str = "T2: tokens increase in real time";
+/// Tokens are strictly increasing in acquisition order, even if attempts overlap.
+pub const GRANT_ORDER: &str = "T3: tokens increase in acquisition order";
+/// Redlock's mutual exclusion guarantee. Without it, acquisition order is undefined.
 pub const ONE_HOLDER: &str = "one holder at a time";

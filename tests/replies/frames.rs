@@ -6,7 +6,7 @@
 /// redis-rs does not accept deeper nesting.
 const DEEPEST: usize = 100;
 
-/// The bytes that a reply can begin with.
+/// The RESP type prefixes.
 const TYPES: &[u8] = b"+-:_,#($!=*~>%|";
 
 /// Returns the length of the first complete reply in `bytes`, or `None` if more bytes are needed or it is not RESP.
@@ -14,18 +14,18 @@ pub(crate) fn length(bytes: &[u8]) -> Option<usize> {
     value(bytes, 0)
 }
 
-/// Removes the bytes before a reply that cannot begin one. redis-rs skips such a byte if a read ends with it.
+/// Strips leading bytes that are not a type prefix. redis-rs skips such a byte if it is the last one in a read.
 pub(crate) fn stripped(reply: &[u8]) -> &[u8] {
     let begin = reply.iter().position(|byte| TYPES.contains(byte)).unwrap_or_default();
     &reply[begin..]
 }
 
-/// Whether a complete reply answers no command.
+/// Whether a complete frame is an out-of-band push.
 pub(crate) fn is_push(reply: &[u8]) -> bool {
     reply.first() == Some(&b'>') && !ANSWERING.iter().any(|kind| starts_with_kind(reply, kind))
 }
 
-/// Pushes that answer a command, and count as its reply.
+/// The push types that count as the reply to a command.
 const ANSWERING: [&str; 6] = ["subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ssubscribe", "sunsubscribe"];
 
 fn starts_with_kind(push: &[u8], kind: &str) -> bool {

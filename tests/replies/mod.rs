@@ -28,17 +28,17 @@ use world::{Command, Connection, World};
 const TTL_MS: u64 = 10_000;
 const DRIFT_MS: u64 = 102;
 const TRIES: u64 = 2;
-/// How many locks are taken in one session, one after another. The reply to one may be taken for the reply to another.
+/// The number of sequential acquisitions per session. A reply to one could be mistaken for a reply to the next.
 const LOCKS: usize = 2;
-/// The longest time that a call may take: two rounds with their releases, and a new connection for each exchange.
+/// The maximum duration of a call: two rounds with their releases, and a new connection for each exchange.
 const MAX_CALL: Duration = Duration::from_secs(20);
-/// How much may be read without a request: 64 KiB, and one buffer.
+/// The limit on unsolicited bytes: 64 KiB plus one buffer.
 const MAX_UNASKED: usize = 128 * 1024;
 const FLOOD: usize = 200 * 1024;
 /// More steps would only make the fuzzer slow.
 const MAX_STEPS: usize = 100;
 
-/// What a well-behaved master answers to a `SET`.
+/// A well-behaved master's reply to a `SET`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Says {
     /// OK.
@@ -52,13 +52,13 @@ pub(crate) enum Says {
 /// What a master does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// Send any bytes.
+    /// Send arbitrary bytes.
     Send(Vec<u8>),
-    /// Send the same bytes again and again, a few hundred KiB in total.
+    /// Send the same bytes repeatedly, a few hundred KiB in total.
     Flood(Vec<u8>),
-    /// Answer every command that has no answer yet.
+    /// Respond to all outstanding commands.
     Answer(Says),
-    /// Stop answering the greeting, or answer it again. At first, masters answer it.
+    /// Stop or resume responding to the handshake. Masters respond by default.
     HoldHandshake(bool),
     /// Close the connection.
     Close,
@@ -69,20 +69,20 @@ pub(crate) enum Act {
 /// An action of one master.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// The number of the master, modulo the number of masters.
+    /// The master's index, modulo the number of masters.
     pub(crate) master: u8,
-    /// What it does.
+    /// The action to perform.
     pub(crate) act: Act,
 }
 
-/// Whether each lock was granted.
+/// Whether each lock was acquired.
 pub(crate) type Outcome = Vec<bool>;
 
-/// Takes locks, and releases those that are granted, while `masters` masters do these steps and then stop answering.
+/// Acquires and releases locks while the masters perform `steps` and then become unresponsive.
 ///
 /// # Panics
 ///
-/// If the engine does something that it must not do.
+/// Panics if the engine violates an invariant.
 pub(crate) fn play(masters: usize, steps: &[Step]) -> Outcome {
     let mut harness = Harness::new(masters, steps);
     (0..LOCKS).map(|_| harness.lock_and_unlock()).collect()
@@ -97,7 +97,7 @@ struct Harness<'a> {
     holds_handshake: Vec<bool>,
 }
 
-/// It runs no repairs.
+/// A `Background` that never runs repairs.
 struct Absent;
 
 impl Background for Absent {
@@ -113,7 +113,7 @@ impl<'a> Harness<'a> {
         Self::awaiting(masters, steps, Arc::default())
     }
 
-    /// Nothing more is done for the masters after a call has its result.
+    /// Creates a harness that does no background work after a call returns.
     fn unfinished(masters: usize) -> Self {
         Self::awaiting(masters, &[], Arc::new(RepairQueue::new(Box::new(Absent))))
     }
@@ -158,7 +158,7 @@ impl<'a> Harness<'a> {
         true
     }
 
-    /// Runs one operation from beginning to end.
+    /// Runs one operation to completion.
     fn call<T, F>(&mut self, operation: impl FnOnce(SessionContext) -> F) -> T
     where
         T: Send + 'static,
@@ -173,12 +173,12 @@ impl<'a> Harness<'a> {
                 self.session.park();
                 return value;
             }
-            self.go_on();
-            assert!(self.world.now().since(start) < MAX_CALL, "the call does not end");
+            self.advance();
+            assert!(self.world.now().since(start) < MAX_CALL, "the call did not return");
         }
     }
 
-    /// Lets the engine do what it can. Masters answer the greeting, unless a step has stopped this.
+    /// Runs the engine until it stalls. Masters respond to the handshake unless a step disabled that.
     fn turn(&mut self) {
         self.session.turn();
         while (0..self.masters).any(|master| !self.holds_handshake[master] && self.greet(master)) {
@@ -188,20 +188,20 @@ impl<'a> Harness<'a> {
         assert!(most <= MAX_UNASKED, "{most} bytes were read without a request");
     }
 
-    /// Answers the next command to a master if it belongs to the greeting.
+    /// Responds to a master's next command if it is part of the handshake.
     fn greet(&self, master: usize) -> bool {
         let greet = |connection: &mut Connection| {
             let reply = connection
                 .unanswered()
-                .filter(|command| is_greeting(command))
+                .filter(|command| is_handshake(command))
                 .map(|command| usual_reply(command, Says::Yes));
             reply.map(|reply| connection.answer(&reply)).is_some()
         };
         self.world.open(master, greet).unwrap_or(false)
     }
 
-    /// Does the next step. If there is none, advances to the next deadline of the engine.
-    fn go_on(&mut self) {
+    /// Performs the next step or, if none is left, advances to the engine's next deadline.
+    fn advance(&mut self) {
         match self.steps.next() {
             Some(step) => self.take(step),
             None => match self.session.wait().deadline {
@@ -227,7 +227,7 @@ impl<'a> Harness<'a> {
         }
     }
 
-    /// Checks that a quorum granted exactly this key, and that the validity is true.
+    /// Checks that a quorum granted exactly this lock value, and that the validity is accurate.
     fn check_grant(&self, held: &Held) {
         let granted: Vec<bool> =
             (0..self.masters).map(|master| self.world.granted(master, &held.lock_state.key)).collect();
@@ -248,8 +248,8 @@ mod order;
 #[cfg(test)]
 mod dialogs;
 
-/// Whether a command belongs to the greeting, which begins each connection.
-fn is_greeting(command: &Command) -> bool {
+/// Whether a command is part of the connection handshake.
+fn is_handshake(command: &Command) -> bool {
     match command[0].as_slice() {
         b"HELLO" | b"AUTH" | b"SELECT" | b"CLIENT" | b"INFO" => true,
         b"EVAL" | b"EVALSHA" => command[2] == b"0",
@@ -263,7 +263,7 @@ fn answer_all(connection: &mut Connection, says: Says) {
     }
 }
 
-/// What Redis would answer.
+/// Returns the reply that Redis would send.
 fn usual_reply(command: &Command, says: Says) -> Vec<u8> {
     match (command[0].as_slice(), says) {
         (b"HELLO", _) => b"%2\r\n$7\r\nversion\r\n$5\r\n8.2.3\r\n$4\r\nrole\r\n$6\r\nmaster\r\n".to_vec(),
@@ -275,7 +275,7 @@ fn usual_reply(command: &Command, says: Says) -> Vec<u8> {
     }
 }
 
-/// Turns any bytes into a number of masters and their steps. The fuzzer changes these bytes.
+/// Decodes fuzzer input into a number of masters and their steps.
 pub(crate) fn decode(data: &[u8]) -> (usize, Vec<Step>) {
     let mut bytes = data.iter().copied();
     let masters = 1 + usize::from(bytes.next().unwrap_or_default() % 5);

@@ -14,7 +14,7 @@ fn lock_state() -> Arc<LockState> {
     Arc::new(LockState::of_key(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()))
 }
 
-/// The masters do not answer the greeting by themselves.
+/// Creates a harness whose masters do not respond to the handshake automatically.
 fn silent(masters: usize) -> Harness<'static> {
     let mut harness = Harness::new(masters, &[]);
     harness.holds_handshake.fill(true);
@@ -22,7 +22,7 @@ fn silent(masters: usize) -> Harness<'static> {
 }
 
 impl Harness<'_> {
-    /// Answers the whole greeting.
+    /// Completes the handshake.
     fn greet_all(&mut self, master: usize) {
         while self.greet(master) {
             self.turn();
@@ -36,7 +36,7 @@ impl Harness<'_> {
 }
 
 #[test]
-fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
+fn grant_during_reconnect_is_kept() {
     let mut harness = silent(1);
     let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
     let inspected =
@@ -46,12 +46,12 @@ fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
     harness.world.nth(0, |connection| answer_all(connection, Says::Yes));
     harness.turn();
     drop(inspected);
-    // A NAT may forget a connection that is idle for this long. Then it is silent.
+    // A NAT may silently drop a connection that is idle for this long.
     harness.pass(2000 * MS);
     let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
     harness.turn();
     harness.pass(100 * MS);
-    // Answer the greeting of the new connection, except for its end.
+    // Respond to the new connection's handshake, except for the last command.
     while harness.world.nth(1, |connection| connection.unanswered().is_some_and(|command| command[0] == b"HELLO")) {
         harness.greet(0);
         harness.turn();
@@ -65,7 +65,7 @@ fn a_grant_that_comes_along_with_the_new_connection_is_not_taken_back() {
 }
 
 #[test]
-fn a_connection_that_comes_before_the_last_answer_carries_the_release() {
+fn connection_opened_before_last_reply_carries_release() {
     let mut harness = silent(2);
     let (lock_state, now) = (lock_state(), harness.session.handle().now());
     lock_state.apply(LockEvent::Confirmed(now, now.after(1000 * MS)));
@@ -92,7 +92,7 @@ impl Harness<'_> {
         self.turn();
     }
 
-    /// Takes a lock, which these masters grant, and begins to release it. They confirm the release after 2 ms.
+    /// Acquires a lock on `masters` and starts releasing it. They confirm the release after 2 ms.
     fn lock_and_release(&mut self, masters: &[usize]) -> oneshot::Receiver<Vec<release::Answer>> {
         let (request, (_keep, cancel)) = (self.request(), oneshot::channel());
         let mut result = self.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
@@ -110,12 +110,12 @@ impl Harness<'_> {
 const ALL_BUT_ONE: [Result<Release, Error>; 3] = [Ok(Release::Released), Ok(Release::Released), Err(Error::NotAwaited)];
 
 #[test]
-fn a_release_is_over_when_a_quorum_has_confirmed_it() {
+fn release_completes_on_quorum() {
     let mut harness = Harness::new(3, &[]);
     let mut result = harness.lock_and_release(&[0, 1, 2]);
     assert_eq!(result.try_recv().unwrap(), [const { Ok(Release::Released) }; 3]);
     let mut result = harness.lock_and_release(&[0, 1]);
-    assert!(result.try_recv().is_err(), "the third master has half as long again");
+    assert!(result.try_recv().is_err(), "the third master gets 50% more time");
     harness.pass(MS);
     assert_eq!(result.try_recv().unwrap(), ALL_BUT_ONE);
     let sent = harness.world.open(2, |connection| connection.names()).unwrap();
@@ -124,13 +124,13 @@ fn a_release_is_over_when_a_quorum_has_confirmed_it() {
 }
 
 #[test]
-fn the_first_release_of_a_connection_brings_the_script() {
+fn first_release_on_connection_uses_eval() {
     let mut harness = Harness::new(3, &[]);
     let mut result = harness.lock_and_release(&[0, 1]);
     harness.pass(MS);
     assert_eq!(result.try_recv().unwrap(), ALL_BUT_ONE);
     let sent = harness.world.open(2, |connection| connection.names()).unwrap();
-    assert_eq!(sent[sent.len() - 2..], ["SET", "EVAL"], "there is no later answer to wait for");
+    assert_eq!(sent[sent.len() - 2..], ["SET", "EVAL"], "there is no later reply to wait for");
 }
 
 /// Records whether there was something to repair.
@@ -147,7 +147,7 @@ impl Background for Noted {
 }
 
 #[test]
-fn nothing_is_queued_for_a_lock_that_others_hold() {
+fn contended_lock_queues_no_repair() {
     let noted = Noted::default();
     let mut harness = Harness::awaiting(3, &[], Arc::new(RepairQueue::new(Box::new(noted.clone()))));
     let request = Request { retry: Retry::Count(1), retry_delay: Duration::ZERO, ..harness.request() };
@@ -159,11 +159,11 @@ fn nothing_is_queued_for_a_lock_that_others_hold() {
         harness.turn();
     }
     assert!(result.try_recv().unwrap().is_err());
-    assert!(!noted.0.load(Ordering::Relaxed), "the third master has answered like the other two");
+    assert!(!noted.0.load(Ordering::Relaxed), "the third master responded like the other two");
 }
 
 #[test]
-fn only_the_first_lock_waits_for_a_master_that_is_connecting() {
+fn only_first_lock_waits_for_connecting_master() {
     for (ttl_ms, wait_ms) in [(2000, 20), (3_600_000, 100)] {
         let mut harness = silent(3);
         for is_first in [true, false] {
@@ -194,7 +194,7 @@ fn extension(lock_state: Arc<LockState>, valid_until: Instant) -> extend::Extend
 }
 
 #[test]
-fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted() {
+fn close_does_not_release_lock_extended_elsewhere() {
     for is_counted in [false, true] {
         let mut harness = Harness::unfinished(3);
         let (request, (_keep, cancel)) = (harness.request(), oneshot::channel());
@@ -216,7 +216,7 @@ fn a_connection_does_not_release_what_an_extension_over_another_one_has_counted(
 }
 
 #[test]
-fn an_extension_does_not_count_a_master_to_which_a_release_is_on_its_way() {
+fn extension_ignores_master_with_release_in_flight() {
     let mut harness = Harness::new(1, &[]);
     let request = extension(lock_state(), harness.world.now().after(1000 * MS));
     assert!(request.lock_state.apply_at(0, MasterEvent::Withdrawn));
@@ -228,7 +228,7 @@ fn an_extension_does_not_count_a_master_to_which_a_release_is_on_its_way() {
 }
 
 #[test]
-fn an_extension_that_is_over_is_sent_to_no_master() {
+fn finished_extension_is_not_sent() {
     let mut harness = silent(1);
     let request = extension(lock_state(), harness.world.now().after(100 * MS));
     let mut result = harness.session.start(|masters| async move { extend(&masters, &request).await });
@@ -245,7 +245,7 @@ fn an_extension_that_is_over_is_sent_to_no_master() {
 }
 
 #[test]
-fn an_answer_that_lay_there_while_the_connection_was_idle_does_not_make_it_one_in_use() {
+fn buffered_reply_does_not_reset_idle_time() {
     let mut harness = silent(1);
     let tell = |harness: &Harness<'_>| {
         harness.session.start(|masters| async move { release(&masters, &lock_state(), Subject::Lock).await })

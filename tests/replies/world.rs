@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::frames;
 
-/// The words of a command.
+/// A command's name and arguments.
 pub(crate) type Command = Vec<Vec<u8>>;
 
 /// All connections so far, and the current time.
@@ -33,13 +33,13 @@ struct State {
 pub(crate) struct Connection {
     master: usize,
     commands: Vec<Command>,
-    /// How many of the commands have their reply.
+    /// The number of commands that have a reply.
     replied: usize,
-    /// How many of the commands were answered properly, or skipped.
+    /// The number of commands that got a well-formed reply or were skipped.
     answered: usize,
-    /// The keys for which the master sent an exact OK to `SET`, or which it sent in answer to `GET`.
+    /// The lock values for which the master replied to `SET` with an exact OK, or which it returned from `GET`.
     granted: Vec<Vec<u8>>,
-    /// Each key, and when its `SET` was written.
+    /// Each lock value, and when its `SET` was written.
     sets: Vec<(Vec<u8>, Instant)>,
     /// Bytes read since the last command was written.
     read_unasked: usize,
@@ -51,7 +51,7 @@ pub(crate) struct Connection {
 }
 
 impl World {
-    /// Creates a world without connections.
+    /// Creates a `World` with no connections.
     pub(crate) fn new(seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
         Self(Arc::new(Mutex::new(State { now: Instant::default(), random, connections: Vec::new() })))
@@ -61,13 +61,13 @@ impl World {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets time pass until `at`.
+    /// Advances the clock to `at`.
     pub(crate) fn advance_to(&self, at: Instant) {
         let mut state = self.state();
         state.now = state.now.max(at);
     }
 
-    /// Lets this much time pass.
+    /// Advances the clock by `duration`.
     pub(crate) fn pass(&self, duration: Duration) {
         self.advance_to(self.now().after(duration));
     }
@@ -78,19 +78,19 @@ impl World {
         state.connections.iter_mut().rev().find(|each| each.master == master).filter(|each| !each.ended).map(act)
     }
 
-    /// Calls `act` with the connection of this number, in the order in which they were made.
+    /// Calls `act` with the nth connection that was opened.
     #[cfg(test)]
     pub(crate) fn nth<T>(&self, number: usize, act: impl FnOnce(&mut Connection) -> T) -> T {
         act(&mut self.state().connections[number])
     }
 
-    /// Whether a master granted the lock with this key.
+    /// Whether a master granted the lock with this value.
     pub(crate) fn granted(&self, master: usize, key: &[u8]) -> bool {
         let granted = |each: &Connection| each.master == master && each.granted.iter().any(|granted| granted == key);
         self.state().connections.iter().any(granted)
     }
 
-    /// How long ago a master was first asked for the lock with this key.
+    /// Returns the time since the first `SET` with this lock value.
     pub(crate) fn asked_since(&self, key: &[u8]) -> Duration {
         let state = self.state();
         let asked = state.connections.iter().flat_map(|each| &each.sets).filter(|(set, _)| set == key);
@@ -123,7 +123,7 @@ impl Effects for World {
     }
 
     fn connect(&self, address: &Address, _: &Keepalive, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {
-        let Address::Tcp { port, .. } = *address else { unreachable!("the world's masters have numbers") };
+        let Address::Tcp { port, .. } = *address else { unreachable!("fake masters are identified by TCP port") };
         let mut state = self.state();
         let number = state.connections.len();
         state.connections.push(Connection::new(port.into()));
@@ -164,12 +164,12 @@ impl Connection {
         self.wake();
     }
 
-    /// The oldest command that has no answer.
+    /// Returns the oldest outstanding command.
     pub(crate) fn unanswered(&self) -> Option<&Command> {
         self.all_unanswered().first()
     }
 
-    /// The commands that have no answer, the oldest first.
+    /// Returns the outstanding commands, oldest first.
     pub(crate) fn all_unanswered(&self) -> &[Command] {
         self.commands.get(self.answered.max(self.replied)..).unwrap_or_default()
     }
@@ -180,7 +180,7 @@ impl Connection {
         self.commands.iter().map(|command| String::from_utf8_lossy(&command[0]).into_owned()).collect()
     }
 
-    /// The master sends this answer.
+    /// The master sends this reply.
     pub(crate) fn answer(&mut self, reply: &[u8]) {
         self.answered = self.answered.max(self.replied) + 1;
         self.deliver(reply);
@@ -196,7 +196,7 @@ impl Connection {
         self.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    /// A reply belongs to the oldest command without one. If there is none, it belongs to no command.
+    /// Matches a reply to the oldest outstanding command, if there is one.
     fn attribute(&mut self, reply: &[u8]) {
         if frames::is_push(reply) {
             return;
@@ -224,7 +224,7 @@ impl Connection {
     }
 }
 
-/// The words of a command as redis-rs writes it.
+/// Parses a command written by redis-rs.
 fn words(command: &[u8]) -> Command {
     let head = frames_line(command);
     let mut rest = &command[head..];

@@ -6,7 +6,7 @@
 //! ```text
 //! TEST_MASTERS="HOST:PORT ..." hosts_probe
 //! ```
-#![allow(clippy::print_stdout, reason = "a program's answer")]
+#![allow(clippy::print_stdout, reason = "the program's output")]
 #![allow(clippy::disallowed_methods, reason = "a holder that works for a while")]
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test")]
 
@@ -55,7 +55,7 @@ impl Client {
         Self { pool, quorum: quorum::majority(addresses.len()) }
     }
 
-    /// Tries once, or until the timeout.
+    /// Makes one attempt, or retries until the timeout.
     fn acquire(&self, name: &str, ttl: Ttl, timeout: Option<Duration>) -> Result<Held, Vec<Vote>> {
         let request = Arc::new(Request {
             target: Target::All(vec![name.as_bytes().to_vec()]),
@@ -92,11 +92,11 @@ impl Client {
 fn finished<T, E>(completion: Completion<T, E>) -> T {
     match completion {
         Completion::Finished(value) => value,
-        Completion::Interrupted(..) | Completion::Abandoned(_) => panic!("nothing interrupts it"),
+        Completion::Interrupted(..) | Completion::Abandoned(_) => panic!("unexpected interruption"),
     }
 }
 
-/// The holder of the lease that is renewed.
+/// The listener for the renewed lease.
 struct Holder;
 
 impl Listener for Holder {
@@ -120,48 +120,48 @@ fn main() {
 fn lock_and_unlock(client: &Client) {
     let start = BootClock.now();
     for _ in 0..PAIRS {
-        let held = client.acquire("pairs", TTL, None).expect("no other client wants it");
-        assert!(client.acquire("pairs", TTL, None).is_err(), "it is held");
+        let held = client.acquire("pairs", TTL, None).expect("the lock should be free");
+        assert!(client.acquire("pairs", TTL, None).is_err(), "the lock should be held");
         client.release(&held.lock_state);
     }
     println!("locked and unlocked {PAIRS} times, {:?} each", BootClock.now().since(start) / PAIRS);
 }
 
-/// All threads want the lock, which has a holder, and get it one after another.
+/// All threads wait for a held lock, and then acquire it sequentially.
 fn wait_in_turn(client: &Arc<Client>) {
-    let held = client.acquire("crowd", TTL, None).expect("no other client wants it");
+    let held = client.acquire("crowd", TTL, None).expect("the lock should be free");
     let (got, all) = channel();
     for _ in 0..WAITING {
         let (client, got) = (Arc::clone(client), got.clone());
         thread::spawn(move || {
-            let held = client.acquire("crowd", TTL, Some(Duration::from_secs(60))).expect("its turn comes");
+            let held = client.acquire("crowd", TTL, Some(Duration::from_secs(60))).expect("timed out in the queue");
             got.send(BootClock.now()).unwrap();
             client.release(&held.lock_state);
         });
     }
-    thread::sleep(Duration::from_millis(500)); // all of them wait by now
-    assert!(all.try_recv().is_err(), "it is held");
+    thread::sleep(Duration::from_millis(500)); // let all threads start waiting
+    assert!(all.try_recv().is_err(), "the lock should be held");
     let start = BootClock.now();
     client.release(&held.lock_state);
-    let last = (0..WAITING).map(|_| all.recv().expect("no thread has failed")).max().unwrap_or_default();
+    let last = (0..WAITING).map(|_| all.recv().expect("a waiter panicked")).max().unwrap_or_default();
     println!("{WAITING} threads waited, {:?} each", last.since(start) / WAITING);
 }
 
 /// A lease is held for much longer than its TTL.
 fn renew(client: &Client) {
-    let held = client.acquire("lease", SHORT_TTL, None).expect("no other client wants it");
+    let held = client.acquire("lease", SHORT_TTL, None).expect("the lock should be free");
     let state = Lease::new(SHORT_TTL, held.expires_at);
     let lease = Arc::new(SharedLease::new(held.lock_state, client.quorum, state, Arc::new(Holder)));
     lease.renew(BootClock.now(), None);
     driver::renew(client.pool.current().clone(), Arc::clone(&lease)).expect("a thread");
     thread::sleep(SHORT_TTL.duration() * 4);
     assert_eq!(lease.with(|state| state.failure_reason(BootClock.now())), None);
-    assert!(client.acquire("lease", TTL, None).is_err(), "it is held");
+    assert!(client.acquire("lease", TTL, None).is_err(), "the lock should be held");
     let (key, shared) = (lease.lock_state().key.clone(), Arc::clone(&lease));
     let work = |masters: SessionContext, _: Cancel| async move { shared.release(&masters).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
     finished(client.pool.current().run(Some(&key), DEFAULT_TIMEOUT, work, wait));
-    let next = client.acquire("lease", TTL, None).expect("it is free again");
+    let next = client.acquire("lease", TTL, None).expect("the lock should be released");
     client.release(&next.lock_state);
     println!("renewed a lease for 4 times its TTL");
 }

@@ -23,21 +23,21 @@ use super::time::{MS, Nanos, SECOND};
 use super::worker::Activity;
 use super::world::{Event, World};
 
-/// A lock that a caller holds, and what the caller does with it.
+/// A held lock, and the state of its holder.
 pub struct Hold {
     pub op: usize,
     pub lease: Arc<SharedLease>,
-    /// Whether the driver renews it.
+    /// Whether the driver renews the lock.
     keeps: bool,
-    /// Whether it was extended as a plain lock and not as a lease. It is then released as a plain lock, too.
+    /// Whether the lock was extended as a plain lock instead of a lease. If so, it is also released as one.
     pub is_plain: bool,
-    /// Whether it must be released as soon as its extension has ended.
+    /// Whether to release the lock as soon as the extension completes.
     leaving: bool,
-    /// When the holder next checks whether the lock has expired. `None` if it knows that it has.
+    /// When the holder next checks for expiry. `None` once the holder has seen the lock expire.
     looks_at: Option<Nanos>,
 }
 
-/// An extension by hand that is in progress.
+/// An explicit extension in progress.
 pub struct Extension {
     worker: usize,
     pub op: usize,
@@ -46,17 +46,17 @@ pub struct Extension {
     lock_state: Arc<LockState>,
     is_renewed: bool,
     pub valid_until: Option<Instant>,
-    /// For how long its caller reads no answer, while the driver goes on.
+    /// How long the caller is blocked from reading replies, while the driver keeps running.
     blocked: Nanos,
     began_local: Nanos,
     began_shown: Instant,
     paused_before: Nanos,
     late_before: Nanos,
     held_at_start: usize,
-    /// Which masters had run its `SET` by then. The `SET` to another master may have been on its way.
+    /// Which masters had executed the `SET` at the start. On the others, it may have been in flight.
     set_at_start: Vec<bool>,
     began: Nanos,
-    /// The masters that did not have the lock when the extension began, although they had been well for a while.
+    /// The masters that lacked the lock at the start, despite having been healthy for a while.
     lost_at: Vec<usize>,
     result: oneshot::Receiver<Ended>,
 }
@@ -68,7 +68,7 @@ enum Ended {
 }
 
 impl World {
-    /// A lock was granted. The caller works, and may extend the lock meanwhile.
+    /// Starts the caller's work after an acquisition. The caller may extend the lock in the meantime.
     pub fn hold(&mut self, worker: usize, op: usize, held: &Held, lease: Arc<SharedLease>) {
         let keeps = self.random.random_bool(self.plan.keeps);
         let until = self.clients[self.workers[worker].client].clock.steady() + held.validity_ms * MS;
@@ -89,7 +89,7 @@ impl World {
             at = if stays { at.max(self.now() + after + self.plan.ttl_ms * MS / 2) } else { at };
         }
         if self.plan.hands_over {
-            // Another client knows nothing of a `SET` that is still on its way, and its release could arrive first.
+            // Another client is unaware of an in-flight `SET`, so its release could arrive first.
             at = self.now() + 12 * self.plan.longest_delay();
         }
         let expires_at = lease.with(|state| state.expires_at());
@@ -113,7 +113,7 @@ impl World {
         self.clients[self.workers[worker].client].clock.when_shown(shown)
     }
 
-    /// Tells a holder that its lock has expired, unless it was extended meanwhile.
+    /// Notifies a holder that its lock has expired, unless the lock has since been extended.
     pub fn tell(&mut self, worker: usize, op: usize) {
         let client = &self.clients[self.workers[worker].client];
         if self.is_paused(self.workers[worker].client) {
@@ -153,8 +153,8 @@ impl World {
         self.schedule(at, Event::Extend { worker, op });
     }
 
-    /// The holder has finished its work. It releases the lock, or drops it if it is renewed. Another task or thread may
-    /// still be extending it. The pool makes the holder wait if the session of that extension still expects an answer.
+    /// Releases the lock after the work is done, or drops it if it is renewed. Another task or thread may still be
+    /// extending it. The pool makes the holder wait while that extension's session has an outstanding reply.
     pub fn finish(&mut self, worker: usize, mut hold: Hold) {
         self.check_slept(worker, &hold);
         let own = self.clients[self.workers[worker].client].plan.sharing == Sharing::Own;
@@ -195,7 +195,7 @@ impl World {
         let session = self.take_session(worker, Some(&lock_state.key));
         let client = self.workers[worker].client;
         let ttl = self.draw_ttl(&lease);
-        // A lease that was lost stays lost. If its lock was extended by key after that, only the key is left.
+        // A lost lease stays lost. If the lock was later extended by value, only that value remains.
         let has_only_key = lock_state.status().is_over() && !lease.with(|state| state.has_ended());
         hold.is_plain = !hold.keeps && (self.random.random_bool(0.5) || has_only_key);
         let by_key =
@@ -250,7 +250,7 @@ impl World {
         self.look_by(worker, hold, ttl.expires_at(now));
     }
 
-    /// Draws the TTL of an extension. It is mostly the same as before, and otherwise shorter or longer.
+    /// Picks the TTL of an extension: usually unchanged, sometimes shorter or longer.
     fn draw_ttl(&mut self, lease: &SharedLease) -> Ttl {
         let mut ms = lease.with(|state| state.ttl().ms);
         if self.plan.mixes_ttls > 0.0 && self.random.random_bool(self.plan.mixes_ttls) {
@@ -259,7 +259,7 @@ impl World {
         Ttl { ms, drift_ms: drift_ms(ms) }
     }
 
-    /// Takes the results of extensions that ended in a turn of `session`.
+    /// Collects the extensions that completed in a turn of `session`.
     pub fn end_extensions(&mut self, session: usize) {
         let ended = |(index, extension): (usize, &mut Extension)| {
             (extension.session == session)
@@ -278,7 +278,7 @@ impl World {
         let client = self.workers[extension.worker].client;
         let mut bound = (extension.ttl.ms * MS / 2).min(500 * MS) + self.release_bound();
         if matches!(ended, Ended::Lease(_)) {
-            // It may have to wait for a renewal.
+            // The extension may have to wait for a renewal.
             bound += extension.blocked + self.lease_bound() + self.late_in_all(client) - extension.late_before;
         }
         self.check_duration(extension.worker, extension.began_local, extension.paused_before, bound, "an extension");
@@ -310,7 +310,7 @@ impl World {
         if hold.leaving {
             return self.begin_unlock(extension.worker, &hold);
         }
-        // If the extension had to wait for its turn, the lease ends later than was expected at first.
+        // If the extension had to wait for its turn, the lease expires later than first expected.
         let expires_at = hold.lease.with(|state| state.expires_at());
         self.look_by(extension.worker, &mut hold, expires_at);
         // The next extension may overtake this one.
@@ -373,14 +373,14 @@ impl World {
                 Err(error) => !is_foreign(error),
             };
             if !is_true {
-                let what = format!("master {master} is said to answer an extension with {answer:?}: {facts:?}");
+                let what = format!("master {master}: wrong extension result {answer:?}: {facts:?}");
                 self.violation(Rule::WrongReply, &what);
             }
         }
     }
 
-    /// The masters that have another key for this lock, or none, and can say so. They are well, and the client knows
-    /// this.
+    /// Returns the masters that have a different lock value or none, and can report that: they are healthy, and the
+    /// client knows it.
     fn masters_that_lost(&self, client: usize, lock_state: &LockState) -> Vec<usize> {
         let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.has(resource, &lock_state.key);
         let lost = |&master: &usize| !lock_state.resources.iter().all(|resource| has(master, resource));
@@ -389,8 +389,7 @@ impl World {
         (0..self.nodes.len()).filter(lost).filter(reached).collect()
     }
 
-    /// Checks that an extension reports the loss of the lock if enough masters can say so and it has time to wait for
-    /// them.
+    /// Checks that an extension reports a loss if enough masters can confirm the loss in time.
     fn check_heard(&mut self, extension: &Extension, was_heard: bool, how: &str) {
         let Extension { op, ttl, worker, began, .. } = *extension;
         let client = self.workers[worker].client;
@@ -402,12 +401,12 @@ impl World {
         let untroubled = |&&master: &&usize| self.trouble[client][master] < began;
         let could = extension.lost_at.iter().filter(untroubled).count();
         let paused = self.clients[client].paused_in_all > extension.paused_before || self.is_paused(client);
-        // After a release, the extension asks no more masters. The release may also remove the lock before the
-        // extension asks.
+        // After a release, the extension contacts no more masters. The release may also delete the key before the
+        // extension arrives.
         let goes_on = !extension.lock_state.status().is_releasing() && !self.is_being_released(op);
         let counts = had_time && in_time && !paused && goes_on && !extension.is_renewed && self.plan.broken.is_none();
         if counts && could >= needed && !was_heard {
-            let what = format!("op {op}: {could} masters had lost it, and it ends with {how}");
+            let what = format!("op {op}: {could} masters had lost the lock, but the result is {how}");
             self.violation(Rule::Unheard, &what);
         }
     }

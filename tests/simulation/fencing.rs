@@ -6,12 +6,12 @@ use super::master::{Did, Master};
 use super::resp::{bulk, integer};
 use super::time::{MS, Nanos, SECOND};
 
-/// The time since 1970 at which the world begins.
+/// The Unix time at which each run starts.
 pub const EPOCH: Nanos = 1_700_000_000 * SECOND;
 
 const MINUTE_US: u64 = 60_000_000;
 
-/// A fencing script as it was sent. It is the engine's own, or has the mutant in it.
+/// A fencing script as sent: either the original or a mutant.
 #[derive(Debug, Clone, Copy)]
 pub struct Script {
     acquires: bool,
@@ -19,12 +19,12 @@ pub struct Script {
 }
 
 impl Script {
-    /// Recognises a script by its text.
+    /// Recognizes a script by its text.
     pub fn of(text: &[u8]) -> Self {
         let text = std::str::from_utf8(text).unwrap();
         let accepts_equal = text.contains("a >= b");
         let original = text.replace("a >= b", "a > b");
-        assert!(original == ACQUIRE || original == BUMP, "this server does not know the script");
+        assert!(original == ACQUIRE || original == BUMP, "unknown script");
         Self { acquires: original == ACQUIRE, accepts_equal }
     }
 
@@ -33,7 +33,7 @@ impl Script {
     }
 }
 
-/// The names of the lock and its fence, and the key of the caller.
+/// The lock key, the fence key and the caller's lock value.
 struct Call<'a> {
     lock: &'a [u8],
     fence: &'a [u8],
@@ -48,7 +48,7 @@ impl Master {
                 self.acquire(script, &Call { lock, fence, key }, number(ttl_ms), number(token))
             }
             [lock, fence, key, token, _] => self.bump(script, &Call { lock, fence, key }, number(token)),
-            _ => panic!("a fencing script called with {} words", words.len()),
+            _ => panic!("a fencing script called with {} arguments", words.len()),
         }
     }
 

@@ -7,26 +7,26 @@ use rand::{RngExt, SeedableRng};
 use super::master::Kind;
 use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND};
 
-/// The seeds of `make soak` begin here. Most of them draw small worlds, so that many can run.
+/// The seeds of `make soak` start here. Most generate small scenarios, so that many can run.
 const FRESH: u64 = 1 << 40;
 
-/// How late a notification can be.
+/// The maximum delay of a notification.
 pub const LATEST_PUSH: Nanos = 300 * MS;
 
-/// An assumption of Redlock that is broken on purpose, or one of the remedies.
+/// A deliberate violation of a Redlock assumption, with or without a mitigation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Broken {
-    /// Masters come back at once and without their data.
+    /// Masters restart immediately without their data.
     Forgets,
-    /// Masters come back without their data, but only after the longest TTL.
+    /// Masters restart without their data, but only after the longest TTL.
     ForgetsLong,
-    /// Masters come back at once and without their data, but clients have `restart_guard`.
+    /// Masters restart immediately without their data, but clients use `restart_guard`.
     ForgetsGuarded,
     /// A master's clock jumps forward by an hour.
     ClockJumps,
     /// A client's clock is 5 % slow, which is more than the drift allows for.
     ClockCrawls,
-    /// A client is stopped after it has looked at its lock, and before it acts.
+    /// A client is paused between checking its lock and acting.
     ActsBlindly,
 }
 
@@ -37,7 +37,7 @@ pub enum Sharing {
     Loop,
     /// Each caller has its own session, as threads with their own managers.
     Own,
-    /// Each caller takes the session that came back last, as threads that share a manager and its pool.
+    /// Each caller takes the most recently returned session, like threads that share a manager and its pool.
     Pool,
 }
 
@@ -50,119 +50,118 @@ pub struct ClientPlan {
     pub workers: usize,
 }
 
-/// Something that goes wrong.
+/// An injected fault.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// The process of a master stops, but its kernel continues.
+    /// A master's process freezes, but its kernel keeps running.
     Freeze { master: usize, lasting: Nanos },
-    /// The process of a master is killed and started again.
+    /// A master's process is killed and restarted.
     Kill { master: usize, lasting: Nanos, forgets: bool },
-    /// The machine of a master loses power, and gets it back.
+    /// A master's machine loses power temporarily.
     PowerCut { master: usize, lasting: Nanos, forgets: bool },
     /// All connections between a client and a master are reset.
     Reset { client: usize, master: usize },
-    /// The master loses its connections to a client, and does not tell the client.
+    /// A master drops its connections to a client without notifying the client.
     HalfOpen { client: usize, master: usize },
-    /// Nothing gets through between a client and a master for a while. Then the data arrives, or the connections are
-    /// reset.
+    /// A client is temporarily partitioned from a master. Afterward, the data arrives or the connections are reset.
     Stall { client: usize, master: usize, lasting: Nanos, reset: bool },
-    /// The process of a client stops, but its kernel continues.
+    /// A client's process is paused, but its kernel keeps running.
     Pause { client: usize, lasting: Nanos },
     /// The process of a client dies, or its whole machine. Only in the first case are its connections closed.
     Die { client: usize, is_killed: bool },
     /// A client's machine is suspended. Its clock continues, but its timers do not.
     Suspend { client: usize, lasting: Nanos },
-    /// A client's wall clock is set. The engine uses it only for the first token that it proposes.
+    /// A client's wall clock is stepped. The engine only uses that clock for its first token proposal.
     SetWallClock { client: usize, by: i64 },
     /// `SCRIPT FLUSH`.
     FlushScripts { master: usize },
-    /// A master answers `SET` with `-OOM`.
+    /// A master rejects `SET` with `-OOM`.
     OutOfMemory { master: usize, lasting: Nanos },
     /// A master's clock jumps.
     ClockJump { master: usize, by: i64 },
-    /// An operator deletes all locks on the masters that run.
+    /// An operator deletes all locks on the running masters.
     Delete,
 }
 
-/// Everything that is decided before the world begins.
+/// A scenario: everything that is decided before the run starts.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "independent choices")]
 pub struct Plan {
     pub seed: u64,
     pub masters: Vec<(Kind, i64)>,
     pub clients: Vec<ClientPlan>,
-    /// The shortest delay in one direction, by client and master.
+    /// The minimum one-way latency, by client and master.
     pub delays: Vec<Vec<Nanos>>,
-    /// How much longer than the shortest a delay may be, as a multiple of it.
+    /// The maximum additional latency, as a multiple of the minimum.
     pub jitter: u64,
     /// How many packets in a thousand are late, by up to half a second.
     pub late_per_mille: u32,
-    /// The most bytes that arrive in one piece.
+    /// The maximum fragment size, in bytes.
     pub piece: usize,
     pub room: usize,
     pub pushes: bool,
     /// Which masters send no notifications of changed keys.
     pub untracked: Vec<bool>,
-    /// The share of notifications that are lost.
+    /// The fraction of notifications that are lost.
     pub lost_pushes: f64,
-    /// The share of notifications that are late, by up to [`LATEST_PUSH`].
+    /// The fraction of notifications that are late, by up to [`LATEST_PUSH`].
     pub late_pushes: f64,
     pub resources: usize,
     /// Whether the resources are the permits of one semaphore.
     pub is_semaphore: bool,
-    /// The share of callers that are readers. If there are any, most others are writers.
+    /// The fraction of callers that are readers. If there are any, most others are writers.
     pub readers: f64,
-    /// The share of callers that try only once or have a timeout of a few round trips, if the others have a timeout.
+    /// The fraction of callers with a single attempt or a timeout of a few round trips, if the others have a timeout.
     pub impatient: f64,
-    /// The share of holders that keep the name taken for a while after their release.
+    /// The fraction of holders that use `min_hold`.
     pub min_holds: f64,
-    /// Whether the callers come again at once and hold the lock only for a moment.
+    /// Whether callers hold the lock only briefly and reacquire it immediately.
     pub is_overloaded: bool,
-    /// The share of callers that want a fencing token.
+    /// The fraction of callers that want a fencing token.
     pub fenced: f64,
-    /// The share of callers that want several resources at once.
+    /// The fraction of callers that lock several resources together.
     pub several: f64,
-    /// The share of holders that extend by hand, and the share that have their lease renewed.
+    /// The fraction of holders that extend explicitly, and the fraction that use automatic renewal.
     pub extends: f64,
     pub keeps: f64,
-    /// The share of extensions that ask for another TTL.
+    /// The fraction of extensions that request a different TTL.
     pub mixes_ttls: f64,
-    /// The share of extensions of renewed leases whose caller reads no answer for a while, as in a blocked event loop.
+    /// The fraction of extensions of renewed leases whose caller stops reading replies, like a blocked event loop.
     pub blocks: f64,
     pub cancels: f64,
     pub ttl_ms: u64,
     pub tries: u64,
     pub retry_delay: Nanos,
-    /// How long callers wait at most. If this is set, the number of their tries is not limited.
+    /// The acquisition timeout. If set, the number of attempts is unlimited.
     pub timeout: Option<Nanos>,
     pub socket_timeout: Nanos,
-    /// The shortest pause of a caller between two locks.
+    /// A caller's minimum delay between two locks.
     pub rest: Nanos,
     /// No operation begins after this time, or after this many operations.
     pub end: Nanos,
     pub operations: usize,
     pub faults: Vec<(Nanos, Fault)>,
     pub broken: Option<Broken>,
-    /// Whether the masters are so far away that a new connection takes longer than a round.
+    /// Whether latency is so high that opening a connection takes longer than a round.
     pub is_distant: bool,
-    /// Whether each lock is released by another client, which knows only its key.
+    /// Whether each lock is released by another client, which knows only the lock value.
     pub hands_over: bool,
     /// How far each reading moves the clock of a client, in nanoseconds. With 0, no time passes within a turn.
     pub tick: i64,
 }
 
 impl Plan {
-    /// How much longer a call may wait for silent masters. A `socket_timeout` of 500 ms stands for the default.
+    /// The additional time a call may wait for unresponsive masters. A 500 ms `socket_timeout` stands for the default.
     pub fn stall_timeout(&self) -> Nanos {
         if self.socket_timeout == 500 * MS { 5 * SECOND } else { 0 }
     }
 
-    /// The longest TTL that an extension asks for, in milliseconds.
+    /// The longest TTL that an extension requests, in milliseconds.
     pub fn longest_ttl_ms(&self) -> u64 {
         if self.mixes_ttls > 0.0 { 4 * self.ttl_ms } else { self.ttl_ms }
     }
 
-    /// Draws the plan of `seed`. It does not depend on the mutant.
+    /// Generates the scenario for `seed`, independently of the mutant.
     pub fn new(seed: u64, broken: Option<Broken>) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let masters: Vec<_> = (0..random.random_range(1..=7)).map(|_| (kind(&mut random), ppm(&mut random))).collect();
@@ -258,7 +257,7 @@ impl Plan {
         plan
     }
 
-    /// Mostly draws fewer callers that do less, and larger pieces. Bytes that arrive one by one cause most of the work.
+    /// Usually picks fewer callers, fewer operations and larger fragments. Single-byte fragments dominate the run time.
     fn shrink(&mut self, random: &mut StdRng) {
         self.piece = self.piece.saturating_mul(random.random_range(1..=30));
         if self.piece < 10 {
@@ -272,7 +271,7 @@ impl Plan {
         self.masters.truncate(if random.random_bool(0.7) { 3 } else { 7 });
     }
 
-    /// Whether nothing ever goes wrong.
+    /// Whether the scenario is fault-free.
     pub fn is_calm(&self) -> bool {
         self.faults.is_empty() && self.late_per_mille == 0 && self.broken.is_none()
     }
@@ -282,7 +281,7 @@ impl Plan {
         self.room < 1024
     }
 
-    /// Whether a new connection is ready well before the engine gives it up.
+    /// Whether a new connection is ready well before the connect timeout.
     pub fn is_patient(&self) -> bool {
         self.socket_timeout.min(500 * MS) > 16 * self.longest_delay()
     }
@@ -299,7 +298,7 @@ impl Plan {
         self.delays = (0..self.clients.len()).map(|_| row()).collect();
     }
 
-    /// In some worlds, the distance is the only problem, and there are enough tries to overcome it.
+    /// Scenario: high latency is the only problem, and callers have enough attempts to overcome it.
     fn draw_distance(&mut self, random: &mut StdRng) {
         let mut delay = || random.random_range(100..=200) * MS;
         self.delays.iter_mut().flatten().for_each(|each| *each = delay());
@@ -316,7 +315,7 @@ impl Plan {
         self.faults.iter().any(|(_, fault)| matches!(fault, Fault::Suspend { .. }))
     }
 
-    /// In some worlds, the clients' machines are suspended, for half a TTL or for several.
+    /// Scenario: the clients' machines are suspended, for half a TTL or for several.
     fn draw_suspends(&mut self, random: &mut StdRng) {
         self.ttl_ms = self.ttl_ms.max(log_uniform(random, 2000, 8000));
         self.end = 10 * SECOND;
@@ -326,7 +325,7 @@ impl Plan {
         }
     }
 
-    /// In some worlds, all masters stop answering busy clients for a while, and the callers try only once or twice.
+    /// Scenario: all masters become unresponsive to busy clients, and callers make only one or two attempts.
     fn draw_silence(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         self.clients.truncate(2);
@@ -338,7 +337,7 @@ impl Plan {
         self.operations = 300;
     }
 
-    /// In some worlds, a minority of the masters is down, and the locks are deleted on all others.
+    /// Scenario: a minority of the masters is down, and the locks are deleted on all others.
     fn draw_deletions(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         let lasting = self.end;
@@ -353,7 +352,7 @@ impl Plan {
         self.operations *= 2;
     }
 
-    /// In some worlds, many clients wait for one lock, and some of them die.
+    /// Scenario: many clients wait for one lock, and some of them die.
     fn draw_deaths(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         self.clients = (0..random.random_range(3..=5)).map(|_| client(random)).collect();
@@ -368,8 +367,8 @@ impl Plan {
         }
     }
 
-    /// In some worlds, the callers of one client wait for one lock on a busy machine. Time passes within a turn, and the
-    /// process often has no processor for a few milliseconds. So replies and timers are due together.
+    /// Scenario: one client's callers wait for one lock on a busy machine. Time passes within a turn, and the process
+    /// is often descheduled for a few milliseconds, so replies and timers become due together.
     fn draw_load(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         self.clients.truncate(1);
@@ -382,7 +381,7 @@ impl Plan {
         }
     }
 
-    /// In some worlds, far more calls want one lock than it can serve, and each waits only for a few round trips.
+    /// Scenario: far more calls want one lock than it can serve, and each waits only for a few round trips.
     fn draw_overload(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         self.clients.truncate(random.random_range(1..=3));
@@ -397,7 +396,7 @@ impl Plan {
         self.is_overloaded = true;
     }
 
-    /// In some worlds, the reads of one lock overlap all the time, with different TTLs, and few callers write.
+    /// Scenario: the reads of one lock overlap all the time, with different TTLs, and few callers write.
     fn draw_busy_readers(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         self.clients.truncate(2);
@@ -407,7 +406,7 @@ impl Plan {
         (self.tries, self.timeout, self.retry_delay) = (u64::MAX, Some(20 * SECOND), 200 * MS);
     }
 
-    /// Draws what callers ask for, besides plain locks.
+    /// Picks the features that callers use besides plain locks.
     fn draw_calls(&mut self, random: &mut StdRng) {
         if random.random_bool(0.2) {
             (self.is_semaphore, self.resources) = (true, self.resources.max(2));
@@ -422,12 +421,12 @@ impl Plan {
         self.lost_pushes == 0.0 && !self.untracked.contains(&true) && !self.masters.iter().any(is_old)
     }
 
-    /// Whether the only trouble is a busy machine.
+    /// Whether the only fault is a busy machine.
     pub const fn is_loaded(&self) -> bool {
         self.tick > 0
     }
 
-    /// In some worlds, a minority of the masters is down now and then, while other clients release the locks.
+    /// Scenario: a minority of masters goes down periodically, while other clients release the locks.
     fn draw_restarts(&mut self, random: &mut StdRng) {
         self.bring_near(random);
         self.ttl_ms = self.ttl_ms.max(8000);
@@ -436,14 +435,14 @@ impl Plan {
             let (at, lasting) = (random.random_range(0..self.end), log_uniform(random, 500, 5000) * MS);
             self.faults.push((at, Fault::Kill { master, lasting, forgets: false }));
         }
-        // Over a longer distance, a lock for a master that is back is more likely to cross its release.
+        // With higher latency, the backfill of a recovered master is more likely to race with the release.
         if self.seed >= FRESH && random.random_bool(0.5) {
             self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(5 * MS..=12 * MS));
             (self.jitter, self.socket_timeout) = (0, SECOND);
         }
     }
 
-    /// Makes the network reliable and near, with enough time for everything.
+    /// Makes the network reliable and low-latency, with enough time for every operation.
     fn bring_near(&mut self, random: &mut StdRng) {
         self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(MS / 20..=MS));
         (self.jitter, self.late_per_mille) = (random.random_range(0..=1), 0);
@@ -455,7 +454,7 @@ impl Plan {
         self.faults.clear();
     }
 
-    /// In some worlds, callers wait until a timeout. Their pauses may be long enough to show a missed notification.
+    /// Scenario: callers wait until a timeout. Their retry delays may be long enough to expose a missed notification.
     fn draw_timeout(&mut self, random: &mut StdRng) {
         if random.random_bool(0.4) {
             self.ttl_ms = self.ttl_ms.max(log_uniform(random, 30, 6000));
@@ -483,7 +482,7 @@ impl Plan {
         }
     }
 
-    /// All masters stop at once, for longer than any caller waits for them. The world continues after that.
+    /// Makes all masters unresponsive simultaneously, for longer than any caller waits. The run continues afterward.
     fn silence(&mut self, random: &mut StdRng) {
         let (at, lasting) = (random.random_range(0..self.end / 2), log_uniform(random, 500, 4000) * MS);
         self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Freeze { master, lasting })));
@@ -508,7 +507,7 @@ impl Plan {
         }
     }
 
-    /// Breaks one assumption, again and again, and nothing else.
+    /// Violates one assumption repeatedly, with no other faults.
     fn break_it(&mut self, random: &mut StdRng) {
         self.ttl_ms = self.ttl_ms.max(500);
         self.end = 10 * SECOND;

@@ -10,7 +10,7 @@ use super::resp::{Protocol, Request, bulk, integer};
 use super::time::MS;
 use super::world::World;
 
-/// The changes of the script for mutants: a part of its text, and what takes its place.
+/// The script mutants, as `(original, replacement)`.
 const OWN_DEADLINE: (&str, &str) = ("math.max(last, deadline)", "deadline");
 const ANY_READER_FREES: (&str, &str) = ("if last > now then", "if not is_leaving then");
 
@@ -26,7 +26,7 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Recognises a call by the beginning of the script.
+    /// Recognizes a call by a prefix of the script.
     pub fn of(request: &'a Request) -> Option<Self> {
         let [_, text, _, lock, _, gate @ .., action, key, ttl_ms, waited_ms] = &request[..] else { return None };
         let gate = gate.first().map(Vec::as_slice);
@@ -43,7 +43,7 @@ impl Master {
     /// Runs the script.
     pub fn share(&mut self, call: &Call<'_>, protocol: Protocol) -> (Vec<u8>, Did) {
         let is_known = call.text == SCRIPT.as_bytes() || call.has(OWN_DEADLINE) || call.has(ANY_READER_FREES);
-        assert!(is_known, "this server does not know the script");
+        assert!(is_known, "unknown script");
         let (gate, ttl_ms) = (call.gate.unwrap_or_default(), call.ttl_ms);
         let closed = self.value(gate).map(|value| value.split_at(value.iter().position(|&byte| byte == b':').unwrap()));
         let is_gated = closed.is_some_and(|(age, _)| number(age) >= call.waited_ms + self.left(gate).unwrap_or(0));
@@ -75,7 +75,7 @@ impl Master {
                 }
                 (integer(is_reader.into()), Did::Released { resource, key, gone: is_reader })
             }
-            action => panic!("this server does not know the action {}", action.escape_ascii()),
+            action => panic!("unknown action {}", action.escape_ascii()),
         }
     }
 
@@ -100,7 +100,7 @@ impl Master {
 }
 
 impl World {
-    /// Checks that a reader that has just got the lock with its first try has not passed a writer that waits.
+    /// Checks that a reader whose first attempt succeeded did not bypass a waiting writer.
     pub fn check_gate(&mut self, op: usize) {
         let reader = &self.oracle.ops[op];
         let is_undisturbed = self.is_quick(reader.ttl_ms) && self.lateness() == 0 && self.plan.blocks == 0.0;
@@ -119,7 +119,7 @@ impl World {
         };
         let waits = |writer: &&Op| writer.is_waiting && writer.began < since && !self.is_at_its_end(writer);
         if rivals().filter(waits).any(|writer| writer.role == Some(Role::Writer) && is_alone(writer)) {
-            self.violation(Rule::WriterStarves, &format!("op {op} has passed a writer that waits"));
+            self.violation(Rule::WriterStarves, &format!("op {op} bypassed a waiting writer"));
         }
     }
 }

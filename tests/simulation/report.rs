@@ -17,7 +17,7 @@ pub fn replay(seed: u64) {
     println!("{:#?}", Plan::new(seed, broken));
     let outcome = runner::one(seed, bug, broken, true);
     outcome.trace.iter().for_each(|line| println!("{line}"));
-    println!("hash {:016x}, {} events, {} grants", outcome.hash, outcome.events, outcome.grants);
+    println!("hash {:016x}, {} events, {} acquisitions", outcome.hash, outcome.events, outcome.grants);
     assert!(outcome.violations.is_empty(), "SEED={seed}: {:#?}", outcome.violations);
 }
 
@@ -68,7 +68,7 @@ mod mutants {
             *Bug::ALL
                 .iter()
                 .find(|bug| format!("{bug:?}") == name)
-                .unwrap_or_else(|| panic!("BUG={name}: of {:?}", Bug::ALL)),
+                .unwrap_or_else(|| panic!("BUG={name}: expected one of {:?}", Bug::ALL)),
         )
     }
 
@@ -84,7 +84,7 @@ mod mutants {
         }
     }
 
-    /// Runs the same seeds with every bug.
+    /// Runs the same seeds with every mutant.
     pub fn mutants(seeds: Seeds) -> Vec<Row> {
         let run_mutant = |&bug: &Bug| {
             let with = runner::run(seeds, Some(bug), None);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The words of a request.
+/// A command's name and arguments.
 pub type Request = Vec<Vec<u8>>;
 
 /// Collects the bytes of one connection until they are complete requests.
@@ -18,11 +18,11 @@ impl Requests {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns the next complete request. An `EVALSHA` has the text of its script in place of the hash.
+    /// Returns the next complete request. In an `EVALSHA`, the script's text replaces the hash.
     ///
     /// # Panics
     ///
-    /// If the bytes are not a request, or name a script that the connection has not carried. Then the engine wrote nonsense.
+    /// Panics if the engine wrote a malformed request, or the hash of a script never sent on this connection.
     pub fn next(&mut self) -> Option<Request> {
         let mut rest = self.bytes.as_slice();
         let count = header(&mut rest, b'*')?;
@@ -56,7 +56,7 @@ fn word<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(word)
 }
 
-/// The protocol version of a connection. It decides what a nil, a map and a text look like.
+/// A connection's protocol version, which determines how nils, maps and text are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     Resp2,
@@ -101,5 +101,5 @@ pub fn invalidate(resource: &[u8]) -> Vec<u8> {
     [b">2\r\n$10\r\ninvalidate\r\n*1\r\n".as_slice(), &bulk(resource)].concat()
 }
 
-/// A notification about something that no client asked for.
+/// A spurious notification.
 pub const PUSH: &[u8] = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$5\r\nother\r\n";

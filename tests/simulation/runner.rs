@@ -19,10 +19,10 @@ use super::world::{Outcome, World};
 pub struct Seeds {
     first: u64,
     count: u64,
-    /// How far apart they are.
+    /// The stride between seeds.
     step: u64,
     lasting: Option<Duration>,
-    /// How many failures are enough to stop.
+    /// Stop after this many failures.
     enough: usize,
 }
 
@@ -37,8 +37,8 @@ impl Seeds {
         Self { enough, ..self }
     }
 
-    /// Takes `SEEDS` seeds, as many as fit into `SECONDS`, or `count`. `FIRST_SEED` is the first one. `STEP` is how far
-    /// apart they are: worlds of the same kind are 20 apart. `FAILURES` failures are enough to stop.
+    /// Selects `SEEDS` seeds, as many as fit into `SECONDS`, or `count`, starting at `FIRST_SEED`. `STEP` is the
+    /// stride: scenarios of the same kind are 20 apart. Stops after `FAILURES` failures.
     pub fn from_environment(first: u64, count: u64) -> Self {
         let lasting = from_environment("SECONDS").map(Duration::from_secs);
         let count = if lasting.is_some() { u64::MAX / 2 } else { count };
@@ -82,7 +82,7 @@ pub struct Run {
     pub commands: u64,
     pub waited: Nanos,
     pub took: Duration,
-    /// The seeds in which a rule was broken, with the details.
+    /// The seeds in which a rule was violated, with the details.
     pub failures: BTreeMap<u64, BTreeMap<Rule, String>>,
 }
 
@@ -91,12 +91,12 @@ impl Run {
         self.count(Rule::TwoHolders)
     }
 
-    /// In how many seeds `rule` was broken.
+    /// In how many seeds `rule` was violated.
     pub fn count(&self, rule: Rule) -> usize {
         self.failures.values().filter(|violations| violations.contains_key(&rule)).count()
     }
 
-    /// How often each rule was broken, with the first few seeds.
+    /// How often each rule was violated, with the first few seeds.
     pub fn explain(&self) -> String {
         let mut text = format!("{} of {} seeds failed\n", self.failures.len(), self.seeds);
         let rules: BTreeSet<Rule> = self.failures.values().flat_map(BTreeMap::keys).copied().collect();
@@ -151,8 +151,8 @@ impl fmt::Display for Run {
         write!(f, "{seeds} seeds in {:.1} s ({rate:.0} seeds/s): ", took.as_secs_f64())?;
         write!(
             f,
-            "{grants} locks granted, {contended} of them contended, {tokens} with a token, {tokens_at_once} of those at \
-             once, {extensions} extensions, {losses} losses, {commands} commands, {} ms of waiting, \
+            "{grants} acquisitions, {contended} of them contended, {tokens} with a token, {tokens_at_once} of those in \
+             one round, {extensions} extensions, {losses} losses, {commands} commands, {} ms of waiting, \
              {events} events, {} seeds failed",
             self.waited / MS,
             self.failures.len()
@@ -174,7 +174,7 @@ pub fn one(seed: u64, bug: Option<Bug>, broken: Option<Broken>, traced: bool) ->
     })
 }
 
-/// Runs many seeds on all processors.
+/// Runs many seeds on all CPUs.
 pub fn run(seeds: Seeds, bug: Option<Bug>, broken: Option<Broken>) -> Run {
     let next = AtomicU64::new(seeds.first);
     let failures = AtomicUsize::new(0);

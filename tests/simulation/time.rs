@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-/// The true time since the world began, in nanoseconds.
+/// The true time since the run started, in nanoseconds.
 pub type Nanos = u64;
 
 /// A millisecond.
@@ -11,15 +11,15 @@ pub const MS: Nanos = 1_000_000;
 /// A second.
 pub const SECOND: Nanos = 1000 * MS;
 
-/// Later than any world lasts.
+/// Later than the end of any run.
 pub const FOREVER: Nanos = u64::MAX / 4;
 
-/// How wrong the speed of a clock may be. Any two differ by less than the 1 % that the engine's drift allows for.
+/// The maximum clock rate error. Any two clocks differ by less than the engine's 1% drift allowance.
 pub const RATE_BOUND_PPM: i64 = 5000;
 
 const MILLION: i128 = 1_000_000;
 
-/// A clock with its own speed and its own zero.
+/// A clock with its own rate and epoch.
 #[derive(Debug)]
 pub struct Clock {
     truth: Arc<AtomicU64>,
@@ -33,29 +33,29 @@ impl Clock {
         Self { truth: Arc::clone(truth), ppm, zero, stepped: AtomicI64::new(0) }
     }
 
-    /// What it would show now if it had never been set.
+    /// The current reading, ignoring steps.
     pub fn steady(&self) -> Nanos {
         let truth = self.truth.load(Ordering::Relaxed);
         self.zero + truth.checked_add_signed((truth.cast_signed() * self.ppm).div_euclid(1_000_000)).unwrap()
     }
 
-    /// What it shows now, including all settings.
+    /// The current reading, including steps.
     pub fn shown(&self) -> Nanos {
         self.steady().saturating_add_signed(self.stepped.load(Ordering::Relaxed))
     }
 
-    /// Sets it forward or back.
+    /// Steps the clock forward or back.
     pub fn step(&self, by: i64) {
         self.stepped.fetch_add(by, Ordering::Relaxed);
     }
 
-    /// The first true time at which it reads `steady`, if it is never set.
+    /// The first true time at which the clock reads `steady`, ignoring steps.
     pub fn when_steady(&self, steady: Nanos) -> Nanos {
         let rate = MILLION + i128::from(self.ppm);
         nanos((i128::from(steady.saturating_sub(self.zero)) * MILLION + rate - 1) / rate)
     }
 
-    /// The first true time at which it shows `reading`, if it is not set again.
+    /// The first true time at which the clock shows `reading`, unless it is stepped again.
     pub fn when_shown(&self, reading: Nanos) -> Nanos {
         self.when_steady(reading.saturating_add_signed(self.stepped.load(Ordering::Relaxed).saturating_neg()))
     }
@@ -65,7 +65,7 @@ fn nanos(value: i128) -> Nanos {
     Nanos::try_from(value).unwrap_or(Nanos::MAX)
 }
 
-/// A duration of the engine in the simulator's unit.
+/// Converts a duration to the simulator's unit.
 pub fn as_nanos(duration: std::time::Duration) -> Nanos {
     duration.as_nanos().try_into().unwrap_or(Nanos::MAX)
 }

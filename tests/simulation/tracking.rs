@@ -9,7 +9,7 @@ use super::time::MS;
 use super::world::{Event, World};
 
 impl World {
-    /// A tracked connection has read a key, so it will be told of the next change.
+    /// Registers a tracked read, so that the connection is notified of the key's next change.
     pub fn arm_watch(&mut self, conn: usize, request: &Request) {
         let names = match request[0].as_slice() {
             b"GET" | b"PTTL" => &request[1..2],
@@ -50,7 +50,7 @@ impl World {
         }
     }
 
-    /// Servers notice the end of a TTL late: by tens of milliseconds if they are idle, by seconds if they are busy.
+    /// Servers expire keys late: by tens of milliseconds when idle, and by seconds when busy.
     fn plan_reaping(&mut self, master: usize, resource: &[u8]) {
         if let Some(expired) = self.nodes[master].master.held_until(resource) {
             let at = expired + log_uniform(&mut self.random, 1, 3000) * MS;

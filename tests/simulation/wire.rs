@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::fencing::EPOCH;
 use super::time::Clock;
 
-/// What the engine did in a turn, in this order. The world carries it out afterwards.
+/// An engine action during a turn. `World` applies the actions afterward, in order.
 pub enum Action {
     /// Began to connect to a master.
     Dialled { session: usize, master: usize, wire: Wire },
@@ -37,22 +37,22 @@ pub struct Actions {
     pub woken: BTreeSet<usize>,
     /// The clients with drivers that must run repairs.
     pub awaiting: BTreeSet<usize>,
-    /// The clients with idle sessions that must read what has arrived.
+    /// The clients whose idle sessions must be drained.
     pub looking: BTreeSet<usize>,
     connections: usize,
 }
 
-/// One end of a connection, shared by the engine's stream and the world.
+/// One end of a connection, shared by the engine's stream and `World`.
 pub type Wire = Arc<Mutex<End>>;
 
-/// What the client's kernel knows of a connection.
+/// The connection state in the client's kernel.
 pub struct End {
     pub conn: usize,
     pub connected: bool,
     pub inbox: VecDeque<u8>,
     pub at_eof: bool,
     pub error: Option<io::ErrorKind>,
-    /// How many bytes the send buffer still takes.
+    /// The free space in the send buffer, in bytes.
     pub room: usize,
     /// Whether the buffer was ever full. Decisions may then be written later, or never.
     pub was_full: bool,
@@ -65,7 +65,7 @@ impl End {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Whether the client knows that the connection is over.
+    /// Whether the client knows that the connection is closed.
     pub fn is_over(&self) -> bool {
         self.at_eof || self.error.is_some()
     }

@@ -26,10 +26,10 @@ use super::wire::{Actions, Host, open};
 use super::worker::Worker;
 use super::{Bug, steps_wall_clock};
 
-/// The library checks the clock again after this time, whatever it waits for.
+/// The maximum time for which the host waits before reading the clock again.
 const MAX_WAIT: Nanos = SECOND;
 
-/// What happens at one moment.
+/// A scheduled event.
 #[derive(Debug, Hash)]
 pub enum Event {
     /// Something arrives at a master.
@@ -40,19 +40,19 @@ pub enum Event {
     Timer { session: usize, deadline: Nanos },
     /// A worker takes its next step.
     Step { worker: usize },
-    /// The caller of a worker gives up.
+    /// A worker's call is canceled.
     Cancel { worker: usize, op: usize },
     /// A fault of the plan, by its index.
     Fault { index: usize },
-    /// A master that was frozen, down or loading may be well again.
+    /// A master that was frozen, down or loading may have recovered.
     Recover { master: usize },
     /// A stall ends with resets.
     Break { client: usize, master: usize },
     /// A paused client continues.
     Resume { client: usize },
-    /// The protocol library with the mutant stops waiting for the reply to a command.
+    /// The protocol library mutant stops waiting for a command's reply.
     Forget { conn: usize, command: u64 },
-    /// By now, an operation that has ended must have left nothing on masters that can be reached.
+    /// By now, a completed operation must have left no key on reachable masters.
     LookForKey { key: Vec<u8> },
     /// By now, a key must have expired.
     Outlived { master: usize, resource: Vec<u8>, key: Vec<u8> },
@@ -64,19 +64,19 @@ pub enum Event {
     Extend { worker: usize, op: usize },
     /// The driver of a client continues.
     Drive { client: usize },
-    /// By now, a release must have reached every master that could be reached for a while.
+    /// By now, a release must have reached every master that has been reachable for a while.
     LookForRelease { key: Vec<u8> },
-    /// By now, a lock must be on every master that could be reached for a while.
+    /// By now, a lock must be on every master that has been reachable for a while.
     LookForLock { op: usize, lacking: Vec<usize> },
     /// By now, the clients that waited for this lock must have left the queue.
     LookForPlaces { op: usize },
-    /// The `min_hold` of a lease is nearly over.
+    /// A lease's `min_hold` is about to elapse.
     MinHoldEnds { op: usize },
-    /// A lease has reached its limit.
+    /// A lease has reached `max_hold`.
     HoldEnds { op: usize },
-    /// By now, the key must be gone from the masters that can be reached.
+    /// By now, the key must be gone from all reachable masters.
     HoldEnded { op: usize, late_before: Nanos },
-    /// A holder is told if its lock has expired.
+    /// A holder is notified if its lock has expired.
     Tell { worker: usize, op: usize },
     /// The wait of a session ends before its deadline, and the clock is checked again.
     Look { session: usize },
@@ -110,7 +110,7 @@ impl Node {
 pub struct Client {
     pub plan: ClientPlan,
     pub clock: Arc<Clock>,
-    /// The wall clock. It is right when the world begins, and is set wrong later.
+    /// The wall clock. Correct at the start of the run, and stepped later.
     pub wall: Arc<Clock>,
     pub healths: Vec<(Arc<Endpoint>, Arc<Health>)>,
     pub crowds: Arc<ContentionTracker>,
@@ -129,13 +129,13 @@ pub struct Slot {
     pub session: Session,
     pub client: usize,
     pub attended: bool,
-    /// Whether the driver of the client drives it.
+    /// Whether the session runs on the client's driver.
     pub is_in_driver: bool,
     pub armed: Option<Nanos>,
     pub turns: u64,
 }
 
-/// How one seed ended.
+/// The outcome of one run.
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub violations: BTreeMap<Rule, String>,
@@ -163,14 +163,14 @@ pub struct World {
     pub dirty: BTreeSet<usize>,
     pub workers: Vec<Worker>,
     pub conns: Vec<Conn>,
-    /// The connections that must be told of the next change of a key: master, key, connection.
+    /// The connections to notify of a key's next change, as `(master, key, connection)`.
     pub watches: BTreeSet<(usize, Vec<u8>, usize)>,
     /// The extensions in progress.
     pub extensions: Vec<Extension>,
     pub leases: Leases,
-    /// Until when nothing gets through, by client and master.
+    /// When the partition heals, by client and master.
     pub blocked: Vec<Vec<Nanos>>,
-    /// When the last trouble between a client and a master ends.
+    /// When the last fault between a client and a master clears.
     pub trouble: Vec<Vec<Nanos>>,
     pub actions: Arc<Mutex<Actions>>,
     pub oracle: Oracle,
@@ -349,12 +349,12 @@ impl World {
         }
     }
 
-    /// Adds what the engine answered to the hash.
+    /// Adds an engine result to the hash.
     pub fn remember(&mut self, what: &impl Hash) {
         what.hash(&mut self.hasher);
     }
 
-    /// Records that `rule` was broken.
+    /// Records a violation of `rule`.
     pub fn violation(&mut self, rule: Rule, what: &str) {
         self.log(|| format!("VIOLATION {rule:?}: {what}"));
         let now = self.now();
@@ -371,7 +371,7 @@ impl World {
                 break; // only clients that have died still have something to do
             }
             if at > last || self.events > most_events {
-                self.violation(Rule::Overdue, "the world does not come to rest");
+                self.violation(Rule::Overdue, "the run does not terminate");
                 break;
             }
             self.truth.store(at, Ordering::Relaxed);
@@ -491,7 +491,7 @@ impl World {
         }
     }
 
-    /// A fault of the plan happens.
+    /// Injects one of the plan's faults.
     fn inject_fault(&mut self, index: usize) {
         let (now, fault) = (self.now(), self.plan.faults[index].1.clone());
         self.oracle.changes += 1;
@@ -534,8 +534,7 @@ impl World {
         }
     }
 
-    /// Deletes all locks on the masters that run. The holders can do nothing about it, so these locks are no longer
-    /// checked.
+    /// Deletes all locks on the running masters. Holders cannot prevent this, so these locks are no longer checked.
     fn delete_locks(&mut self) {
         let now = self.now();
         for resource in super::plan::resources(self.plan.resources) {
@@ -569,7 +568,7 @@ impl World {
         self.schedule(loaded, Event::Recover { master });
     }
 
-    /// A master that may be well again runs the commands that have piled up.
+    /// Executes a master's backlog of commands if it has recovered.
     fn recover(&mut self, master: usize) {
         let now = self.now();
         let node = &mut self.nodes[master];
@@ -635,8 +634,8 @@ impl World {
         }
     }
 
-    /// When a task does what was due `at`, if its machine is suspended now and wakes up at `awake`. The library checks
-    /// the clock again and again, but its callers only wait.
+    /// Returns when a task due `at` runs if its machine is suspended from now until `awake`. The library reads the
+    /// clock periodically, but its callers only sleep.
     fn end_of_wait(&mut self, at: Nanos, awake: Nanos, is_cut: bool) -> Nanos {
         let left = at.saturating_sub(self.now());
         if is_cut { at.max(awake + left.min(self.random.random_range(0..MAX_WAIT))) } else { awake + left }
@@ -652,7 +651,7 @@ impl World {
         self.touch(client);
     }
 
-    /// Records trouble between `master` and all clients until `until`.
+    /// Records a fault between `master` and all clients until `until`.
     fn trouble_all(&mut self, master: usize, until: Nanos) {
         for client in 0..self.clients.len() {
             self.trouble_between(client, master, until);

@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_renewed_and_lost_in_time() {
+    fn reports_renewal_then_loss() {
         let driver = Arc::default();
         let (lease, woken) = due_lease(|| ());
         renew(&driver, &lease);
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_is_released_is_renewed_no_more_and_the_thread_ends() {
+    fn release_stops_renewal_and_thread() {
         let driver = Arc::default();
         let (lease, woken) = lease(60_000, || ());
         renew(&driver, &lease);
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn all_leases_are_lost_if_the_thread_panics_and_the_next_is_renewed() {
+    fn panic_loses_leases_and_driver_recovers() {
         let driver = Arc::default();
         let (other, other_heard) = lease(60_000, || ());
         renew(&driver, &other);
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_panics_does_not_end_the_next_one() {
+    fn queued_job_survives_panic() {
         let driver = Arc::default();
         let (open, gate) = channel();
         call(&driver, move || gate.recv().unwrap()); // block the thread so that the next two jobs queue up
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_not_renewed_if_the_thread_cannot_be_started() {
+    fn spawn_failure_leaves_lease_valid() {
         let driver: Arc<Driver> = Arc::default();
         let (lease, woken) = lease(60_000, || ());
         driver.is_refused.store(true, Ordering::Relaxed);
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn all_leases_are_lost_if_the_thread_cannot_be_started_again_after_a_fork() {
+    fn spawn_failure_after_fork_loses_leases() {
         let driver: Arc<Driver> = Arc::default();
         let (lease, woken) = lease(60_000, || ());
         renew(&driver, &lease);
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_comes_while_another_thread_forks_starts_the_thread() {
+    fn job_during_fork_starts_thread() {
         let driver: Arc<Driver> = Arc::default();
         let (lease, _heard) = lease(60_000, || ());
         renew(&driver, &lease);
@@ -561,7 +561,7 @@ mod tests {
 
     /// The clock can jump during a wait if the machine is suspended.
     #[test]
-    fn no_wait_is_longer_than_the_longest_however_late_the_next_renewal_is() {
+    fn wait_is_capped() {
         let mut thread = DriverThread::new(&Arc::default()).unwrap();
         let (lease, _heard) = lease(1_000_000_000, || ());
         thread.begin(Job { pool: pool(), kind: JobKind::Renew(Renewal::new(lease)) });
@@ -573,7 +573,7 @@ mod tests {
     /// The driver borrows a session with an outstanding command for a lock, so that the release cannot overtake that
     /// command. The session then returns to the pool, where other threads use it.
     #[test]
-    fn a_session_that_was_lent_wakes_the_thread_that_uses_it_later() {
+    fn returned_session_wakes_next_user() {
         let silent: HostWaker = Arc::new(|| ());
         let pool = pool();
         let mut session = DriverSession::new(Arc::clone(&pool), pool.new_session(), true, &silent).session;
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_may_fork_at_the_same_time() {
+    fn survives_concurrent_forks() {
         let driver: Arc<Driver> = Arc::default();
         let (lease, _heard) = lease(60_000, || ());
         renew(&driver, &lease);
@@ -610,7 +610,7 @@ mod tests {
     }
 
     #[cfg(unix)]
-    fn is_deaf() -> bool {
+    fn blocks_signals() -> bool {
         use nix::sys::signal::{SigSet, Signal};
         let mask = SigSet::thread_get_mask().unwrap();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGCHLD, Signal::SIGALRM].iter().all(|&signal| mask.contains(signal))
@@ -618,16 +618,16 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn no_signal_is_delivered_to_the_thread() {
+    fn thread_blocks_signals() {
         let driver = Arc::default();
         let (tell, told) = channel();
-        call(&driver, move || tell.send(is_deaf()).unwrap());
+        call(&driver, move || tell.send(blocks_signals()).unwrap());
         assert_eq!(told.recv_timeout(LONG), Ok(true));
-        assert!(!is_deaf(), "the caller's signal mask should be unchanged");
+        assert!(!blocks_signals(), "the caller's signal mask should be unchanged");
     }
 
     #[test]
-    fn the_end_of_the_process_does_not_wait_for_longer_than_it_has() {
+    fn finish_stops_sleeping_thread() {
         let driver = Arc::new(Driver::default());
         driver.finish(LONG); // returns immediately, because no thread is running
         let (lease, _heard) = lease(600_000, || ());

@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_damaged_certificate_is_read_or_refused(at in 0.0..1.0, byte: u8, cut in 0.0..1.0) {
+        fn corrupt_certificate_does_not_panic(at in 0.0..1.0, byte: u8, cut in 0.0..1.0) {
             let params = CertificateParams::new(["redis.test".to_owned()]).unwrap();
             let whole = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]

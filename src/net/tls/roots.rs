@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashed_names_are_those_of_openssl() {
+    fn recognizes_openssl_hashed_names() {
         for name in ["9d66eef0.0", "00000000.12"] {
             assert!(is_hash(name), "{name}");
         }

@@ -115,7 +115,7 @@ fn handshake(settings: &TlsSettings, name: &str, server: ServerConfig) -> Outcom
     run(join(connect(settings, name, near), acceptor.accept(far)))
 }
 
-fn refusal(settings: &TlsSettings, name: &str, server: ServerConfig) -> String {
+fn rejection(settings: &TlsSettings, name: &str, server: ServerConfig) -> String {
     let error = handshake(settings, name, server).0.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
     error.to_string()
@@ -130,23 +130,23 @@ fn failure(settings: &TlsSettings) -> String {
 }
 
 #[test]
-fn an_empty_trust_store_is_named() {
+fn empty_trust_store_is_reported() {
     let error = failure(&TlsSettings::default());
     assert!(error.contains("no CA certificates found"), "{error}");
 }
 
 #[test]
-fn another_ca_is_refused_whether_names_are_checked_or_not() {
+fn unknown_ca_is_rejected() {
     let (ours, theirs) = (ca("ours"), ca("theirs"));
     for check_hostname in [true, false] {
         let settings = TlsSettings { check_hostname, ..trusting(&ours) };
-        let error = refusal(&settings, "redis.test", server(&leaf(&theirs, &["redis.test"])));
+        let error = rejection(&settings, "redis.test", server(&leaf(&theirs, &["redis.test"])));
         assert!(error.contains("UnknownIssuer"), "{error}");
     }
 }
 
 #[test]
-fn the_ca_is_found_wherever_it_was_put() {
+fn loads_ca_from_file_directory_or_data() {
     let (scratch, ca, other) = (Scratch::new(), ca("ours"), ca("other"));
     let directory = scratch.0.join("directory");
     fs::create_dir(&directory).unwrap();
@@ -168,15 +168,15 @@ fn the_ca_is_found_wherever_it_was_put() {
 }
 
 /// Returns `settings` with `file` as the system trust store.
-fn on_a_system(settings: TlsSettings, file: PathBuf) -> TlsSettings {
+fn with_system_store(settings: TlsSettings, file: PathBuf) -> TlsSettings {
     let system = SystemStore { file: Some(file), directories: Vec::new(), certificates: Vec::new() };
     TlsSettings { system, ..settings }
 }
 
 #[test]
-fn own_cas_are_added_to_the_systems() {
+fn custom_cas_extend_system_store() {
     let (scratch, ours, theirs, unknown) = (Scratch::new(), ca("ours"), ca("theirs"), ca("unknown"));
-    let tls = on_a_system(trusting(&ours), scratch.write("system.pem", theirs.pem()));
+    let tls = with_system_store(trusting(&ours), scratch.write("system.pem", theirs.pem()));
     for (ca, accepted) in [(&ours, true), (&theirs, true), (&unknown, false)] {
         let (client, _) = handshake(&tls, "redis.test", server(&leaf(ca, &["redis.test"])));
         assert_eq!(client.is_ok(), accepted, "{client:?}");
@@ -184,11 +184,11 @@ fn own_cas_are_added_to_the_systems() {
 }
 
 #[test]
-fn replaced_files_are_read_again() {
+fn replaced_files_are_reloaded() {
     let scratch = Scratch::new();
     let (system, file) = (scratch.write("system.pem", ca("first").pem()), scratch.write("ca.pem", ca("second").pem()));
     let settings = TlsSettings { ca_file: Some(file.clone()), ..TlsSettings::default() };
-    let tls = on_a_system(settings, system.clone());
+    let tls = with_system_store(settings, system.clone());
     for path in [file, system] {
         let ca = ca("a longer name, so that the length of the file differs");
         let served = || server(&leaf(&ca, &["redis.test"]));
@@ -199,7 +199,7 @@ fn replaced_files_are_read_again() {
 }
 
 #[test]
-fn a_file_broken_later_is_an_error_of_the_connection() {
+fn corrupted_file_fails_connection() {
     let (scratch, ca) = (Scratch::new(), ca("ours"));
     let own = leaf(&ca, &["client.test"]);
     let tls = TlsSettings {
@@ -224,27 +224,27 @@ fn a_file_broken_later_is_an_error_of_the_connection() {
 }
 
 #[test]
-fn another_name_is_refused_unless_names_are_not_checked() {
+fn hostname_mismatch_is_rejected_if_checked() {
     let ca = ca("ours");
     let other = leaf(&ca, &["other.test"]);
     let strict = trusting(&ca);
-    assert!(refusal(&strict, "redis.test", server(&other)).contains("not valid for name"));
+    assert!(rejection(&strict, "redis.test", server(&other)).contains("not valid for name"));
     let lax = TlsSettings { check_hostname: false, ..strict };
     assert!(handshake(&lax, "redis.test", server(&other)).0.is_ok());
 }
 
 #[test]
-fn an_expired_certificate_is_refused_even_if_names_are_not_checked() {
+fn expired_certificate_is_rejected() {
     let ca = ca("ours");
     for check_hostname in [true, false] {
         let settings = TlsSettings { check_hostname, ..trusting(&ca) };
-        let error = refusal(&settings, "redis.test", server(&leaf_until(&ca, &["redis.test"], 2001)));
+        let error = rejection(&settings, "redis.test", server(&leaf_until(&ca, &["redis.test"], 2001)));
         assert!(error.contains("expired"), "{error}");
     }
 }
 
 /// Creates a certificate like the one from `openssl req -x509`: both a server certificate and a self-signed CA.
-fn self_made(names: &[&str], year: i32) -> Leaf {
+fn self_signed(names: &[&str], year: i32) -> Leaf {
     let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -254,8 +254,8 @@ fn self_made(names: &[&str], year: i32) -> Leaf {
 }
 
 #[test]
-fn a_self_made_certificate_is_accepted_where_it_is_named() {
-    let (scratch, made) = (Scratch::new(), self_made(&["redis.test"], 2999));
+fn trusted_self_signed_certificate_is_accepted() {
+    let (scratch, made) = (Scratch::new(), self_signed(&["redis.test"], 2999));
     let pem = made.certificate.pem();
     let file = Some(scratch.write("made.pem", &pem));
     let directory = scratch.write("00000000.0", &pem).parent().unwrap().to_owned();
@@ -272,34 +272,34 @@ fn a_self_made_certificate_is_accepted_where_it_is_named() {
 }
 
 #[test]
-fn a_self_made_certificate_must_pass_all_other_checks() {
+fn self_signed_certificate_is_still_verified() {
     let settings = |leaf: &Leaf, check_hostname| {
         let ca_data = Some(leaf.certificate.pem().into_bytes());
         TlsSettings { check_hostname, ca_data, ..TlsSettings::default() }
     };
-    let (made, other) = (self_made(&["redis.test"], 2999), self_made(&["redis.test"], 2999));
-    let expired = self_made(&["redis.test"], 2001);
+    let (made, other) = (self_signed(&["redis.test"], 2999), self_signed(&["redis.test"], 2999));
+    let expired = self_signed(&["redis.test"], 2001);
     for check_hostname in [true, false] {
-        let error = refusal(&settings(&made, check_hostname), "redis.test", server(&other));
+        let error = rejection(&settings(&made, check_hostname), "redis.test", server(&other));
         assert!(error.contains("UnknownIssuer"), "another: {error}");
-        let error = refusal(&settings(&expired, check_hostname), "redis.test", server(&expired));
+        let error = rejection(&settings(&expired, check_hostname), "redis.test", server(&expired));
         assert!(error.contains("expired"), "{error}");
     }
-    assert!(refusal(&settings(&made, true), "other.test", server(&made)).contains("not valid for name"));
+    assert!(rejection(&settings(&made, true), "other.test", server(&made)).contains("not valid for name"));
 }
 
 #[test]
-fn ip_addresses_are_names() {
+fn ip_addresses_are_verified() {
     let ca = ca("ours");
     let certificate = leaf(&ca, &["127.0.0.1", "::1"]);
     for name in ["127.0.0.1", "::1"] {
         assert!(handshake(&trusting(&ca), name, server(&certificate)).0.is_ok(), "{name}");
     }
-    assert!(refusal(&trusting(&ca), "127.0.0.2", server(&certificate)).contains("not valid for name"));
+    assert!(rejection(&trusting(&ca), "127.0.0.2", server(&certificate)).contains("not valid for name"));
 }
 
 #[test]
-fn an_impossible_name_is_an_error_that_shows_it() {
+fn invalid_hostname_is_reported() {
     let tls = trusting(&ca("ours"));
     let error = run(connect(&tls, "not a name", tokio::io::duplex(1).0)).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
@@ -307,14 +307,14 @@ fn an_impossible_name_is_an_error_that_shows_it() {
 }
 
 #[test]
-fn without_verification_any_certificate_will_do() {
+fn no_verify_accepts_any_certificate() {
     let settings = TlsSettings { verify: false, ..TlsSettings::default() };
     let expired = leaf_until(&ca("unknown"), &["other.test"], 2001);
     assert!(handshake(&settings, "redis.test", server(&expired)).0.is_ok());
 }
 
 #[test]
-fn without_verification_nothing_of_the_certificate_is_read() {
+fn no_verify_does_not_parse_certificate() {
     let settings = TlsSettings { verify: false, ..TlsSettings::default() };
     let held = leaf(&ca("unknown"), &["redis.test"]);
     for version in [&TLS12, &TLS13] {
@@ -332,7 +332,7 @@ fn without_verification_nothing_of_the_certificate_is_read() {
 }
 
 #[test]
-fn the_minimum_version_is_kept() {
+fn minimum_version_is_enforced() {
     let ca = ca("ours");
     let certificate = leaf(&ca, &["redis.test"]);
     let old = || server_of(&certificate, &[&TLS12]);
@@ -357,7 +357,7 @@ fn server_asking_for_certificates(ca: &Ca) -> ServerConfig {
 }
 
 #[test]
-fn the_client_shows_its_certificate() {
+fn client_certificate_is_presented() {
     let (scratch, ca) = (Scratch::new(), ca("ours"));
     let own = leaf(&ca, &["client.test"]);
     let (certificate, key) = (own.certificate.pem(), own.key.serialize_pem());
@@ -374,7 +374,7 @@ fn the_client_shows_its_certificate() {
 }
 
 #[test]
-fn a_path_that_is_not_there_is_named() {
+fn missing_file_is_reported() {
     let path = Some(PathBuf::from("/nowhere.pem"));
     let none = || TlsSettings { verify: false, ..TlsSettings::default() };
     for (settings, place) in [
@@ -388,7 +388,7 @@ fn a_path_that_is_not_there_is_named() {
 }
 
 #[test]
-fn content_that_is_something_else_is_named() {
+fn malformed_ca_is_reported() {
     let scratch = Scratch::new();
     let none = || TlsSettings { verify: false, ..TlsSettings::default() };
     for (settings, message) in [
@@ -402,7 +402,7 @@ fn content_that_is_something_else_is_named() {
 }
 
 #[test]
-fn an_unusable_key_is_named_and_never_shown() {
+fn invalid_key_is_reported_but_not_leaked() {
     let (scratch, ca) = (Scratch::new(), ca("ours"));
     let own = leaf(&ca, &["client.test"]);
     let cert_file = Some(scratch.write("client.pem", own.certificate.pem()));
@@ -428,14 +428,14 @@ fn an_unusable_key_is_named_and_never_shown() {
 }
 
 #[test]
-fn settings_show_no_content() {
+fn debug_hides_ca_data() {
     let settings = TlsSettings { ca_data: Some(b"secret".to_vec()), ..TlsSettings::default() };
     let shown = format!("{settings:?}");
     assert!(!shown.contains("secret") && !shown.contains("115"), "{shown}");
 }
 
 #[test]
-fn bytes_go_both_ways_and_dropping_sends_none() {
+fn transfers_data_and_drops_without_close_notify() {
     let ca = ca("ours");
     let (client, served) = handshake(&trusting(&ca), "redis.test", server(&leaf(&ca, &["redis.test"])));
     let (mut client, mut served) = (client.unwrap(), served.unwrap());
