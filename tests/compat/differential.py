@@ -2,8 +2,9 @@
 
 test_differential.py runs this file in each library's environment and compares the outcomes.
 
-Usage: ``python differential.py URL...`` with the URLs of at least three empty masters. Prints one JSON object that maps
-each call's name to its outcome. Requires only ``redlock`` and ``redis``.
+Usage: ``python differential.py GRACE URL...`` with the URLs of at least three empty masters. ``GRACE`` is the number of
+seconds by which a release may lag on a minority. Prints one JSON object that maps each call's name to its outcome.
+Requires only ``redlock`` and ``redis``.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import logging
 import pickle
 import re
 import sys
+import time
 from decimal import Decimal
 from fractions import Fraction
 from unittest import mock
@@ -25,7 +27,7 @@ import redlock
 from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
 
 logging.disable()
-URLS = sys.argv[1:]
+GRACE, URLS = float(sys.argv[1]), sys.argv[2:]
 TTL = 20_000
 CALLS = {}
 _COUNTER = itertools.count()
@@ -94,6 +96,14 @@ def values(resource):
     return [redis.StrictRedis.from_url(url).get(resource) for url in URLS[:3]]
 
 
+def values_after_unlock(resource):
+    """The value on each master, after waiting up to `GRACE` if only one master still has it."""
+    deadline = time.monotonic() + GRACE
+    while (found := values(resource)).count(None) == 2 and time.monotonic() < deadline:
+        time.sleep(0.005)
+    return found
+
+
 # -- lock and unlock ---------------------------------------------------------------------------------------------------
 
 
@@ -112,7 +122,7 @@ def lock_twice(count):
 def lock_unlock_lock():
     dlm, resource = manager(), name()
     first = dlm.lock(resource, TTL)
-    after = [dlm.unlock(first), values(resource)]
+    after = [dlm.unlock(first), values_after_unlock(resource)]
     return [first, *after, dlm.lock(resource, TTL)]
 
 
@@ -160,7 +170,7 @@ def unlock(value):
 def unlock_twice():
     dlm, resource = manager(), name()
     acquired = dlm.lock(resource, TTL)
-    return [dlm.unlock(acquired), dlm.unlock(acquired), values(resource)]
+    return [dlm.unlock(acquired), dlm.unlock(acquired), values_after_unlock(resource)]
 
 
 @call
@@ -181,7 +191,7 @@ def unlock_from_another_manager_with_str_key():
     resource = name()
     acquired = manager().lock(resource, TTL)
     manager().unlock(Lock(validity=0, resource=resource, key=acquired.key.decode()))
-    return values(resource)
+    return values_after_unlock(resource)
 
 
 @call

@@ -16,7 +16,7 @@ import pytest
 import redis
 
 from redlock import Lock
-from support.locks import TTL, held, manager, nothing_left
+from support.locks import PROMPT, TTL, held, manager, nothing_left
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -42,9 +42,9 @@ def redlock_py():
     return python
 
 
-def outcomes(python, servers):
+def outcomes(python, servers, grace=0.0):
     """The outcomes of the calls in differential.py under an interpreter."""
-    command = [python, "-W", "ignore", HERE / "differential.py", *(server.url for server in servers)]
+    command = [python, "-W", "ignore", HERE / "differential.py", str(grace), *(server.url for server in servers)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
     for server in servers:
@@ -52,9 +52,9 @@ def outcomes(python, servers):
     return json.loads(done.stdout)
 
 
-def test_outcomes_match_redlock_py(redlock_py, masters):
+def test_outcomes_match_redlock_py(redlock_py, masters, timed):
     servers = masters(3)
-    theirs, ours = outcomes(redlock_py, servers), outcomes(sys.executable, servers)
+    theirs, ours = outcomes(redlock_py, servers), outcomes(sys.executable, servers, 0 if timed else PROMPT)
     assert len(ours) > 80
     differ = {name: (theirs[name], ours[name]) for name in ours if theirs[name] != ours[name]}
     assert differ == {}
@@ -91,6 +91,7 @@ def test_libraries_honor_each_others_locks(masters, theirs):
     assert theirs("lock", servers) is False
     assert held(servers).count(mine.key) >= 2
     ours.unlock(mine)
+    nothing_left(servers)
     resource, key = theirs("lock", servers)
     assert (resource, held(servers)) == ("r", [key.encode()] * 3)
     assert ours.lock("r", TTL) is False
@@ -144,13 +145,11 @@ def run(request):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_retries_outlast_holder(run, masters):
     run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_loop_around_lock_does_not_spin(run, masters):
     run(
         masters(1),
@@ -170,7 +169,6 @@ def test_loop_around_lock_does_not_spin(run, masters):
         (3, "Redlock(urls, 1)", 1000),
     ],
 )
-@pytest.mark.slow
 def test_lock_waits_for_stalled_servers(run, masters, count, dlm, stall):
     run(
         masters(count),
@@ -182,7 +180,6 @@ def test_lock_waits_for_stalled_servers(run, masters, count, dlm, stall):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_unlock_waits_for_the_only_server(run, masters):
     servers = masters(1)
     run(

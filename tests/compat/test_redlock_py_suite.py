@@ -27,6 +27,13 @@ unittest.TestCase.assertEquals = unittest.TestCase.assertEqual
 unittest.main("test_redlock", argv=["redlock-py's tests", "--verbose"])
 """
 
+# The suite uses TTLs as short as 10 ms, which can elapse before a busy machine has read the reply.
+LONGER_TTLS = """
+from redlock import Redlock
+lock = Redlock.lock
+Redlock.lock = lambda self, resource, ttl: lock(self, resource, ttl * 1000)
+"""
+
 
 def listens():
     """Whether a server listens at localhost:6379."""
@@ -54,8 +61,8 @@ def redis_at_localhost(spawn):
 
 
 @pytest.mark.usefixtures("redis_at_localhost")
-def test_redlock_py_suite_passes():
-    command = [sys.executable, "-c", RUN]
+def test_redlock_py_suite_passes(timed):
+    command = [sys.executable, "-c", RUN if timed else LONGER_TTLS + RUN]
     done = subprocess.run(command, cwd=SUITE, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
     assert re.search(r"^Ran 6 tests in .*\n\nOK$", done.stderr, re.MULTILINE), done.stderr

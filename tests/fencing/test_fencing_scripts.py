@@ -92,7 +92,7 @@ def test_held_unfenced_lock_is_refused(fenced: Fenced) -> None:
 @pytest.mark.parametrize("less", [0, 1, 10**6])
 def test_stale_token_is_rejected_but_lock_is_granted(fenced: Fenced, less: int) -> None:
     token = now()
-    fenced.client.set(FENCE, token, px=1000)
+    fenced.client.set(FENCE, token, px=20_000)
     assert fenced.acquire("a", token - less) == (1, 0, token)
     assert fenced.client.get("r") == b"a"
     assert fenced.client.pttl(FENCE) > 20_000  # the fence was used, so its TTL is renewed

@@ -272,7 +272,6 @@ def test_fallback_stops_when_native_handshake_recovers(interface, faulty, logged
     assert "switched back to native connections" in logged()
 
 
-@pytest.mark.slow
 @pytest.mark.timing
 def test_blocked_loop_keeps_lease_despite_handshake_failures(faulty):
     proxy, url = faulty
@@ -570,14 +569,14 @@ def test_unusual_client_certificate(masters, fronts, tmp_path, authority, form):
     assert engine_accepts(place)
 
 
-@pytest.mark.timing
-def test_renewal_over_tls(masters, fronts, mounted, authority):
+@pytest.mark.parametrize("ttl, renewals", [(5, 1), pytest.param(2, 2, marks=pytest.mark.timing)])
+def test_renewal_over_tls(masters, fronts, mounted, authority, ttl, renewals):
     """The renewing thread has a small stack, and opens its own connections."""
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=authority.ca)
     dlm = Redlock([mutual(front, mounted(authority))])
-    with dlm.mutex("r", ttl=2) as lease:
-        wait_until(lambda: dlm.stats().extended > 1)
+    with dlm.mutex("r", ttl=ttl) as lease:
+        wait_until(lambda: dlm.stats().extended >= renewals)
         lease.ensure()
 
 
