@@ -175,6 +175,7 @@ def test_first_attempt_succeeds_after_node_removal(start_worker, cluster):
     nothing_left(cluster.nodes, PROMPT)
 
 
+@pytest.mark.slow
 def test_threads_acquire_within_max_connections(start_worker, spawn, through):
     """The server has room only for the pool and the test, so it counts each additional connection, however brief."""
     server = spawn()

@@ -156,7 +156,7 @@ def forward(server, command):
         return replies.read().removesuffix(b"+OK\r\n")
 
 
-@pytest.mark.parametrize("fencing", [False, True])
+@pytest.mark.parametrize("fencing", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("fault", ["failover", "restart", "role", "no INFO"])
 def test_data_loss_behind_proxy_does_not_grant_lock_twice(spawn, scripted, fault, fencing):
     server, other = spawn(), spawn()

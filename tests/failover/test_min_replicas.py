@@ -32,7 +32,7 @@ def manager(*places):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("fencing", [False, True])
+@pytest.mark.parametrize("fencing", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_grant_requires_replica_ack(pair, interface, fencing):
     master, replica = pair
 
@@ -85,6 +85,7 @@ def test_backfilled_master_requires_replica_ack(pair, spawn):
     assert lease.lost.wait(PROMPT)
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_cli_requires_replica_ack(pair):
     """The second extension adds no time, and has a new connection. `WAIT` would confirm it if it wrote nothing."""
@@ -154,6 +155,7 @@ def test_concurrent_renewals_share_one_wait(pair):
     asyncio.run(hold())
 
 
+@pytest.mark.slow
 def test_doctor_suggests_min_replicas(pair):
     assert "min_replicas=1" in redlock_("doctor", "--read-only", pair[0].url)[1]
 

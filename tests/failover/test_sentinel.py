@@ -338,6 +338,7 @@ def test_locks_follow_failover_after_master_is_killed(kind):
         watched.stop()
 
 
+@pytest.mark.slow
 def test_failover_loses_lock_unless_other_masters_hold_it(watched, masters):
     """Replication is asynchronous, so a promoted replica may lack the key. The test deletes it to cause this."""
     servers = masters(2)
