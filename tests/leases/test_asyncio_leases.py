@@ -444,6 +444,7 @@ def test_on_lost_runs_in_acquiring_context(servers, adlm, loop):
     run(main(), loop)
 
 
+@pytest.mark.slow
 def test_extend_racing_release_leaves_no_key(servers, adlm, loop):
     """Release at every point of the extension, including while it restores a key that one server lost."""
 

@@ -178,6 +178,7 @@ def test_on_lost_is_called_for_each_in_memory_loss():
         assert len(notified) == count
 
 
+@pytest.mark.slow
 def test_managers_share_event_thread(servers):
     before = threading.active_count()
     for _ in range(100):

@@ -36,9 +36,10 @@ def flavor(request):
 
 
 @pytest.fixture(params=["native", "custom client", "memory"])
-def setting(request, flavor, servers):
+def setting(request, flavor, masters):
     """A manager of each kind, and a function that returns the TTL of "r" on a majority, in seconds."""
     loop = LoopThread()
+    servers = [] if request.param == "memory" else masters(3)
     places, readers = [server.url for server in servers], [server.admin for server in servers]
     if request.param == "memory":
         places = readers = MemoryServers()
@@ -95,7 +96,7 @@ def test_extend_after_takeover_raises(servers, dlm):
     assert held(servers) == [b"another"] * 3
 
 
-@pytest.mark.parametrize("known", [False, True])
+@pytest.mark.parametrize("known", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_takeover_is_detected_with_one_server_down(servers, dlm, known):
     lease = take(dlm, "r", ttl=TTL_SECONDS)
     wait_until(lambda: held(servers) == [lease.key] * 3)

@@ -198,6 +198,7 @@ def test_acquire_raises_if_majority_is_down(servers, dlm):
     nothing_left(servers[:1])
 
 
+@pytest.mark.once
 @pytest.mark.slow
 def test_acquire_raises_if_majority_hangs(servers, dlm):
     for server in servers[1:]:
@@ -247,10 +248,12 @@ def test_outage_takes_precedence_over_contention(servers, interface, through, fa
         ({"max_hold": -5}, ValueError),
     ],
 )
-def test_mutex_rejects_invalid_arguments(servers, dlm, options, error):
+def test_mutex_rejects_invalid_arguments(interface, scripted, options, error):
+    server = scripted()
+    dlm = interface.manager([server])
     with pytest.raises(error):
         dlm.mutex(**{"name": "r", **options})
-    nothing_left(servers)
+    assert not server.keys
 
 
 # -- remaining time ----------------------------------------------------------------------------------------------------
@@ -418,6 +421,7 @@ def test_stats_count_outcomes(servers, dlm):
     assert after.servers[2].failure is None
 
 
+@pytest.mark.once
 @pytest.mark.slow
 def test_stats_count_server_timeouts(servers, dlm):
     for server in servers[1:]:

@@ -114,7 +114,13 @@ ACQUIRE = {
 
 
 @pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=ACQUIRE)
-@pytest.mark.parametrize("register", LATE_WORK.values(), ids=LATE_WORK)
+@pytest.mark.parametrize(
+    "register",
+    [
+        pytest.param(source, id=name, marks=() if name == "exit handler" else pytest.mark.slow)
+        for name, source in LATE_WORK.items()
+    ],
+)
 def test_lease_is_held_until_end_of_shutdown(servers, register, acquire):
     source = f"""
 import asyncio, atexit, os, sys, threading

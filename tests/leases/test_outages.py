@@ -111,6 +111,7 @@ def test_in_memory_release_is_retried_after_recovery(interface):
     wait_until(lambda: not server.get("r"))
 
 
+@pytest.mark.slow
 def test_driver_completes_release_after_loop_stops(spawn):
     server = spawn(aof=True)
 
@@ -191,8 +192,8 @@ def fail_over(proxy, old, new, delay):
 @pytest.mark.every_kind
 @pytest.mark.parametrize("block, delay", [(0, 0), pytest.param(0.3, 0.2, marks=pytest.mark.timing)])
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_new_primary_decides_loss_after_failover(interface, spawn, through, block, delay, is_lost):
-    old, new = spawn(), spawn()
+def test_new_primary_decides_loss_after_failover(interface, masters, spawn, through, block, delay, is_lost):
+    old, new = spawn(), masters(1)[0]
     proxy = through(old)
     outcome = pytest.raises(LockLost) if is_lost else contextlib.nullcontext()
     with outcome, interface.redlock([proxy.url if delay else patient(proxy).url]).mutex("r") as lease:
@@ -276,7 +277,7 @@ def test_expiry_during_stalled_release_does_not_raise(interface, masters, block)
 
 
 @pytest.mark.parametrize("was_executed", [False, True])
-@pytest.mark.parametrize("errors", [1, 20])
+@pytest.mark.parametrize("errors", [1, pytest.param(20, marks=pytest.mark.slow)])
 def test_release_is_retried_after_unknown_error(interface, scripted, errors, was_executed):
     """A block makes fewer than twenty attempts, and leaves the rest to the background."""
     replies = iter([b"-ERR internal error\r\n"] * errors)

@@ -43,8 +43,8 @@ def test_inconclusive_owned_does_not_lose_lease(interface, servers):
         assert not lease.lost
 
 
-def test_owned_ignores_demoted_primary(interface, spawn, through):
-    old, new = spawn(), spawn()
+def test_owned_ignores_demoted_primary(interface, masters, spawn, through):
+    old, new = spawn(), masters(1)[0]
     proxy = through(old)
     lease = take(interface.redlock([proxy.url]))
     old.admin.replicaof("127.0.0.1", 1)

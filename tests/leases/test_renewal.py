@@ -374,6 +374,7 @@ def test_no_renewal_after_release(servers, dlm):
     wait_for_no_event_thread()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
 def test_release_waits_for_pending_extend(servers, through, interface, renew):
     proxies = [through(server) for server in servers]
@@ -537,6 +538,7 @@ NO_THREADS = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="resource limits are platform-specific")
 def test_lock_is_released_if_event_thread_cannot_start(servers):
     """No thread can be started, as when the process limit is reached."""
@@ -604,6 +606,7 @@ can_be_limited = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 @can_be_limited
 def test_lock_is_released_if_driver_cannot_start(masters):
     (server,) = masters(1)

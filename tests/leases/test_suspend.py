@@ -31,6 +31,7 @@ def url_list(servers):
     return [server.url for server in servers]
 
 
+@pytest.mark.slow
 def test_suspend_wakes_thread_waiting_on_lost(servers):
     lease = take(Redlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
     waiter = threading.Thread(target=lease.lost.wait, daemon=True)
@@ -54,6 +55,7 @@ def test_suspend_cancels_async_block(servers):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_suspend_wakes_task_waiting_on_lost(servers):
     async def main():
         lease = await atake(AsyncRedlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)

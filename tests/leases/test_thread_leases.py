@@ -189,7 +189,7 @@ def test_signal_during_renewal_leaves_no_keys(servers, through):
     nothing_left(servers)
 
 
-@pytest.mark.parametrize("renew", [True, False])
+@pytest.mark.parametrize("renew", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_release_interrupted_at_any_call_completes(servers, dlm, renew):
     """The interpreter runs handlers when a function begins. At the first call, `release` itself has not begun."""
 
