@@ -56,6 +56,9 @@ test: $(TESTABLE) ## run the Rust tests, a short simulation, and the Python test
 check: ## run slow and timing tests, linters and type checks; test docs, recipes, mutants, other Pythons, dependents
 	@.ci/total 'check-untimed test-timing'
 
+coverage: .venv/.build .venvs/coverage/.installed .venvs/redlock-py/.installed # report line coverage in target/coverage
+	.ci/coverage $(PARALLEL) -m 'not (timing or check)'
+
 dev: $(TESTABLE) .venv/.check # set up .venv with the engine and all tools; Python edits need no rebuild
 
 lint: lint-rust lint-python lint-actions lint-words # check formatting, lints, types and spelling
