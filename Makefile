@@ -150,16 +150,17 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
 mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
 
-test-rust: .venv/.test # the tests skipped here run in `test-mutants`, with optimizations
-	SEEDS=20 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
+# Seeds from 2^40 on generate small scenarios.
+test-rust: | rust # the tests skipped here run in `test-mutants`, with optimizations
+	FIRST_SEED=$$((1 << 40)) SEEDS=40 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
 		--skip broken_assumptions --skip replays --skip arbitrary_replies
-	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SHORT_TESTS) --test simulation -- --ignored real_script
 
 test-schedules: # test many thread interleavings
 	$(SHORT_TESTS) --lib --features schedules schedules
 
-test-mutants: mutants # run the long simulation and the model checks; neither depends on wall-clock time
+test-mutants: mutants .venv/.test # run the long simulation and the model checks; neither depends on wall-clock time
 	nice -n 19 $(RUST_TESTS) --test '*'
+	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SIM) -- --ignored real_script
 
 check-groups: | $(UV) # check that the dependencies of `demo` and `test` have wheels for every Python and platform
 	for python in 3.{10..15}; do for platform in {x86_64,aarch64}-{manylinux_2_28,apple-darwin}; do \
