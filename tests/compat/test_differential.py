@@ -98,6 +98,7 @@ def test_libraries_honor_each_others_locks(masters, theirs):
     assert held(servers) == [key.encode()] * 3
 
 
+@pytest.mark.slow
 def test_libraries_release_each_others_locks(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
@@ -109,6 +110,7 @@ def test_libraries_release_each_others_locks(masters, theirs):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_redlock_py_cannot_unlock_with_wrong_value(masters, theirs):
     servers = masters(3)
     ours = manager(servers)

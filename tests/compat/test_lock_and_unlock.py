@@ -212,6 +212,8 @@ def test_lone_surrogate_raises_value_error(scripted):
     assert server.commands == []
 
 
+@pytest.mark.slow
+@pytest.mark.once
 def test_resource_size_limit(masters):
     (server,) = masters(1)
     dlm = Redlock([server.url])
@@ -250,6 +252,7 @@ def test_lock_can_be_pickled(protocol):
     assert type(copy) is Lock
 
 
+@pytest.mark.slow
 def test_lock_pydantic_round_trip(masters, manage):
     (server,) = masters(1)
     dlm = manage([server])
@@ -337,6 +340,7 @@ for lock in (Lock(0, b"r", b"key"), Lock(0, memoryview(b"r"), "key")):
 """
 
 
+@pytest.mark.slow
 def test_unlock_does_not_raise_bytes_warning():
     done = subprocess.run(
         [sys.executable, "-bb", "-c", STRICT], capture_output=True, text=True, timeout=PROMPT + 30, check=False
@@ -467,6 +471,7 @@ def test_custom_client_retry_delay_uses_time_sleep(monkeypatch):
     assert delays == pytest.approx([10] * 20, abs=2)
 
 
+@pytest.mark.once
 def test_full_retry_delay_follows_each_attempt(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()

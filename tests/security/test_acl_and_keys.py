@@ -93,7 +93,7 @@ def test_credentials_not_in_logs_reprs_or_output(masters, logged, recwarn, capfd
     (server,) = masters(1)
     STATES[state](server)
     options = "?encoding=latin-1" if subclass else ""
-    dlm = Redlock([url_of(server) + options], 1)
+    dlm = Redlock([url_of(server) + options], 1, 0.02)
     lock = dlm.lock("lock:a", TTL)
     assert bool(lock) is (state == "right")
     dlm.unlock(lock or FORGED)
@@ -122,6 +122,7 @@ def test_credentials_not_in_traceback_locals(items):
     assert_secret(with_locals(caught.value))
 
 
+@pytest.mark.slow
 def test_credentials_not_in_thread_dump(masters):
     """A crash writes such a dump to standard error. Here, a call is waiting for a server that hangs."""
     (server,) = masters(1)
@@ -148,6 +149,8 @@ def test_credentials_not_in_thread_dump(masters):
 
 
 @pytest.mark.linux("/proc")
+@pytest.mark.slow
+@pytest.mark.once
 def test_credentials_not_in_cli_arguments(masters):
     """Every user of a machine can read the arguments of a process. Only its own user can read its environment."""
     (server,) = masters(1)
@@ -174,7 +177,7 @@ def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, ot
     restrict(server)
     front = TlsFront(server, other_authority.server)
     try:
-        dlm = Redlock([f"{url_of(front, 'rediss')}?ssl_ca_certs={authority.ca}"], 2)
+        dlm = Redlock([f"{url_of(front, 'rediss')}?ssl_ca_certs={authority.ca}"], 2, 0.02)
         assert dlm.lock("lock:a", TTL) is False
     finally:
         front.stop()
@@ -184,11 +187,12 @@ def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, ot
 
 
 @pytest.mark.slow
+@pytest.mark.once
 def test_tls_url_never_sends_plaintext_credentials(masters, through, logged):
     (server,) = masters(1)
     restrict(server)
     proxy = through(server)
-    dlm = Redlock([url_of(proxy, "rediss")], 2)
+    dlm = Redlock([url_of(proxy, "rediss")], 2, 0.02)
     assert dlm.lock("lock:a", TTL) is False
     assert proxy.sent > 0
     assert_secret(logged(), *(bytes(link.sent).decode("latin-1") for link in proxy.links))
@@ -220,7 +224,7 @@ def replace_by_a_hash(server):
 def test_lock_value_is_not_logged(masters, logged, spoil):
     """Any client that knows the lock value can release the lock."""
     (server,) = masters(1)
-    dlm = Redlock([server.url], 1)
+    dlm = Redlock([server.url], 1, 0.02)
     lock = dlm.lock("lock:a", TTL)
     spoil(server)
     assert dlm.lock("lock:b", TTL) is False or spoil is replace_by_a_hash
@@ -238,7 +242,7 @@ def test_arguments_in_server_error_are_not_logged(scripted, logged):
         quoted = b" ".join(b"'%s'" % word for word in command.words[1:])
         return b"-ERR unknown command '%s', with args beginning with: %s\r\n" % (command.words[0], quoted)
 
-    dlm = Redlock([scripted(script).url], 1)
+    dlm = Redlock([scripted(script).url], 1, 0.02)
     lock = dlm.lock("lock:a", TTL)
     dlm.unlock(lock)
     assert "unknown command" in logged()
@@ -255,7 +259,7 @@ UNRULY = {
 
 @pytest.mark.parametrize("text", UNRULY)
 def test_server_error_cannot_forge_log_lines(scripted, caplog, text):
-    dlm = Redlock([scripted(lambda command: UNRULY[text] if command.name in ("SET", "EVALSHA") else None).url], 1)
+    dlm = Redlock([scripted(lambda command: UNRULY[text] if command.name in ("SET", "EVALSHA") else None).url], 1, 0.02)
     assert dlm.lock("lock:a", TTL) is False
     dlm.unlock(FORGED)
     messages = [record.getMessage() for record in caplog.records]
@@ -275,7 +279,7 @@ def restricted_manager(server, permissions):
     server.admin.execute_command("ACL", "SETUSER", USER, "reset", "on", f">{PASSWORD}", "~lock:*", *permissions.split())
     server.admin.acl_log_reset()
     server.admin.config_resetstat()
-    return Redlock([url_of(server)], 1)
+    return Redlock([url_of(server)], 1, 0.02)
 
 
 def denied(server):
@@ -324,12 +328,13 @@ def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
         lease.release()
         other.result().release()
     assert caplog.text == ""
-    Redlock([url_of(server)], 1, restart_guard=True).lock("lock:b", TTL)
+    Redlock([url_of(server)], 1, 0.02, restart_guard=True).lock("lock:b", TTL)
     assert set(denied(server)) <= ({"delifeq"} if kind is ServerKind.VALKEY91 else set())
 
 
 @pytest.mark.every_kind
 @pytest.mark.parametrize("permissions", RULES)
+@pytest.mark.slow
 def test_acl_log_entries_are_documented(masters, kind, permissions):
     """The user has no more permissions than locks need, but its client also waits and queries the status."""
     (server,) = masters(1)
@@ -373,7 +378,7 @@ def test_nonzero_database_requires_select_permission(masters, logged):
     (server,) = masters(1)
     for extra, works in (("", False), (" +select", True)):
         restricted_manager(server, "+set +get +del +eval" + extra)
-        dlm = Redlock([f"{url_of(server)}/5"], 1)
+        dlm = Redlock([f"{url_of(server)}/5"], 1, 0.02)
         assert bool(dlm.lock("lock:a", TTL)) is works
     assert "select" in logged()
 
@@ -398,7 +403,7 @@ def test_disabled_command_is_tolerated_or_logged(spawn, kind, logged, name):
     if name == "DELIFEQ" and kind is not ServerKind.VALKEY91:
         pytest.skip(f"{kind.label} has no DELIFEQ to disable")
     server = spawn("--rename-command", name, "")
-    dlm = Redlock([server.url], 1)
+    dlm = Redlock([server.url], 1, 0.02)
     lock = dlm.lock("lock:a", TTL)
     assert bool(lock) is (name != "EVAL")
     if lock:
@@ -427,7 +432,7 @@ def monitored(server, workload):
 @pytest.mark.every_kind
 def test_sent_commands_are_documented(masters, kind, timed):
     (server,) = masters(1)
-    dlm = Redlock([server.url], 1)
+    dlm = Redlock([server.url], 1, 0.02)
 
     def workload():
         for _ in range(2):
@@ -459,7 +464,7 @@ def test_credentials_not_in_monitor_output(masters):
     """AUTH is a part of HELLO, which every server since 6.2 redacts in MONITOR and SLOWLOG."""
     (server,) = masters(1)
     restrict(server)
-    dlm = Redlock([url_of(server)], 1)
+    dlm = Redlock([url_of(server)], 1, 0.02)
     commands = monitored(server, lambda: dlm.lock("lock:a", TTL))
     assert commands[0].startswith("HELLO 3 AUTH")
     assert_secret(*commands)
@@ -522,18 +527,23 @@ def assert_no_leak(item):
         assert_secret(str(error), repr(error), repr(error.__context__), repr(error.__cause__))
 
 
+@pytest.mark.slow
 @QUICK
 @given(urls() | st.text(max_size=40) | st.binary(max_size=40))
 def test_fuzzed_url_does_not_leak_credentials(item):
     assert_no_leak(item)
 
 
+@pytest.mark.slow
+@pytest.mark.once
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=5), VALUES, max_size=5))
 def test_fuzzed_mapping_does_not_leak_credentials(item):
     assert_no_leak({"host": "h", **item, "username": USER, "password": PASSWORD})
 
 
+@pytest.mark.slow
+@pytest.mark.once
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES), VALUES, max_size=3), VALUES, VALUES)
 def test_fuzzed_credentials_fail_cleanly(item, username, password):

@@ -124,6 +124,7 @@ def test_feature_permissions_suffice(masters, feature):
 
 
 @pytest.mark.every_kind
+@pytest.mark.slow
 def test_doctor_reports_each_missing_permission(masters, capsys):
     """Such a user may not call ACL DRYRUN."""
     (server,) = masters(1)

@@ -240,6 +240,7 @@ def patch(request):
     }[request.param]
 
 
+@pytest.mark.slow
 @pytest.mark.once
 def test_provider_does_not_block_greenlets(three, patch):
     servers, _ = three
@@ -268,6 +269,7 @@ print(bool(dlm.lock("r", 20_000)), dlm.stats().servers[0].failure)
     assert done == "True None"
 
 
+@pytest.mark.slow
 @pytest.mark.once
 def test_waiting_greenlet_authenticates_with_provider(three, patch):
     """The driver waits for the lock, so it has to authenticate as well."""

@@ -19,6 +19,7 @@ from support.servers import wait_until
 pytestmark = pytest.mark.once
 
 FAIL_FAST = 3.0  # seconds; the limit on a slow machine, not a measurement
+PROTOCOLS = [pytest.param(2, marks=pytest.mark.slow), 3]
 
 
 def start(call):
@@ -71,7 +72,7 @@ def test_denied_key_fails_fast(assert_rejected, spawn):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize(
     "settings, reason",
     [
@@ -89,7 +90,7 @@ def test_rejected_database_fails_fast(assert_rejected, spawn, settings, reason, 
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_denied_select_fails_fast(assert_rejected, spawn, protocol):
     # The error repeats the name of the user, which must not be read as "too many connections".
     servers = [spawn("--user", "connections", "on", ">canary", "~*", "+@all", "-select") for _ in range(2)]
@@ -136,8 +137,8 @@ def test_missing_client_certificate_fails_fast(assert_rejected, authority, setti
         assert_rejected([one, two], urls, reason)
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("password", [None, "right"])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("password", [pytest.param(None, marks=pytest.mark.slow), "right"])
 def test_maxclients_error_is_retried(interface, spawn, password, protocol):
     server = spawn(password=password)
     wait_until(lambda: server.info("connected_clients") == 1)
@@ -155,9 +156,9 @@ def test_maxclients_error_is_retried(interface, spawn, password, protocol):
 @pytest.mark.parametrize(
     "reply",
     [
-        b"-ERR backend temporarily unavailable\r\n",
+        pytest.param(b"-ERR backend temporarily unavailable\r\n", marks=pytest.mark.slow),
         b"-ERR authentication of canary timed out\r\n",
-        b"-LOADING please wait\r\n",
+        pytest.param(b"-LOADING please wait\r\n", marks=pytest.mark.slow),
     ],
 )
 def test_transient_auth_error_is_retried(interface, scripted, caplog, reply):
@@ -182,18 +183,18 @@ def test_nonstandard_auth_error_fails_fast(assert_rejected, scripted, reply):
 @pytest.mark.parametrize("name", ["AUTH", "SELECT"])
 def test_unconfirmed_auth_or_select_prevents_lock(scripted, name):
     server = scripted(lambda command: NIL if command.name == name else None)
-    assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1).lock("r", TTL) is False
+    assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1, 0.002).lock("r", TTL) is False
     assert not server.named("SET")
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_nonstandard_select_error_fails_fast(assert_rejected, scripted, protocol):
     reply = b"-ERR Only 0th database is supported! Selected DB: 1\r\n"
     servers = [scripted(lambda command: reply if command.name == "SELECT" else None) for _ in range(2)]
     assert_rejected(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], "0th", 1)
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_select_error_during_outage_is_retried(interface, scripted, protocol):
     server = scripted(lambda command: None if command.name == "HELLO" else b"-ERR internal error\r\n")
     mutex = interface.redlock([f"redis://{server.host}:{server.port}/1?protocol={protocol}"]).mutex("r")

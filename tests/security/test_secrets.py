@@ -62,7 +62,7 @@ def shown(dlm):
 @pytest.mark.parametrize("state", ["right", "wrong", "down"])
 def test_lock_and_unlock_do_not_leak_password(spawn, logged, capsys, form, state):
     server = spawn(password=CANARY if state == "right" else "another")
-    dlm = Redlock([items_for(server, CANARY)[form]], 1)
+    dlm = Redlock([items_for(server, CANARY)[form]], 1, 0.002)
     if state == "down":
         server.kill()
     lock = dlm.lock("r", TTL)
@@ -126,6 +126,8 @@ def test_duplicate_master_report_does_not_leak_password(logged, twice):
 
 
 @pytest.mark.parametrize("where", ["argument", "environment"])
+@pytest.mark.slow
+@pytest.mark.once
 def test_cli_does_not_leak_password(spawn, where):
     server = spawn(password="another")
     url = f"redis://:{CANARY}@{server.host}:{server.port}"
@@ -145,7 +147,7 @@ def test_cli_does_not_leak_password(spawn, where):
 
 
 def test_garbage_collection_does_not_leak_password(logged, capsys):
-    dlm = Redlock([f"redis://:{CANARY}@localhost:1"], 1)
+    dlm = Redlock([f"redis://:{CANARY}@localhost:1"], 1, 0.002)
     dlm.lock("r", TTL)
     del dlm
     gc.collect()

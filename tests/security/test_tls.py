@@ -133,6 +133,12 @@ def logged(caplog):
     return lambda: caplog.text
 
 
+def slow_after_first(values):
+    """Mark all parameters except the first as ``slow``."""
+    first, *rest = values
+    return [first, *(pytest.param(value, marks=pytest.mark.slow) for value in rest)]
+
+
 def written(path, *texts):
     path.write_text("".join(texts))
     return path
@@ -204,7 +210,7 @@ FIRST_CALLS = {
 }
 
 
-@pytest.mark.parametrize("first", FIRST_CALLS)
+@pytest.mark.parametrize("first", slow_after_first(FIRST_CALLS))
 def test_first_call_falls_back_on_unsupported_certificate(interface, trusting, logged, first):
     place = trusting("version 1")
     assert redis_py_accepts(place)
@@ -215,6 +221,7 @@ def test_first_call_falls_back_on_unsupported_certificate(interface, trusting, l
 
 
 @pytest.mark.parametrize("way", ["fallback", "custom client"])
+@pytest.mark.slow
 def test_first_delegate_status_honors_socket_timeout(interface, trusting, masters, through, way):
     if way == "fallback":
         place = trusting("version 1")
@@ -253,7 +260,7 @@ def faulty(masters, fronts, through, authority):
     return proxy, f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={authority.ca}"
 
 
-@pytest.mark.parametrize("guards", [{}, {"restart_guard": 0.001}], ids=["plain", "guarded"])
+@pytest.mark.parametrize("guards", slow_after_first([{}, {"restart_guard": 0.001}]), ids=["plain", "guarded"])
 def test_single_alert_does_not_trigger_fallback(interface, faulty, logged, guards):
     proxy, url = faulty
     proxy.alerts = 1
@@ -333,6 +340,7 @@ def test_guarded_server_does_not_fall_back(trusting):
         take(Redlock([trusting("version 1")], min_replicas=1))
 
 
+@pytest.mark.slow
 def test_doctor_reports_fallback(trusting):
     url = "rediss://{host}:{port}?ssl_ca_certs={ssl_ca_certs}".format(**trusting("SHA-512"))
     command = [sys.executable, "-m", "redlock", "--redis", url, "doctor"]
@@ -352,6 +360,7 @@ def test_unusual_settings_match_redis_py(trusting, tmp_path, logged, oddity):
     assert FALLBACK not in logged()
 
 
+@pytest.mark.slow
 def test_from_url_and_cli_check_hostname_on_redis_py_5(trusting):
     url = "rediss://{host}:{port}?ssl_ca_certs={ssl_ca_certs}".format(**trusting("another name"))
     source = """
@@ -379,7 +388,7 @@ UNUSUAL = [
 ]
 
 
-@pytest.mark.parametrize("name", UNUSUAL)
+@pytest.mark.parametrize("name", slow_after_first(UNUSUAL))
 def test_disabled_verification_accepts_any_certificate(served, name):
     place = {**served(CASES[name]), "ssl_cert_reqs": "none"}
     assert redis_py_accepts(place)
@@ -457,6 +466,7 @@ def test_ca_path_trusts_hashed_files(served, tmp_path):
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl to name the files")
 @pytest.mark.parametrize("source", ["cafile", "capath"])
+@pytest.mark.slow
 def test_cert_file_and_dir_variables_are_independent(interface, served, tmp_path, monkeypatch, source):
     """A test cannot write to the places that OpenSSL was built with, so ``ssl`` names others."""
     good, directory = root(), mkdir(tmp_path / "cas")
@@ -536,6 +546,7 @@ def test_reconnect_reloads_certificates(masters, fronts, mounted, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["ca.pem", "tls.crt", "tls.key"])
+@pytest.mark.slow
 def test_broken_certificate_file_is_connection_error(masters, fronts, mounted, authority, logged, name):
     (server,) = masters(1)
     front = fronts(server, authority.server, client_ca=authority.ca)
@@ -556,6 +567,7 @@ def test_broken_certificate_file_is_connection_error(masters, fronts, mounted, a
 
 
 @pytest.mark.parametrize("form", [{"version": 1}, {"curve": ec.SECP521R1()}], ids=["version 1", "P-521"])
+@pytest.mark.slow
 def test_unusual_client_certificate(masters, fronts, tmp_path, authority, form):
     clients = root()
     shown = make("client", clients, **form)
