@@ -16,9 +16,14 @@ from support.servers import wait_until
 SHORT = 1.5  # seconds
 
 
-@pytest.fixture(params=["URLs", "custom clients", "mixed", "memory"])
+@pytest.fixture(params=["URLs", "custom clients", pytest.param("mixed", marks=pytest.mark.slow), "memory"])
 def how(request):
     return request.param
+
+
+@pytest.fixture
+def servers(how, masters):
+    return masters(0 if how == "memory" else 3)
 
 
 @pytest.fixture
@@ -31,7 +36,7 @@ def stores(how, servers):
 def dlm(how, servers, stores, interface):
     urls, custom = [server.url for server in servers], interface.clients(servers, decode_responses=how == "mixed")
     made = interface.redlock(
-        {"URLs": urls, "custom clients": custom, "mixed": [*urls[:2], custom[2]], "memory": stores}[how]
+        {"URLs": urls, "custom clients": custom, "mixed": urls[:2] + custom[2:], "memory": stores}[how]
     )
     assert is_native(made) == (how == "URLs")
     return made

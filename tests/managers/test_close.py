@@ -99,6 +99,7 @@ def test_close_flushes_commands_to_slow_master(interface, servers, through, is_r
     assert held(servers) == [None if is_released else lock.key] * 3
 
 
+@pytest.mark.slow
 def test_frozen_master_receives_release_after_close(interface, servers):
     dlm = interface.manager(servers)
     warm(dlm, servers)
@@ -147,6 +148,7 @@ def test_close_leaves_caller_clients_open(servers, client_class):
         assert mine.client_id() == before
 
 
+@pytest.mark.slow
 @pytest.mark.linux("/proc")
 @pytest.mark.parametrize("closes", [False, True])
 def test_manager_per_block_does_not_leak_descriptors(interface, servers, closes):
@@ -160,6 +162,8 @@ def test_manager_per_block_does_not_leak_descriptors(interface, servers, closes)
     assert max(counts) - counts[0] < 40
 
 
+@pytest.mark.once
+@pytest.mark.slow
 def test_closed_managers_respect_max_connections(masters):
     (server,) = masters(1)
     counts = []

@@ -84,6 +84,7 @@ def test_handler_error_does_not_fail_lock(masters, caplog, monkeypatch):
     assert errors
 
 
+@pytest.mark.slow
 def test_forked_child_logs_only_own_records(masters):
     source = """
         import logging, os, sys, redlock
@@ -104,6 +105,7 @@ def test_forked_child_logs_only_own_records(masters):
     assert [log.count(f'"{name}": acquired') for name in ("first", "parent", "child")] == [1, 1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["DEBUG", "WARNING"])
 def test_exit_while_daemon_thread_is_logging(level):
     source = """
@@ -120,6 +122,7 @@ def test_exit_while_daemon_thread_is_logging(level):
     run(source, "redis://127.0.0.1:1", level)
 
 
+@pytest.mark.slow
 def test_cli_verbose_logs_to_stderr(servers):
     code, key, log = redlock_("-v", *urls(servers), "lock", "r", "60000")
     assert code == 0

@@ -37,11 +37,12 @@ def use_everything(dlm, server, name):
     dlm.locks(f"{name}*")
 
 
+@pytest.mark.parametrize("names", [1, pytest.param(12, marks=pytest.mark.slow)])
 @pytest.mark.every_kind
-def test_calls_leak_no_server_resources(interface, spawn):
+def test_calls_leak_no_server_resources(interface, spawn, names):
     server = spawn()
     dlm = interface.redlock([server.url])
-    for number in range(12):
+    for number in range(names):
         use_everything(dlm, server, f"order:{number}")
     server.admin.delete(*(key for key in server.admin.keys("*:False*") if server.admin.pttl(key) > 6000))
     nothing_left([server])
@@ -49,6 +50,7 @@ def test_calls_leak_no_server_resources(interface, spawn):
     assert server.info("connected_clients") <= 3  # those of the caller, of the driver and of this test
 
 
+@pytest.mark.slow
 def test_release_racing_last_read_leaves_no_tracking_entry(interface, spawn, through):
     server = spawn()
     slow = through(server)

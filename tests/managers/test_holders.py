@@ -42,7 +42,7 @@ def hold_permits(dlm, name, permits, keep):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("fencing", [False, True])
+@pytest.mark.parametrize("fencing", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencing):
     dlm = interface.manager(servers)
     warm(dlm, servers)
@@ -74,6 +74,7 @@ def test_status_reports_owner_and_process(interface, servers, owner):
         assert (status.owner, str(status.holders[0])) == (owner, f"{owner} ({ME})")
 
 
+@pytest.mark.slow
 def test_acquisition_time_excludes_wait(interface, servers):
     start = datetime.now(timezone.utc)
     occupy(servers, ttl=500)
@@ -81,6 +82,7 @@ def test_acquisition_time_excludes_wait(interface, servers):
         assert (manager(servers).status("r").since - start).total_seconds() > 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
 def test_forked_child_records_own_pid(servers):
     source = """
@@ -160,10 +162,14 @@ def test_status_reports_min_hold(interface, servers, timed):
     [
         (("HSET", "r", "redisson", 1), "hash"),
         (("SET", "r", "0f" * 16, "PX", TTL), "string"),
-        (("SET", "r", ""), "string"),
-        (("SET", "r", "DE89370400440532013000", "PX", TTL), "string"),
-        (("SET", "r", '{"data": 1, "lock": "w:redlock/h/1/1798270000000/k"}', "PX", TTL), "string"),
-        (("SET", "r", "data" * 500_000), "string"),
+        pytest.param(("SET", "r", ""), "string", marks=pytest.mark.slow),
+        pytest.param(("SET", "r", "DE89370400440532013000", "PX", TTL), "string", marks=pytest.mark.slow),
+        pytest.param(
+            ("SET", "r", '{"data": 1, "lock": "w:redlock/h/1/1798270000000/k"}', "PX", TTL),
+            "string",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(("SET", "r", "data" * 500_000), "string", marks=pytest.mark.slow),
     ],
     ids=["Redisson", "redis-py", "empty", "IBAN", "mentions a key", "large"],
 )
@@ -197,7 +203,14 @@ def test_key_without_ttl_is_not_a_lock(servers):
 # -- semaphores --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("permits, keep", [(3, [2, 3]), (3, [1, 3]), (200, [150, 200])])
+@pytest.mark.parametrize(
+    "permits, keep",
+    [
+        (3, [2, 3]),
+        pytest.param(3, [1, 3], marks=pytest.mark.slow),
+        pytest.param(200, [150, 200], marks=pytest.mark.slow),
+    ],
+)
 def test_semaphore_is_listed_and_released_as_one(interface, servers, permits, keep):
     leases, dlm = hold_permits(manager(servers), "exports", permits, keep), interface.manager(servers)
     (listed,) = dlm.locks("exports")
@@ -237,8 +250,8 @@ def test_unreadable_permits_raise(kind):
         cluster.stop()
 
 
-def test_force_release_with_acl_limited_to_permits(spawn):
-    server = spawn()
+def test_force_release_with_acl_limited_to_permits(masters):
+    (server,) = masters(1)
     leases = hold_permits(manager([server]), "s", 3, [1, 2, 3])
     server.admin.execute_command("ACL SETUSER u on >p ~s ~s::rlpermit:[23] +@all")
     dlm = Redlock([f"redis://u:p@{server.host}:{server.port}"])
@@ -250,6 +263,7 @@ def test_force_release_with_acl_limited_to_permits(spawn):
 # -- locks -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 def test_locks_are_listed_oldest_first(interface, servers):
     for server in servers:
@@ -271,8 +285,8 @@ def test_locks_are_listed_oldest_first(interface, servers):
     [("a", ["a"]), ("a*", ["a", "a[1]", "ab"]), ("*b", ["ab", "b"]), ("?", ["a", "b"]), ("a[[]1]", ["a[1]"])],
 )
 @pytest.mark.parametrize("where", ["real", "memory"])
-def test_pattern_matches_names_without_prefix(servers, where, pattern, names):
-    items = MemoryServers() if where == "memory" else [server.url for server in servers]
+def test_pattern_matches_names_without_prefix(masters, where, pattern, names):
+    items = MemoryServers() if where == "memory" else [server.url for server in masters(3)]
     dlm = Redlock(items, prefix="[app*]:")
     assert all(dlm.lock(name, TTL) for name in ("a", "ab", "a[1]", "b"))
     assert Redlock(items, prefix="[apple]:").lock("a", TTL)
@@ -284,6 +298,7 @@ def test_invalid_pattern_type_is_rejected():
         Redlock(MemoryServers()).locks(["a"])
 
 
+@pytest.mark.slow
 def test_listing_tolerates_frozen_server(interface, servers):
     dlm = interface.manager(servers)
     warm(dlm, servers)
@@ -312,8 +327,8 @@ def test_listing_covers_all_cluster_shards(interface, kind, shards):
 
 
 @pytest.mark.parametrize("permission", ["+getrange", "+get"])
-def test_listing_respects_acl(spawn, permission):
-    server = spawn()
+def test_listing_respects_acl(masters, permission):
+    (server,) = masters(1)
     assert all(manager([server]).lock(name, TTL) for name in ("lock:a", "other"))
     server.admin.execute_command("ACL SETUSER u on >p ~lock:* +set +eval +pttl", permission)
     dlm = Redlock([f"redis://u:p@{server.host}:{server.port}"])
@@ -324,7 +339,7 @@ def test_listing_respects_acl(spawn, permission):
     assert [each.name for each in dlm.locks()] == ["lock:a"]
 
 
-def test_listing_with_memory_servers_and_custom_clients(interface, spawn, timed):
+def test_listing_with_memory_servers_and_custom_clients(interface, masters, timed):
     memory = interface.redlock(in_memory := MemoryServers())
     with memory.mutex("r", owner="me"):
         assert [each.owner for each in (memory.status("r"), *memory.locks())] == ["me", "me"]
@@ -336,7 +351,7 @@ def test_listing_with_memory_servers_and_custom_clients(interface, spawn, timed)
         def set(self, *args, **kwargs):
             return super().set(*args, **kwargs)
 
-    server = spawn()
+    (server,) = masters(1)
     dlm = Redlock([Own(server.host, server.port, decode_responses=True)])
     server.admin.set("binary", b"\xff")
     server.admin.hset("hash", "a", 1)

@@ -105,6 +105,7 @@ def test_limit_covers_threads_loops_waiters_and_renewals(proxy, limit):
             in_threads(12, work)
 
 
+@pytest.mark.slow
 def test_limit_is_shared_across_guard_settings(spawn, through):
     proxy = through(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote immediately
     managers = [Redlock([f"{proxy.url}?max_connections=4"], 1, restart_guard=guard) for guard in (False, True)]
@@ -120,6 +121,7 @@ def test_limit_is_shared_with_credential_provider(proxy):
         in_threads(16, lambda number: managers[number].unlock(managers[number].lock(f"r{number}", TTL)))
 
 
+@pytest.mark.slow
 def test_limit_applies_with_custom_get_unique_id(proxy):
     class Keyed(Redlock):
         def get_unique_id(self):

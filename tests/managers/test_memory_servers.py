@@ -317,6 +317,8 @@ def test_redlock_servers_fixture_is_reset_for_each_test(redlock_servers):
     assert not any(server.get("r") for server in redlock_servers)
 
 
+@pytest.mark.once
+@pytest.mark.slow
 def test_unused_pytest_plugin_does_not_import_redis_py():
     """Every run of pytest imports it in an environment that has this package."""
     code = (
@@ -327,6 +329,7 @@ def test_unused_pytest_plugin_does_not_import_redis_py():
     assert "redis" not in loaded
 
 
+@pytest.mark.slow
 def test_import_before_pytest_starts(tmp_path):
     """pytest warns about plugins that were imported too early. This can fail only with an installed wheel."""
     code = "import redlock, pytest; pytest.main(['-W', 'error', '--fixtures', '-p', 'no:cacheprovider'])"
@@ -334,6 +337,7 @@ def test_import_before_pytest_starts(tmp_path):
     assert "redlock_servers" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.once
 def test_memory_url_is_reset_without_fixture(tmp_path):
     source = """if True:

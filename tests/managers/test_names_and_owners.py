@@ -17,7 +17,7 @@ from support.servers import wait_until
 
 
 @also_through_delegates
-@pytest.mark.parametrize("prefix", ["", "app:"])
+@pytest.mark.parametrize("prefix", [pytest.param("", marks=pytest.mark.slow), "app:"])
 def test_uuid_name_is_equivalent_to_str(interface, delegates, masters, prefix):
     (server,) = masters(1)
     dlm, name = interface.manager([server], delegates=delegates, prefix=prefix), uuid.uuid4()
@@ -204,6 +204,7 @@ def test_force_release_frees_abandoned_lock(interface, delegates, servers):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @also_through_delegates
 def test_force_release_waits_for_slow_server(interface, delegates, servers, through, caplog):
     manager(servers).lock("r", TTL)
@@ -270,6 +271,7 @@ def test_renewal_does_not_undo_force_release(servers):
         assert held(servers) == [None] * 3
 
 
+@pytest.mark.slow
 @also_through_delegates
 def test_force_release_without_quorum_raises(interface, delegates, servers):
     manager(servers).lock("r", TTL)

@@ -148,6 +148,7 @@ with otel.hook()(Call("acquire", [b"r"])):
 """
 
 
+@pytest.mark.slow
 def test_bytes_name_does_not_raise_bytes_warning():
     assert subprocess.check_output([sys.executable, "-bb", "-c", BYTES], text=True) == "traced\n"
 
@@ -282,6 +283,8 @@ def test_hook_is_called_for_every_operation(masters, make):
     ]
 
 
+@pytest.mark.once
+@pytest.mark.slow
 @also_through_delegates
 def test_call_fails_if_lock_expires_during_hook(servers, interface, delegates):
     @contextlib.contextmanager

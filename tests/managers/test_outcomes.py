@@ -59,6 +59,7 @@ def test_held_lock_is_reported_as_contended(interface, delegates, servers):
     assert (dlm.stats().contended, dlm.stats().unavailable) == (1, 0)
 
 
+@pytest.mark.slow
 @also_through_delegates
 def test_lock_retries_until_free(interface, delegates, servers):
     occupy(servers)

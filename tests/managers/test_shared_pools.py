@@ -314,6 +314,7 @@ def test_custom_client_manager_logs_outage_separately(masters, caplog):
     assert "it cannot grant locks" in caplog.text
 
 
+@pytest.mark.slow
 def test_event_loop_keeps_few_unused_connections(masters):
     (server,) = masters(1)
 

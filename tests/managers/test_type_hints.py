@@ -38,21 +38,26 @@ def run(*arguments):
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CLASSES)
 def test_class_hints_resolve(name):
     assert run(HINTS, name) == "evaluated"
 
 
-@pytest.mark.parametrize("names", [CLASSES, CLASSES[::-1]], ids=["forwards", "backwards"])
+@pytest.mark.parametrize(
+    "names", [CLASSES, pytest.param(CLASSES[::-1], marks=pytest.mark.slow)], ids=["forwards", "backwards"]
+)
 def test_class_hints_resolve_in_any_order(names):
     assert run(HINTS, " ".join(names)) == "evaluated"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lock", "mutex", "semaphore", "skip_if_locked", "status", "locks"])
 def test_method_hints_resolve_first(name):
     assert run(HINTS, "Redlock", name) == "evaluated"
 
 
+@pytest.mark.slow
 def test_hints_resolve_to_public_types():
     program = """
 import typing, redlock
