@@ -105,7 +105,6 @@ def test_loss_cancels_block(is_nested):
     run(main())
 
 
-@pytest.mark.timing
 def test_loss_on_inner_exit_does_not_cancel_task(servers):
     mutex = amanager(servers).mutex("r", reentrant=True, ttl=0.3, renew=False)
 

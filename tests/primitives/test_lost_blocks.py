@@ -25,6 +25,10 @@ KINDS = {
     "semaphore": lambda dlm, **options: dlm.semaphore("r", 1, **options),
 }
 CAUSES = {"max_hold": {"max_hold": 0.5}, "no renewal": {"ttl": 0.5, "renew": False}, "force_release": {}}
+# The next holder has the same options, so its block must finish before the short lease expires.
+every_cause = pytest.mark.parametrize(
+    "cause", [pytest.param(cause, marks=pytest.mark.timing if options else ()) for cause, options in CAUSES.items()]
+)
 
 
 @contextlib.contextmanager
@@ -40,8 +44,7 @@ def hung_in(lock):
             there(block.close)
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("cause", CAUSES)
+@every_cause
 @pytest.mark.parametrize("lock", KINDS)
 def test_next_thread_acquires_after_loss(masters, lock, cause):
     dlm = manager(masters(1))
@@ -54,8 +57,7 @@ def test_next_thread_acquires_after_loss(masters, lock, cause):
                 assert lease is not lost
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("cause", CAUSES)
+@every_cause
 @pytest.mark.parametrize("lock", KINDS)
 def test_next_task_acquires_when_lost_task_ignores_cancel(masters, lock, cause):
     dlm = amanager(masters(1))
@@ -209,9 +211,10 @@ def lose_a_block(dlm, mutex):
     return inherited
 
 
-def test_abandoned_generator_does_not_block_next_request(masters):
+@pytest.mark.parametrize("max_hold", [None, pytest.param(0.3, marks=pytest.mark.timing)])
+def test_abandoned_generator_does_not_block_next_request(masters, max_hold):
     dlm = manager(masters(1))
-    mutex = dlm.mutex("r", max_hold=0.3, timeout=3)
+    mutex = dlm.mutex("r", max_hold=max_hold, timeout=3)
 
     def stream():
         with mutex as lease:
@@ -222,7 +225,11 @@ def test_abandoned_generator_does_not_block_next_request(masters):
             assert mutex.lease is lease
 
     abandoned = stream()
-    assert contextvars.Context().run(next, abandoned).lost.wait(PROMPT)
+    first = contextvars.Context().run(next, abandoned)
+    if max_hold is None:
+        dlm.force_release("r")
+        assert not first.owned()
+    assert first.lost.wait(PROMPT)
     contextvars.Context().run(next_request)
 
 

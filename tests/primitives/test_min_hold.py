@@ -10,7 +10,7 @@ import pytest
 from redlock import Lease, Lock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
 from support.command import redlock_, urls
-from support.locks import manager, nothing_left, take
+from support.locks import held, manager, nothing_left, take, warm
 from support.programs import Program
 from support.servers import wait_until
 
@@ -36,7 +36,6 @@ def test_release_keeps_remaining_min_hold(servers, interface, ttl):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 def test_outage_during_release_does_not_lengthen_min_hold(masters, through):
     (server,) = masters(1)
     proxy = through(server)
@@ -52,7 +51,10 @@ def test_outage_during_release_does_not_lengthen_min_hold(masters, through):
 
 
 def test_force_release_clears_concurrent_min_hold(servers):
-    lease, operator = take(manager(servers), "r", min_hold=100), manager(servers)
+    dlm, operator = manager(servers), manager(servers)
+    warm(dlm, servers)
+    lease = take(dlm, "r", min_hold=100)
+    wait_until(lambda: all(held(servers)))
     operator.hooks = [lambda _: lease.release()]
     assert operator.force_release("r")
     nothing_left(servers)

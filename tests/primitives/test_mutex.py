@@ -16,7 +16,7 @@ import redlock
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core.registry import Registry
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, TTL, manager, nothing_left, occupy
+from support.locks import PROMPT, TTL, manager, nothing_left, occupy, patient
 from support.programs import run
 from support.scripted import NIL, Late
 from support.servers import wait_until
@@ -244,7 +244,7 @@ def test_failed_attempt_releases_without_awaiting_reply(interface, scripted, cal
     assert SINGLE_ATTEMPTS[call](dlm) is False
     assert time.monotonic() - start < PROMPT
     asked = [server for server in servers if server.named("SET")]
-    wait_until(lambda: all(b"r" in server.named("EVAL")[-1].words for server in asked))
+    wait_until(lambda: all(server.named("EVAL") and b"r" in server.named("EVAL")[-1].words for server in asked))
 
 
 def test_failed_multi_name_attempt_waits_for_rollback(interface, masters, through):
@@ -252,5 +252,5 @@ def test_failed_multi_name_attempt_waits_for_rollback(interface, masters, throug
     proxy = through(server)
     proxy.delay_requests = 0.05
     occupy([server])
-    assert not interface.manager([proxy]).mutex(["q", "r"]).acquire(blocking=False)
+    assert not interface.manager([patient(proxy)]).mutex(["q", "r"]).acquire(blocking=False)
     assert server.keys() == {b"r"}

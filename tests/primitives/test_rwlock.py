@@ -12,7 +12,7 @@ import random
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import pytest
@@ -108,14 +108,17 @@ def test_writer_excludes_readers_and_writers(client):
 
 
 @pytest.mark.parametrize("command", [("SET", "r", "another"), ("HSET", "r", "redisson", 1)])
-def test_foreign_lock_excludes_readers(masters, command):
+def test_foreign_lock_excludes_readers(masters, command, timed):
     (server,) = masters(1)
     server.admin.execute_command(*command)
-    with pytest.raises(LockContended, match="held by another program"), manager([server]).rwlock("r", timeout=0.1).read:
+    with pytest.raises(LockContended) as caught, manager([server]).rwlock("r", timeout=0.1).read:
         pass
+    if timed:  # the holder lookup for the message gets only 100 ms
+        caught.match("held by another program")
     assert held([server], READERS) == [None]
 
 
+@pytest.mark.timing
 @pytest.mark.every_kind
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_script_text_is_sent_once_per_connection(interface, masters, through, side):
@@ -145,6 +148,31 @@ def test_lock_is_free_only_after_last_reader(client):
 
 
 def test_writers_are_exclusive_under_contention(client, pool):
+    inside, snapshots, start, writers_done = [], [], threading.Barrier(8, timeout=PROMPT), threading.Event()
+
+    def work(side, turns):
+        lock = getattr(client().rwlock("r", timeout=PROMPT), side)
+        start.wait()
+        for _ in turns:
+            with lock:
+                inside.append(side)
+                time.sleep(0.005)
+                snapshots.append([*inside])
+                inside.remove(side)
+            if writers_done.wait(0.02 * (side == "write")):
+                break
+
+    readers = [pool.submit(work, "read", itertools.count()) for _ in range(6)]
+    writers = [pool.submit(work, "write", range(5)) for _ in range(2)]
+    wait(writers)
+    writers_done.set()
+    for worker in readers + writers:
+        worker.result()
+    assert [seen for seen in snapshots if "write" in seen] == [["write"]] * 10
+
+
+@pytest.mark.timing
+def test_every_caller_makes_progress_under_contention(client, pool):
     inside, most, end = [], [], time.monotonic() + 2
 
     def work(side):
@@ -195,7 +223,6 @@ def test_dead_reader_expires_while_another_renews(client):
     assert dead.lost
 
 
-@pytest.mark.timing
 def test_dead_reader_does_not_inherit_longer_deadline(client):
     with client().rwlock("r").read:
         dead = client().rwlock("r", ttl=0.3, renew=False).read.acquire()
@@ -257,13 +284,16 @@ def test_waiting_writer_blocks_new_readers_but_not_renewal(client, pool):
     assert can_read(client())
 
 
-def test_writer_queued_behind_mutexes_blocks_new_readers(servers, pool):
+def test_writer_queued_behind_mutexes_blocks_new_readers(servers, pool, timed):
     with manager(servers).rwlock("r").read:
         ahead = [pool.submit(process(servers).mutex("r", timeout=10)(lambda: None)) for _ in range(2)]
         wait_until(lambda: manager(servers).status("r").waiting == 2)
         writer = pool.submit(write, process(servers))
         wait_until(lambda: manager(servers).status("r").waiting == 3)
-        time.sleep(0.7)
+        if timed:
+            time.sleep(0.7)
+        else:
+            wait_until(lambda: all(held(servers, GATE)))
         assert not can_read(process(servers))
     for call in (*ahead, writer):
         call.result()
@@ -319,6 +349,7 @@ def test_dead_waiting_writer_blocks_readers_briefly(servers):
         manager(servers).rwlock("r").read.acquire(timeout=2.5).release()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("processes", [1, 8])
 def test_queued_readers_enter_together_before_later_writer(servers, pool, processes):
     """Redisson 1542 and 3891."""
@@ -360,7 +391,6 @@ def test_readers_of_one_process_enter_in_few_round_trips(masters, through):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "busy, other, setting",
     [("write", "read", setting) for setting in ("queue", "fencing")]
@@ -478,7 +508,6 @@ def test_read_outside_block_waits_for_writer_and_warns(client, pool, caplog):
 
 
 @pytest.mark.timing
-@pytest.mark.slow
 @pytest.mark.every_kind
 def test_read_lock_is_renewed_at_maxmemory(spawn):
     server = spawn("--maxmemory-policy", "noeviction")
@@ -588,7 +617,6 @@ def test_downgrade_reports_self_deadlock(client, caplog):
         pass
 
 
-@pytest.mark.timing
 def test_garbage_collected_read_expires(servers, caplog):
     manager(servers).rwlock("r", ttl=0.5).read.acquire()
     gc.collect()
@@ -641,7 +669,7 @@ def test_rwlock_works_with_minority_down(servers, pool):
 # -- status and force_release ------------------------------------------------------------------------------------------
 
 
-def test_status_and_locks_show_each_reader(client, pool):
+def test_status_and_locks_show_each_reader(client, pool, timed):
     dlm = client()
     with client().rwlock("r", owner="first").read, client().rwlock("r", owner="second", ttl=10).read:
         for status in (dlm.status("r"), *dlm.locks()):
@@ -651,12 +679,16 @@ def test_status_and_locks_show_each_reader(client, pool):
             ]
         assert [status.name for status in dlm.locks()] == ["r"]
         assert dlm.locked("r")
-        with pytest.raises(LockContended, match="'r' is held by readers"):
+        with pytest.raises(LockContended) as caught:
             pool.submit(write, dlm, timeout=0.1).result()
+        if timed:  # the holder lookup for the message gets only 100 ms
+            caught.match("'r' is held by readers")
 
 
 def test_force_release_removes_all_readers(servers):
-    leases = [manager(servers).rwlock("r").read.acquire() for _ in range(3)]
+    warm(dlm := manager(servers), servers)
+    leases = [dlm.rwlock("r").read.acquire() for _ in range(3)]
+    wait_until(lambda: all(server.admin.zcard(READERS) == 3 for server in servers))
     assert manager(servers).force_release("r")
     nothing_left(servers)
     for lease in leases:
@@ -739,7 +771,7 @@ def test_writer_cannot_use_shared_marker(servers):
         assert not can_read(manager(servers))
 
 
-def test_reader_values_differ_with_constant_unique_id(servers, pool):
+def test_reader_values_differ_with_constant_unique_id(servers, pool, timed):
     def client():
         dlm = manager(servers)
         dlm.get_unique_id = lambda: "always the same"
@@ -750,7 +782,9 @@ def test_reader_values_differ_with_constant_unique_id(servers, pool):
         writer = waiting_writer(pool, client)
         assert not writer.done()
     writer.result()
-    nothing_left(servers, timeout=0.5)
+    if timed:
+        nothing_left(servers, timeout=0.5)  # before the gate would expire
+    nothing_left(servers)
 
 
 def test_misuse_is_rejected(client):
