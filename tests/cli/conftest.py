@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest import mock
 
 import pytest
 
@@ -10,11 +11,16 @@ from redlock.cli import main
 
 
 @pytest.fixture
-def run(capsys):
-    """Run the CLI in this process and return its exit code, stdout and stderr."""
+def run(capsys, monkeypatch):
+    """Run the CLI in this process and return its exit code, stdout and stderr.
 
-    def call(*words):
-        with pytest.raises(SystemExit) as caught:
+    Use a subprocess for `redlock run`, apart from its usage errors: that subcommand forks and installs signal handlers.
+    """
+    for name in ("REDLOCK_URLS", "REDLOCK_PREFIX"):
+        monkeypatch.delenv(name, raising=False)
+
+    def call(*words, env=()):
+        with mock.patch.dict("os.environ", env), pytest.raises(SystemExit) as caught:
             main(list(words))
         captured = capsys.readouterr()
         return caught.value.code, captured.out, captured.err

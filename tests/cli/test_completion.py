@@ -11,8 +11,6 @@ import sys
 
 import pytest
 
-from support.command import redlock_
-
 pytestmark = pytest.mark.once
 
 LINES = {
@@ -27,7 +25,7 @@ LINES = {
 
 
 @pytest.fixture
-def script(request, tmp_path):
+def script(request, tmp_path, run):
     """A file with the completion script of a shell. That shell must be installed."""
     shell = request.param
     if not shutil.which(shell):
@@ -35,7 +33,7 @@ def script(request, tmp_path):
         pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
     if shell == "bash" and subprocess.run([shell, "-c", "((BASH_VERSINFO >= 4))"], check=False).returncode:
         pytest.skip("shtab needs bash 4")
-    code, out, err = redlock_("completion", shell)
+    code, out, err = run("completion", shell)
     assert (code, err) == (0, "")
     path = tmp_path / "_redlock"
     path.write_text(out)
@@ -91,6 +89,7 @@ def test_fish_completes(script):
         assert done.stderr == ""
 
 
+@pytest.mark.slow
 def test_missing_shtab_prints_install_hint():
     code = "import sys; sys.modules['shtab'] = None; from redlock.cli import main; main(['completion', 'zsh'])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

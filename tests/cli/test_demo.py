@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 
 from redlock.demo.servers import _free_ports
-from support.command import redlock_
 
 pytestmark = pytest.mark.once
 
 
-def test_demo_parses_its_own_arguments():
-    code, out, _ = redlock_("demo", "--help")
+def test_demo_parses_its_own_arguments(run):
+    code, out, _ = run("demo", "--help")
     assert code == 0
     assert "redlock demo" in out
 

@@ -23,7 +23,7 @@ def doctor(capsys):
     def call(*words, ignore=QUIET):
         ignored = [word for name in ignore for word in ("--ignore", name)]
         with pytest.raises(SystemExit) as caught:
-            main(["--json", "doctor", *words, *ignored])
+            main(["--json", "doctor", "--samples=3", *words, *ignored])
         facts = json.loads(capsys.readouterr().out)
         bad = [each for each in facts["findings"] if each["level"] != "ok"]
         assert all(each["remedy"] for each in bad)
@@ -185,7 +185,7 @@ def test_high_latency_is_error(masters, doctor, through):
     servers = masters(3)
     proxy = through(servers[2])
     proxy.delay = 0.15
-    words = ["--samples=3", "--ttl=200ms", "--read-only", *urls_of([*servers[:2], proxy])]
+    words = ["--ttl=200ms", "--read-only", *urls_of([*servers[:2], proxy])]
     code, found = doctor(*words, ignore=("same-machine", "persistence", "same-server", "clock", "acl"))
     assert code == 2
     assert ("latency", "error", name(proxy)) in found

@@ -37,6 +37,7 @@ def test_lock_prints_key_that_unlock_accepts(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_quiet_hides_conflicts_but_not_errors(masters):
     servers = masters(3)
     code, out, err = redlock_(*urls(servers), "--quiet", "lock", "r", TTL)
@@ -61,13 +62,15 @@ def test_quiet_hides_conflicts_but_not_errors(masters):
     assert err.startswith("error: ")
 
 
-def test_lock_conflict_exits_1(masters):
+def test_lock_conflict_exits_1(masters, run):
     servers = masters(3)
-    assert redlock_(*urls(servers), "lock", "r", TTL)[0] == 0
-    assert redlock_(*urls(servers), "lock", "r", TTL, "--retry-count=1", "--retry-delay=10") == (1, "", "failed\n")
+    assert run(*urls(servers), "lock", "r", TTL)[0] == 0
+    assert run(*urls(servers), "lock", "r", TTL, "--retry-count=1", "--retry-delay=10") == (1, "", "failed\n")
 
 
-@pytest.mark.parametrize("words", [["lock", "r", TTL, "--retry-count=0"], ["unlock", "r", "key"]])
+@pytest.mark.parametrize(
+    "words", [["lock", "r", TTL, "--retry-count=0"], pytest.param(["unlock", "r", "key"], marks=pytest.mark.slow)]
+)
 def test_outage_exits_3_and_lists_servers(masters, words):
     servers = masters(3)
     for server in servers[:2]:
@@ -90,6 +93,7 @@ def test_lock_and_unlock_tolerate_dead_minority(masters):
     nothing_left(servers[1:])
 
 
+@pytest.mark.slow
 def test_lock_names_are_locale_independent(masters):
     """Otherwise two machines could hold the same lock."""
     (server,) = masters(1)
@@ -100,10 +104,10 @@ def test_lock_names_are_locale_independent(masters):
 
 
 @pytest.mark.parametrize("key", ["wrong", "b'wrong'"])
-def test_unlock_with_wrong_key_exits_1(masters, key):
+def test_unlock_with_wrong_key_exits_1(masters, key, run):
     servers = masters(3)
-    _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
-    assert redlock_(*urls(servers), "unlock", "r", key) == (
+    _, out, _ = run(*urls(servers), "lock", "r", TTL)
+    assert run(*urls(servers), "unlock", "r", key) == (
         1,
         "",
         "failed: no server held the lock with the given KEY\n",
@@ -112,20 +116,20 @@ def test_unlock_with_wrong_key_exits_1(masters, key):
 
 
 @pytest.mark.parametrize("separator", [" ", ",", "\n", ", \n"])
-def test_urls_from_environment(masters, separator):
+def test_urls_from_environment(masters, separator, run):
     servers = masters(3)
     env = {"REDLOCK_URLS": separator.join(server.url for server in servers)}
-    code, out, _ = redlock_("lock", "r", TTL, env=env)
+    code, out, _ = run("lock", "r", TTL, env=env)
     assert code == 0
     assert held(servers).count(out.strip().encode()) >= 2
-    assert redlock_("unlock", "r", out.strip(), env=env)[0] == 0
+    assert run("unlock", "r", out.strip(), env=env)[0] == 0
     nothing_left(servers)
 
 
 @pytest.mark.parametrize("scheme", ["redis", "rediss", "valkey", "valkeys"])
-def test_sentinel_url_is_not_split_at_commas(scheme):
+def test_sentinel_url_is_not_split_at_commas(scheme, run):
     env = {"REDLOCK_URLS": f"{scheme}+sentinel://127.0.0.1:1,127.0.0.1:2/service,{scheme}://127.0.0.1:3"}
-    code, out, _ = redlock_("--json", "status", "r", env=env)
+    code, out, _ = run("--json", "status", "r", env=env)
     names = [each["server"] for each in json.loads(out)["servers"]]
     assert (code, names) == (3, ["sentinel(service)@127.0.0.1:1,127.0.0.1:2/0", "127.0.0.1:3/0"])
 
@@ -135,28 +139,32 @@ def test_restart_guard_is_converted_to_seconds():
     assert manager(options)._guards == redlock.Redlock(["redis://h"], restart_guard=1.5)._guards
 
 
-def test_redis_option_overrides_environment(masters):
+def test_redis_option_overrides_environment(masters, run):
     servers = masters(2)
-    assert redlock_(*urls(servers[:1]), "lock", "r", TTL, env={"REDLOCK_URLS": servers[1].url})[0] == 0
+    assert run(*urls(servers[:1]), "lock", "r", TTL, env={"REDLOCK_URLS": servers[1].url})[0] == 0
     assert [server.keys() for server in servers] == [{b"r"}, set()]
 
 
 @pytest.mark.parametrize("words", [["lock", "r", TTL], ["run", "r", "--", "echo", "no"], ["doctor"]])
-def test_no_servers_is_usage_error(words):
+def test_no_servers_is_usage_error(words, run):
     """Otherwise a cron job without its environment would run on each machine, with a lock on its own localhost."""
-    code, out, err = redlock_(*words)
+    code, out, err = run(*words)
     assert (code, out) == (2, "")
     assert err == "error: no servers configured: set REDLOCK_URLS, or pass --redis URL or --urls-file FILE\n"
 
 
 @pytest.mark.parametrize("empty", ["", "  ", " , "])
-def test_empty_redlock_urls_is_usage_error(empty):
-    code, out, err = redlock_("lock", "r", TTL, env={"REDLOCK_URLS": empty})
+def test_empty_redlock_urls_is_usage_error(empty, run):
+    code, out, err = run("lock", "r", TTL, env={"REDLOCK_URLS": empty})
     assert (code, out) == (2, "")
     assert err == "error: REDLOCK_URLS is set but contains no URLs\n"
 
 
-@pytest.mark.parametrize("second", ["redis://127.0.0.1:{}/1", "redis://localhost:{}"], ids=["databases", "names"])
+@pytest.mark.parametrize(
+    "second",
+    ["redis://127.0.0.1:{}/1", pytest.param("redis://localhost:{}", marks=pytest.mark.slow)],
+    ids=["databases", "names"],
+)
 def test_duplicate_server_warns_once(masters, second):
     (server,) = masters(1)
     words = ["--redis", server.url, "--redis", second.format(server.port), "lock", "r", TTL]
@@ -165,9 +173,9 @@ def test_duplicate_server_warns_once(masters, second):
     assert f"127.0.0.1:{server.port}" in warnings[0]
 
 
-def test_retry_count_0_makes_one_attempt(scripted):
+def test_retry_count_0_makes_one_attempt(scripted, run):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
-    assert redlock_("--redis", server.url, "lock", "r", TTL, "--retry-count=0", "--retry-delay=1")[0] == 1
+    assert run("--redis", server.url, "lock", "r", TTL, "--retry-count=0", "--retry-delay=1")[0] == 1
     assert len(server.named("SET")) == 1
 
 
@@ -180,17 +188,18 @@ def test_lock_retries_for_retry_count_times_retry_delay(scripted, run):
     assert len(server.named("SET")) >= 2
 
 
-def test_negative_retry_count_waits_forever(masters):
+def test_negative_retry_count_waits_forever(masters, run):
     servers = masters(3)
-    _, out, _ = redlock_(*urls(servers), "lock", "r", TTL)
+    _, out, _ = run(*urls(servers), "lock", "r", TTL)
     with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=10") as waiting:
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
-        redlock_(*urls(servers), "unlock", "r", out.strip())
+        run(*urls(servers), "unlock", "r", out.strip())
         key, err = waiting.communicate(timeout=60)
     assert (waiting.returncode, err) == (0, "ok\n")
     assert held(servers).count(key.strip().encode()) >= 2
 
 
+@pytest.mark.slow
 def test_unlimited_retries_survive_outage(masters):
     (server,) = masters(1)
     server.kill()
@@ -213,7 +222,7 @@ def test_ctrl_c_interrupts_wait(scripted):
     assert time.monotonic() - start < PROMPT
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.slow)])
 def test_signal_while_waiting_leaves_no_key(masters, number):
     servers = masters(3)
     for server in servers[:2]:
@@ -229,6 +238,7 @@ def test_signal_while_waiting_leaves_no_key(masters, number):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_signal_while_printing_key_releases_lock(masters, number):
     servers = masters(3)
@@ -248,20 +258,22 @@ def test_signal_while_printing_key_releases_lock(masters, number):
     os.close(writer)
 
 
-def test_ignored_signal_does_not_interrupt_wait(masters):
+@pytest.mark.slow
+def test_ignored_signal_does_not_interrupt_wait(masters, run):
     servers = masters(1)
-    _, out, _ = redlock_(*urls(servers), "lock", "r", "60s")
+    _, out, _ = run(*urls(servers), "lock", "r", "60s")
     words = [*WORDS, *urls(servers), "lock", "r", "60s", "--retry-count=-1", "--retry-delay=10"]
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with Command(["nohup", *words], env=environment(), text=True, **streams) as waiting:
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         wait_until(servers[0].waiters)
         waiting.send_signal(signal.SIGHUP)
-        redlock_(*urls(servers), "unlock", "r", out.strip())
+        run(*urls(servers), "unlock", "r", out.strip())
         key, _ = waiting.communicate(timeout=60)
     assert (waiting.returncode, held(servers)) == (0, [key.strip().encode()])
 
 
+@pytest.mark.slow
 def test_main_can_be_called_from_another_thread(masters):
     """Such a thread receives no signals and cannot set signal handlers."""
     servers = masters(1)
@@ -315,8 +327,8 @@ sys.exit(codes[0])
         ),
     ],
 )
-def test_usage_errors_exit_2(words, text):
-    code, out, err = redlock_(*words)
+def test_usage_errors_exit_2(words, text, run):
+    code, out, err = run(*words)
     assert (code, out) == (2, "")
     assert text in err
     assert "Traceback" not in err
@@ -327,14 +339,14 @@ def test_version():
 
 
 @pytest.mark.parametrize("words", [["--help"], ["lock", "--help"], ["unlock", "--help"]])
-def test_help(words):
-    code, out, err = redlock_(*words)
+def test_help(run, words):
+    code, out, err = run(*words)
     assert (code, err) == (0, "")
     assert out.startswith("usage: redlock ")
 
 
-def test_help_lists_exit_codes_and_environment_variables():
-    _, out, _ = redlock_("--help")
+def test_help_lists_exit_codes_and_environment_variables(run):
+    _, out, _ = run("--help")
     assert "3  Redis is unreachable" in out
     assert "REDLOCK_URLS" in out
 

@@ -47,8 +47,11 @@ def test_too_short_ttl_is_usage_error(run, words, ttl):
     assert f": {ttl}: expected at least 3ms" in err
 
 
-@pytest.mark.parametrize("target, why", [("/dev/full", "No space left on device"), ("&-", "Bad file descriptor")])
-@pytest.mark.parametrize("words", [[], ["--json"]])
+@pytest.mark.parametrize(
+    "target, why",
+    [("/dev/full", "No space left on device"), pytest.param("&-", "Bad file descriptor", marks=pytest.mark.slow)],
+)
+@pytest.mark.parametrize("words", [[], pytest.param(["--json"], marks=pytest.mark.slow)])
 @pytest.mark.linux("/dev/full")
 def test_unwritable_stdout_releases_lock(masters, words, target, why):
     servers = masters(1)
@@ -57,6 +60,7 @@ def test_unwritable_stdout_releases_lock(masters, words, target, why):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_messages_to_closed_stderr_are_dropped(masters):
     servers = masters(1)
     code, key, _ = redirected("2>&-", *urls(servers), "lock", "r", TTL)
@@ -65,9 +69,10 @@ def test_messages_to_closed_stderr_are_dropped(masters):
     assert redirected("2>&-", *urls(servers), "unlock", "r", "wrong") == (1, "", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--json"]])
 @pytest.mark.linux("/dev/full")
-def test_unwritable_stderr_does_not_affect_run(masters, options):
+def test_unwritable_stderr_does_not_affect_run(masters, options, run):
     servers = masters(1)
 
     def run_waiting(wait):
@@ -75,12 +80,13 @@ def test_unwritable_stderr_does_not_affect_run(masters, options):
         return redirected("2>/dev/full", *options, *urls(servers), *words)
 
     assert run_waiting("0") == (0, "ran\n", "")
-    redlock_(*urls(servers), "lock", "r", TTL)
+    run(*urls(servers), "lock", "r", TTL)
     assert run_waiting("0") == (75, "", "")
     servers[0].admin.pexpire("r", 1000)
     assert run_waiting("60s") == (0, "ran\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.linux("/proc")
 def test_sockets_do_not_reuse_closed_stdio_descriptors(masters):
     script = "readlink /proc/$PPID/fd/0 /proc/$PPID/fd/2"
@@ -88,6 +94,7 @@ def test_sockets_do_not_reuse_closed_stdio_descriptors(masters):
     assert redirected("<&- 2>&-", *words) == (0, "/dev/null\n/dev/null\n", "")
 
 
+@pytest.mark.slow
 def test_urls_from_closed_stdin_is_usage_error():
     assert redirected("<&-", "--urls-file=-", "lock", "r", TTL) == (2, "", "error: --urls-file: no URLs in -\n")
 
@@ -107,6 +114,7 @@ def test_usage_error_shows_subcommand_usage(run, words, text):
     assert err.endswith(f"redlock {words[0]}: error: {text}\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["-n"], ["-w", "100ms"]])
 def test_run_accepts_flock_short_options(masters, run, options):
     servers = masters(1)
@@ -162,6 +170,7 @@ def test_urls_from_file(masters, tmp_path, decoded):
     assert facts["servers"] >= 2
 
 
+@pytest.mark.slow
 def test_urls_from_stdin(masters):
     servers = masters(3)
     done = subprocess.run(
@@ -195,12 +204,13 @@ def test_redis_options_around_subcommand_are_combined(masters, decoded):
     assert (code, facts["servers"]) == (0, 3)
 
 
-def test_options_may_follow_subcommand(masters):
+def test_options_may_follow_subcommand(masters, run):
     servers = masters(1)
-    code, out, err = redlock_("lock", *urls(servers), "--quiet", "r", TTL)
+    code, out, err = run("lock", *urls(servers), "--quiet", "r", TTL)
     assert (code, len(out), err) == (0, 23, "")
 
 
+@pytest.mark.slow
 def test_list_exits_quietly_on_broken_pipe(masters):
     with command(*urls(masters(1)), "list") as process:
         process.stdout.close()
@@ -348,11 +358,10 @@ def test_url_passed_as_urls_file_is_not_printed(run):
         f"redis+sentinel://user:{CANARY}@h",
     ],
 )
-@pytest.mark.slow
 @pytest.mark.parametrize("words", [["lock", "r", TTL], ["list"]], ids=lambda words: words[0])
-def test_invalid_url_error_omits_password(url, words):
+def test_invalid_url_error_omits_password(url, words, run):
     """The error names a bad item by its position in the list and quotes nothing from it."""
-    code, out, err = redlock_(*words, env={"REDLOCK_URLS": f"redis://127.0.0.1:1 {url}"})
+    code, out, err = run(*words, env={"REDLOCK_URLS": f"redis://127.0.0.1:1 {url}"})
     assert (code, out) == (2, "")
     assert re.match(r"error: server 2 of [23]: ", err)
     for piece in (CANARY, "7b1e", "tail", "user:", "Error", "__init__"):
@@ -384,6 +393,7 @@ def test_every_subcommand_applies_prefix(masters, run, decoded, monkeypatch, sou
     assert server.keys() == {b"other"}
 
 
+@pytest.mark.slow
 def test_child_does_not_inherit_prefix_option(masters):
     (server,) = masters(1)
     server.admin.set("backup", "k" * 22, px=300_000)
@@ -405,13 +415,17 @@ def test_doctor_applies_prefix_to_test_keys(spawn, decoded):
     assert not failed_checks("--prefix=app:")
 
 
-@pytest.mark.parametrize("words", [["lock", "r", TTL], ["run", "r", "--", "true"], ["status", "r"], ["list"]])
+@pytest.mark.parametrize(
+    "words",
+    [["lock", "r", TTL], pytest.param(["run", "r", "--", "true"], marks=pytest.mark.slow), ["status", "r"], ["list"]],
+)
 @pytest.mark.parametrize(
     "password, db, cause",
     [("wrong", 0, "authentication failed"), ("right", 99, "connection setup failed: ERR DB index is out of range")],
 )
-def test_rejected_connection_reports_cause(spawn, words, password, db, cause):
+def test_rejected_connection_reports_cause(spawn, run, words, password, db, cause):
     server = spawn(password="right")
-    code, _, err = redlock_("--redis", f"redis://:{password}@127.0.0.1:{server.port}/{db}", *words)
+    call = redlock_ if words[0] == "run" else run
+    code, _, err = call("--redis", f"redis://:{password}@127.0.0.1:{server.port}/{db}", *words)
     assert code == 3
     assert err.startswith(f"error: cannot use the Redis server\n  127.0.0.1:{server.port}/{db}: {cause}")

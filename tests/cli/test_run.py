@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from support.command import WORDS, command, environment, redlock_, urls
-from support.locks import PROMPT, TTL, held, manager, nothing_left, patient
+from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy, patient
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -93,6 +93,13 @@ class Run:
         return self.process.returncode, out, err
 
 
+def hold(servers):
+    """Simulate a `redlock lock r` by another client, and return the lock value."""
+    key = "k" * 22
+    occupy(servers, value=key, ttl=300_000)
+    return key
+
+
 def state(pid):
     """The state of a process as `ps` shows it, or an empty string if there is no such process."""
     if sys.platform != "linux":  # there is no /proc; and a small Linux has no `ps`
@@ -134,7 +141,16 @@ def test_lock_is_renewed_while_child_runs(masters, ttl, lifetimes):
     nothing_left(servers)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGWINCH])
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGTERM,
+        *(
+            pytest.param(each, marks=pytest.mark.slow)
+            for each in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGWINCH)
+        ),
+    ],
+)
 def test_signals_are_forwarded_to_child(masters, number):
     servers = masters(1)
     script = f"trap 'echo got it; exit 5' {number.name[3:]}; echo ready; {AWAIT_SIGNAL}"
@@ -145,6 +161,7 @@ def test_signals_are_forwarded_to_child(masters, number):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_signals_reach_whole_process_group(masters):
     servers = masters(1)
     with Run(servers, "sleep 60 & echo $!; wait") as run:
@@ -155,7 +172,14 @@ def test_signals_reach_whole_process_group(masters):
     nothing_left(servers)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL, signal.SIGSEGV])
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGINT,
+        pytest.param(signal.SIGKILL, marks=pytest.mark.slow),
+        pytest.param(signal.SIGSEGV, marks=pytest.mark.slow),
+    ],
+)
 def test_run_reraises_signal_that_killed_child(masters, number):
     """Otherwise Ctrl-C would not break out of a shell loop, and systemd would mark a stopped service as failed."""
     servers = masters(1)
@@ -163,12 +187,14 @@ def test_run_reraises_signal_that_killed_child(masters, number):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_main_with_argv_raises_system_exit_after_signal(masters):
     code = "import sys; from redlock.cli import main; main(sys.argv[1:])"
     words = [*urls(masters(1)), "run", "r", "--", "sh", "-c", "kill $$"]
     assert subprocess.run([sys.executable, "-c", code, *words], check=False).returncode == 128 + signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_ignored_signals_stay_ignored(masters):
     servers = masters(1)
     with Run(servers, "echo ready; read line", prefix=("nohup",)) as run:
@@ -190,7 +216,9 @@ def test_sigtstp_stops_run_and_child(masters):
         assert run.finish()[0] == 0
 
 
-@pytest.mark.parametrize("program, code", [("/nonexistent", 127), ("/etc/passwd", 126)])
+@pytest.mark.parametrize(
+    "program, code", [("/nonexistent", 127), pytest.param("/etc/passwd", 126, marks=pytest.mark.slow)]
+)
 def test_exec_failure_releases_lock(masters, program, code):
     servers = masters(1)
     found, out, err = redlock_(*urls(servers), "run", "r", "--", program)
@@ -199,6 +227,7 @@ def test_exec_failure_releases_lock(masters, program, code):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_run_starts_script_without_shebang(masters, tmp_path):
     """As cron's shell and flock do."""
     (tmp_path / "job").write_text("echo $1\n")
@@ -214,13 +243,14 @@ def test_fencing_tokens_increase(masters):
     assert 0 < int(first) < int(second)
 
 
+@pytest.mark.slow
 def test_child_does_not_inherit_outer_token(masters):
     servers = masters(1)
     words = [*urls(servers), "run", "r", "--", "sh", "-c", "echo ${REDLOCK_TOKEN-none}"]
     assert redlock_(*words, env={"REDLOCK_TOKEN": "5"}) == (0, "none\n", "")
 
 
-@pytest.mark.parametrize("options, seen", [([], True), (["--hide-urls"], False)])
+@pytest.mark.parametrize("options, seen", [pytest.param([], True, marks=pytest.mark.slow), (["--hide-urls"], False)])
 def test_child_inherits_urls_unless_hidden(masters, options, seen):
     (server,) = masters(1)
     words = ["run", *options, "r", "--", "sh", "-c", "echo ${REDLOCK_URLS-none}"]
@@ -228,6 +258,7 @@ def test_child_inherits_urls_unless_hidden(masters, options, seen):
     assert redlock_(*words, env={"REDLOCK_URLS": server.url}) == (0, f"{expected}\n", "")
 
 
+@pytest.mark.slow
 def test_child_does_not_start_if_fencing_is_unavailable(spawn):
     server = spawn(password="pw")
     server.admin.acl_setuser("u", enabled=True, passwords=["+pw"], keys=["*"], categories=["+@all"], commands=["-time"])
@@ -240,16 +271,24 @@ def test_child_does_not_start_if_fencing_is_unavailable(spawn):
 # -- conflicts, waiting and outages ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("options, code", [([], 75), (["-E", "9"], 9), (["--wait=0"], 75)])
+@pytest.mark.parametrize(
+    "options, code",
+    [
+        ([], 75),
+        pytest.param(["-E", "9"], 9, marks=pytest.mark.slow),
+        pytest.param(["--wait=0"], 75, marks=pytest.mark.slow),
+    ],
+)
 def test_conflict_exit_code(masters, options, code):
     servers = masters(3)
-    redlock_(*urls(servers), "lock", "r", "60s")
+    hold(servers)
     words = [*urls(map(patient, servers)), "run", *options, "r", "--", "echo", "no"]
     exit_code, stdout, stderr = redlock_(*words)
     assert (exit_code, stdout) == (code, "")
     assert re.fullmatch(r"r: held by lock\(\) or other data \(unverified, \w{16}\)\n", stderr)
 
 
+@pytest.mark.slow
 def test_conflict_reports_holder(masters):
     servers = masters(1)
     words = [*urls(servers), "run", "r", "--", "true"]
@@ -262,9 +301,10 @@ def test_conflict_reports_holder(masters):
 WAITING = "r: the lock is already held; waiting\n"
 
 
+@pytest.mark.slow
 def test_wait_timeout_exits_75(masters):
     servers = masters(3)
-    redlock_(*urls(servers), "lock", "r", "60s")
+    hold(servers)
     words = [*urls(map(patient, servers)), "run", "--wait=100ms", "r", "--", "echo", "no"]
     code, stdout, stderr = redlock_(*words)
     assert (code, stdout) == (75, "")
@@ -272,22 +312,24 @@ def test_wait_timeout_exits_75(masters):
     assert redlock_("--quiet-conflict", *words) == (75, "", "")
 
 
-def test_shared_admits_readers_until_writer_waits(masters):
+@pytest.mark.slow
+def test_shared_admits_readers_until_writer_waits(masters, run):
     servers = masters(3)
     words = [*urls(servers), "run"]
     with manager(servers).rwlock("r", owner="first").read:
         code, shown, _ = redlock_(*words, "--shared", "r", "--", *WORDS, *urls(servers), "status", "r")
         assert (code, shown.splitlines()[0]) == (0, "r: 2 readers")
         assert "  reader: held by first (" in shown
-        assert "  reader  " in redlock_(*urls(servers), "list")[1]
+        assert "  reader  " in run(*urls(servers), "list")[1]
         assert redlock_(*words, "r", "--", "true")[0] == 75
         writer = subprocess.Popen([*WORDS, *words, "--wait=2m", "r", "--", "true"], stderr=subprocess.DEVNULL)
         wait_until(lambda: redlock_(*words, "-s", "r", "--", "true")[0] == 75, 60)
     assert writer.wait(PROMPT) == 0
     nothing_left(servers)
-    assert redlock_(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
+    assert run(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
 
 
+@pytest.mark.slow
 def test_conflict_reports_only_blocking_holders(masters):
     servers = masters(1)
     for name, owner in [("r::rlpermit:2", "other"), ("r", "blocker")]:
@@ -296,7 +338,7 @@ def test_conflict_reports_only_blocking_holders(masters):
     assert ", among others" in redlock_(*urls(servers), "run", "--wait=1ms", "--permits=2", "r", "--", "true")[2]
 
 
-@pytest.mark.parametrize("wait", ["30s", "forever"])
+@pytest.mark.parametrize("wait", ["30s", pytest.param("forever", marks=pytest.mark.slow)])
 def test_run_waits_for_lock_and_reports_wait_once(masters, wait):
     servers = masters(3)
     with Run(servers, "echo first; read line") as first:
@@ -309,6 +351,7 @@ def test_run_waits_for_lock_and_reports_wait_once(masters, wait):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet", [[], ["--quiet"]])
 def test_run_warns_while_waiting_out_outage(masters, quiet):
     servers = masters(3)
@@ -325,6 +368,7 @@ def test_run_warns_while_waiting_out_outage(masters, quiet):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [["r", "r"], ["r", "between", "r"]])
 def test_nested_run_reports_enclosing_holder(masters, names):
     servers = masters(3)
@@ -343,27 +387,35 @@ def test_outage_exits_3_and_lists_servers(masters):
     nothing_left(servers[2:])
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGUSR1])
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGTERM,
+        pytest.param(signal.SIGINT, marks=pytest.mark.slow),
+        pytest.param(signal.SIGUSR1, marks=pytest.mark.slow),
+    ],
+)
 def test_signal_interrupts_wait(masters, number):
     servers = masters(3)
-    _, key, _ = redlock_(*urls(servers), "lock", "r", "60s")
+    key = hold(servers)
     with Run(servers, "echo no", "--wait=forever") as run:
         assert run.stderr_line() == WAITING
         run.send(number)
         assert run.finish() == (-number, "", "")
-    assert set(held(servers)) <= {key.strip().encode(), None}
+    assert set(held(servers)) <= {key.encode(), None}
 
 
+@pytest.mark.slow
 def test_sigtstp_while_waiting_stops_only_run(masters):
     servers = masters(3)
-    _, key, _ = redlock_(*urls(servers), "lock", "r", "60s")
+    key = hold(servers)
     with Run(servers, "echo $$; read line", "--wait=forever", prefix=AS_JOB) as run:
         assert run.stderr_line() == WAITING
         run.send(signal.SIGTSTP)
         wait_until(lambda: state(run.process.pid) == "T")
         run.send(signal.SIGCONT)
         wait_until(lambda: state(run.process.pid) != "T")
-        redlock_(*urls(servers), "unlock", "r", key.strip())
+        redlock_(*urls(servers), "unlock", "r", key)
         pid = int(run.hear())
         time.sleep(0.2)
         assert "T" not in (state(run.process.pid), state(pid))
@@ -385,7 +437,7 @@ def lose_by_outage(servers):
         server.kill()
 
 
-@pytest.mark.parametrize("quiet", [[], ["--quiet"]])
+@pytest.mark.parametrize("quiet", [[], pytest.param(["--quiet"], marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "lose, ttl, reason",
     [
@@ -414,6 +466,7 @@ def test_outage_terminates_child(servers):
         assert is_gone(pid)
 
 
+@pytest.mark.slow
 def test_lost_lock_kills_processes_that_ignore_sigterm(masters):
     servers = masters(1)
     script = """
@@ -427,6 +480,7 @@ def test_lost_lock_kills_processes_that_ignore_sigterm(masters):
         wait_until(lambda: is_gone(pid))
 
 
+@pytest.mark.slow
 def test_kill_after_0_skips_sigterm(masters):
     servers = masters(1)
     with Run(servers, "trap 'echo told' TERM; echo ready; read line", f"--ttl={SAFE_TTL}ms", "--kill-after=0") as run:
@@ -450,6 +504,7 @@ main()
 """
 
 
+@pytest.mark.slow
 def test_lost_lock_reports_unkillable_processes(masters):
     servers = masters(1)
     script = "exec 2>&-; echo ready; read line"  # without stderr, which would stay open if `run` was killed
@@ -490,6 +545,7 @@ def test_zombie_is_not_reported_as_unkillable(masters):
     assert (code, err) == (76, "error: r: the lock was lost (--max-hold elapsed); the command exited with code 143\n")
 
 
+@pytest.mark.slow
 def test_lost_lock_terminates_stopped_child(masters):
     servers = masters(1)
     with Run(
@@ -521,6 +577,7 @@ WRITER = (
 )
 
 
+@pytest.mark.slow
 def test_child_stopped_past_ttl_never_resumes(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
@@ -540,6 +597,7 @@ def test_child_stopped_past_ttl_never_resumes(masters, tmp_path, monkeypatch):
     assert out.stat().st_size == size
 
 
+@pytest.mark.slow
 def test_child_resumes_after_short_stop(masters, tmp_path, monkeypatch):
     servers, out = masters(3), tmp_path / "out"
     monkeypatch.setenv("OUT", str(out))
@@ -574,6 +632,7 @@ def test_guard_terminates_child_if_run_is_stopped(masters, tmp_path, monkeypatch
     assert out.stat().st_size == size
 
 
+@pytest.mark.slow
 def test_guard_kills_child_that_ignores_sigterm(masters):
     servers = masters(1)
     script = f"trap '' TERM; {ECHO_WINCH}; echo $$; {AWAIT_SIGNAL}"
@@ -597,6 +656,7 @@ def test_max_hold_terminates_child(masters, longest):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault, expected", [("kill", 0), ("freeze", 3)])
 def test_unconfirmed_release_warns_and_keeps_exit_code(masters, fault, expected):
     (server,) = masters(1)
@@ -637,6 +697,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.linux("prctl")
 def test_run_reaps_orphans_like_init(masters):
     servers = masters(1)
@@ -697,6 +758,7 @@ def test_ctrl_c_interrupts_child_and_releases_lock(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_ctrl_z_is_ignored_without_job_control(masters):
     """As with `ssh -t host redlock run …`. No shell could resume the child."""
     with in_terminal(*run_script(masters(1), "echo ready; read line; echo got $line")) as (_, terminal):
@@ -705,6 +767,7 @@ def test_ctrl_z_is_ignored_without_job_control(masters):
         read_until(terminal, b"got hello")
 
 
+@pytest.mark.slow
 def test_background_child_stops_on_terminal_read(masters):
     """Otherwise the child would steal the shell's input."""
     line = shlex.join(run_script(masters(1), "read line; echo got=$line"))
@@ -715,6 +778,7 @@ def test_background_child_stops_on_terminal_read(masters):
         read_until(terminal, b"got=hello")
 
 
+@pytest.mark.slow
 def test_child_in_background_pipeline_has_no_stdin(masters, tmp_path):
     line = shlex.join(run_script(masters(1), "read line || echo none"))
     with in_terminal(*SHELL) as (_, terminal):
@@ -722,6 +786,7 @@ def test_child_in_background_pipeline_has_no_stdin(masters, tmp_path):
         wait_until(lambda: (tmp_path / "out").exists() and (tmp_path / "out").read_text() == "none\n", 60)
 
 
+@pytest.mark.slow
 def test_child_can_read_terminal_after_fg(masters, tmp_path):
     os.mkfifo(tmp_path / "go")  # not a loop: Ctrl-Z does not stop a shell that is about to start a program
     script = f"echo run=$PPID pid=$$; read go < {tmp_path}/go; read line; echo got=$line"
@@ -759,8 +824,8 @@ def test_child_can_read_terminal_after_fg(masters, tmp_path):
         (["r", "--kill-after", "200000d", "--", "true"], "200000d: expected at most 1000d"),
     ],
 )
-def test_usage_errors_exit_2(words, text):
-    code, out, err = redlock_("run", *words)
+def test_usage_errors_exit_2(words, text, run):
+    code, out, err = run("run", *words)
     assert (code, out) == (2, "")
     assert text in err
     assert "Traceback" not in err
@@ -772,11 +837,12 @@ def test_arguments_after_double_dash_go_to_child(masters):
     assert redlock_(*urls(servers), *words) == (0, "--help,--,--ttl,", "")
 
 
-def test_crontab_example_in_help_works(masters, tmp_path):
+@pytest.mark.slow
+def test_crontab_example_in_help_works(masters, tmp_path, run):
     (tmp_path / "redlock").symlink_to(Path(sys.executable).parent / "redlock")
     (tmp_path / "poll").write_text("#!/bin/sh\necho polled\n")
     (tmp_path / "poll").chmod(0o755)
-    manual = subprocess.run([*WORDS, "run", "--help"], capture_output=True, text=True, check=True).stdout
+    manual = run("run", "--help")[1]
     ((name, value, line),) = re.findall(r"^ *(REDLOCK_URLS=)(\S+)\n *(?:\* ){5} *(.+)$", manual, re.MULTILINE)
     (server,) = masters(1)
     value = value.replace("cache:6379", f"{server.host}:{server.port}")
@@ -789,9 +855,10 @@ def test_crontab_example_in_help_works(masters, tmp_path):
     assert sorted((host.communicate()[0], host.returncode) for host in hosts) == [("", 75), ("", 75), ("polled\n", 0)]
 
 
+@pytest.mark.slow
 def test_run_makes_one_attempt_by_default(masters):
     (server,) = masters(1)
-    assert redlock_(*urls([server]), "lock", "--owner=worker-7", "r", "60s")[0] == 0
+    hold([server])
     server.admin.config_resetstat()
     code, _, _ = redlock_(*urls([server]), "run", "r", "--", "true")
     assert (code, server.admin.info("commandstats")["cmdstat_set"]["calls"]) == (75, 1)
@@ -802,13 +869,14 @@ def test_run_writes_json_to_stderr(masters):
     code, out, err = redlock_("--json", *urls(servers), "run", "r", "--", "echo", "out")
     assert (code, out) == (0, "out\n")
     assert json.loads(err) == {"name": "r", "exit_code": 0, "lost": None}
-    redlock_(*urls(servers), "lock", "r", "60s")
+    hold(servers)
     _, _, err = redlock_("--json", *urls(servers), "run", "r", "--", "true")
     facts = json.loads(err)
     assert (facts["error"], facts["name"]) == ("contended", "r")
     assert [each["said"] for each in facts["servers"]] == ["refused"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words, error",
     [
@@ -822,11 +890,13 @@ def test_json_error_is_single_object_on_stderr(masters, words, error):
     assert json.loads(err)["error"].startswith(error)
 
 
+@pytest.mark.slow
 def test_json_is_valid_on_non_utf8_stderr(masters):
     words = ["--json", *urls(masters(1)), "run", "🔒", "--", "true"]
     assert json.loads(redlock_(*words, env={"PYTHONIOENCODING": "latin-1"})[2])["name"] == "🔒"
 
 
+@pytest.mark.slow
 def test_run_succeeds_with_empty_stdin(masters):
     servers = masters(1)
     with command(*urls(servers), "run", "r", "--", "cat") as process:

@@ -45,6 +45,7 @@ def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
     assert run(*urls(servers), "status", "r") == (1, "r: free\n", "")
 
 
+@pytest.mark.slow
 def test_waiter_count_is_labeled_as_processes(servers, run):
     _, key, _ = run(*urls(servers), "lock", "r", "5m")
     with command(*urls(servers), "lock", "r", "20s", "--retry-count=-1") as waiting:

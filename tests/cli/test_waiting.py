@@ -63,13 +63,14 @@ def test_outage_during_wait_is_reported(masters, words, fault):
         waiting.terminate()
 
 
+@pytest.mark.slow
 def test_json_outage_warning(words):
     with command("--json", "--redis=redis://127.0.0.1:1", *words) as waiting:
         assert json.loads(next_line(waiting, 60))["warning"].endswith("; still waiting for lock 'r'")
         waiting.terminate()
 
 
-@pytest.mark.parametrize("credentials", ["", ":wrong@"])
+@pytest.mark.parametrize("credentials", [pytest.param("", marks=pytest.mark.slow), ":wrong@"])
 def test_authentication_failure_exits_3_without_waiting(spawn, words, credentials):
     servers = [spawn(password="secret"), spawn(password="secret"), spawn()]
     given = [f"redis://{credentials}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]

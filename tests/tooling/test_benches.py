@@ -25,6 +25,7 @@ def start(adapter, server):
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["mutex", "async_mutex", "lock", "async_lock", "redis_py"])
 def test_adapter_acquires_and_releases_lock(masters, adapter):
     (server,) = masters(1)

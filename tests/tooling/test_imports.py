@@ -15,6 +15,8 @@ import pytest
 
 import redlock
 
+pytestmark = pytest.mark.once
+
 REPOSITORY = Path(__file__).parents[2]
 ROOT = Path(redlock.__file__).parent
 MODULES = {
