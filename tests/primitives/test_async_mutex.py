@@ -117,7 +117,7 @@ def test_loss_on_inner_exit_does_not_cancel_task(servers):
     run(main())
 
 
-@pytest.mark.parametrize("permits", [1, 3])
+@pytest.mark.parametrize("permits", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_cancellation_at_any_step_leaks_no_permit(servers, permits):
     dlm = amanager(servers)
     semaphore = dlm.semaphore("r", permits)

@@ -88,7 +88,14 @@ def test_renewal_follows_ttl_and_keeps_min_hold(servers):
         assert left(servers) > 80
 
 
-@pytest.mark.parametrize("ttl, end", [(3, "os.kill(os.getpid(), 9)"), (3, ""), (600, "")])
+@pytest.mark.parametrize(
+    "ttl, end",
+    [
+        (3, "os.kill(os.getpid(), 9)"),
+        pytest.param(3, "", marks=pytest.mark.slow),
+        pytest.param(600, "", marks=pytest.mark.slow),
+    ],
+)
 def test_min_hold_survives_process_exit(servers, ttl, end):
     source = f"mutex = Redlock(sys.argv[1:]).mutex('r', ttl={ttl}, min_hold=100)\nmutex.acquire()\n{end}"
     with Program(source, *(server.url for server in servers)) as program:
@@ -123,5 +130,6 @@ def test_job_runs_once_per_period_in_memory():
     assert not dlm.locked("r")
 
 
+@pytest.mark.slow
 def test_cli_min_hold_blocks_second_run(servers):
     assert [redlock_(*urls(servers), "run", "--min-hold", "5m", "r", "--", "true")[0] for _ in range(2)] == [0, 75]

@@ -164,7 +164,7 @@ except LockLost as error:
 """
 
 
-@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("reentrant", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_forked_child_does_not_inherit_hold(servers, reentrant):
     assert run(FORK, str(reentrant), *(server.url for server in servers)).split() == ["False", "forked", "True"]
 

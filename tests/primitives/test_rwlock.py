@@ -195,6 +195,7 @@ def test_every_caller_makes_progress_under_contention(client, pool):
 # -- deadlines ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.once
 def test_read_lock_is_renewed(interface, servers):
     """Redisson 1604."""
     with interface.manager(servers).rwlock("r", ttl=1.5).read:
@@ -202,6 +203,7 @@ def test_read_lock_is_renewed(interface, servers):
         assert not can_write(manager(servers))
 
 
+@pytest.mark.once
 def test_short_read_does_not_shorten_long_read(client):
     """Redisson 3.11.1."""
     with client().rwlock("r", renew=False).read:
@@ -248,6 +250,7 @@ def test_in_memory_readers_renew_and_expire():
         servers.lose("r")
 
 
+@pytest.mark.once
 @pytest.mark.slow
 def test_in_memory_servers_match_lua_script(masters):
     """The TTLs are far apart, so that the duration of this test makes no difference."""
@@ -272,6 +275,7 @@ def test_in_memory_servers_match_lua_script(masters):
 # -- fairness ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.once
 @pytest.mark.slow
 def test_waiting_writer_blocks_new_readers_but_not_renewal(client, pool):
     """Redisson 5379, and Symfony."""
@@ -428,6 +432,7 @@ def test_neither_side_starves(masters, pool, busy, other, setting):
     nothing_left([server])
 
 
+@pytest.mark.slow
 @pytest.mark.every_kind
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_wait_leaks_no_tracking_entries(masters, side):
@@ -472,7 +477,14 @@ def test_nested_read_bypasses_waiting_writer(client, pool):
     assert dlm.stats().held == 0
 
 
-@pytest.mark.parametrize("block", ["of a lease that was handed off", "exit stack", "decorator"])
+@pytest.mark.parametrize(
+    "block",
+    [
+        "of a lease that was handed off",
+        pytest.param("exit stack", marks=pytest.mark.slow),
+        pytest.param("decorator", marks=pytest.mark.slow),
+    ],
+)
 def test_read_nested_in_any_block_bypasses_writer(client, pool, block):
     read = client().rwlock("r").read
     pool.submit(lambda lease: time.sleep(0.3) or lease.release(), read.acquire()).result()
@@ -597,6 +609,7 @@ def test_reader_self_deadlock_detected_after_other_read(client, pool):
 def test_possible_deadlock_with_reader_is_logged(client, pool, caplog, monkeypatch, side):
     """FastAPI runs a plain dependency and its handler as two callers, so the library cannot see the nesting."""
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.1)
+    monkeypatch.setattr("redlock._core.registry.MAX_WAIT", 0.05)  # the interval between checks
     lock = client().rwlock("r", timeout=10)
     with lock.read:
         if side == "read":
@@ -627,7 +640,7 @@ def test_garbage_collected_read_expires(servers, caplog):
 # -- losses and repairs ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("block", [0, 0.3])
+@pytest.mark.parametrize("block", [0, pytest.param(0.3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("then", ["nothing", "a writer", "another reader"])
 def test_reader_detects_deleted_lock(interface, masters, then, block):
     (server,) = masters(1)
@@ -725,6 +738,8 @@ def test_read_fails_fast_without_acl_permissions(masters, denied):
     nothing_left([server])
 
 
+@pytest.mark.once
+@pytest.mark.slow
 def test_release_without_evalsha_reaches_frozen_server(masters):
     (server,) = masters(1)
     server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-evalsha")
