@@ -177,6 +177,7 @@ def test_lost_release_is_resent(servers, through):
     wait_until(lambda: held(servers) == [None] * 3)
 
 
+@pytest.mark.slow
 def test_release_after_client_kill(servers):
     dlm = manager(servers)
     warm(dlm, servers)

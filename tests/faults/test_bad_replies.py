@@ -353,12 +353,13 @@ def test_retry_fans_out_after_first_master_grants(scripted):
 # -- late and lost replies ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("between", [b"", PUSH], ids=["alone", "with a push"])
+@pytest.mark.parametrize(
+    "protocol, between",
+    [pytest.param(2, b"", marks=pytest.mark.slow), pytest.param(3, b"", marks=pytest.mark.slow), (3, PUSH)],
+    ids=["resp2", "resp3", "resp3 with a push"],
+)
 def test_late_reply_does_not_desync_connection(scripted, protocol, between):
     """FIRST gets its OK after its deadline. SECOND is held by another client and must not be granted."""
-    if between and protocol == 2:
-        between = b""  # RESP2 has no pushes on such a connection
     pending = set()  # connections that still owe the reply to FIRST
 
     def script(command):
@@ -377,6 +378,7 @@ def test_late_reply_does_not_desync_connection(scripted, protocol, between):
     end = time.monotonic() + 1.0
     while time.monotonic() < end:
         assert dlm.lock("SECOND", TTL) is False
+        time.sleep(0.01)
 
 
 @pytest.mark.slow
@@ -414,7 +416,11 @@ def test_unsolicited_greeting_is_not_a_reply(scripted):
             assert prompt(lambda dlm=dlm: dlm.lock("held", TTL)) is False
 
 
-@pytest.mark.parametrize("extra", [OK, NIL, b":1\r\n", ERRORS["unknown"]], ids=["ok", "nil", "one", "error"])
+@pytest.mark.parametrize(
+    "extra",
+    [OK, *(pytest.param(each, marks=pytest.mark.slow) for each in (NIL, b":1\r\n", ERRORS["unknown"]))],
+    ids=["ok", "nil", "one", "error"],
+)
 @pytest.mark.parametrize("name", ["HELLO", "SET", "EVAL", "EVALSHA", "INFO"])
 @pytest.mark.parametrize("position", ["before", "after"])
 def test_extra_reply_does_not_desync_connection(scripted, extra, name, position):

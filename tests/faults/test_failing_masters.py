@@ -20,7 +20,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.once
 
-SIZES = [1, 2, 3, 5]
+SIZES = [1, pytest.param(2, marks=pytest.mark.slow), 3, pytest.param(5, marks=pytest.mark.slow)]
 
 
 def minority(count: int) -> int:
@@ -146,7 +146,7 @@ def test_lock_values_are_unique(masters):
 # -- dead --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.parametrize("count", [3, pytest.param(5, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("when", ["cold", "warm"])
 def test_dead_minority_is_tolerated(masters, count, when, caplog):
     """`lock` returns a Lock immediately, without an exception, and no key remains on the live masters."""
@@ -193,7 +193,7 @@ def test_two_masters_are_both_required(masters):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_no_retry_needed_after_restart(masters, count):
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
@@ -231,7 +231,7 @@ def test_unlock_after_flushall(masters):
     assert dlm.lock("r", TTL)
 
 
-@pytest.mark.parametrize("late", [1, 2, 3])
+@pytest.mark.parametrize("late", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(3, marks=pytest.mark.slow)])
 def test_lock_while_masters_are_starting(spawn, late):
     servers = [spawn(wait=position >= late) for position in range(3)]
     dlm = manager(servers, retry_count=100, retry_delay=0.1)
@@ -256,7 +256,7 @@ def test_restarted_master_is_used_again(masters):
 # -- hung --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.parametrize("count", [3, pytest.param(5, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("when", ["cold", "warm"])
 def test_hung_minority_does_not_delay_locks(masters, count, when):
     servers = masters(count)
@@ -377,6 +377,7 @@ def test_unlock_leaves_no_key_on_hung_master(masters):
     stays_free(servers)
 
 
+@pytest.mark.slow
 def test_collected_manager_leaves_no_key_on_hung_master(masters):
     """The manager is garbage-collected while a master hangs."""
     servers = masters(3)
@@ -531,7 +532,14 @@ def broken(through):
     return lambda servers: [through(server) for server in servers]
 
 
-@pytest.mark.parametrize("mode", [Mode.SWALLOW, Mode.SWALLOW_REPLIES, Mode.HALF_OPEN])
+@pytest.mark.parametrize(
+    "mode",
+    [
+        Mode.SWALLOW,
+        pytest.param(Mode.SWALLOW_REPLIES, marks=pytest.mark.slow),
+        pytest.param(Mode.HALF_OPEN, marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("when", ["cold", "warm"])
 def test_partitioned_minority_does_not_delay_locks(masters, broken, mode, when):
     """The connection to one of three masters is half-open or loses data."""
@@ -581,6 +589,7 @@ class _Hole:
         self.url = f"redis://127.0.0.1:{port}"
 
 
+@pytest.mark.slow
 def test_minority_dropping_syn_does_not_delay_locks(masters):
     servers = masters(2)
     with syn_black_hole() as port:
@@ -593,6 +602,7 @@ def test_minority_dropping_syn_does_not_delay_locks(masters):
         nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_lock_times_out_if_majority_drops_syn(masters):
     servers = masters(1)
     with syn_black_hole() as one, syn_black_hole() as two, Stopwatch():
@@ -715,12 +725,12 @@ def test_auth_with_password_and_acl_user(spawn):
 )
 def test_auth_failure_is_logged(spawn, caplog, credentials, words):
     server = spawn(password="right")
-    assert_fails_and_logs(Redlock([f"redis://{credentials}127.0.0.1:{server.port}"]), caplog, words)
+    assert_fails_and_logs(Redlock([f"redis://{credentials}127.0.0.1:{server.port}"], 3, 0.02), caplog, words)
 
 
 def test_invalid_db_is_logged(masters, caplog):
     (server,) = masters(1)
-    assert_fails_and_logs(Redlock([f"{server.url}/99"]), caplog, "DB index is out of range")
+    assert_fails_and_logs(Redlock([f"{server.url}/99"], 3, 0.02), caplog, "DB index is out of range")
 
 
 @pytest.mark.every_kind
@@ -1091,6 +1101,7 @@ def test_plaintext_to_tls_server_fails(front, authority):
 # -- timeouts of an endpoint -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_short_url_timeouts_fail_fast(masters):
     """100 attempts at the default deadline of 500 ms would take 50 s."""
     (server,) = masters(1)

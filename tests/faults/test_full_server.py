@@ -15,8 +15,13 @@ from support.loops import run
 from support.proxy import syn_black_hole
 from support.servers import wait_until
 
+pytestmark = pytest.mark.once
 
-@pytest.fixture(params=["maxclients", "refused", "unresponsive", "password changed"])
+
+OTHER_FAULTS = ["refused", "unresponsive", "password changed"]
+
+
+@pytest.fixture(params=["maxclients", *OTHER_FAULTS])
 def full(request, spawn, through):
     """A server, its URL, and a function after which it rejects new connections."""
     server = spawn()
@@ -55,6 +60,9 @@ def test_waiters_acquire_expired_lock(interface, full):
     assert dlm.lock("r", TTL)
 
 
+@pytest.mark.parametrize(
+    "full", ["maxclients", *(pytest.param(fault, marks=pytest.mark.slow) for fault in OTHER_FAULTS)], indirect=True
+)
 def test_mutual_exclusion_over_shared_connection(full):
     server, url, fill = full
     url += "?socket_timeout=4"  # a timeout during a stall would close the only connection

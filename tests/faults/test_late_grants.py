@@ -76,9 +76,9 @@ def handler():
 
 
 @pytest.fixture
-def degraded(spawn):
+def degraded(masters, spawn):
     """Three servers. The last one is down, and the first call logs that: no test before has logged it."""
-    servers = [spawn() for _ in range(3)]
+    servers = [*masters(2), spawn(wait=False)]
     servers[2].kill()
     return servers
 
@@ -98,6 +98,7 @@ def test_slow_logging_reduces_lease_validity(degraded, handler):
         assert 0 < lease.remaining * 1000 <= TTL - DRIFT - DELAY * 1000
 
 
+@pytest.mark.slow
 def test_slow_logging_reduces_extension_validity(masters, handler):
     servers = masters(3)
     dlm = manager(servers)
@@ -117,6 +118,7 @@ def test_lock_fails_on_expiry_during_logging(degraded, handler):
     assert manager(degraded, retry_count=1).lock("r", SHORT) is False
 
 
+@pytest.mark.slow
 def test_acquire_raises_on_expiry_during_logging(degraded, handler):
     handler(Slow(DELAY))
     with pytest.raises(CannotObtainLock):
@@ -135,6 +137,7 @@ def busy(monkeypatch):
     return lambda: monkeypatch.setattr(_Call, "finish", late)
 
 
+@pytest.mark.slow
 def test_busy_event_loop_reduces_validity(masters, busy):
     async def main():
         adlm = amanager(servers, retry_count=1)

@@ -138,6 +138,7 @@ def test_release_survives_slow_reconnect(masters, through):
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @NAMES
 @pytest.mark.usefixtures("resolver")
 def test_slow_dns_lookup_spans_calls(masters):
@@ -150,6 +151,7 @@ def test_slow_dns_lookup_spans_calls(masters):
     assert run(source) == "True\n"
 
 
+@pytest.mark.slow
 @NAMES
 @pytest.mark.usefixtures("resolver")
 def test_unreachable_addresses_are_skipped_and_remembered(masters):
@@ -212,6 +214,7 @@ def test_unlock_after_idle_connections_drop(droppable):
     assert held(servers) == [None] * 3
 
 
+@pytest.mark.slow
 def test_extend_after_idle_connections_drop(droppable):
     dlm, servers, drop = droppable
     lock = dlm.lock("r", TTL)

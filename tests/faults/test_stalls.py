@@ -24,7 +24,9 @@ def test_lease_on_high_latency_server(interface, masters, through, fencing):
     assert held(servers) == [None]
 
 
-@pytest.mark.parametrize("call", ["owned", "locked", "status", "locks"])
+@pytest.mark.parametrize(
+    "call", ["owned", *(pytest.param(call, marks=pytest.mark.slow) for call in ("locked", "status", "locks"))]
+)
 def test_query_survives_stall_of_only_server(interface, masters, call):
     (server,) = masters(1)
     dlm = interface.manager([server])

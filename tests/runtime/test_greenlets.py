@@ -50,7 +50,7 @@ dlm = Redlock(urls, 1000, 0.02)
 """
 
 
-@pytest.fixture(params=LIBRARIES)
+@pytest.fixture(params=["gevent", pytest.param("eventlet", marks=pytest.mark.slow)])
 def program(request):
     """Return a function that runs a monkey-patched program, and returns the words that it printed.
 
@@ -87,6 +87,7 @@ say(while_held)
     assert len({server.get("r") for server in servers} - {None}) == 1
 
 
+@pytest.mark.once
 @pytest.mark.slow
 @pytest.mark.linux("epoll")
 def test_no_spurious_wakeup_after_lock_or_unlock(program, masters):
@@ -110,6 +111,7 @@ say(short)
     assert output == ["0"]
 
 
+@pytest.mark.once
 @pytest.mark.slow
 @pytest.mark.parametrize("hung", [1, 2, 3])
 def test_waiting_for_hung_masters_yields(program, masters, hung):
@@ -132,6 +134,8 @@ with Ticking() as ticking:
     nothing_left(servers[hung:])
 
 
+@pytest.mark.once
+@pytest.mark.slow
 def test_lock_with_host_name(program, masters):
     """The engine looks up the name in its own thread, which monkey-patching does not affect."""
     (server,) = masters(1)
@@ -148,6 +152,8 @@ say(bool(lock))
     nothing_left([server])
 
 
+@pytest.mark.once
+@pytest.mark.slow
 def test_lock_with_descriptors_exhausted(program, masters):
     servers = masters(3)
     output = program(
@@ -172,6 +178,7 @@ say(bool(lock))
     nothing_left(servers)
 
 
+@pytest.mark.parametrize("program", LIBRARIES, indirect=True)  # eventlet runs in `make test` too
 def test_greenlet_mutual_exclusion(program, masters):
     """Twenty greenlets share a manager. Each reads a counter and writes it a little later."""
     servers = masters(3)
@@ -248,6 +255,7 @@ while not victim.dead:
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", INTERRUPTIONS)
 def test_exception_mid_round_releases_grant(program, masters, end):
     """One master has granted and two hang. The key is gone from the first one when the caller gets the exception."""
@@ -269,6 +277,7 @@ say(left)
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_fork_after_monkey_patching(program, masters):
     """gunicorn's gevent workers do so: the parent is patched and forks, and then both processes use the manager."""
     servers = masters(3)
@@ -316,6 +325,8 @@ say(short.lease.lost.wait())
     nothing_left(servers)
 
 
+@pytest.mark.once
+@pytest.mark.slow
 def test_descriptors_above_fd_setsize(program, servers):
     source = """
 import resource
@@ -333,9 +344,11 @@ with dlm.mutex("r", ttl=20, timeout=10):
 # -- partial monkey patching -------------------------------------------------------------------------------------------
 
 MODULES = ("socket", "select", "time", "thread")
-COMMON_SUBSETS = [("socket", "time", "thread"), ("socket", "time")]  # patch_all(select=False); import grequests
+COMMON_SUBSET = ("socket", "time")  # import grequests
 SUBSETS = [
-    pytest.param(subset, id="+".join(subset), marks=() if subset in COMMON_SUBSETS else pytest.mark.slow)
+    pytest.param(
+        subset, id="+".join(subset), marks=() if subset == COMMON_SUBSET else (pytest.mark.slow, pytest.mark.once)
+    )
     for size in range(1, len(MODULES) + 1)
     for subset in itertools.combinations(MODULES, size)
 ]
@@ -396,6 +409,7 @@ def test_waits_yield_with_partial_patching(program, masters, subset):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_wait_does_not_yield_without_patching(masters):
     """Code that does not patch expects to be switched out only where it calls gevent."""
     pytest.importorskip("gevent")
@@ -409,6 +423,7 @@ def test_wait_does_not_yield_without_patching(masters):
     assert run(source, masters(1)[0].url).split() == ["False", "switched"]
 
 
+@pytest.mark.slow
 def test_native_thread_does_not_create_hub(masters):
     """At exit, Python may unwind a daemon thread that runs a hub, which is not safe below a Rust frame."""
     pytest.importorskip("gevent")
@@ -423,6 +438,7 @@ def test_native_thread_does_not_create_hub(masters):
     assert run(source, masters(1)[0].url).split() == ["False", "None"]
 
 
+@pytest.mark.slow
 def test_loss_waiter_wakes_in_forked_child(program, masters):
     source = """
 import warnings; warnings.simplefilter("ignore")  # the fork happens while the driver thread runs

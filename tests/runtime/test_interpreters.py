@@ -243,6 +243,7 @@ say("main", bool(lock))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="interpreters share everything before Python 3.12")
 @pytest.mark.parametrize("used", ["before", "after"])
 def test_subinterpreter_works_or_raises_import_error(masters, used):
@@ -274,6 +275,7 @@ def test_engine_does_not_enable_the_gil(servers, monkeypatch):
     assert run("Redlock(sys.argv[1:]).lock('r', 1000); say(sys._is_gil_enabled())", *urls(servers)) == "False\n"
 
 
+@pytest.mark.slow
 def test_16_threads_share_one_manager(masters):
     servers = masters(3)
     source = """
@@ -295,6 +297,7 @@ def test_16_threads_share_one_manager(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_16_threads_share_one_lease(servers):
     """All extend it, and all release it. Then all find that another lease is lost, which is reported once."""
     source = """
@@ -339,6 +342,7 @@ def test_16_threads_share_one_lease(servers):
 # -- panics ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_engine_panic_raises_in_caller(masters):
     """No manager has a quorum of 2 ** 64 - 1, with which the engine cannot calculate."""
     servers = masters(3)

@@ -42,7 +42,7 @@ def urls():
     servers = [TcpFakeServer(("127.0.0.1", 0)) for _ in range(3)]
     for server in servers:
         server.daemon_threads, server.block_on_close = True, False
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
     yield [f"redis://127.0.0.1:{server.server_address[1]}" for server in servers]
     for server in servers:
         server.shutdown()
@@ -73,6 +73,7 @@ def test_platform_keepalive_options_are_native(urls):
     assert dlm.lock("keepalive", TTL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dead", "hung"])
 def test_lock_needs_only_majority(urls, fault):
     with socket.socket() as broken:
@@ -117,6 +118,7 @@ def test_renewal_outlasts_ttl(urls):
     assert not lease.lost
 
 
+@pytest.mark.slow
 def test_lost_lease_calls_on_lost(urls):
     dlm, lost = Redlock(for_redis_py(urls)), threading.Event()
     with pytest.raises(LockLost), dlm.mutex("lost", ttl=3, on_lost=lambda _: lost.set()):
@@ -125,6 +127,7 @@ def test_lost_lease_calls_on_lost(urls):
         assert lost.wait(30)
 
 
+@pytest.mark.slow
 def test_renewal_does_not_block_exit(urls):
     program = f"import redlock; mutex = redlock.Redlock({urls}).mutex('exit', ttl=3, timeout=30); mutex.acquire()"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
@@ -182,6 +185,7 @@ def redlock(urls, *arguments):
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_cli_lock_and_unlock(urls):
     key = redlock(urls, "lock", "shell", str(TTL)).stdout.strip()
     assert key

@@ -34,7 +34,7 @@ def urls(places):
 
 
 @pytest.mark.every_kind
-@pytest.mark.parametrize("workers", [16, 64])
+@pytest.mark.parametrize("workers", [16, pytest.param(64, marks=pytest.mark.slow)])
 def test_thread_mutual_exclusion(masters, workers):
     """Each thread reads a counter and writes it a little later. No increment is lost."""
     servers = masters(3)
@@ -135,7 +135,7 @@ def join(threads):
 # -- fork --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "tls"])
+@pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["plain", "tls"])
 def test_child_does_not_use_parents_connections(masters, through, fronts, authority, encrypted):
     """Replies could go to the wrong process. Even closing messages (QUIT, a TLS alert, a shutdown) are not allowed."""
     servers = masters(3)
@@ -256,6 +256,7 @@ def test_release_is_sent_before_immediate_exit(masters, through):
     wait_until(lambda: held(servers) == [None] * 3)  # its queue entry may stay for three seconds
 
 
+@pytest.mark.slow
 def test_fork_while_threads_are_locking(masters):
     """The child must not wait for a mutex or a session that another thread held at the fork."""
     servers = masters(3)
@@ -341,6 +342,7 @@ def test_child_neither_holds_nor_releases_parents_lock(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_child_can_unlock_parents_lock(masters):
     """A lock consists of a name and a value. Any process that has both can unlock it."""
     servers = masters(3)
@@ -448,6 +450,7 @@ USES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind_of_file", ["files", "sockets"])
 @pytest.mark.parametrize("use", USES)
 def test_daemon_keeps_reused_descriptors_open(masters, use, kind_of_file):
@@ -459,6 +462,7 @@ def test_daemon_keeps_reused_descriptors_open(masters, use, kind_of_file):
     assert (code, out) == (0, "True\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_multiprocessing_workers(masters, tmp_path, method):
     """Each worker of a pool creates a manager from the same URLs or, with fork, uses the inherited one."""
@@ -522,6 +526,7 @@ def test_child_closes_inherited_driver_connections(masters):
 LAST_PID = "/proc/sys/kernel/ns_last_pid"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() or not os.access(LAST_PID, os.W_OK), reason="cannot choose a process ID")
 def test_child_reusing_ancestors_pid_can_wait(masters):
     """The worker has a copy of the ancestor's driver, which has no thread here."""
@@ -636,7 +641,7 @@ def test_ctrl_c_interrupts_wait(masters, timed):
     assert is_held(servers, lock)
 
 
-@pytest.mark.parametrize("is_warm", [True, False])
+@pytest.mark.parametrize("is_warm", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_ctrl_c_mid_round_leaves_no_key(masters, is_warm):
     """Two of three masters hang and one has granted. Its key is removed immediately, theirs when they resume."""
     servers = masters(3)
@@ -699,6 +704,7 @@ def test_random_ctrl_c_leaves_no_keys(masters):
     wait_until(lambda: len(set().union(*(server.keys() for server in servers))) <= 4, 2)
 
 
+@pytest.mark.slow
 def test_wait_resumes_after_signal_handler(masters):
     """As in PEP 475, handlers run during the call and the call continues, whether it was waiting or working."""
     servers = masters(3)
@@ -823,8 +829,8 @@ RAISE = """
 """
 
 
-@pytest.mark.parametrize("thread", ["main", "another"])
-@pytest.mark.parametrize("call", ["lock", "acquire"])
+@pytest.mark.parametrize("thread", [pytest.param("main", marks=pytest.mark.slow), "another"])
+@pytest.mark.parametrize("call", [pytest.param("lock", marks=pytest.mark.slow), "acquire"])
 def test_injected_exception_interrupts_wait(masters, thread, call):
     """Job queues limit the time of a job in this way. Another client holds the lock, and none is acquired."""
     servers = masters(3)
@@ -934,6 +940,7 @@ def test_clean_exit_while_daemon_threads_lock(masters, way):
             server.admin.flushall()
 
 
+@pytest.mark.slow
 def test_exit_waits_for_non_daemon_threads(masters):
     servers = masters(3)
     source = """
@@ -951,6 +958,7 @@ def test_exit_waits_for_non_daemon_threads(masters):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_unlock_in_atexit_handler(masters):
     """Programs often unlock in `atexit` functions and in finalizers of module globals."""
     servers = masters(3)
@@ -1021,6 +1029,7 @@ def test_no_memory_leak(masters):
     assert grown < 1_000_000  # ten bytes per pair
 
 
+@pytest.mark.once
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 def test_no_descriptor_leak_while_masters_fail(masters):
@@ -1052,6 +1061,7 @@ def test_no_descriptor_leak_while_masters_fail(masters):
     nothing_left(servers[2:])
 
 
+@pytest.mark.once
 @pytest.mark.slow
 @pytest.mark.linux("valgrind")
 @pytest.mark.skipif(shutil.which("valgrind") is None, reason="needs valgrind")
