@@ -34,8 +34,6 @@ TESTABLE := .venv/.engine .venv/.test .venvs/redlock-py/.installed
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= 4
 # Don't restart workers: the replacement would rerun the test that killed the previous worker, and hang again.
 PARALLEL := --numprocesses=auto --dist=loadfile --max-worker-restart=0
-# The Python tests of `make test`. The markers are defined in pyproject.toml.
-FAST := -m 'not (slow or timing or check)'
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
@@ -221,7 +219,7 @@ chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=5
 	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
 test-python: $(TESTABLE)
-	$(BIN)/python -m pytest $(PARALLEL) $(FAST)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or timing or check)'
 
 test-slow: $(TESTABLE) # run the slow tests, including the variants for other event loops and servers
 	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check)'
@@ -236,10 +234,10 @@ test-recipes: dev docs-site $(WHEEL) release # test the docs examples and wheel 
 test-matrix: $(TESTABLE) $(WHEEL) # test on other Python versions
 	.ci/matrix untimed $(PARALLEL)
 
-test-wheel: .venvs/redlock-py/.installed # run the fast Python tests against the release wheel in dist/
+test-wheel: .venvs/redlock-py/.installed # run the Python tests against the release wheel in dist/
 	$(UV) venv --quiet --clear --python $(BIN)/python .venvs/wheel
 	$(INSTALL) --python .venvs/wheel --group test dist/*.whl
-	.venvs/wheel/bin/python -m pytest $(PARALLEL) $(FAST)
+	.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (timing or check)'
 
 test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py against our wheel; needs PyPI
 	$(BIN)/python -m pytest tests/dependents/dependents.py
@@ -247,7 +245,7 @@ test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py 
 # PYTHONPATH makes the oldest redis-py shadow the ones in .venv and redlock-py's environment, including in subprocesses.
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version
 	packages=$$(ls -d "$(CURDIR)"/.venvs/oldest-redis-py/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis} \
-		$(BIN)/python -m pytest $(PARALLEL) $(FAST) \
+		$(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check)' -k 'not uvloop' \
 		tests/cli/test_{doctor,output_and_options}.py \
 		tests/compat/test_{constructor,differential,overrides_and_doubles}.py \
 		tests/failover/test_{cluster,sentinel}.py \
