@@ -38,7 +38,7 @@ async def atake(adlm, name="r", **options):
 
 def fork():
     # Python 3.13 warns if other threads run during a fork. The engine has one while it has work left for the masters.
-    end = time.monotonic() + 2
+    end = time.monotonic() + (10 if sys.platform == "linux" else 2)  # only Linux can count native threads
     while (sys.platform != "linux" or len(os.listdir("/proc/self/task")) > 1) and time.monotonic() < end:
         time.sleep(0.005)
     return os.fork()
