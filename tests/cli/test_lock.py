@@ -357,3 +357,9 @@ def test_main_accepts_argv_and_raises_system_exit(masters, capsys):
         main(["--redis", server.url, "lock", "r", TTL])
     assert caught.value.code == 0
     assert held([server]) == [capsys.readouterr().out.strip().encode()]
+
+
+def test_retry_budget_does_not_limit_first_attempt(masters, through, run):
+    proxy = through(masters(1)[0])
+    proxy.delay = 0.6  # longer than all the retry delays together
+    assert run("--redis", f"{proxy.url}?socket_timeout=10", "lock", "r", TTL, "--retry-delay=10")[0] == 0
