@@ -36,7 +36,7 @@ def pytest_configure() -> None:
 
 
 def pytest_report_header() -> list[str]:
-    """Say which servers are tested."""
+    """Report which servers are tested."""
     return [f"{kind.label}: {path}" for kind, path in binaries().items()]
 
 
@@ -48,7 +48,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
-    """Set a time limit again, since pytest cancels both at a failure. The teardown or a repeat could hang, too."""
+    """Restore a timeout, because pytest cancels both on a failure. The teardown or a rerun could hang too."""
     if isinstance(node, pytest.Item) and (seconds := float(node.config.getini("faulthandler_timeout"))):
         faulthandler.dump_traceback_later(seconds, exit=True, file=node.config.stash[fault_handler_stderr_fd_key])
 
@@ -61,16 +61,16 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the repeats of a test on other event loops and on further kinds of servers as ``slow``.
+    """Mark the variants of a test for other event loops and other kinds of server as ``slow``.
 
-    For `.ci/run`, repeat a failed test that is marked ``timing``, unless it has hung.
+    For `.ci/run`, rerun a failed ``timing`` test, unless it hung.
     """
     for item in items:
         if item.get_closest_marker("timing") and os.environ.get("REPEAT_TIMING"):
             item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except="from pytest-timeout"))
         params = item.callspec.params if hasattr(item, "callspec") else {}
-        is_further_kind = item.get_closest_marker("every_kind") and params["kind"] is not next(iter(binaries()))
-        if is_further_kind or "uvloop" in item.name or "rloop" in item.name:
+        is_other_kind = item.get_closest_marker("every_kind") and params["kind"] is not next(iter(binaries()))
+        if is_other_kind or "uvloop" in item.name or "rloop" in item.name:
             item.add_marker("slow")
 
 
@@ -96,7 +96,7 @@ class Spawn(Protocol):
     def __call__(
         self, *args: str, host: str = ..., password: str | None = ..., aof: bool = ..., wait: bool = ...
     ) -> Server:
-        """Start a server for this test only, with further arguments."""
+        """Start a server for this test only, with additional arguments."""
 
 
 class Through(Protocol):
@@ -149,13 +149,13 @@ def _pool() -> Iterator[ServerPool]:
 
 @pytest.fixture(autouse=True)
 def _nothing_shared() -> None:
-    """Forget the state of the masters, which managers of earlier tests would share with those of this test."""
+    """Close the shared pools, so that this test does not inherit connections or health state from earlier tests."""
     close_unused(used_too=True)
 
 
 @pytest.fixture
 def masters(_pool: ServerPool, kind: ServerKind) -> Masters:
-    """Lends running servers. A test may do anything to them."""
+    """Provides running servers. A test may do anything to them."""
     finish(1.0)  # otherwise a lock of an earlier test could reach the servers of this test
     # The traceback of a failed test keeps its leases registered, which would also fail later tests and reruns.
     registry = Registry.current()
@@ -172,7 +172,7 @@ def servers(masters: Masters) -> list[Server]:
 
 @pytest.fixture(params=["threads", *LOOPS])
 def interface(request: pytest.FixtureRequest) -> Iterator[Interface]:
-    """Makes managers for threads and for each event loop in turn. All of them block, as `Redlock` does."""
+    """Creates managers for threads and for each event loop in turn. All of them block, as `Redlock` does."""
     made = Interface(request.param)
     yield made
     made.close()
@@ -225,14 +225,14 @@ def scripted(_rig: None) -> Iterator[ScriptedFactory]:
 @pytest.fixture
 def fronts(_rig: None) -> Iterator[Fronts]:
     """Puts TLS in front of servers."""
-    everyone: list[TlsFront] = []
+    started: list[TlsFront] = []
 
     def put(server: Server, certificate: Path, client_ca: Path | None = None, host: str = "127.0.0.1") -> TlsFront:
-        everyone.append(TlsFront(server, certificate, client_ca, host))
-        return everyone[-1]
+        started.append(TlsFront(server, certificate, client_ca, host))
+        return started[-1]
 
     yield put
-    for front in everyone:
+    for front in started:
         front.stop()
 
 

@@ -48,7 +48,7 @@ nested: ; "{CI}/total" rust lint
         (["nothing"], 1, "1 error"),
     ],
 )
-def test_the_last_line_is_the_total(targets, status, total, tmp_path):
+def test_last_line_totals_all_suites(targets, status, total, tmp_path):
     (tmp_path / "test_it.py").write_text(SUITE)
     (tmp_path / "Makefile").write_text(MAKEFILE)
     env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -57,7 +57,7 @@ def test_the_last_line_is_the_total(targets, status, total, tmp_path):
 
 
 def ci_run(folder, command, micromamba="true"):
-    """Return the output of `.ci/run`, which runs this command in place of the targets, and installs nothing."""
+    """Return the output of `.ci/run`, which runs this command instead of the targets, and installs nothing."""
     (folder / ".ci").mkdir()
     (folder / ".ci/run").symlink_to(CI / "run")
     (folder / "Cargo.toml").symlink_to(CI.parent / "Cargo.toml")
@@ -71,7 +71,7 @@ def ci_run(folder, command, micromamba="true"):
     return subprocess.run([folder / ".ci/run"], env=env, capture_output=True, text=True, check=False).stdout
 
 
-def test_ci_repeats_only_tests_that_are_marked_timing(tmp_path):
+def test_ci_reruns_only_timing_tests(tmp_path):
     (tmp_path / "test_it.py").write_text(FAIL_ONCE)
     command = f'"{sys.executable}" -m pytest -c "{CI.parent}/pyproject.toml" --rootdir=. -p conftest test_it.py'
     output = ci_run(tmp_path, command)
@@ -79,11 +79,11 @@ def test_ci_repeats_only_tests_that_are_marked_timing(tmp_path):
     assert "1 failed, 1 passed, 1 rerun" in output
 
 
-@pytest.mark.parametrize("variable, excuse", [("NEWEST_PYTHON", "is not tested"), ("OLDEST_RUST", "is not checked")])
-@pytest.mark.parametrize("micromamba, has_it", [("true", True), ("false", False)])
-def test_ci_gets_other_versions_or_says_that_it_cannot(variable, excuse, micromamba, has_it, tmp_path):
+@pytest.mark.parametrize("variable, notice", [("NEWEST_PYTHON", "is not tested"), ("OLDEST_RUST", "is not checked")])
+@pytest.mark.parametrize("micromamba, installed", [("true", True), ("false", False)])
+def test_ci_reports_missing_toolchain(variable, notice, micromamba, installed, tmp_path):
     output = ci_run(tmp_path, f'echo "runs with ${variable}."', micromamba)
-    assert ("runs with ." not in output, excuse not in output) == (has_it, has_it)
+    assert ("runs with ." not in output, notice not in output) == (installed, installed)
     assert "runs with" in output
 
 
@@ -96,7 +96,7 @@ def test_ci_gets_other_versions_or_says_that_it_cannot(variable, excuse, microma
         ("v1.0.0", "1.0.0", "Unreleased", 1),
     ],
 )
-def test_a_release_needs_one_version_in_the_tag_the_package_and_the_changelog(tag, version, section, status, tmp_path):
+def test_release_versions_must_match(tag, version, section, status, tmp_path):
     (tmp_path / "Cargo.toml").write_text(f'[package]\nrust-version = "1.88"\nversion = "{version}"\n')
     (tmp_path / "CHANGELOG.md").write_text(f"# Changelog\n\n## {section}\n\n## 1.0.0\n")
     assert subprocess.run([CI / "check-version", tag], cwd=tmp_path, check=False).returncode == status
@@ -106,7 +106,7 @@ def test_a_release_needs_one_version_in_the_tag_the_package_and_the_changelog(ta
     "cargo, advice",
     [("exit 127", "Install Rust"), ("echo cargo 1.9.0", "Install Rust"), ("echo cargo 1.200.0", "Install Python")],
 )
-def test_one_line_says_what_to_install(cargo, advice, tmp_path):
+def test_make_names_missing_prerequisite(cargo, advice, tmp_path):
     for name in ("Makefile", "Cargo.toml", "Cargo.lock", "pyproject.toml", "src", "python"):
         (tmp_path / name).symlink_to(CI.parent / name)
     (tmp_path / "cargo").write_text(f"#!/bin/sh\n{cargo}\n")
