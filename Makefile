@@ -143,7 +143,9 @@ lint-words: .venv/.check # check spelling
 RUST_TESTS := cargo test --locked --quiet --features mutants,model --manifest-path target/mutants/Cargo.toml --target-dir target
 
 # Short tests take longer to optimize than to run. The dev profile also reuses the dependencies built for .venv.
-SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev
+# Line tables and incremental state would add half to the build time. A panic still reports its own file and line.
+SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev \
+	--config=profile.dev.package.redlock-rs.{debug,incremental}=false
 
 mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
@@ -218,7 +220,7 @@ chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=5
 	PYTHONPATH=tests $(BIN)/python -m chaos.failover $(if $(FAILOVERS),--failovers $(FAILOVERS))
 	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
-test-python: $(TESTABLE)
+test-python: $(TESTABLE) .venv/.bytecode
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or timing or check)'
 
 test-slow: $(TESTABLE) # run the slow tests, including the variants for other event loops and servers
@@ -282,6 +284,11 @@ $(UV): | .venv/bin/python
 .venv/.engine: $(RUST) .venv/.build
 	cargo fetch --locked --quiet
 	$(BIN)/maturin develop --locked --quiet
+	touch $@
+
+# Collecting the tests caches their bytecode. Otherwise every worker of the first run would compile all of them.
+.venv/.bytecode: | $(TESTABLE)
+	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@
 
 release: .venv/.build .venv/.test # install a release build of the engine into .venv, for benchmarks
