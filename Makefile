@@ -151,9 +151,8 @@ mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
 
 # Seeds from 2^40 on generate small scenarios.
-test-rust: | rust # the tests skipped here run in `test-mutants`, with optimizations
-	FIRST_SEED=$$((1 << 40)) SEEDS=40 $(SHORT_TESTS) --lib --test replies_prop --test simulation -- \
-		--skip broken_assumptions --skip replays --skip arbitrary_replies
+test-rust: | rust # tests/replies and the tests skipped here run in `test-mutants`, with optimizations
+	FIRST_SEED=$$((1 << 40)) SEEDS=40 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays
 
 test-schedules: # test many thread interleavings
 	$(SHORT_TESTS) --lib --features schedules schedules

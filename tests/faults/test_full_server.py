@@ -117,6 +117,7 @@ def test_renewal_with_three_full_servers(interface, servers, through):
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_losing_last_connection_is_an_outage(masters, through):
     proxy = through(masters(1)[0])
     dlm = manager([proxy])

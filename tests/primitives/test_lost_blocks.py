@@ -302,6 +302,7 @@ def test_context_of_lost_block_sees_other_mutex_lease(masters):
 
 
 @pytest.mark.parametrize("use", ["block", "acquire", "lost block", "lost acquire", "inherited", "new mutexes"])
+@pytest.mark.slow
 def test_ownership_record_is_bounded(use, caplog, monkeypatch):
     monkeypatch.setattr("redlock._core.queries.MAX_PERMITS", 2)  # or each force_release reads 1,000 keys
     caplog.set_level("ERROR", "redlock")

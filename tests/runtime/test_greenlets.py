@@ -202,6 +202,7 @@ say(counter)
     nothing_left(servers)
 
 
+@pytest.mark.slow
 def test_timeout_interrupts_wait(program, masters, timed):
     servers = masters(3)
     held = manager(servers).lock("r", TTL)
@@ -346,9 +347,7 @@ with dlm.mutex("r", ttl=20, timeout=10):
 MODULES = ("socket", "select", "time", "thread")
 COMMON_SUBSET = ("socket", "time")  # import grequests
 SUBSETS = [
-    pytest.param(
-        subset, id="+".join(subset), marks=() if subset == COMMON_SUBSET else (pytest.mark.slow, pytest.mark.once)
-    )
+    pytest.param(subset, id="+".join(subset), marks=() if subset == COMMON_SUBSET else pytest.mark.once)
     for size in range(1, len(MODULES) + 1)
     for subset in itertools.combinations(MODULES, size)
 ]
@@ -401,6 +400,7 @@ while not calls:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subset", SUBSETS)
 def test_waits_yield_with_partial_patching(program, masters, subset):
     servers = masters(1)
