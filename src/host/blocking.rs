@@ -45,17 +45,6 @@ pub enum Completion<T, E> {
     Abandoned(E),
 }
 
-impl<T, E> Completion<T, E> {
-    /// Applies `with` to the result, if there is one.
-    pub fn map<U>(self, with: impl FnOnce(T) -> U) -> Completion<U, E> {
-        match self {
-            Self::Finished(value) => Completion::Finished(with(value)),
-            Self::Interrupted(value, why) => Completion::Interrupted(with(value), why),
-            Self::Abandoned(why) => Completion::Abandoned(why),
-        }
-    }
-}
-
 /// Runs `operation` to completion. `session` must already be drained, and `pid` is the ID of the calling process.
 ///
 /// `wait` blocks until a source is ready, which it must mark as such, or until the timeout elapses. `wait` may return
