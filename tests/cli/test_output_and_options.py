@@ -429,3 +429,9 @@ def test_rejected_connection_reports_cause(spawn, run, words, password, db, caus
     code, _, err = call("--redis", f"redis://:{password}@127.0.0.1:{server.port}/{db}", *words)
     assert code == 3
     assert err.startswith(f"error: cannot use the Redis server\n  127.0.0.1:{server.port}/{db}: {cause}")
+
+
+def test_count_must_be_positive(run):
+    code, _, err = run("doctor", "--samples=0")
+    assert code == 2
+    assert "0: expected a positive integer" in err

@@ -49,3 +49,11 @@ def test_force_unlock_wakes_waiter(masters, run):
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         assert run(*urls(servers), "unlock", "--force", "r")[0] == 0
         assert waiting.wait(timeout=60) == 0
+
+
+def test_force_unlock_exits_3_in_outage(masters, run):
+    (server,) = masters(1)
+    server.kill()
+    code, out, err = run(*urls([server]), "unlock", "--force", "r")
+    assert (code, out) == (3, "")
+    assert f"{server.host}:{server.port}" in err

@@ -333,3 +333,31 @@ def test_class_hooks_apply_to_all_managers(servers, monkeypatch):
     monkeypatch.setattr(Redlock, "hooks", [seen.append])
     manager(servers).lock("r", TTL)
     assert [call.outcome for call in seen] == ["acquired"]
+
+
+def test_hook_cannot_suppress_exception(masters, interface):
+    dlm = interface.manager(masters(1))
+    dlm.hooks = [lambda _: contextlib.suppress(ZeroDivisionError)]
+    dlm.get_unique_id = lambda: 1 / 0
+    with pytest.raises(ZeroDivisionError):
+        dlm.lock("r", TTL)
+
+
+@pytest.mark.parametrize("body_error", [None, KeyError])
+def test_release_hook_error_never_replaces_body_error(masters, interface, body_error, caplog):
+    def hook(call):
+        if call.operation == "release":
+            raise OSError
+
+    def block():
+        with dlm.mutex("r"):
+            if body_error:
+                raise body_error
+
+    servers = masters(1)
+    dlm = interface.manager(servers)
+    dlm.hooks = [hook]
+    with pytest.raises(body_error or OSError):
+        block()
+    assert ("Error releasing 'r'" in caplog.text) == bool(body_error)
+    nothing_left(servers)

@@ -30,7 +30,16 @@ TTL_SECONDS = TTL / 1000
 SHORT_TTL = 1000
 REAL_MASTERS = os.environ.get("TEST_MASTERS", "").split()
 IS_WINDOWS = sys.platform == "win32"
-LOOPS = [asyncio.SelectorEventLoop, *([asyncio.ProactorEventLoop] if IS_WINDOWS else [])]
+
+
+class LoopWithoutReaders(asyncio.SelectorEventLoop):
+    """Lacks ``add_reader``, like the default event loop on Windows."""
+
+    def add_reader(self, *_):
+        raise NotImplementedError
+
+
+LOOPS = [asyncio.SelectorEventLoop, asyncio.ProactorEventLoop if IS_WINDOWS else LoopWithoutReaders]
 
 
 @pytest.fixture(scope="module")
