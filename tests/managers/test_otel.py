@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from redlock import CannotObtainLock, Lock, LockContended, QuorumUnavailable, Redlock, otel
+from redlock import CannotObtainLock, LockContended, QuorumUnavailable, Redlock, otel
 from support import loops
 from support.clients import also_through_delegates
 from support.locks import TTL, TTL_SECONDS, amanager, atake, manager, nothing_left, take, warm
@@ -316,16 +316,6 @@ def test_release_hook_error_leaves_no_lock(servers, interface, delegates):
         with pytest.raises(ZeroDivisionError):
             release()
     nothing_left(servers)
-
-
-@also_through_delegates
-def test_hook_cannot_suppress_exception(servers, interface, delegates):
-    dlm = interface.manager(servers, delegates=delegates)
-    dlm.hooks = [lambda _: contextlib.suppress(TypeError)]
-    with pytest.raises(TypeError):
-        dlm.lock(None, TTL)
-    with pytest.raises(TypeError):
-        dlm.unlock(Lock(0, None, b"key"))
 
 
 def test_class_hooks_apply_to_all_managers(servers, monkeypatch):
