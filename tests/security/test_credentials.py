@@ -108,7 +108,7 @@ def test_password_only_provider_uses_default_user(spawn):
     assert dlm.lock("r", TTL)
 
 
-def test_asyncio_manager_calls_provider(three):
+def test_asyncio_manager_calls_provider(three, timed):
     servers, tokens = three
     client_tokens = Tokens(*tokens.credentials)
 
@@ -118,6 +118,8 @@ def test_asyncio_manager_calls_provider(three):
         assert lock
         await adlm.unlock(lock)
         await asyncio.to_thread(wait_until, lambda: tokens.calls >= 3)  # a master may still be connecting
+        if timed:  # a timeout would cause a reconnect
+            assert tokens.calls == 3
         client = redis.asyncio.Redis(host=servers[0].host, port=servers[0].port, credential_provider=client_tokens)
         assert await AsyncRedlock([client]).lock("r", TTL)
 
