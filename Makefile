@@ -157,7 +157,7 @@ test-rust: | rust # tests/replies and the tests skipped here run in `test-mutant
 test-schedules: # test many thread interleavings
 	$(SHORT_TESTS) --lib --features schedules schedules
 
-test-mutants: mutants .venv/.test # run the long simulation and the model checks; neither depends on wall-clock time
+test-mutants: mutants .venv/.test # run the long simulation, tests/replies and the model checks; none depends on wall-clock time
 	nice -n 19 $(RUST_TESTS) --test '*'
 	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SIM) -- --ignored real_script
 
@@ -290,7 +290,7 @@ $(UV): | .venv/bin/python
 	-$(BIN)/python -m pytest --collect-only >/dev/null
 	touch $@
 
-release: .venv/.build .venv/.test # install a release build of the engine into .venv, for benchmarks
+release: .venv/.build .venv/.test # install a release build of the engine into .venv, for benchmarks and `check`
 	$(BIN)/maturin develop --release --locked --quiet
 
 $(WHEEL): .venv/.build $(RUST) $(FACE) README.md LICENSE
