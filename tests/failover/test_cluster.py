@@ -290,9 +290,9 @@ def test_lease_survives_seed_failover_without_prior_redirect(kind):
         with manager([seed]).mutex(key, ttl=20) as lease:
             wait_until(lambda: replica.admin.dbsize() == 1)
             seed.kill()
-            wait_until(
-                lambda: replica.info("role") == "master" and replica.admin.cluster("INFO")["cluster_state"] == "ok", 30
-            )
+            survivors = cluster.nodes[1:]  # each redirects to the seed until it learns of the failover
+            wait_until(lambda: all(cluster.owner(key, according_to=node) is replica for node in survivors), 30)
+            wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "ok" for node in survivors), 30)
             lease.extend()
         nothing_left([replica])
     finally:

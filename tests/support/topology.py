@@ -232,10 +232,10 @@ class Cluster:
         """The URL of the first shard, for `Redlock`."""
         return self.nodes[0].url
 
-    def owner(self, key: str) -> Server:
-        """The node that owns ``key``, according to the first running node."""
-        alive = next(node for node in self.nodes if node.alive and not node.frozen)
-        for first, last, (_, port, *_), *_ in _ask(alive, "CLUSTER SLOTS"):
+    def owner(self, key: str, according_to: Server | None = None) -> Server:
+        """The node that owns ``key``, by default according to the first running node."""
+        asked = according_to or next(node for node in self.nodes if node.alive and not node.frozen)
+        for first, last, (_, port, *_), *_ in _ask(asked, "CLUSTER SLOTS"):
             if first <= key_slot(key.encode()) <= last:
                 return next(node for node in self.nodes if node.port == port)
         raise LookupError(key)
