@@ -228,6 +228,7 @@ test-slow: $(TESTABLE) # run the slow tests, including the variants for other ev
 test-timing: dev $(WHEEL) release # run the tests that depend on real durations; needs an idle machine
 	$(BIN)/python -m pytest $(PARALLEL) -m timing
 	.ci/matrix timing $(PARALLEL)
+	$(BIN)/python -m pytest -m timing tests/dependents/dependents.py
 
 test-recipes: dev docs-site $(WHEEL) release # test the docs examples and wheel contents, and run the largest tests
 	$(BIN)/python -m pytest $(PARALLEL) -m 'check and not timing'
@@ -241,7 +242,7 @@ test-wheel: .venvs/redlock-py/.installed # run the Python tests against the rele
 	.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (timing or check)'
 
 test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py against our wheel; needs PyPI
-	$(BIN)/python -m pytest tests/dependents/dependents.py
+	$(BIN)/python -m pytest -m 'not timing' tests/dependents/dependents.py
 
 # PYTHONPATH makes the oldest redis-py shadow the ones in .venv and redlock-py's environment, including in subprocesses.
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version

@@ -1,6 +1,7 @@
 """Run third-party packages that depend on redlock-py against our wheel, using their own tests or a typical use case.
 
-pytest does not collect this file by default: run `make test-dependents`. Requires the wheel and access to PyPI.
+pytest does not collect this file by default: `make test-dependents` and `make test-timing` run it. Requires the wheel
+and access to PyPI.
 """
 
 from __future__ import annotations
@@ -195,6 +196,7 @@ def fifo(python, source, *tests):
     return int(ran[1]), set(re.findall(r"^FAILED (tests\S+)$", output, re.MULTILINE))
 
 
+@pytest.mark.timing
 def test_redlock_fifo_suite(python, tmp_path):
     pip(python, "download", "--no-deps", "--no-binary", ":all:", "--dest", str(tmp_path), FIFO)
     with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as archive:
@@ -202,7 +204,7 @@ def test_redlock_fifo_suite(python, tmp_path):
     (source,) = (path for path in tmp_path.iterdir() if path.is_dir())
     ran, failed = fifo(python, source, "tests.test_extendable_redlock", "tests.test_fifo_redlock")
     assert ran == 44
-    # The tests sleep and expect to wake up within 30 ms. On a busy machine, they may need several attempts.
+    # The tests expect to wake up within 30 ms, and to lock 100 servers within 10 ms. They may need several attempts.
     for _ in range(4):
         if failed - PAUSE:
             failed = fifo(python, source, *(failed - PAUSE))[1]
