@@ -10,7 +10,7 @@ import pytest
 from redlock import LockLost, QuorumUnavailable, Redlock
 from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
 
-pytestmark = [pytest.mark.once, pytest.mark.check]
+pytestmark = [pytest.mark.once, pytest.mark.check, pytest.mark.linux("twemproxy")]
 
 
 def test_release_reaches_restarted_backend(spawn, twemproxy):
