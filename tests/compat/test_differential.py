@@ -98,7 +98,6 @@ def test_libraries_honor_each_others_locks(masters, theirs):
     assert held(servers) == [key.encode()] * 3
 
 
-@pytest.mark.slow
 def test_libraries_release_each_others_locks(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
