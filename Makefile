@@ -252,7 +252,7 @@ test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the te
 		tests/compat/test_{constructor,differential,overrides_and_doubles}.py \
 		tests/failover/test_{cluster,sentinel}.py \
 		tests/managers/test_{clients,close,max_connections,memory_servers}.py \
-		tests/security/test_{credentials,expiring_logins,secrets,tls}.py
+		tests/security/test_{credentials,expiring_credentials,secrets,tls}.py
 
 test-free-threaded: .venv/.build .venvs/redlock-py/.installed # run the Python tests without the GIL; needs python3.14t
 	rm -rf target/free-threaded
