@@ -21,7 +21,8 @@ from support.servers import wait_until
 pytestmark = [pytest.mark.once, pytest.mark.timing]
 
 WITH_TRACKING = ["one server", "three servers", "Sentinel", "Cluster"]
-WITHOUT_TRACKING = ["ACL", "RESP2", "three servers over RESP2", pytest.param("twemproxy", marks=pytest.mark.check)]
+TWEMPROXY = pytest.param("twemproxy", marks=[pytest.mark.check, pytest.mark.linux("twemproxy")])
+WITHOUT_TRACKING = ["ACL", "RESP2", "three servers over RESP2", TWEMPROXY]
 
 # Each of these creates a lock that one caller can hold at a time.
 LOCKS = {
