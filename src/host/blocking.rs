@@ -78,7 +78,9 @@ where
             }
             interrupted = Some(why);
             session.handle().deferrals().clear();
-            cancel.take().map(|cancel| cancel.send(()));
+            if let Some(cancel) = cancel.take() {
+                _ = cancel.send(());
+            }
         }
     }
 }

@@ -10,8 +10,8 @@ use pyo3::prelude::*;
 pub(super) struct Counter(AtomicU64);
 
 impl Counter {
-    pub(super) fn add(&self, amount: impl Into<u64>) {
-        self.0.fetch_add(amount.into(), Ordering::Relaxed);
+    pub(super) fn increment(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
     }
 
     fn get(&self) -> u64 {

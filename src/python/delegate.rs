@@ -121,7 +121,9 @@ impl ClientCall {
     }
 
     fn reply(&mut self, reply: &Bound<'_, PyAny>) {
-        self.reply.take().map(|sender| sender.send(value(reply)));
+        if let Some(sender) = self.reply.take() {
+            _ = sender.send(value(reply));
+        }
         self.end();
     }
 
