@@ -120,7 +120,7 @@ class _Counts:
         """Include a manager in the totals, without keeping it alive."""
         with _MUTEX:
             self._move_gone()
-            self._managers[manager._counters] = weakref.ref(manager)
+            self._managers[manager._redlock_state.counters] = weakref.ref(manager)
 
     def held(self, _: CallbackOptions) -> Iterable[Observation]:
         return [Observation(sum(len(Registry.current().held(counters)) for counters in self._managers.copy()))]

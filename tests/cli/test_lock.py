@@ -136,7 +136,10 @@ def test_sentinel_url_is_not_split_at_commas(scheme, run):
 
 def test_restart_guard_is_converted_to_seconds():
     options = parser.build().parse_args(["--redis=redis://h", "lock", "r", TTL, "--restart-guard=1500ms"])
-    assert manager(options)._guards == redlock.Redlock(["redis://h"], restart_guard=1.5)._guards
+    assert (
+        manager(options)._redlock_state.guards
+        == redlock.Redlock(["redis://h"], restart_guard=1.5)._redlock_state.guards
+    )
 
 
 def test_redis_option_overrides_environment(masters, run):

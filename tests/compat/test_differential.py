@@ -201,3 +201,71 @@ def test_short_script_locks_high_latency_master(run, servers, through, delay, en
     proxy.delay = delay
     run([*servers[:2], proxy], "assert await Redlock(urls).lock('r', HOUR)", end)
     wait_until(lambda: all(held(servers)), what="the lock on all masters")
+
+
+# -- patterns from applications ----------------------------------------------------------------------------------------
+
+PRELUDE = """
+import json, sys, redis
+from redlock import Redlock
+ports = [int(port) for port in sys.argv[1:]]
+results = {}
+"""
+
+
+@pytest.fixture
+def compare(redlock_py):
+    """Runs a program with both libraries, and asserts that its ``results`` match. Returns them and our log lines."""
+
+    def run(source, servers):
+        arguments = ["-c", f"{PRELUDE}{source}print(json.dumps(results))", *(str(server.port) for server in servers)]
+        theirs, ours = (
+            subprocess.run([python, *arguments], capture_output=True, text=True, timeout=120, check=False)
+            for python in (redlock_py, sys.executable)
+        )
+        assert (theirs.returncode, ours.returncode) == (0, 0), theirs.stderr + ours.stderr
+        assert json.loads(ours.stdout) == json.loads(theirs.stdout)
+        return json.loads(ours.stdout), ours.stderr.splitlines()
+
+    return run
+
+
+def test_metrics_wrapper_sees_lock_and_unlock(compare, masters):
+    program = """
+import functools
+original, results = redis.Redis.execute_command, []
+
+@functools.wraps(original)
+def execute_command(client, *args, **options):
+    results.append(args[0])
+    return original(client, *args, **options)
+
+redis.Redis.execute_command = execute_command
+dlm = Redlock([{"port": ports[0]}])
+dlm.unlock(dlm.lock("r", 60_000))
+if hasattr(dlm, "mutex"):
+    with dlm.mutex("r", fencing=True):
+        pass
+"""
+    assert compare(program, masters(1)) == (["SET", "EVAL"], [])
+
+
+def test_subclass_attributes_do_not_change_the_key(compare, masters):
+    redlock_pys = {"servers", "quorum", "retry_count", "retry_delay", "default_retry_count", "default_retry_delay"}
+    redlock_pys |= {"clock_drift_factor", "unlock_script", "get_unique_id"}
+    redlock_pys |= {"lock", "unlock", "lock_instance", "unlock_instance"}
+    servers = masters(1)
+    ours = {name for name in dir(manager(servers)) if not name.startswith(("__", "_redlock_"))} - redlock_pys
+    program = f"""
+admin = redis.Redis(port=ports[0])
+for name in {sorted(ours | {"prefix", "_prefix", "_servers", "_host", "_connect", "_release", "_state"})}:
+    on_class = type("Shop", (Redlock,), {{name: "shop:"}})([admin])
+    on_instance = type("Shop", (Redlock,), {{}})([admin])
+    setattr(on_instance, name, "shop:")
+    for dlm in (on_class, on_instance):
+        lock = dlm.lock(getattr(dlm, name) + "a", 60_000)
+        results.setdefault(name, []).extend(key.decode() for key in admin.keys())
+        dlm.unlock(lock)
+"""
+    results, _ = compare(program, servers)
+    assert {tuple(keys) for keys in results.values()} == {("shop:a", "shop:a")}

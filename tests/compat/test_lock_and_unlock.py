@@ -380,7 +380,7 @@ def test_release_ignores_master_that_never_had_lock(masters, caplog):
 
 def _released_everywhere(dlm):
     dlm.unlock(dlm.lock("r", TTL))
-    return not dlm.stats().servers[0].failure and not dlm._failing
+    return not dlm.stats().servers[0].failure and not dlm._redlock_state.failing
 
 
 @pytest.mark.parametrize("between, logged", [(1, 2), (0, 2), (redis.TimeoutError(), 1)])

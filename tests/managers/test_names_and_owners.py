@@ -176,9 +176,12 @@ def test_prefix_is_added_to_names_in_redis_only(interface, delegates, servers):
     nothing_left(servers)
 
 
-def test_subclass_can_set_prefix(servers):
+def test_subclass_sets_prefix_through_constructor(servers):
     class App(Redlock):
-        prefix = "app:"
+        prefix = "unrelated:"
+
+        def __init__(self, urls):
+            super().__init__(urls, prefix="app:")
 
     lock = App([server.url for server in servers]).lock("r", TTL)
     assert lock.key in held(servers, "app:r")

@@ -27,7 +27,7 @@ def decorated(dlm, decorator):
     """Return a blocking function under this decorator. It returns the server's keys during the call."""
 
     def handle(order_id):
-        return dlm._items[0].scan()[1]
+        return dlm._redlock_state.items[0].scan()[1]
 
     async def handle_async(order_id):
         return handle(order_id)

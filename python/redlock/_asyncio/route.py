@@ -12,7 +12,7 @@ from redlock._redlock import Operation, Outcome
 
 
 class _AsyncManager(Manager["AsyncRoute"], Protocol):
-    def _loop_client(self, index: int) -> Any: ...
+    def _redlock_loop_client(self, index: int) -> Any: ...
 
 
 class AsyncRoute(BaseRoute):
@@ -58,7 +58,7 @@ class AsyncRoute(BaseRoute):
 
     async def release(self, operation: Operation) -> Outcome:
         """Run a release, and log the servers on which it failed."""
-        return self.manager._log_release(operation, await self.run(operation))
+        return self.state.log_release(operation, await self.run(operation))
 
     async def query(self, steps: Query[R]) -> R:
         """Run each operation that a query yields, and return the query's result."""
@@ -97,4 +97,4 @@ class AsyncRoute(BaseRoute):
 
     def client(self, server: int) -> Any:
         """Return the asyncio client for this server index. In-memory servers do not need an event loop."""
-        return super().client(server) if self.servers.world else self.manager._loop_client(server)
+        return super().client(server) if self.servers.world else self.manager._redlock_loop_client(server)

@@ -44,7 +44,7 @@ class Route(BaseRoute):
 
     def release(self, operation: Operation) -> Outcome:
         """Run a release, and log the servers on which it failed."""
-        return self.manager._log_release(operation, self.run(operation))
+        return self.state.log_release(operation, self.run(operation))
 
     def query(self, steps: Query[R]) -> R:
         """Run each operation that a query yields, and return the query's result."""

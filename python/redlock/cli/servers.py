@@ -119,7 +119,7 @@ def lock_name(options: argparse.Namespace) -> bytes:
 
 def ask(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
     """Run an operation and return the outcome with each server's reply, which the public API does not expose."""
-    outcome = manager._route().run(operation)
+    outcome = manager._redlock_route().run(operation)
     return outcome, list(zip(outcome.names, outcome.votes, strict=False))
 
 

@@ -1,0 +1,34 @@
+"""Creates the operations that need no lease, with their names encoded and prefixed."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from redlock._core.route import BaseRoute
+from redlock._core.types import Milliseconds
+from redlock._redlock import Operation
+
+
+def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
+    """Return the operation that acquires ``resource``, with the manager's retry settings."""
+    return Operation.lock(route.manager, _name(route, resource), ttl)
+
+
+def release(route: BaseRoute, resource: Any, key: Any) -> Operation:
+    """Return the operation that releases the lock with the value ``key``."""
+    has_custom_key = route.state.last_key is not None
+    return Operation.release(route.manager, _name(route, resource), (key, route.encode("key", key)), has_custom_key)
+
+
+def extend(route: BaseRoute, resource: Any, key: Any, ttl: Milliseconds) -> Operation:
+    """Return the operation that extends the lock with the value ``key``."""
+    return Operation.extend(route.manager, _name(route, resource), (key, route.encode("key", key)), ttl)
+
+
+def inspect(route: BaseRoute, resources: Sequence[Any], permits: Sequence[Any] = ()) -> Operation:
+    """Return the operation that reads ``resources``, and the additional ``permits`` of a semaphore."""
+    names = [_name(route, each) for each in resources]
+    return Operation.inspect(route.manager, names, [_name(route, each) for each in permits])
+
+
+def _name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:
+    return resource, route.state.encoded_prefix + route.encode("resource", resource)

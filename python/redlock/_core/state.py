@@ -1,0 +1,101 @@
+"""A manager's private state.
+
+A subclass written for redlock-py may use any name that redlock-py leaves free, such as ``prefix`` or ``_connect``. A
+manager therefore keeps its state in one object, and its few private attributes all start with ``_redlock_``.
+"""
+
+import logging
+import os
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from redlock._clients.servers import Servers
+from redlock._core.checks import NO_GUARDS, Guards
+from redlock._core.types import Encodable, Item, as_text
+from redlock._redlock import Counters, Operation, Outcome, is_unchanged
+
+logger = logging.getLogger("redlock")
+
+# Avoids `socket`, which is slow to import. `ascii` escapes any undecodable bytes in the host name.
+_HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
+
+
+class ManagerState:
+    """Everything that a manager remembers, apart from its public attributes.
+
+    Attributes:
+        counters: The statistics.
+        items: The connection list.
+        clients: The synchronous clients for ``items``. Empty until they are created.
+        guards: The ``restart_guard`` and ``min_replicas`` settings.
+        prefix: The constructor's ``prefix``, for messages.
+        encoded_prefix: The prefix as it is stored in Redis.
+        servers: The current servers. ``None`` until the first call if a subclass skips ``__init__``.
+        host: The host name that leases record. With ``None``, a lease does not record its holder.
+        is_closed: Set by :meth:`close`, and cleared by the next call.
+        last_key: The last result of an overridden ``get_unique_id``.
+        has_repeated_key: Whether the warning about a repeated lock value has been logged.
+        failing: The servers on which the last release failed.
+    """
+
+    def __init__(self) -> None:
+        self.counters = Counters()
+        self.items: Sequence[Any] = ()
+        self.clients: Sequence[Any] = ()
+        self.guards: Guards = NO_GUARDS
+        self.prefix: Encodable = ""
+        self.encoded_prefix = b""
+        self.servers: Servers | None = None
+        self.host: str | None = _HOST
+        self.is_closed = False
+        self.last_key: bytes | None = None
+        self.has_repeated_key = False
+        self.failing: frozenset[object] = frozenset()
+
+    def current_servers(self, async_items: Sequence[Item] = ()) -> Servers:
+        """Return the servers for a new call, reopened after :meth:`close` and rebuilt if a client has changed."""
+        servers = self.servers
+        if servers is None:
+            raise RuntimeError("the manager has no servers, because its __init__ was not called")
+        if self.is_closed:
+            servers = self.servers = servers.reopened()  # leases acquired earlier still close their connections
+            self.is_closed = False
+        if servers.logins and not is_unchanged(servers.logins):
+            servers = self.reconnect(servers.clients, async_items)
+        return servers
+
+    def reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> Servers:
+        """Rebuild the servers after the clients or their settings changed. Existing leases keep the old servers."""
+        new = Servers.of_clients(clients, self.counters, self.guards, async_items)
+        replaced, self.servers, self.is_closed = self.servers, new, False
+        if replaced:
+            replaced.engine.close()
+        return new
+
+    def close(self) -> None:
+        """Stop keeping idle connections open, until the next call."""
+        if self.servers:
+            self.is_closed = True
+            self.servers.engine.close()
+
+    def owns_client(self, server: int) -> bool:
+        """Return whether the manager, rather than the caller, created the client for this server index."""
+        return isinstance(self.items[server], (str, bytes, Mapping))
+
+    def log_release(self, operation: Operation, outcome: Outcome) -> Outcome:
+        """Log each server on which a release failed, and return ``outcome``."""
+        if (self.failing or outcome.errors) and not sys.is_finalizing():  # the logging modules may be gone by then
+            self.failing -= {*outcome.answered}
+            for server, error in outcome.errors.items():
+                self.log_failure(server, operation.resources, outcome.names[server], error)
+        return outcome
+
+    def log_failure(
+        self, server: object, resources: Sequence[Any], name: str, error: str, trace: Exception | None = None
+    ) -> None:
+        """Log that a release failed on ``server``, unless the previous release failed there too."""
+        if server not in self.failing:
+            self.failing |= {server}
+            text = "Error unlocking resource %s in server %s: %s"  # redlock-py's message, verbatim
+            logger.error(text, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
