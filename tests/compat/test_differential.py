@@ -269,3 +269,33 @@ for name in {sorted(ours | {"prefix", "_prefix", "_servers", "_host", "_connect"
 """
     results, _ = compare(program, servers)
     assert {tuple(keys) for keys in results.values()} == {("shop:a", "shop:a")}
+
+
+def test_lock_follows_repointed_client(compare, masters):
+    program = """
+old, new = ports
+target = redis.Redis(port=new, db=1)
+for change in [
+    "client.connection_pool = other.connection_pool",
+    "client.connection_pool.connection_kwargs.update(port=new, db=1)",
+    "client.connection_pool.connection_kwargs = {'port': new, 'db': 1}",
+    "client.connection_pool.__init__(port=new, db=1)",
+    "client.__init__(port=new, db=1)",
+    "client.__dict__ = other.__dict__",
+    "vars(client).update(vars(other))",
+    "client.connection = redis.Connection(port=new, db=1)",
+    "dlm.servers[0] = other",
+    "dlm.servers = [other]",
+]:
+    for item in (redis.Redis(port=old), {"port": old}, f"redis://localhost:{old}"):
+        dlm, other = Redlock([item]), redis.Redis(port=new, db=1)
+        dlm.unlock(dlm.lock("r", 60_000))
+        client = dlm.servers[0]
+        client.connection_pool.reset()
+        exec(change)
+        lock = dlm.lock("r", 60_000)
+        results[f"{type(item).__name__}: {change}"] = target.get("r") == lock.key
+        dlm.unlock(lock)
+"""
+    results, _ = compare(program, masters(2))
+    assert all(results.values())

@@ -61,7 +61,7 @@ class ManagerState:
         if self.is_closed:
             servers = self.servers = servers.reopened()  # leases acquired earlier still close their connections
             self.is_closed = False
-        if servers.logins and not is_unchanged(servers.logins):
+        if servers.settings and not is_unchanged(servers.settings):
             servers = self.reconnect(servers.clients, async_items)
         return servers
 

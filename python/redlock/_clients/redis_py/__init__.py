@@ -14,6 +14,7 @@ from redlock._clients.redis_py.clients import (
     live_settings,
     name_of,
     readable_client,
+    settings_snapshot,
 )
 from redlock._clients.redis_py.logins import SharedProvider
 from redlock._clients.redis_py.patches import is_pristine, method_snapshot, pristine_client
@@ -32,4 +33,5 @@ __all__ = [
     "name_of",
     "pristine_client",
     "readable_client",
+    "settings_snapshot",
 ]
