@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 import pytest
 from _pytest.faulthandler import fault_handler_stderr_fd_key
 
+from redlock._clients.servers import warn_once
 from redlock._core.registry import Registry
 from redlock._redlock import close_unused, finish
 from support.interface import Interface
@@ -151,6 +152,7 @@ def _pool() -> Iterator[ServerPool]:
 def _nothing_shared() -> None:
     """Close the shared pools, so that this test does not inherit connections or health state from earlier tests."""
     close_unused(used_too=True)
+    warn_once.cache_clear()
 
 
 @pytest.fixture

@@ -299,3 +299,13 @@ for change in [
 """
     results, _ = compare(program, masters(2))
     assert all(results.values())
+
+
+def test_manager_per_call_warns_once(compare, masters):
+    program = """
+for name in "abc":
+    dlm = Redlock([{"port": ports[0], "db": db, "socket_timeout": 30} for db in range(3)])
+    results[name] = dlm.unlock(dlm.lock(name, 60_000))
+"""
+    _, (warning,) = compare(program, masters(1))
+    assert "several databases" in warning
