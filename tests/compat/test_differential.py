@@ -309,3 +309,39 @@ for name in "abc":
 """
     _, (warning,) = compare(program, masters(1))
     assert "several databases" in warning
+
+
+@pytest.mark.parametrize(
+    "item, bind",
+    [
+        ("{'host': None, 'port': None}", "client.connection_pool = real.connection_pool"),
+        ("Extension()", "client.client = real"),
+        pytest.param("redis.Redis(port='')", "client.connection_pool = real.connection_pool", marks=pytest.mark.slow),
+        pytest.param("redis.Redis()", "client.connection_pool = real.connection_pool", marks=pytest.mark.slow),
+        pytest.param("None", "dlm.servers[index] = real", marks=pytest.mark.slow),
+        pytest.param("ContextProxy()", "client.client = real", marks=pytest.mark.slow),
+    ],
+)
+def test_unconfigured_clients_work_once_bound(compare, masters, item, bind):
+    program = f"""
+class Extension:  # like FlaskRedis
+    client = None
+    def __getattr__(self, name):
+        return getattr(self.client, name)
+
+class ContextProxy(Extension):  # like werkzeug's LocalProxy
+    def __getattr__(self, name):
+        if self.client is None:
+            raise RuntimeError("working outside of application context")
+        return super().__getattr__(name)
+
+dlm, reals = Redlock([{item} for _ in ports]), [redis.Redis(port=port, socket_timeout=30) for port in ports]
+for index, (client, real) in enumerate(zip(dlm.servers, reals)):
+    {bind}
+lock = dlm.lock("r", 60_000)
+results = [real.get("r") == lock.key for real in reals]
+dlm.unlock(lock)
+"""
+    results, (warning,) = compare(program, masters(2))
+    assert results == [True, True]
+    assert "configure" in warning
