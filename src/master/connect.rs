@@ -171,11 +171,14 @@ async fn log_in_over(
     protocol: ProtocolVersion,
 ) -> Result<Connection, LoginError> {
     let is_resp3 = protocol == ProtocolVersion::RESP3;
+    let has_credentials = endpoint.password.is_some() || endpoint.credentials.is_some();
     let failed = |error: RedisError| match error.code() {
         None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
         Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
         _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
-        Some(_) if endpoint.password.is_some() || endpoint.credentials.is_some() => auth_error(error),
+        // Some proxies accept nothing before a separate `AUTH`, not even `HELLO 3 AUTH`.
+        Some("NOAUTH") if is_resp3 && has_credentials => LoginError::Resp3,
+        Some(_) if has_credentials => auth_error(error),
         _ => LoginError::Final(setup_error(&error)),
     };
     // The engine enforces the deadlines. With its timeouts disabled, redis-rs does not need a runtime.

@@ -17,6 +17,7 @@ import redis
 
 from redlock import Lock
 from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.scripted import OK
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -345,3 +346,29 @@ dlm.unlock(lock)
     results, (warning,) = compare(program, masters(2))
     assert results == [True, True]
     assert "configure" in warning
+
+
+def test_proxy_that_requires_auth_first(compare, scripted):
+    authenticated = set()
+
+    def proxy(command):
+        if command.name == "AUTH" and command.words[-1] == b"right":
+            authenticated.add(command.connection)
+            return OK
+        if command.name == "AUTH":
+            return b"-ERR invalid password\r\n"
+        if command.connection not in authenticated:
+            return b"-NOAUTH Authentication required.\r\n"
+        return b"-ERR unknown command\r\n" if command.name in {"HELLO", "CLIENT"} else None
+
+    program = """
+options = "" if hasattr(Redlock, "mutex") else "?protocol=2"  # the default before redis-py 8
+for password in ("right", "wrong"):
+    dlm = Redlock([f"redis://:{password}@127.0.0.1:{ports[0]}{options}"], 1, 0.001)
+    results[password] = bool(lock := dlm.lock("r", 60_000))
+    if lock:
+        dlm.unlock(lock)
+"""
+    results, (warning,) = compare(program, [scripted(proxy)])
+    assert results == {"right": True, "wrong": False}
+    assert "the password was not accepted" in warning
