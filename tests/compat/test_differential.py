@@ -372,3 +372,18 @@ for password in ("right", "wrong"):
     results, (warning,) = compare(program, [scripted(proxy)])
     assert results == {"right": True, "wrong": False}
     assert "the password was not accepted" in warning
+
+
+def test_real_client_works_while_redis_is_mocked(compare, masters):
+    program = """
+from unittest import mock
+client = redis.Redis(port=ports[0])
+for name in ("Redis", "StrictRedis", "client.Redis", "Redis.__init__", "Redis.from_url", "ConnectionPool", "Connection"):
+    with mock.patch(f"redis.{name}"):
+        dlm = Redlock([client])
+        lock = dlm.lock("r", 60_000)
+        results[name] = client.get("r") == lock.key
+        dlm.unlock(lock)
+"""
+    results, _ = compare(program, masters(1))
+    assert all(results.values())
