@@ -10,7 +10,7 @@ use crate::runtime::{Handle, lock, socket_waker};
 ///
 /// `getaddrinfo` has no timeout and no descriptor to poll, so the lookup runs on a separate thread. That thread signals
 /// completion through a socket pair, which the host polls like any other descriptor. The caller may stop waiting at any
-/// time.
+/// time. If the process cannot start a thread, the lookup blocks the current one, as it does in redis-py.
 pub(super) async fn resolve(host: String, port: u16, handle: &Handle) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -18,10 +18,15 @@ pub(super) async fn resolve(host: String, port: u16, handle: &Handle) -> io::Res
     let (done, receiver) = socket_waker(handle)?;
     let found = Arc::new(Mutex::new(Err(io::ErrorKind::NotFound.into())));
     let result = Arc::clone(&found);
-    std::thread::Builder::new().name("redlock-dns".into()).spawn(move || {
-        *lock(&result) = (host, port).to_socket_addrs().map(Iterator::collect);
+    let look_up = move || (host.as_str(), port).to_socket_addrs().map(Iterator::collect);
+    let in_thread = look_up.clone();
+    let thread = std::thread::Builder::new().name("redlock-dns".into()).spawn(move || {
+        *lock(&result) = in_thread();
         done.wake();
-    })?;
+    });
+    if thread.is_err() {
+        return look_up();
+    }
     receiver.woken().await;
     std::mem::replace(&mut *lock(&found), Err(io::ErrorKind::NotFound.into()))
 }

@@ -378,7 +378,7 @@ def test_real_client_works_while_redis_is_mocked(compare, masters):
     program = """
 from unittest import mock
 client = redis.Redis(port=ports[0])
-for name in ("Redis", "StrictRedis", "client.Redis", "Redis.__init__", "Redis.from_url", "ConnectionPool", "Connection"):
+for name in "Redis", "StrictRedis", "client.Redis", "Redis.__init__", "Redis.from_url", "ConnectionPool", "Connection":
     with mock.patch(f"redis.{name}"):
         dlm = Redlock([client])
         lock = dlm.lock("r", 60_000)
@@ -387,3 +387,23 @@ for name in ("Redis", "StrictRedis", "client.Redis", "Redis.__init__", "Redis.fr
 """
     results, _ = compare(program, masters(1))
     assert all(results.values())
+
+
+@pytest.mark.linux("RLIMIT_NPROC")
+def test_hostname_is_resolved_without_threads(compare, masters):
+    program = """
+import os, resource, threading
+redis.Redis(port=ports[0]).ping()  # imports the modules, which another user may be unable to read
+dlm, other = (Redlock([{"host": host, "port": ports[0]}], 2, 0.01) for host in ("localhost", "127.0.0.1"))
+other.unlock(other.lock("r", 60_000))
+resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+if os.getuid() == 0:  # root has no thread limit
+    os.setuid(100_000 + os.getpid())
+try:
+    threading.Thread().start()
+except RuntimeError:
+    results = [bool(lock := dlm.lock("r", 60_000)), dlm.lock("r", 60_000)]
+    dlm.unlock(lock)
+"""
+    results, _ = compare(program, masters(1))
+    assert results == [True, False]
