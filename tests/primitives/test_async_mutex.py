@@ -14,16 +14,24 @@ from support.locks import amanager, nothing_left
 from support.loops import run
 
 
-def test_release_and_locked_without_await(servers):
+def test_locked_sees_other_clients(interface, masters):
+    servers = masters(1)
+    mutex = interface.manager(servers).mutex("r")
+    with interface.manager(servers).mutex("r"):
+        assert mutex.locked() is True
+    assert mutex.locked() is False
+
+
+def test_release_without_await(servers):
     mutex = amanager(servers).mutex("r", timeout=0)
 
     async def main():
         assert await mutex.acquire()
-        assert (mutex.locked(), await mutex.acquire(blocking=False)) == (True, False)
+        assert (await mutex.locked(), await mutex.acquire(blocking=False)) == (True, False)
         with pytest.raises(LockContended):
             await mutex.acquire()
         mutex.release()
-        assert (mutex.locked(), await mutex.acquire(blocking=False)) == (False, True)
+        assert (await mutex.locked(), await mutex.acquire(blocking=False)) == (False, True)
         await mutex.release()
         with pytest.raises(RuntimeError, match="not held"):
             mutex.release()

@@ -357,7 +357,7 @@ async def mutexes(adlm: AsyncRedlock) -> None:
     assert_type(await mutex.acquire(), bool)
     assert_type(await mutex.acquire(blocking=False), bool)
     assert_type(await asyncio.create_task(mutex.acquire(timeout=SECOND)), bool)
-    assert_type(mutex.locked(), bool)
+    assert_type(await mutex.locked(), bool)
     assert_type(mutex.lease, AsyncLease | None)
     mutex.release()
     assert_type(await mutex.release(), None)
