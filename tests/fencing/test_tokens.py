@@ -225,15 +225,16 @@ def dlm(servers):
 def test_token_without_fencing_raises(interface, servers):
     dlm = interface.manager(servers)
     for lock in (dlm.mutex("a"), dlm.semaphore("b", 2), dlm.rwlock("c").write, dlm.rwlock("d").read):
-        with lock as lease, pytest.raises(RuntimeError, match="fencing=True"):
+        with lock as lease, pytest.raises(AttributeError, match="fencing=True"):
             _ = lease.token
 
 
 @pytest.mark.every_kind
 def test_fencing_is_opt_in(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
-        with pytest.raises(RuntimeError, match=r"lock 'r' has no fencing token.*fencing=True"):
+        with pytest.raises(AttributeError, match=r"lock 'r' has no fencing token.*fencing=True"):
             _ = lease.token
+        assert not hasattr(lease, "token")
         assert not lease.lost
     tokens = []
     for _ in range(3):

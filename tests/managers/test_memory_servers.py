@@ -270,7 +270,7 @@ def test_fencing_tokens_increase(redlock_servers, manager, result, lease_of):
         result(lease.release())
     assert tokens == sorted(set(tokens))
     unfenced = lease_of(manager(redlock_servers), "r", ttl=TTL_SECONDS, renew=False)
-    with pytest.raises(RuntimeError, match="no fencing token"):
+    with pytest.raises(AttributeError, match="no fencing token"):
         _ = unfenced.token
 
 
