@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import time
+from unittest import mock
 
 import pytest
 
-from redlock import AsyncRedlock, LockContended, LockLost
+from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncSemaphore, LockContended, LockLost
 from redlock.testing import MemoryServers
 from support.locks import amanager, nothing_left
 from support.loops import run
@@ -147,5 +149,22 @@ def test_cancellation_at_any_step_leaks_no_permit(servers, permits):
             if not task.cancelled():
                 return task.result()
         return None
+
+    run(main())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs inspect.markcoroutinefunction")
+@pytest.mark.parametrize(
+    "spec, methods",
+    [(AsyncMutex, "acquire release locked owned"), (AsyncSemaphore, "acquire"), (AsyncLease, "release extend owned")],
+)
+def test_autospec_methods_are_awaitable(spec, methods):
+    double = mock.create_autospec(spec, instance=True)
+
+    async def main():
+        async with double:
+            for name in methods.split():
+                await getattr(double, name)()
+                getattr(double, name).assert_awaited_once()
 
     run(main())

@@ -1,9 +1,19 @@
 """The awaitables returned by ``acquire()`` and ``__aexit__``."""
 
-from collections.abc import Coroutine, Generator
+import inspect
+import sys
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, NoReturn, TypeVar
 
+F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
+
+
+def returns_awaitable(function: F) -> F:
+    """Mark a plain function as awaitable for ``inspect`` and ``unittest.mock``. Needs Python 3.12 to have an effect."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    return function
 
 
 class CoroutineWrapper(Coroutine[Any, Any, T]):
