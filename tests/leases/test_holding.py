@@ -269,7 +269,7 @@ def test_ensure_with_insufficient_validity_raises(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(LockLost) as caught:
             lease.ensure(TTL_SECONDS)
-        assert caught.value.reason == "expired"
+        assert caught.value.reason == "expiring"
         assert not lease.lost.is_set()
     with pytest.raises(LockLost) as caught:
         lease.ensure()

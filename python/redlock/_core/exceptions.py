@@ -83,7 +83,8 @@ class LockLost(RedlockError):
         name: The lock name.
         reason: ``"expired"`` (the lease expired or the key is gone), ``"taken over"`` (another client holds the lock),
             ``"unavailable"`` (too few servers responded in time to extend the lease), ``"forked"`` (the lease belongs
-            to the parent process) or ``"released"``.
+            to the parent process), ``"released"``, or ``"expiring"`` (the lease is still held, but for less time than
+            was passed to ``ensure()``).
     """
 
     __module__ = "redlock"
