@@ -366,3 +366,11 @@ def test_retry_budget_does_not_limit_first_attempt(masters, through, run):
     proxy = through(masters(1)[0])
     proxy.delay = 0.6  # longer than all the retry delays together
     assert run("--redis", f"{proxy.url}?socket_timeout=10", "lock", "r", TTL, "--retry-delay=10")[0] == 0
+
+
+@pytest.mark.parametrize("words", [["lock", "r"], ["extend", "r", "key"]], ids=["lock", "extend"])
+@pytest.mark.parametrize("ttl, warns", [("999", True), ("999ms", False), ("1000", False)])
+@pytest.mark.slow
+def test_small_bare_ttl_warns(masters, words, ttl, warns):
+    _, _, err = redlock_(*urls(masters(1)), *words, ttl)
+    assert ("milliseconds; write" in err) == warns

@@ -16,6 +16,10 @@ _NUMBER = re.compile(r"\d+(?:\.\d+)?")
 _TEXT = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 
 
+class BareNumber(int):
+    """A number of milliseconds that was given without a unit."""
+
+
 def milliseconds(text: str) -> int:
     """Parse a duration and return it in whole milliseconds.
 
@@ -54,7 +58,7 @@ def bare_milliseconds(text: str) -> int:
     Raises:
         argparse.ArgumentTypeError: ``text`` is neither a valid duration nor an integer.
     """
-    return int(text) if re.fullmatch(r"-?\d+", text) else milliseconds(text)
+    return BareNumber(text) if re.fullmatch(r"-?\d+", text) else milliseconds(text)
 
 
 def ttl(text: str) -> int:
