@@ -25,7 +25,17 @@ pub(super) fn are_threads_patched() -> bool {
 ///
 /// A native thread without a hub has no other greenlets and may block, unless threads are patched. Starting a hub in
 /// such a thread would be unsafe: at exit, Python unwinds any daemon thread that wakes up, Rust frames included.
-pub(super) fn cooperative_select<'py>(py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
+pub(super) fn cooperative_select(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
+    select_if(py, |has_hub| has_hub || are_threads_patched())
+}
+
+/// Like [`cooperative_select`], but never starts a hub. For waits that cannot depend on a greenlet started later.
+pub(super) fn select_of_hub(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
+    select_if(py, |has_hub| has_hub)
+}
+
+/// Returns the `select` module of the library that applied patches, if there is one and the caller `must_yield`.
+fn select_if<'py>(py: Python<'py>, must_yield: fn(bool) -> bool) -> PyResult<Option<Bound<'py, PyAny>>> {
     let modules = owner::globals(py)?.modules.bind(py);
     let attribute = |module: &Bound<'py, PyString>, name| match modules.get_item(module)? {
         Some(module) => module.getattr_opt(name),
@@ -47,7 +57,7 @@ pub(super) fn cooperative_select<'py>(py: Python<'py>) -> PyResult<Option<Bound<
             return Ok(None);
         };
     ARE_THREADS_PATCHED.store(are_threads_patched, Ordering::Relaxed);
-    if !are_threads_patched && !has_hub {
+    if !must_yield(has_hub) {
         return Ok(None);
     }
     modules.get_item(select)?.map_or_else(|| py.import(select).map(Bound::into_any), Ok).map(Some)

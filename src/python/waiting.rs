@@ -180,7 +180,7 @@ pub(super) fn wait_for(
     let operation = |context: SessionContext, cancel: Cancel| async move {
         select(select(pin!(event), cancel), context.handle().sleep(timeout)).await;
     };
-    let ended = if let Some(select) = greenlets::cooperative_select(py)? {
+    let ended = if let Some(select) = greenlets::select_of_hub(py)? {
         session.handle().enable_remote_wake(None);
         blocking::run(&mut session, getpid(), operation, |sources, timeout| caller.through(&select, sources, timeout))
     } else {

@@ -451,3 +451,30 @@ if child := os.fork():
 join(waiter)
 """
     assert program(source, masters(1)) == ["True", "forked"]
+
+
+@pytest.mark.parametrize("holder", ["main", "pool"])
+def test_loss_is_reported_after_first_use_in_thread_pool(program, masters, holder):
+    output = program(
+        f"""
+if "gevent" in sys.modules:
+    in_pool = gevent.get_hub().threadpool.apply
+else:
+    from eventlet.tpool import execute as in_pool
+
+def first_use():
+    with dlm.mutex("first"):
+        sleep(0.05)
+
+in_pool(first_use)
+losses = []
+mutex = dlm.mutex("r", ttl=2, on_lost=losses.append)
+{"in_pool(mutex.acquire)" if holder == "pool" else "mutex.acquire()"}
+dlm.force_release("r")
+while not losses:
+    sleep(0.01)
+say(losses[0].name)
+""",
+        masters(1),
+    )
+    assert output == ["r"]
