@@ -131,7 +131,9 @@ with manager.mutex("name") as lease:
     assert_type(lease.lost.is_set(), bool)
     assert_type(lease.lost.wait(), bool)
     assert_type(lease.lost.wait(1.5), bool)
-    assert_type(lease.lost.reason, Literal["expired", "taken over", "unavailable", "forked", "released"] | None)
+    assert_type(
+        lease.lost.reason, Literal["expired", "expiring", "taken over", "unavailable", "forked", "released"] | None
+    )
     label: str = lease.name
     if lease.lost:
         lease.release()
@@ -305,7 +307,7 @@ except FencingUnavailable as unfenced:
 except QuorumUnavailable as unavailable:
     caught: CannotObtainLock = unavailable
 except LockLost as loss:
-    assert_type(loss.reason, Literal["expired", "taken over", "unavailable", "forked", "released"])
+    assert_type(loss.reason, Literal["expired", "expiring", "taken over", "unavailable", "forked", "released"])
     label = loss.name
 
 # -- asyncio -----------------------------------------------------------------------------------------------------------
