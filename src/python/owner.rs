@@ -5,7 +5,8 @@
 //! lease, a copy keeps that entry for as long as the mutex exists, so code that outlives the block never sees a later
 //! lease.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::{self, ThreadId};
 
@@ -14,6 +15,7 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::PyDict;
 use pyo3::{PyTraverseError, PyVisit, intern};
+use rpds::RedBlackTreeMapSync;
 
 use crate::runtime::lock;
 
@@ -37,37 +39,95 @@ pub(super) fn globals(py: Python<'_>) -> PyResult<&Globals> {
     })
 }
 
-/// The leases that a context acquired or inherited, oldest first.
+/// How many entries that are still needed end a [sweep](Record::sweep). With more than one, sweeps outpace insertions.
+const SWEEP_LENGTH: usize = 3;
+
+/// What a [`Record`] can be searched for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Topic {
+    /// The leases acquired through the slot with this address.
+    Slot(usize),
+    /// The open blocks on the read lock with this ID.
+    ReadLock(isize),
+}
+
+/// A topic and an owner's number, so that the entries of a topic are adjacent, oldest first.
+type Key = (Topic, u64);
+
+/// The leases that a context acquired or inherited. Every change creates a new record that shares most of its memory
+/// with the old one, so a change takes logarithmic time and does not affect copies of the context.
 #[pyclass(frozen, module = "redlock._redlock")]
-pub(super) struct Record(Arc<[Arc<Owner>]>);
+#[derive(Clone, Default)]
+pub(super) struct Record {
+    entries: RedBlackTreeMapSync<Key, Arc<Owner>>,
+    /// Where the last sweep stopped.
+    swept: Option<Key>,
+}
 
 #[pymethods]
 impl Record {
     fn __len__(&self) -> usize {
-        self.0.len()
+        self.entries.size()
     }
 }
 
 impl Record {
-    /// Returns the entries of the current context.
-    pub(super) fn get(py: Python<'_>) -> PyResult<Arc<[Arc<Owner>]>> {
+    /// Returns the record of the current context.
+    pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
         let record = globals(py)?.record.bind(py).call_method1(intern!(py, "get"), (py.None(),))?;
-        Ok(record.cast::<Self>().map(|record| Arc::clone(&record.get().0)).unwrap_or_default())
+        Ok(record.cast::<Self>().map(|record| record.get().clone()).unwrap_or_default())
     }
 
-    /// Replaces the record of the current context. Keeps only the held leases, and one lost block per live mutex.
-    fn set(py: Python<'_>, mut owners: Vec<Arc<Owner>>) -> PyResult<()> {
-        let mut lost_in = Vec::new();
-        owners.retain(|owner| match owner.slot.get() {
-            _ if owner.is_held.load(Relaxed) => true,
-            Some(slot) if owner.may_be_lost() && slot.strong_count() > 0 && !lost_in.contains(&slot.as_ptr()) => {
-                lost_in.push(slot.as_ptr());
-                true
-            }
-            _ => false,
-        });
-        globals(py)?.record.call_method1(py, intern!(py, "set"), (Self(owners.into()),)).map(drop)
+    /// Makes this the record of the current context.
+    fn store(self, py: Python<'_>) -> PyResult<()> {
+        globals(py)?.record.call_method1(py, intern!(py, "set"), (self,)).map(drop)
     }
+
+    /// Returns the owners recorded under `topic`, oldest first.
+    pub(super) fn owners(&self, topic: Topic) -> impl DoubleEndedIterator<Item = &Arc<Owner>> {
+        self.entries.range((topic, 0)..=(topic, u64::MAX)).map(|(_, owner)| owner)
+    }
+
+    /// Adds `owner` to the record of the current context.
+    fn add(py: Python<'_>, topic: Topic, owner: &Arc<Owner>) -> PyResult<()> {
+        let mut record = Self::current(py)?;
+        record.sweep();
+        record.entries.insert_mut((topic, owner.number), Arc::clone(owner));
+        record.store(py)
+    }
+
+    /// Removes entries of leases that ended in another context. Continues where the last sweep stopped, and stops
+    /// after a few entries that are still needed, so that the cost does not grow with the record.
+    fn sweep(&mut self) {
+        let mut kept = 0;
+        while kept < SWEEP_LENGTH {
+            let next = self.entries.range((self.swept.map_or(Unbounded, Excluded), Unbounded)).next();
+            let Some((&key, owner)) = next.or_else(|| self.entries.first()) else { return };
+            if self.needs(key, owner) {
+                kept += 1;
+            } else {
+                self.entries.remove_mut(&key);
+            }
+            self.swept = Some(key);
+        }
+    }
+
+    /// Returns whether an entry is for a held lease, or for the first of consecutive lost blocks of a live mutex.
+    fn needs(&self, key @ (topic, _): Key, owner: &Owner) -> bool {
+        if owner.is_held.load(Relaxed) {
+            return true;
+        }
+        let is_lost_block = |owner: &Owner| owner.may_be_lost() && !owner.is_held.load(Relaxed);
+        let previous = self.entries.range((topic, 0)..key).next_back();
+        let is_first = !previous.is_some_and(|(_, previous)| is_lost_block(previous));
+        matches!(topic, Topic::Slot(_)) && owner.slot.strong_count() > 0 && is_lost_block(owner) && is_first
+    }
+}
+
+/// Returns whether the current context, or one that it was copied from, has a block open on the read lock `lock_id`.
+#[pyfunction]
+pub(super) fn is_in_read_block(py: Python<'_>, lock_id: isize) -> PyResult<bool> {
+    Ok(Record::current(py)?.owners(Topic::ReadLock(lock_id)).any(|owner| owner.is_held.load(Relaxed)))
 }
 
 /// The thread, task or greenlet that runs the caller's code.
@@ -105,8 +165,12 @@ impl Runner {
 pub(super) struct Owner {
     pub(super) runner: Runner,
     thread: ThreadId,
-    /// Identifies the mutex. Set when the lease enters the mutex's slot.
-    pub(super) slot: OnceLock<Weak<()>>,
+    /// Increases with each acquisition in this process.
+    number: u64,
+    /// Identifies the slot of the mutex or semaphore. The address is not reused while this reference exists.
+    slot: Weak<()>,
+    /// The ID of the read lock. Set when a block on a read lease begins.
+    read_lock: OnceLock<isize>,
     /// Cleared when the last hold ends, or the lease is garbage-collected.
     pub(super) is_held: AtomicBool,
     /// Set when a block exits, and cleared when the release finishes without showing a loss.
@@ -115,24 +179,40 @@ pub(super) struct Owner {
 
 impl Owner {
     /// Creates an owner for the current caller, and adds it to the record of the current context.
-    pub(super) fn record(py: Python<'_>) -> PyResult<Arc<Self>> {
-        let (slot, may_be_lost) = Default::default();
-        let (runner, thread) = (Runner::current(py)?, thread::current().id());
-        let owner = Arc::new(Self { runner, thread, slot, is_held: true.into(), may_be_lost });
-        let mut owners = Record::get(py)?.to_vec();
-        owners.push(Arc::clone(&owner));
-        Record::set(py, owners).map(|()| owner)
+    pub(super) fn record(py: Python<'_>, slot: &Arc<()>) -> PyResult<Arc<Self>> {
+        static LAST: AtomicU64 = AtomicU64::new(0);
+        let owner = Arc::new(Self {
+            runner: Runner::current(py)?,
+            thread: thread::current().id(),
+            number: LAST.fetch_add(1, Relaxed) + 1,
+            slot: Arc::downgrade(slot),
+            read_lock: OnceLock::new(),
+            is_held: AtomicBool::new(true),
+            may_be_lost: AtomicBool::new(false),
+        });
+        Record::add(py, owner.topic(), &owner)?;
+        Ok(owner)
+    }
+
+    /// Records that the current context has opened a block on the read lock `lock_id`.
+    pub(super) fn record_read_block(self: &Arc<Self>, py: Python<'_>, lock_id: isize) -> PyResult<()> {
+        _ = self.read_lock.set(lock_id);
+        Record::add(py, Topic::ReadLock(lock_id), self)
+    }
+
+    fn topic(&self) -> Topic {
+        Topic::Slot(self.slot.as_ptr().addr())
     }
 
     /// Records that the last hold ended, and removes this owner from the record of the current context.
     pub(super) fn forget(&self, py: Python<'_>) -> PyResult<()> {
         self.is_held.store(false, Relaxed);
-        let mut owners = Record::get(py)?.to_vec();
-        let Some(index) = owners.iter().rposition(|owner| std::ptr::eq(&raw const **owner, self)) else {
-            return Ok(());
-        };
-        owners.remove(index);
-        Record::set(py, owners)
+        let mut record = Record::current(py)?;
+        let mut has_changed = record.entries.remove_mut(&(self.topic(), self.number));
+        if let Some(&lock_id) = self.read_lock.get() {
+            has_changed |= record.entries.remove_mut(&(Topic::ReadLock(lock_id), self.number));
+        }
+        if has_changed { record.store(py) } else { Ok(()) }
     }
 
     pub(super) fn may_be_lost(&self) -> bool {
@@ -142,7 +222,7 @@ impl Owner {
     /// Returns whether this owner is the current caller. Checks the context too, because web requests share threads but
     /// not contexts.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let is_recorded = Record::get(py)?.iter().any(|owner| std::ptr::eq(&raw const **owner, self));
+        let is_recorded = Record::current(py)?.entries.contains_key(&(self.topic(), self.number));
         Ok(is_recorded && self.runner == Runner::current(py)?)
     }
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, Redlock
+from support import programs
 from support.locks import atake, nothing_left, take, warm
 from support.servers import wait_until
 
@@ -75,3 +76,23 @@ def test_concurrent_thread_unlocks_are_counted(masters):
         dlm.hooks = [lambda call: other.submit(dlm.unlock, second).result() if "first" in call.names else None]
         dlm.unlock(first)
     assert dlm.stats().released == 2
+
+
+@pytest.mark.slow
+@pytest.mark.linux("/proc")
+@pytest.mark.parametrize("lock", ["dlm.mutex(name, ttl=900)", "dlm.rwlock(name, ttl=900).read"], ids=["mutex", "read"])
+def test_context_copies_share_their_leases(masters, lock):
+    """Every child task and `on_lost` callback keeps a copy of the context."""
+    program = f"""
+import contextlib, contextvars
+dlm, copies = Redlock(sys.argv[1:]), []
+with contextlib.ExitStack() as blocks:
+    for batch in range(3):
+        before = int(open("/proc/self/statm").read().split()[1])
+        for name in range(batch * 1000, (batch + 1) * 1000):
+            blocks.enter_context({lock})
+            copies.append(contextvars.copy_context())
+        say(int(open("/proc/self/statm").read().split()[1]) - before)
+"""
+    first, _, last = map(int, programs.run(program, masters(1)[0].url, timeout=120).split())
+    assert last < 1.5 * first

@@ -503,7 +503,7 @@ def test_read_nested_in_any_block_bypasses_writer(client, pool, block):
         pool.submit(within, read.acquire()).result()()
     else:
         (within(read) if block == "exit stack" else read(read_again)())()
-    assert reads._BLOCKS.get() == ()
+    assert not reads.is_open(read._manager._redlock_route().servers.scope, b"r")
 
 
 def test_read_outside_block_waits_for_writer_and_warns(client, pool, caplog):
