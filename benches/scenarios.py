@@ -46,7 +46,15 @@ def free() -> Iterator[Row]:
         yield Row(f"Failed attempt, {where}", _take_turns(askers, servers, round_trip, is_held=True))
 
 
-def _take_turns(libraries: list[Library], servers: int, round_trip: float, *, is_held: bool = False) -> dict[str, Cell]:
+def scale() -> Iterator[Row]:
+    """Measure the cost of one more lease for a caller that already holds many."""
+    for leases in 1000, 20_000:
+        yield Row(f"Empty `with` block while holding {leases:,} leases", _take_turns([*MUTEXES], 1, 0, leases=leases))
+
+
+def _take_turns(
+    libraries: list[Library], servers: int, round_trip: float, *, is_held: bool = False, leases: int = 0
+) -> dict[str, Cell]:
     """Let the libraries take short turns, so that other load on the machine affects all of them."""
     times: dict[str, list[float]] = {library.name: [] for library in libraries}
     with contextlib.ExitStack() as stack:
@@ -55,6 +63,8 @@ def _take_turns(libraries: list[Library], servers: int, round_trip: float, *, is
             (worker,), places = stack.enter_context(deploy(library, servers, round_trip))
             for server in places if is_held else ():
                 server.admin.set("turns", "another")
+            if leases:
+                worker.ask("hold", leases)
             worker.ask("prepare", 1, "turns", 0 if is_held else TTL)
             worker.ask("loop", TURN)
             workers[library.name] = worker
@@ -140,4 +150,4 @@ def _rate(calls: list[Call], begin: float) -> Cell:
     return Cell(rate, f"{rate:.0f}/s")
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in (free, outage, contention, load)}
+SCENARIOS = {scenario.__name__: scenario for scenario in (free, scale, outage, contention, load)}

@@ -131,6 +131,7 @@ class Worker:
 
     def __init__(self, adapter: str, urls: list[str]) -> None:
         self._prepare = partial(ADAPTERS[adapter], urls)
+        self._held: list[Any] = []
         self._is_async = adapter.startswith("async")
         self._callers: list[Block] = []
         self._open_block = contextlib.AsyncExitStack()
@@ -148,6 +149,14 @@ class Worker:
     async def offer(self, times: list[float]) -> list[list[Call]]:
         """Have an idle caller ask at each of these times, whether or not the earlier ones were served."""
         return await self._run(iter(times), 0)
+
+    async def hold(self, count: int) -> None:
+        """Acquire ``count`` other mutexes of this library, and keep them."""
+        mutex = self._prepare("unused", TTL).func  # type: ignore[attr-defined]
+        self._held = [mutex(f"held:{number}", ttl=900) for number in range(count)]
+        for each in self._held:
+            if inspect.isawaitable(acquired := each.acquire()):
+                await acquired
 
     async def enter(self) -> None:
         """Begin a block."""
