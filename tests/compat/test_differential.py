@@ -285,6 +285,7 @@ for change in [
     "client.__dict__ = other.__dict__",
     "vars(client).update(vars(other))",
     "client.connection = redis.Connection(port=new, db=1)",
+    "client.execute_command = other.execute_command",
     "dlm.servers[0] = other",
     "dlm.servers = [other]",
 ]:

@@ -8,7 +8,7 @@ import redis
 import redis.connection
 
 from redlock._clients.redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
-from redlock._core.types import Item, Snapshot, SupportsSetEval
+from redlock._core.types import Item, Snapshot
 
 # The redis-py functions involved in parsing a URL or a dict.
 _READERS = operator.attrgetter(
@@ -34,7 +34,7 @@ def pristine_client(item: Item) -> Any:
     return made
 
 
-def method_snapshot(servers: Collection[SupportsSetEval]) -> Snapshot | None:
+def method_snapshot(servers: Collection[Any]) -> Snapshot | None:
     """Return a snapshot of the patchable methods on these clients and their classes, or ``None`` if any is patched."""
     clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
     connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
@@ -44,4 +44,5 @@ def method_snapshot(servers: Collection[SupportsSetEval]) -> Snapshot | None:
     is_unpatched = all(is_redis_py(method) for _, _, method in shared) and all(
         method is None or (name == "execute_command" and is_redis_py(method)) for _, name, method in own
     )
-    return (*shared, *own) if is_unpatched else None
+    is_redirected = any(getattr(each.execute_command, "__self__", each) is not each for each in servers)
+    return (*shared, *own) if is_unpatched and not is_redirected else None
