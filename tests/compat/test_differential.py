@@ -319,7 +319,7 @@ for name in "abc":
         ("{'host': None, 'port': None}", "client.connection_pool = real.connection_pool"),
         ("Extension()", "client.client = real"),
         pytest.param("redis.Redis(port='')", "client.connection_pool = real.connection_pool", marks=pytest.mark.slow),
-        pytest.param("redis.Redis()", "client.connection_pool = real.connection_pool", marks=pytest.mark.slow),
+        pytest.param("redis.Redis(port=1)", "client.connection_pool = real.connection_pool", marks=pytest.mark.slow),
         pytest.param("None", "dlm.servers[index] = real", marks=pytest.mark.slow),
         pytest.param("ContextProxy()", "client.client = real", marks=pytest.mark.slow),
     ],

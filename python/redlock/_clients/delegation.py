@@ -13,3 +13,7 @@ class Delegation(NamedTuple):
 
     reason: str
     is_setting: bool = False
+
+
+UNCONFIGURED = Delegation("not configured yet")
+"""A client without an address. Calling its methods raises the same errors as with redlock-py."""
