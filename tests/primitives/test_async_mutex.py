@@ -24,6 +24,11 @@ def test_locked_sees_other_clients(interface, masters):
     assert mutex.locked() is False
 
 
+def test_unawaited_locked_has_no_truth_value():
+    with pytest.raises(TypeError, match="await it"):
+        bool(AsyncRedlock(MemoryServers()).mutex("r").locked())
+
+
 def test_release_without_await(servers):
     mutex = amanager(servers).mutex("r", timeout=0)
 

@@ -1,4 +1,4 @@
-"""The awaitables returned by ``acquire()`` and ``__aexit__``."""
+"""The awaitables returned by ``acquire()``, ``locked()`` and ``__aexit__``."""
 
 import inspect
 import sys
@@ -38,9 +38,9 @@ class CoroutineWrapper(Coroutine[Any, Any, T]):
         self._coroutine.close()
 
 
-class Acquisition(CoroutineWrapper[T]):
+class MustAwait(CoroutineWrapper[T]):
     """A coroutine that raises on truth testing, so that ``if mutex.acquire():`` cannot run without the lock."""
 
     def __bool__(self) -> NoReturn:
         self.close()
-        raise TypeError("acquire() returned a coroutine, so the lock is not held yet; await it")
+        raise TypeError("this call returned a coroutine, which has not run yet; await it")
