@@ -248,7 +248,7 @@ class _Call:
     Attributes:
         delegate: The operation's delegate, if any server uses a custom client.
         done: Completes when the operation finishes.
-        undone: Set once the caller is canceled or gets an exception. Completes when any acquired lock is released.
+        undone: ``None`` until the caller is canceled or gets an exception. Completes when any grant is released.
     """
 
     __slots__ = ("_host", "_operation", "delegate", "done", "undone")
@@ -263,7 +263,7 @@ class _Call:
         """Wake the caller or, if the caller has left, release any lock that the operation acquired."""
         if self.undone:
             if (release := self._operation.cleanup()) and (host := self._host()):
-                host.start(release, self)
+                host.start(release, self)  # calls this method again, with nothing left to clean up
             else:
                 self.undone.set_result(None)
         elif error and not self.done.done():

@@ -52,6 +52,7 @@ class AsyncRoute(BaseRoute):
             operation.abandon()  # a closed coroutine cannot await the cleanup
             raise
         except BaseException:
+            # For example, a hook raised. After a cancellation, `LoopHost.run` has already taken care of the grant.
             await self.perform(operation.cleanup())
             raise
         return outcome
