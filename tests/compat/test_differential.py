@@ -206,7 +206,7 @@ def test_short_script_locks_high_latency_master(run, servers, through, delay, en
 
 # -- patterns from applications ----------------------------------------------------------------------------------------
 
-PRELUDE = """
+SETUP = """
 import json, sys, redis
 from redlock import Redlock
 ports = [int(port) for port in sys.argv[1:]]
@@ -219,7 +219,7 @@ def compare(redlock_py):
     """Runs a program with both libraries, and asserts that its ``results`` match. Returns them and our log lines."""
 
     def run(source, servers):
-        arguments = ["-c", f"{PRELUDE}{source}print(json.dumps(results))", *(str(server.port) for server in servers)]
+        arguments = ["-c", f"{SETUP}{source}print(json.dumps(results))", *(str(server.port) for server in servers)]
         theirs, ours = (
             subprocess.run([python, *arguments], capture_output=True, text=True, timeout=120, check=False)
             for python in (redlock_py, sys.executable)
