@@ -113,9 +113,9 @@ clean: ## remove all build artifacts and virtual environments
 
 # ---- individual steps of `test` and `check` ----
 
-check-untimed: dev $(WHEEL) # run the steps of `check` that can share the machine
-	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py' \
-		'test-dependents lint check-groups test-schedules test-mutants $(if $(OLDEST_RUST),check-oldest-rust)'
+check-untimed: dev # run the steps of `check` that can share the machine
+	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py test-dependents' \
+		'lint check-groups test-schedules test-mutants $(if $(OLDEST_RUST),check-oldest-rust)'
 
 lint-rust: | .venv/bin/python # PyO3 reads the Python version from this interpreter
 	cargo fmt --check
