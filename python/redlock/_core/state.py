@@ -40,17 +40,17 @@ class ManagerState:
     """
 
     def __init__(self) -> None:
-        self.counters = Counters()
+        self.counters: Counters = Counters()
         self.items: Sequence[Any] = ()
         self.clients: Sequence[Any] = ()
         self.guards: Guards = NO_GUARDS
         self.prefix: Encodable = ""
-        self.encoded_prefix = b""
+        self.encoded_prefix: bytes = b""
         self.servers: Servers | None = None
         self.host: str | None = _HOST
-        self.is_closed = False
+        self.is_closed: bool = False
         self.last_key: bytes | None = None
-        self.has_repeated_key = False
+        self.has_repeated_key: bool = False
         self.failing: frozenset[object] = frozenset()
 
     def current_servers(self, async_items: Sequence[Item] = ()) -> Servers:
