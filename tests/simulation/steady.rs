@@ -1,0 +1,320 @@
+//! The steady-state scenario: clients loop on one lock, first without a fault and then with one.
+//!
+//! The other scenarios check each call. This one checks what only shows over many calls, with three rules that compare
+//! the two runs of a seed: no client starves, throughput holds up, and the cost per acquisition stays bounded.
+
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{Either, select};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use redlock::engine::SessionContext;
+use redlock::engine::acquire::acquire;
+use redlock::engine::release::{Subject, release};
+use redlock::engine::request::{Request, Retry, Role, Target};
+use redlock::quorum::majority;
+use tokio::sync::oneshot;
+
+use super::plan::log_uniform;
+use super::steady_network::Network;
+use super::time::{MS, Nanos, SECOND, as_nanos};
+
+/// When the fault is present, unless it is a short one.
+const FAULT: Range<Nanos> = SECOND..6 * SECOND;
+/// When a short fault ends.
+const SHORT_FAULT_END: Nanos = 1800 * MS;
+
+/// A period of measurement, and its limits as multiples of the fault-free run.
+struct Window {
+    name: &'static str,
+    time: Range<Nanos>,
+    min_throughput: f64,
+    max_cost: f64,
+}
+
+/// The limits leave room for chance: the order of readers and writers alone changes throughput by a third.
+const WINDOWS: [Window; 2] = [
+    Window { name: "during the fault", time: 3 * SECOND..FAULT.end, min_throughput: 0.4, max_cost: 5.0 },
+    Window { name: "after the fault", time: 8 * SECOND..11 * SECOND, min_throughput: 0.5, max_cost: 1.5 },
+];
+
+/// The fewest acquisitions that any one client may get, as a multiple of its number in the fault-free run.
+const MIN_SHARE: f64 = 0.3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lock {
+    Mutex,
+    /// A semaphore with fewer permits than callers.
+    FullSemaphore,
+    /// A semaphore with many more permits than callers.
+    LargeSemaphore,
+    /// Every other client is a reader.
+    ReadWrite,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    SlowMinority,
+    FrozenMinority,
+    DiskFullMinority,
+    /// Each client lists the servers in another order, for the whole run.
+    ServerOrder,
+    /// A short fault on all servers.
+    OutOfMemory,
+    DeniedWakeKeys,
+    /// A short fault: one client keeps the lock, or every permit, until [`SHORT_FAULT_END`].
+    SlowTurn,
+    /// More calls arrive than the lock can serve, each with a timeout.
+    OverloadWithTimeouts,
+    /// The same, but the callers cancel instead, as with `asyncio.wait_for`.
+    OverloadWithCancellations,
+}
+
+impl Fault {
+    const fn is_overload(self) -> bool {
+        matches!(self, Self::OverloadWithTimeouts | Self::OverloadWithCancellations)
+    }
+}
+
+/// The parameters of one seed.
+#[derive(Debug, Clone, Copy)]
+pub struct Scenario {
+    seed: u64,
+    fault: Fault,
+    lock: Lock,
+    has_tracking: bool,
+    servers: usize,
+    /// The server that a fault of a minority affects.
+    victim: usize,
+    clients: usize,
+    callers_per_client: usize,
+    round_trip: Nanos,
+    /// The mean duration of a block.
+    block: Nanos,
+}
+
+/// What happened within one [`Window`].
+#[derive(Debug)]
+struct Counts {
+    /// Indexed by client.
+    acquisitions: Vec<u64>,
+    commands: u64,
+}
+
+impl Counts {
+    fn throughput(&self) -> f64 {
+        self.acquisitions.iter().sum::<u64>().max(1) as f64
+    }
+
+    fn cost(&self) -> f64 {
+        self.commands as f64 / self.throughput()
+    }
+}
+
+impl Scenario {
+    /// This many consecutive seeds cover every combination of fault, lock and tracking.
+    pub const COMBINATIONS: u64 = 72;
+
+    pub fn new(seed: u64) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let combination = usize::try_from(seed % Self::COMBINATIONS).unwrap();
+        let any = *[1, 3].choose(&mut random).unwrap();
+        let (fault, servers) = [
+            (Fault::SlowMinority, 3),
+            (Fault::FrozenMinority, 3),
+            (Fault::DiskFullMinority, 3),
+            (Fault::ServerOrder, 3),
+            (Fault::OutOfMemory, any),
+            (Fault::DeniedWakeKeys, any),
+            (Fault::SlowTurn, any),
+            (Fault::OverloadWithTimeouts, any),
+            (Fault::OverloadWithCancellations, any),
+        ][combination % 9];
+        let lock = [Lock::Mutex, Lock::FullSemaphore, Lock::LargeSemaphore, Lock::ReadWrite][combination % 4];
+        // Where many calls run at once, a long round trip keeps their number, and so the cost of a run, small.
+        let is_crowded = lock == Lock::LargeSemaphore || fault.is_overload();
+        let round_trip = if is_crowded { 40 * MS } else { log_uniform(&mut random, 2 * MS, 20 * MS) };
+        let (clients, callers_per_client) = match lock {
+            Lock::LargeSemaphore => (2, 6),
+            _ if is_crowded => (2, 1),
+            _ => (random.random_range(4..=6), random.random_range(1..=2)),
+        };
+        let (victim, block) = (random.random_range(0..servers), log_uniform(&mut random, 3 * MS, 20 * MS));
+        let has_tracking = combination < 36;
+        Self { seed, fault, lock, has_tracking, servers, victim, clients, callers_per_client, round_trip, block }
+    }
+
+    /// Runs the scenario with and without its fault, and describes each violated rule.
+    pub fn violations(self) -> Vec<String> {
+        let mut violations = Vec::new();
+        for ((window, normal), faulty) in WINDOWS.iter().zip(self.run(None)).zip(self.run(Some(self.fault))) {
+            let shares =
+                (0..self.clients).map(|client| faulty.acquisitions[client] as f64 / normal.acquisitions[client] as f64);
+            let share = shares.fold(f64::INFINITY, f64::min);
+            let (throughput, cost) = (faulty.throughput() / normal.throughput(), faulty.cost() / normal.cost());
+            for (rule, ratio, holds) in [
+                ("share", share, share >= MIN_SHARE && !normal.acquisitions.contains(&0)),
+                ("throughput", throughput, throughput >= window.min_throughput),
+                ("cost", cost, cost <= window.max_cost),
+            ] {
+                if !holds {
+                    violations.push(format!("{rule} is {ratio:.2} times normal {}: {self:?}, {faulty:?}", window.name));
+                }
+            }
+        }
+        violations
+    }
+
+    fn run(self, fault: Option<Fault>) -> [Counts; 2] {
+        let mut network = Network::new(self.seed, self.servers, self.round_trip / 2, self.has_tracking);
+        let mut clients = Vec::new();
+        for index in 0..self.clients {
+            let session = network.add_client(if fault == Some(Fault::ServerOrder) { index } else { 0 });
+            let client = Arc::new(Client { scenario: self, fault, index, acquisitions: 0.into() });
+            session.spawn(|context| Arc::clone(&client).run(Arc::new(context)));
+            clients.push(client);
+        }
+        let measure = |network: &mut Network, window: &Window| {
+            let mut count_until = |end| {
+                network.run_until(end);
+                let acquisitions = clients.iter().map(|each| each.acquisitions.swap(0, Ordering::Relaxed)).collect();
+                Counts { acquisitions, commands: std::mem::take(&mut network.commands) }
+            };
+            count_until(window.time.start);
+            count_until(window.time.end)
+        };
+        network.run_until(FAULT.start);
+        self.set_fault(&mut network, fault);
+        network.run_until(SHORT_FAULT_END);
+        if fault == Some(Fault::OutOfMemory) {
+            self.set_fault(&mut network, None);
+        }
+        let during = measure(&mut network, &WINDOWS[0]);
+        self.set_fault(&mut network, None);
+        [during, measure(&mut network, &WINDOWS[1])]
+    }
+
+    fn set_fault(self, network: &mut Network, fault: Option<Fault>) {
+        for server in &mut network.servers {
+            server.master.out_of_memory = fault == Some(Fault::OutOfMemory);
+            server.master.denies_wake_keys = fault == Some(Fault::DeniedWakeKeys);
+        }
+        let victim = &mut network.servers[self.victim];
+        victim.delay = if fault == Some(Fault::SlowMinority) { 100 * MS } else { self.round_trip / 2 };
+        victim.frozen_until = if fault == Some(Fault::FrozenMinority) { FAULT.end } else { 0 };
+        victim.is_disk_full = fault == Some(Fault::DiskFullMinority);
+    }
+
+    const fn permits(self) -> usize {
+        match self.lock {
+            Lock::Mutex | Lock::ReadWrite => 1,
+            Lock::FullSemaphore => 2,
+            Lock::LargeSemaphore => 32,
+        }
+    }
+}
+
+/// One process in one run.
+struct Client {
+    scenario: Scenario,
+    fault: Option<Fault>,
+    index: usize,
+    acquisitions: AtomicU64,
+}
+
+impl Client {
+    /// Starts the callers that loop, and then the additional calls that the fault needs.
+    async fn run(self: Arc<Self>, context: Arc<SessionContext>) {
+        let Scenario { callers_per_client, round_trip, .. } = self.scenario;
+        let spawn = |calls: u64, hold_until: Nanos| {
+            let (client, own) = (Arc::clone(&self), Arc::clone(&context));
+            context.handle().spawn(async move {
+                for _ in 0..calls {
+                    client.call(&own, hold_until).await;
+                }
+            });
+        };
+        for _ in 0..callers_per_client {
+            spawn(u64::MAX, 0);
+        }
+        context.handle().sleep(Duration::from_nanos(FAULT.start)).await;
+        if self.fault == Some(Fault::SlowTurn) && self.index == 0 {
+            for _ in 0..self.scenario.permits() {
+                spawn(1, SHORT_FAULT_END);
+            }
+        }
+        while self.overload(&context).is_some() {
+            spawn(1, 0);
+            context.handle().sleep(around(round_trip / 3, &context)).await;
+        }
+    }
+
+    /// Returns the fault if it is an overload that is present now.
+    fn overload(&self, context: &SessionContext) -> Option<Fault> {
+        self.fault.filter(|fault| fault.is_overload() && FAULT.contains(&now(context)))
+    }
+
+    /// Acquires the lock, runs a block that lasts at least until `hold_until`, and releases the lock.
+    async fn call(&self, context: &SessionContext, hold_until: Nanos) {
+        const PATIENCE: Duration = Duration::from_millis(300);
+        let (timeout, cancel_after) = match self.overload(context) {
+            Some(Fault::OverloadWithTimeouts) => (PATIENCE, Duration::MAX),
+            Some(_) => (Duration::MAX, PATIENCE),
+            None => (Duration::MAX, Duration::MAX),
+        };
+        let (request, (cancel, canceled)) = (self.request(timeout), oneshot::channel());
+        let call = pin!(acquire(context, &request, canceled.fuse()));
+        let result = match select(call, context.handle().sleep(cancel_after)).await {
+            Either::Left((Ok(held), _)) => {
+                self.acquisitions.fetch_add(1, Ordering::Relaxed);
+                let least = Duration::from_nanos(hold_until.saturating_sub(now(context)));
+                context.handle().sleep(around(self.scenario.block, context).max(least)).await;
+                Ok(held)
+            }
+            Either::Left((failure, _)) => failure,
+            Either::Right(((), call)) => {
+                _ = cancel.send(());
+                call.await
+            }
+        };
+        if let Ok(held) = result {
+            release(context, &held.lock_state, Subject::Lock).await;
+        }
+    }
+
+    fn request(&self, timeout: Duration) -> Request {
+        let names: Vec<_> = (0..self.scenario.permits()).map(|permit| format!("r{permit}").into_bytes()).collect();
+        let target = match self.scenario.lock {
+            Lock::Mutex => Target::All(names),
+            Lock::FullSemaphore | Lock::LargeSemaphore => Target::Any(names),
+            Lock::ReadWrite => Target::Side(names.concat(), [Role::Writer, Role::Reader][self.index % 2]),
+        };
+        Request {
+            target,
+            ttl_ms: 30_000,
+            drift_ms: 302,
+            quorum: majority(self.scenario.servers),
+            retry: Retry::Until(timeout),
+            retry_delay: Duration::from_millis(200),
+            script: Arc::default(),
+            holder: Vec::new(),
+            fencing: false,
+            progress: Arc::default(),
+        }
+    }
+}
+
+fn now(context: &SessionContext) -> Nanos {
+    as_nanos(context.handle().now().since_zero())
+}
+
+/// Returns a random duration with this mean.
+fn around(mean: Nanos, context: &SessionContext) -> Duration {
+    Duration::from_nanos(context.handle().with_random(|random| random.random_range(0..=2 * mean)))
+}
