@@ -131,7 +131,15 @@ impl Network {
             match action {
                 Action::Dialled { master: server, wire, .. } => {
                     let ((requests, tracks_next, last_arrival), protocol) = (Default::default(), Protocol::Resp2);
-                    self.connections.push(Connection { client, server, wire, requests, protocol, tracks_next, last_arrival });
+                    self.connections.push(Connection {
+                        client,
+                        server,
+                        wire,
+                        requests,
+                        protocol,
+                        tracks_next,
+                        last_arrival,
+                    });
                     self.send(self.connections.len() - 1, Direction::ToClient, Vec::new());
                 }
                 Action::Wrote { conn, bytes } => self.send(conn, Direction::ToServer, bytes),
