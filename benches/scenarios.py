@@ -108,13 +108,13 @@ def contention() -> Iterator[Row]:
         ("12 processes, 3 servers", 12, 1, 3, "", MUTEXES),
         ("4 processes of 5 callers, 3 servers", 4, 5, 3, "", MUTEXES),
     ):
-        for hold, block in (0, "empty block"), (0.005, "5 ms block"):
+        for hold, block in ((0, 0), "empty block"), ((0.005, 0.005), "5 ms block"), ((0, 0.01), "random block"):
             cells = {}
             for library in libraries:
                 with deploy(library, servers, ROUND_TRIP, processes, query) as deployment:
                     deployment.ask_all("prepare", callers, "contended", TTL)
                     begin = time.perf_counter() + WARM_UP
-                    calls = _calls(deployment.ask_all("loop", WARM_UP + WINDOW, hold))
+                    calls = _calls(deployment.ask_all("loop", WARM_UP + WINDOW, *hold))
                 rate = _rate(calls, begin)
                 longest_wait = max((call.held or call.ended) - max(call.asked, begin) for call in calls)
                 cells[library.name] = Cell(rate.value, f"{rate.text} ({duration(longest_wait).text})")

@@ -12,6 +12,7 @@ import contextlib
 import inspect
 import json
 import logging
+import random
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -141,14 +142,15 @@ class Worker:
         with ThreadPoolExecutor(16) as pool:
             self._callers = list(pool.map(lambda _: self._prepare(name, timeout), range(callers)))
 
-    async def loop(self, seconds: float, hold: float = 0) -> list[list[Call]]:
-        """Make each caller hold the lock for ``hold`` seconds, over and over. Return the calls of each."""
+    async def loop(self, seconds: float, shortest: float = 0, longest: float = 0) -> list[list[Call]]:
+        """Make each caller hold the lock for a random time in this range, repeatedly. Return the calls of each."""
         end = perf_counter() + seconds
+        hold = partial(random.uniform, shortest, max(shortest, longest))
         return await self._run(takewhile(lambda now: now < end, iter(perf_counter, None)), hold)
 
     async def offer(self, times: list[float]) -> list[list[Call]]:
         """Have an idle caller ask at each of these times, whether or not the earlier ones were served."""
-        return await self._run(iter(times), 0)
+        return await self._run(iter(times), lambda: 0)
 
     async def hold(self, count: int) -> None:
         """Acquire ``count`` other mutexes of this library, and keep them."""
@@ -174,7 +176,7 @@ class Worker:
             return perf_counter() - begin, True
         return perf_counter() - begin, False
 
-    async def _run(self, times: Iterator[float], hold: float) -> list[list[Call]]:
+    async def _run(self, times: Iterator[float], hold: Callable[[], float]) -> list[list[Call]]:
         if self._is_async:
             return await asyncio.gather(*(_task_calls(block, times, hold) for block in self._callers))
         with ThreadPoolExecutor(len(self._callers)) as pool:
@@ -182,8 +184,8 @@ class Worker:
             return [_thread_calls(self._callers[0], times, hold), *others]
 
 
-def _thread_calls(block: Block, times: Iterator[float], hold: float) -> list[Call]:
-    """Hold the lock for ``hold`` seconds at each of the times that no other caller has taken."""
+def _thread_calls(block: Block, times: Iterator[float], hold: Callable[[], float]) -> list[Call]:
+    """Hold the lock for ``hold()`` seconds at each of the times that no other caller has taken."""
     calls = []
     for due in times:
         if (early := due - perf_counter()) > 0:
@@ -192,8 +194,8 @@ def _thread_calls(block: Block, times: Iterator[float], hold: float) -> list[Cal
         try:
             with block():
                 held = perf_counter()
-                if hold:
-                    sleep(hold)
+                if seconds := hold():
+                    sleep(seconds)
         except Exception as error:
             if type(error).__name__ not in TIMED_OUT:
                 raise
@@ -201,7 +203,7 @@ def _thread_calls(block: Block, times: Iterator[float], hold: float) -> list[Cal
     return calls
 
 
-async def _task_calls(block: Block, times: Iterator[float], hold: float) -> list[Call]:
+async def _task_calls(block: Block, times: Iterator[float], hold: Callable[[], float]) -> list[Call]:
     """Do the same in asyncio, where only this library is measured."""
     calls, ignore_timeout = [], contextlib.suppress(import_module("redlock").LockContended)
     for due in times:
@@ -211,8 +213,8 @@ async def _task_calls(block: Block, times: Iterator[float], hold: float) -> list
         with ignore_timeout:
             async with block():
                 held = perf_counter()
-                if hold:
-                    await asyncio.sleep(hold)
+                if seconds := hold():
+                    await asyncio.sleep(seconds)
         calls.append(Call(asked, held, perf_counter()))
     return calls
 
