@@ -78,11 +78,10 @@ def main() -> None:
     for scenario, rows in tables.items():
         insert("docs/performance.md", scenario, table(rows, libraries_of(rows)))
     insert("docs/performance.md", "run", f"All figures are from one run of {results['run']}.")
-    # The README shows every scenario in which redlock-py was measured, for each API, and contention on one server.
+    # The README shows every `lock()` row, and contention on one server.
     latencies = tables["free"] + tables["outage"]
     contention = [row for row in tables["contention"] if "redis-py" in row.cells]
     insert("README.md", "lock", summary([row for row in latencies if "redlock-py" in row.cells], min))
-    insert("README.md", "block", summary([row for row in latencies if "pottery" in row.cells], min))
     insert("README.md", "contention", summary(contention, max))
 
 
