@@ -169,6 +169,16 @@ def test_denied_wake_up_keys_are_no_worse_than_polling(interface, spawn):
     assert tracked_keys <= 1  # the lock itself
 
 
+def test_tracking_ends_without_psetex(spawn):
+    server = spawn()
+    server.admin.execute_command("ACL SETUSER default -psetex")
+    occupy([server], "r", ttl=300_000)
+    mutex = manager([server]).mutex(["r", "free"])
+    wait_until(lambda: mutex.acquire(timeout=0.1) or server.info("tracking_total_keys"))
+    server.admin.delete("r")
+    wait_until(lambda: server.info("tracking_total_keys") == 0)
+
+
 @both_apis
 @pytest.mark.timing
 def test_final_attempt_asks_all_servers(interface, servers, through):
