@@ -152,7 +152,7 @@ mutants: | .venv/bin/python
 
 # Seeds from 2^40 on generate small scenarios.
 test-rust: | rust # tests/replies and the tests skipped here run in `test-mutants`, with optimizations
-	FIRST_SEED=$$((1 << 40)) SEEDS=40 STEADY_SEEDS=2 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays
+	FIRST_SEED=$$((1 << 40)) SEEDS=100 STEADY_SEEDS=2 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays
 
 test-schedules: # test many thread interleavings
 	$(SHORT_TESTS) --lib --features schedules schedules
