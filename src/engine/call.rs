@@ -150,9 +150,14 @@ impl Call {
                         let silence = vec![Err(Error::Timeout); masters.len()];
                         return AttemptResult::Failed(self.votes.take().unwrap_or(silence));
                     };
-                    let Some(permit) = permit else {
-                        self.votes = Some(masters.presumed());
-                        break;
+                    let permit = match permit {
+                        Some(permit) => permit,
+                        // All permits are held, but only a vote shows whether failing masters have recovered.
+                        None if !is_contended(&masters.presumed(), request.quorum) => 0,
+                        None => {
+                            self.votes = Some(masters.presumed());
+                            break;
+                        }
                     };
                     next.first_master = next.first_master.filter(|_| tried.contains(&permit));
                     tried.push(permit);

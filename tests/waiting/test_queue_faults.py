@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import AsyncRedlock
+from redlock import AsyncRedlock, QuorumUnavailable
 from support.locks import PROMPT, TTL, manager, occupy, take
 from support.servers import queue_key, wait_until
 
@@ -92,6 +92,19 @@ def test_waiters_rejoin_after_memory_shortage(interface, masters):
         wait_until(lambda: server.waiters() == 0)
         server.admin.config_set("maxmemory", 0)
         wait_until(lambda: server.waiters() == 3, timeout=1.5)
+
+
+@both_apis
+def test_full_semaphore_notices_recovery(interface, masters):
+    (server,) = masters(1)
+    semaphore = interface.manager([server]).semaphore("r", 2)
+    server.admin.config_set("maxmemory", 1)
+    with pytest.raises(QuorumUnavailable):
+        semaphore.acquire(blocking=False)
+    server.admin.config_set("maxmemory", 0)
+    for permit in ("r", "r::rlpermit:2"):
+        occupy([server], permit)
+    assert semaphore.acquire(blocking=False) is None
 
 
 @both_apis
