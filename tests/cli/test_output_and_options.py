@@ -404,7 +404,7 @@ def test_child_does_not_inherit_prefix_option(masters):
 
 
 def test_doctor_applies_prefix_to_test_keys(spawn, decoded):
-    server = spawn("--user", "locker", "on", ">pw", "~app:*", "~redlock-rs:queue:*", "+@all")
+    server = spawn("--user", "locker", "on", ">pw", "~app:*", "+@all")
     url = server.url.replace("//", "//locker:pw@")
 
     def failed_checks(*words):

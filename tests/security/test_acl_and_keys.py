@@ -338,7 +338,7 @@ def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
 def test_acl_log_entries_are_documented(masters, kind, permissions):
     """The user has no more permissions than locks need, but its client also waits and queries the status."""
     (server,) = masters(1)
-    dlm = restricted_manager(server, f"{permissions} ~redlock-rs:queue:*")
+    dlm = restricted_manager(server, permissions)
     lock = dlm.lock("lock:a", TTL)
 
     def denied_commands():

@@ -299,7 +299,7 @@ def _rights(case: Case) -> Iterator[Finding]:
     for each in case.asked:
         if each.denied is None:
             yield _unknown("acl", each, "ACL DRYRUN is not allowed or not supported (it requires Redis 7)")
-        elif missing := sorted(each.denied):
+        elif missing := sorted(f"+{command}" for command in each.denied):
             features = [name for name, rights in ACL_PERMISSIONS.items() if set(rights.split()).intersection(missing)]
             yield Finding(
                 "acl",
