@@ -76,10 +76,8 @@ impl AttemptPlan {
 #[derive(Debug, Clone)]
 pub struct Call {
     pub(super) start: Instant,
-    /// When the most recent round started. `None` before the first round.
-    pub(super) asked_at: Option<Instant>,
-    /// When the most recent round failed. `None` until a round has failed.
-    pub(super) failed_at: Option<Instant>,
+    /// How long the most recent failed round took.
+    pub(super) round_duration: Duration,
     /// Each master's vote in the most recent failed round. `None` until a round has failed.
     pub(super) votes: Option<Vec<Vote>>,
     /// The highest fencing token that any master has reported.
@@ -99,13 +97,24 @@ impl Call {
         masters.iter().for_each(|master| master.record_ttl(request.ttl_ms));
         Self {
             start: masters.handle().now(),
-            asked_at: None,
-            failed_at: None,
+            round_duration: Duration::ZERO,
             votes: None,
             highest_seen: 0,
             is_reconnected: false,
             stalled: Duration::ZERO,
         }
+    }
+
+    /// Returns whether the last attempt was refused or skipped because of other clients, rather than failing masters.
+    #[must_use]
+    pub fn is_contended(&self, request: &Request) -> bool {
+        self.votes.as_ref().is_none_or(|votes| is_contended(votes, request.quorum))
+    }
+
+    /// Returns whether some masters granted the most recent failed round, while others refused.
+    pub(super) fn was_split(&self) -> bool {
+        let votes = self.votes.as_deref().unwrap_or_default();
+        votes.contains(&Ok(Grant::Granted)) && votes.contains(&Ok(Grant::Refused))
     }
 
     /// Makes an attempt without waiting for a turn in the queue.
@@ -169,9 +178,7 @@ impl Call {
                 return result;
             }
             // Two callers can split the votes and then both release. Retry so that one of them wins.
-            let votes = self.votes.as_deref().unwrap_or_default();
-            let may_be_split = votes.contains(&Ok(Grant::Granted));
-            if !is_contended(votes, request.quorum) || !may_be_split && tried.is_empty() {
+            if !self.is_contended(request) || !self.was_split() && tried.is_empty() {
                 break;
             }
             next.first_master = masters.first_master(request.target.resources(), request.quorum, 0);
@@ -197,7 +204,7 @@ impl Call {
         };
         let first_master = first_master.or_else(|| masters.arbiter(request));
         loop {
-            let asked_at = *self.asked_at.insert(masters.handle().now());
+            let asked_at = masters.handle().now();
             let stall_budget = STALL_TIMEOUT.saturating_sub(self.stalled);
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let plan = RoundPlan { resources, key: key.as_deref(), first_master, waiting_since, limit, stall_budget };
@@ -213,8 +220,9 @@ impl Call {
                 Err(votes) => votes,
             };
             masters.record_votes(request, &votes);
-            let took = self.failed_at.insert(masters.handle().now()).since(asked_at);
-            self.stalled = if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + took };
+            self.round_duration = masters.handle().now().since(asked_at);
+            self.stalled =
+                if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + self.round_duration };
             // A dropped connection is not a vote, so retry on the new connections. A custom lock value rules this out,
             // because each one is generated for a single round.
             if !self.is_reconnected && !cancel.is_terminated() && key.is_none() && was_stale(&votes, request.quorum) {
@@ -236,11 +244,8 @@ impl Call {
 }
 
 /// Returns whether a failed round is final because a retry would fail the same way.
-///
-/// Denied access is not final for `lock()`, which keeps redlock-py's timing because programs call it in loops with no
-/// delay of their own.
 fn is_final(votes: &[Vote], request: &Request) -> bool {
-    let is_hopeless = is_denied(votes, request.quorum) && !request.retry.is_counted();
+    let is_hopeless = is_denied(votes, request.quorum) && !request.retries_if_denied;
     let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
     is_hopeless || needs_delegate || lacks_fencing_quorum(votes, request.quorum)
 }

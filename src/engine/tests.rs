@@ -27,6 +27,7 @@ pub(super) fn request() -> Request {
         quorum: 2,
         retry: Retry::Count(3),
         retry_delay: Duration::from_millis(200),
+        retries_if_denied: false,
         script: Arc::default(),
         holder: Vec::new(),
         fencing: false,

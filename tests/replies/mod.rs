@@ -141,6 +141,7 @@ impl<'a> Harness<'a> {
             quorum: majority(self.masters),
             retry: Retry::Count(TRIES),
             retry_delay: Duration::from_millis(50),
+            retries_if_denied: true,
             script: Arc::new(UnlockScript::default()),
             holder: Vec::new(),
             fencing: false,

@@ -64,13 +64,14 @@ impl Client {
             quorum: self.quorum,
             retry: timeout.map_or(Retry::Never, Retry::Until),
             retry_delay: Duration::from_millis(200),
+            retries_if_denied: false,
             script: Arc::default(),
             holder: Vec::new(),
             fencing: false,
             progress: Arc::<Progress>::default(),
         });
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-        let (pool, waits) = (self.pool.current(), request.may_wait());
+        let (pool, waits) = (self.pool.current(), timeout.is_some());
         let work = |masters: SessionContext, cancel| async move { acquire(&masters, &request, cancel).await };
         finished(if waits {
             pool.wait_for_lock(blocking::host_waker, work, wait)

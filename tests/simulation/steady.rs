@@ -302,6 +302,7 @@ impl Client {
             quorum: majority(self.scenario.servers),
             retry: Retry::Until(timeout),
             retry_delay: Duration::from_millis(200),
+            retries_if_denied: false,
             script: Arc::default(),
             holder: Vec::new(),
             fencing: false,

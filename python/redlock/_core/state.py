@@ -17,8 +17,8 @@ from redlock._redlock import Counters, Operation, Outcome, is_unchanged
 
 logger = logging.getLogger("redlock")
 
-# Avoids `socket`, which is slow to import. `ascii` escapes any undecodable bytes in the host name.
-_HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
+# The host name that leases record. Avoids `socket`, which is slow to import. `ascii` escapes any undecodable bytes.
+HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
 
 
 class ManagerState:
@@ -32,7 +32,6 @@ class ManagerState:
         prefix: The constructor's ``prefix``, for messages.
         encoded_prefix: The prefix as it is stored in Redis.
         servers: The current servers. ``None`` until the first call if a subclass skips ``__init__``.
-        host: The host name that leases record. With ``None``, a lease does not record its holder.
         is_closed: Set by :meth:`close`, and cleared by the next call.
         last_key: The last result of an overridden ``get_unique_id``.
         has_repeated_key: Whether the warning about a repeated lock value has been logged.
@@ -47,7 +46,6 @@ class ManagerState:
         self.prefix: Encodable = ""
         self.encoded_prefix: bytes = b""
         self.servers: Servers | None = None
-        self.host: str | None = _HOST
         self.is_closed: bool = False
         self.last_key: bytes | None = None
         self.has_repeated_key: bool = False

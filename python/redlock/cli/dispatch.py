@@ -47,8 +47,6 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     level, log = logger.level, logging.StreamHandler() if options.verbose else _Log(Output(options))
     if options.verbose:
         log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-        # Hide the dropped-lease warning: `redlock lock` deliberately exits without releasing its lock.
-        log.addFilter(lambda record: _event(record) != "dropped")
         logger.setLevel(logging.DEBUG)
     logger.addHandler(logging.NullHandler())  # otherwise Python prints records logged after `log` is removed
     logger.addHandler(log)

@@ -288,9 +288,8 @@ LOCK = """
 Acquire a lock and print its value, the secret KEY that `redlock unlock` and `redlock extend` require.
 The lock expires after VALIDITY unless it is extended.
 
-Use --retry-count=0 for a single attempt, or --retry-count=-1 to wait indefinitely. Otherwise,
-`redlock lock` waits for at most --retry-count times --retry-delay, and retries as soon as the lock is
-released.
+Use --retry-count=0 for a single attempt, or --retry-count=-1 to wait indefinitely. Each failed
+attempt is followed by --retry-delay, as in redlock-py. To wait in the queue instead, use `redlock run`.
 
 examples:
     key=$(redlock lock nightly-report 60s) && make report; redlock unlock nightly-report "$key"
@@ -308,7 +307,7 @@ def _lock(commands: Any) -> None:
         type=durations.bare_milliseconds,
         default=200,
         metavar="MS",
-        help="maximum delay between retries; 0 means 200 (default: 200)",
+        help="delay after each failed attempt; 0 means 200 (default: 200)",
     )
     _add_guards(parser)
     _add_owner(parser)

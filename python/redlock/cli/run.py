@@ -13,7 +13,6 @@ from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLos
 from redlock._core.types import digest
 from redlock._redlock import now
 from redlock.cli import servers
-from redlock.cli.locks import acquired, wait_for
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, as_in_shells, votes
 from redlock.cli.process import POLL, Command, Signals, Terminal, guarded, send, terminate
 from redlock.cli.status import describe_holder
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
 
-    from redlock import Lease, Redlock
+    from redlock import Lease, Redlock, Semaphore
     from redlock.cli.process import Guard
 
 LOST = 76
@@ -81,14 +80,40 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: C
             "owner": options.owner,
         }
         if options.permits > 1:
-            return acquired(manager.semaphore(name, options.permits, **terms))
+            return _acquired(manager.semaphore(name, options.permits, **terms))
         rwlock = manager.rwlock(name, **terms)
         if options.shared:
-            return acquired(rwlock.read)
+            return _acquired(rwlock.read)
         rwlock.write.acquire()
         return cast("Lease", rwlock.write.lease)
 
-    return wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
+    return _wait_for(take, options.wait, lambda: out.say(f"{options.name}: {_holder(manager, options)}; waiting"))
+
+
+def _acquired(semaphore: Semaphore) -> Lease:
+    """Acquire a permit and return the lease. A failed acquisition raises an error that has each server's reply."""
+    lease = semaphore.acquire()
+    assert lease is not None  # noqa: S101 - for the type checker
+    return lease
+
+
+def _wait_for(take: Callable[[float | None], Lease], timeout: float | None, on_contended: Callable[[], None]) -> Lease:
+    """Make one immediate attempt to acquire a lease, then wait. The library logs a warning for an outage in the wait.
+
+    Args:
+        take: acquires the lease within the given timeout, or raises.
+        timeout: the maximum total wait in seconds, or ``None`` to wait indefinitely.
+        on_contended: called before waiting if the first attempt found the lock already held.
+    """
+    start = now()
+    try:
+        return take(0)
+    except CannotObtainLock as error:
+        if timeout == 0:
+            raise
+        if isinstance(error, LockContended):
+            on_contended()
+    return take(None if timeout is None else max(0.0, start + timeout - now()))
 
 
 def _holder(manager: Redlock, options: argparse.Namespace, *, by_name: bool = False) -> str:

@@ -120,7 +120,12 @@ def lock_name(options: argparse.Namespace) -> bytes:
 def ask(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
     """Run an operation and return the outcome with each server's reply, which the public API does not expose."""
     outcome = manager._redlock_route().run(operation)
-    return outcome, list(zip(outcome.names, outcome.votes, strict=False))
+    return outcome, replies(outcome)
+
+
+def replies(outcome: Outcome) -> list[tuple[str, str]]:
+    """Return each server's name and reply."""
+    return list(zip(outcome.names, outcome.votes, strict=False))
 
 
 def names(manager: Redlock) -> list[str]:

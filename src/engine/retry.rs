@@ -1,0 +1,61 @@
+//! The retry loop of `lock()`, which attempts and sleeps as redlock-py does.
+//!
+//! Every attempt, including the last, is followed by `retry_delay`. Programs rely on this timing: they choose
+//! `retry_count` to outlast a holder, or call `lock()` in a loop with no delay of their own.
+//!
+//! `lock()` stays out of the wait queue, which would starve callers with fewer retries, and redlock-py's callers.
+
+use std::time::Duration;
+
+use futures_util::future::FusedFuture;
+use rand::RngExt;
+
+use crate::engine::Masters;
+use crate::engine::call::{AttemptResult, Call};
+use crate::engine::request::{Cancel, Held, Request, Vote};
+use crate::timing::MIN_RETRY_DELAY;
+
+impl Call {
+    /// Continues after a failed first attempt, until the lock is acquired or the call has made `attempts` in all.
+    pub(super) async fn sleep_and_retry(
+        mut self,
+        masters: &Masters,
+        request: &Request,
+        attempts: u64,
+        mut cancel: Cancel,
+    ) -> Result<Held, Vec<Vote>> {
+        let _retrying = masters.contention.retrying.enter();
+        let delay = request.retry_delay.max(MIN_RETRY_DELAY);
+        let mut previous_jitter = Duration::ZERO;
+        for attempts_left in (0..attempts).rev() {
+            // Each pause makes up for the jitter of the previous one, so that the total time stays the same.
+            let next_delay = if attempts_left > 0 { delay } else { Duration::ZERO };
+            let jitter = self.jitter(masters, next_delay);
+            let end = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
+            previous_jitter = jitter;
+            masters.pause(end, end, &mut cancel).await;
+
+            if attempts_left == 0 || cancel.is_terminated() {
+                break;
+            }
+            match self.ask_outside_queue(masters, request, &mut cancel).await {
+                AttemptResult::Acquired(held) => return Ok(held),
+                AttemptResult::Failed(votes) => return Err(votes),
+                AttemptResult::MayRetry => {}
+            }
+        }
+        Err(self.votes.unwrap_or_default())
+    }
+
+    /// Returns a random extra delay after a split vote, so that the same callers don't collide again. Otherwise zero.
+    ///
+    /// The range is the `next_delay` that can absorb the jitter, plus the time of two rounds, which separates callers
+    /// even if no delay follows. Source: "Retry on failure" in the Redis documentation.
+    fn jitter(&self, masters: &Masters, next_delay: Duration) -> Duration {
+        if !self.was_split() {
+            return Duration::ZERO;
+        }
+        let longest = next_delay.saturating_add(2 * self.round_duration);
+        masters.handle().with_random(|random| random.random_range(Duration::ZERO..=longest))
+    }
+}
