@@ -17,7 +17,7 @@ use crate::clock::Instant;
 use crate::engine::attempt::RoundPlan;
 use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
-use crate::engine::{Masters, permits};
+use crate::engine::{Masters, give_up, permits};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
@@ -127,6 +127,10 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> AttemptResult {
+        if !request.has_usable_ttl() {
+            give_up::warn_of_unusable_ttl(masters, request);
+            return AttemptResult::MayRetry;
+        }
         let repeats = match request.retry {
             Retry::Count(_) => 0,
             Retry::Until(_) => request.target.permits().len(),

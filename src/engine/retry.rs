@@ -10,9 +10,9 @@ use std::time::Duration;
 use futures_util::future::FusedFuture;
 use rand::RngExt;
 
-use crate::engine::Masters;
 use crate::engine::call::{AttemptResult, Call};
 use crate::engine::request::{Cancel, Held, Request, Vote};
+use crate::engine::{Masters, give_up};
 use crate::timing::MIN_RETRY_DELAY;
 
 impl Call {
@@ -35,7 +35,11 @@ impl Call {
             previous_jitter = jitter;
             masters.pause(end, end, &mut cancel).await;
 
-            if attempts_left == 0 || cancel.is_terminated() {
+            if cancel.is_terminated() {
+                break;
+            }
+            if attempts_left == 0 {
+                give_up::log_cause(masters, request, self.votes.as_deref().unwrap_or_default());
                 break;
             }
             match self.ask_outside_queue(masters, request, &mut cancel).await {

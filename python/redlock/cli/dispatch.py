@@ -77,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 class _Log(logging.Handler):
-    """Log handler that prints warnings about an outage during a wait or release, and about a duplicate server.
+    """Log handler that prints warnings about an outage during a wait or release, a short TTL, or a duplicate server.
 
     Other records are dropped, because the subcommands report those events themselves.
     """
@@ -88,7 +88,7 @@ class _Log(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if _event(record) in {"waiting", "unanswered_release"}:
+        if _event(record) in {"waiting", "unanswered_release", "short_ttl"}:
             write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
         elif _event(record) == "duplicate_server" and not self._has_told_of_twins:
             self._out.warn(f"warning: {text}")
