@@ -2,6 +2,9 @@
 
 redis-py is slow to import, so only :mod:`redlock._clients.servers` and the CLI import this package, and only when
 needed.
+
+Tests may put a mock in ``sys.modules["redis"]``. These modules therefore import only ``redis`` itself, which imports
+its own submodules, and use none of its attributes at import time.
 """
 
 from redlock._clients.redis_py.clients import (

@@ -7,13 +7,11 @@ import copy
 from typing import Any
 from weakref import WeakValueDictionary
 
-from redis.credentials import CredentialProvider
-
 # Seconds to wait for new credentials from the event loop before reusing the last ones. A renewal may be waiting.
 LOOP_TIMEOUT = 0.25
 
 
-class SharedProvider(CredentialProvider):
+class SharedProvider:
     """A non-streaming proxy for the application's credential provider.
 
     A streaming provider has a single listener, which each new redis-py client replaces. Clients created by this package

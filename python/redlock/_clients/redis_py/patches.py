@@ -5,7 +5,6 @@ from collections.abc import Collection
 from typing import Any
 
 import redis
-import redis.connection
 
 from redlock._clients.redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
 from redlock._core.types import Item, Snapshot
@@ -23,6 +22,8 @@ _READERS = operator.attrgetter(
 
 def is_pristine() -> bool:
     """Return whether redis-py's functions for parsing a URL or a dict are all unpatched."""
+    if not hasattr(redis, "client"):  # a stub module
+        return False
     return redis_module().StrictRedis is redis.client.Redis and all(map(is_redis_py, _READERS(redis)))
 
 
