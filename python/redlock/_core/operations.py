@@ -1,11 +1,15 @@
 """Creates the operations that need no lease, with their names encoded and prefixed."""
 
+import logging
 from collections.abc import Sequence
 from typing import Any
 
 from redlock._core.route import BaseRoute
-from redlock._core.types import Milliseconds
+from redlock._core.state import UNLOCK_ERROR
+from redlock._core.types import Milliseconds, SupportsUnlock
 from redlock._redlock import Operation
+
+logger = logging.getLogger("redlock")
 
 
 def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
@@ -17,6 +21,19 @@ def release(route: BaseRoute, resource: Any, key: Any) -> Operation:
     """Return the operation that releases the lock with the value ``key``."""
     has_custom_key = route.state.last_key is not None
     return Operation.release(route.manager, _name(route, resource), (key, route.encode("key", key)), has_custom_key)
+
+
+def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
+    """Return the operation for ``unlock()``, or log an error and return ``None`` if the lock cannot be encoded.
+
+    redlock-py only logs this error too, and tests that mock ``lock()`` but not ``unlock()`` depend on that.
+    """
+    try:
+        return release(route, lock.resource, lock.key)
+    except TypeError as error:
+        servers = ", ".join(route.servers.names)
+        logger.error(UNLOCK_ERROR, lock.resource, servers, error)  # noqa: TRY400 - the message says it all
+        return None
 
 
 def extend(route: BaseRoute, resource: Any, key: Any, ttl: Milliseconds) -> Operation:

@@ -17,6 +17,8 @@ from redlock._redlock import Counters, Operation, Outcome, is_unchanged
 
 logger = logging.getLogger("redlock")
 
+UNLOCK_ERROR = "Error unlocking resource %s in server %s: %s"  # redlock-py's message, verbatim
+
 # The host name that leases record. Avoids `socket`, which is slow to import. `ascii` escapes any undecodable bytes.
 HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
 
@@ -95,5 +97,4 @@ class ManagerState:
         """Log that a release failed on ``server``, unless the previous release failed there too."""
         if server not in self.failing:
             self.failing |= {server}
-            text = "Error unlocking resource %s in server %s: %s"  # redlock-py's message, verbatim
-            logger.error(text, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
+            logger.error(UNLOCK_ERROR, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
