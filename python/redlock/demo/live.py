@@ -79,14 +79,14 @@ class LiveView:
         return table
 
     def _lock_table(self) -> Table:
-        table = _table("lock", "holder", ">  handoffs")
+        table = _table("lock", "holder", ">  sections")
         for lock, section in sorted(self._score.last.items()):
             holder = Text(f"worker {section.worker}", WORKERS[section.worker % len(WORKERS)])
-            table.add_row(lock, holder, str(self._score.hand_overs[lock]))
+            table.add_row(lock, holder, str(self._score.sections[lock]))
         return table
 
     def _phase_table(self) -> Table:
-        table = _table("phase", ">sections", ">lock+unlock p50", ">p99", ">  handoff ms")
+        table = _table("phase", ">sections", ">lock+unlock p50 ms", ">  p99 ms")
         now = self._score.phases.index(self._score.phase)
         for number, phase in enumerate(self._score.phases):
             if number > now:

@@ -37,12 +37,10 @@ class Phase:
     title: str
     sections: int = 0
     pairs_ms: list[float] = field(default_factory=list)
-    hand_overs_ms: list[float] = field(default_factory=list)
 
-    def row(self) -> tuple[str, str, str, str]:
-        """Return the section count, lock+unlock p50 and p99, and handoff p50, as text. Times are in milliseconds."""
-        pairs, hand_overs = self.pairs_ms, self.hand_overs_ms
-        return str(self.sections), _format(pairs, 50), _format(pairs, 99), _format(hand_overs, 50)
+    def row(self) -> tuple[str, str, str]:
+        """Return the section count, and the p50 and p99 of lock+unlock in milliseconds, as text."""
+        return str(self.sections), _format(self.pairs_ms, 50), _format(self.pairs_ms, 99)
 
 
 def _format(sample: Sequence[float], percent: int) -> str:
@@ -57,21 +55,15 @@ class Score:
     phases: list[Phase]
     phase: Phase
     sections: Counter[str] = field(default_factory=Counter)
-    hand_overs: Counter[str] = field(default_factory=Counter)
     last: dict[str, Section] = field(default_factory=dict)
     overlaps: int = 0
 
     def add(self, section: Section) -> None:
         """Record one completed critical section."""
-        previous = self.last.get(section.lock)
         self.phase.sections += 1
         self.phase.pairs_ms.append(section.pair_ms)
         self.sections[section.lock] += 1
         self.overlaps += not section.clean
-        # Reports from two workers can arrive out of order, in which case the handoff cannot be measured.
-        if previous is not None and previous.worker != section.worker and section.entered > previous.left:
-            self.hand_overs[section.lock] += 1
-            self.phase.hand_overs_ms.append((section.entered - previous.left) * 1000)
         self.last[section.lock] = section
 
     def close(self, counted: int) -> None:
@@ -86,8 +78,7 @@ class Score:
     def verdict(self) -> str:
         """Return a one-line summary of the results."""
         idle = [phase.title for phase in self.phases if not phase.sections]
-        sections, hand_overs = self.sections.total(), self.hand_overs.total()
-        text = f"{sections} critical sections, {hand_overs} handoffs, {self.overlaps} overlaps"
+        text = f"{self.sections.total()} critical sections, {self.overlaps} overlaps"
         return text + (f"; no progress with {', '.join(idle)}" if idle else "")
 
 
@@ -129,5 +120,5 @@ class PlainView:
 
     def _conclude(self) -> None:
         if self._shown is not None:
-            sections, p50, p99, hand_over = self._shown.row()
-            print(f"         {sections} sections; lock+unlock p50 {p50}, p99 {p99} ms; handoff p50 {hand_over} ms")
+            sections, p50, p99 = self._shown.row()
+            print(f"         {sections} sections; lock+unlock p50 {p50}, p99 {p99} ms")

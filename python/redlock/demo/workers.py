@@ -24,15 +24,10 @@ READY = "ready"
 
 
 class Section(NamedTuple):
-    """A worker's report on one critical section.
-
-    ``entered`` and ``left`` are in seconds on the monotonic clock, which all processes share.
-    """
+    """A worker's report on one critical section."""
 
     worker: int
     lock: str
-    entered: float
-    left: float
     clean: bool
     pair_ms: float
     """Time for an uncontended lock and unlock just before this section, which isolates the cost of a majority."""
@@ -52,11 +47,9 @@ def _work(worker: int, urls: list[str], directory: str, pipe: Connection) -> Non
         lock = dlm.lock(f"demo:{name}", TTL)
         if not lock:
             continue
-        entered = time.monotonic()
         clean = _critical_section(Path(directory, name), f"worker-{worker}", rng.uniform(*HOLD))
-        left = time.monotonic()
         dlm.unlock(lock)
-        pipe.send(Section(worker, name, entered, left, clean, pair_ms))
+        pipe.send(Section(worker, name, clean, pair_ms))
     pipe.close()
 
 
