@@ -25,9 +25,10 @@ def main() -> None:
         for row in SCENARIOS[name]():
             rows.append(row)
             print(f"\n{row.title}")
-            ours = row.cells[OURS].value or float("nan")
+            ours = row.cells.get(OURS)
             for library, cell in row.cells.items():
-                print(f"  {library:20}{cell.text:>22}{cell.value / ours:9.2f} times ours", flush=True)
+                ratio = f"{cell.value / ours.value:9.2f} times ours" if ours and ours.value else ""
+                print(f"  {library:20}{cell.text:>22}{ratio}", flush=True)
     if not only:
         system = f"{platform.system()} with {os.cpu_count()} cores and Python {platform.python_version()}"
         RESULTS.write_text(json.dumps({"run": f"version {version(OURS)}, on {system}", "tables": tables}))

@@ -1,4 +1,4 @@
-"""Starts the processes of a measurement: the servers, the latency proxies, and one library's workers."""
+"""Starts the processes of a measurement: the servers, the latency proxies, and the workers."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Child:
 
 
 class Deployment(NamedTuple):
-    """The workers of one library, and its Redis servers."""
+    """The workers of a measurement, and their Redis servers."""
 
     workers: list[Child]
     servers: list[Server]
@@ -71,17 +71,18 @@ class Deployment(NamedTuple):
 
 
 @contextlib.contextmanager
-def deploy(
-    library: Library, servers: int, round_trip: float, processes: int = 1, query: str = ""
-) -> Iterator[Deployment]:
-    """Start new servers, and workers that are ``round_trip`` seconds away. ``query`` is appended to each Redis URL."""
+def deploy(libraries: list[Library], servers: int, round_trip: float, query: str = "") -> Iterator[Deployment]:
+    """Start new servers, and one worker for each item of ``libraries``, at a distance of ``round_trip`` seconds.
+
+    ``query`` is appended to each Redis URL.
+    """
     with contextlib.ExitStack() as stack:
 
         def start(*command: Any) -> Child:
             return stack.enter_context(contextlib.closing(Child(*command)))
 
         started = []
-        if library.adapter == "postgres":
+        if libraries[0].adapter == "postgres":
             url, ports = "postgresql://postgres@127.0.0.1:{}/postgres", [free_port()]
             stack.callback(
                 Postgres("-c", "listen_addresses=127.0.0.1", "-c", "max_connections=600", port=ports[0]).stop
@@ -93,10 +94,8 @@ def deploy(
             url, ports = "redis://127.0.0.1:{}" + query, [server.port for server in started]
         if round_trip:
             ports = [start(sys.executable, "delay.py", port, round_trip / 2).receive() for port in ports]
-        command = (
-            HERE.parent / library.environment / "bin/python",
-            "worker.py",
-            library.adapter,
-            *map(url.format, ports),
-        )
-        yield Deployment([start(*command) for _ in range(processes)], started)
+        workers = []
+        for library in libraries:
+            python = HERE.parent / library.environment / "bin/python"
+            workers.append(start(python, "worker.py", library.adapter, *map(url.format, ports)))
+        yield Deployment(workers, started)

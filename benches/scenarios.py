@@ -27,6 +27,9 @@ ROUND_TRIP = 0.01  # seconds
 WARM_UP = 1.0  # seconds in which callers connect and queues fill
 TURNS, TURN = 20, 0.06  # how often, and for how many seconds, each library acquires a free lock
 WINDOW = 4.0  # seconds in which acquisitions are counted
+ROLLOUT_WINDOW = 30.0  # seconds; a failed call takes 0.6, so a shorter window would have too few
+ROLLOUT_HOLD = 0.02  # seconds for which each process holds the lock
+ROLLOUT_GAP = 0.03  # seconds between the calls of a process
 RATES = 50, 100, 200, 400  # requests/s; a lock can serve at most one per round trip
 TIMEOUT = 1  # seconds for which each of these requests waits
 
@@ -60,7 +63,7 @@ def _take_turns(
     with contextlib.ExitStack() as stack:
         workers = {}
         for library in libraries:
-            (worker,), places = stack.enter_context(deploy(library, servers, round_trip))
+            (worker,), places = stack.enter_context(deploy([library], servers, round_trip))
             for server in places if is_held else ():
                 server.admin.set("turns", "another")
             if leases:
@@ -85,7 +88,7 @@ def outage() -> Iterator[Row]:
 
 
 def _end_block(library: Library, servers: int, fault: str) -> Cell:
-    with deploy(library, servers, ROUND_TRIP) as ((worker,), (server, *_)):
+    with deploy([library], servers, ROUND_TRIP) as ((worker,), (server, *_)):
         worker.ask("prepare", 1, "outage", TTL)
         worker.ask("loop", TURN)
         worker.ask("enter")
@@ -111,7 +114,7 @@ def contention() -> Iterator[Row]:
         for hold, block in ((0, 0), "empty block"), ((0.005, 0.005), "5 ms block"), ((0, 0.01), "random block"):
             cells = {}
             for library in libraries:
-                with deploy(library, servers, ROUND_TRIP, processes, query) as deployment:
+                with deploy([library] * processes, servers, ROUND_TRIP, query) as deployment:
                     deployment.ask_all("prepare", callers, "contended", TTL)
                     begin = time.perf_counter() + WARM_UP
                     calls = _calls(deployment.ask_all("loop", WARM_UP + WINDOW, *hold))
@@ -121,13 +124,33 @@ def contention() -> Iterator[Row]:
             yield Row(f"{who}, {block}", cells)
 
 
+def rollout() -> Iterator[Row]:
+    """Measure how many `lock()` calls succeed on a busy lock, while a rolling deploy replaces redlock-py."""
+    processes = 6
+    for round_trip, where in (0, "local server"), (ROUND_TRIP, "1 server"):
+        for upgraded in 0, processes // 2, processes:
+            libraries = [LOCKS[0]] * upgraded + [REDLOCK_PY] * (processes - upgraded)
+            with deploy(libraries, 1, round_trip) as deployment:
+                deployment.ask_all("prepare", 1, "busy", TTL)
+                answers = deployment.ask_all("loop_with_gaps", ROLLOUT_WINDOW, ROLLOUT_HOLD, ROLLOUT_GAP)
+            groups = {OURS: answers[:upgraded], REDLOCK_PY.name: answers[upgraded:]}
+            cells = {name: _success_rate(_calls(group)) for name, group in groups.items() if group}
+            yield Row(f"{upgraded} of {processes} processes upgraded, {where}", cells)
+
+
+def _success_rate(calls: list[Call]) -> Cell:
+    """Return the share of the calls that acquired the lock."""
+    share = sum(call.held is not None for call in calls) / len(calls)
+    return Cell(share, f"{share:.0%}")
+
+
 def load() -> Iterator[Row]:
     """Measure the throughput of one lock whose requests arrive from four processes at fixed rates."""
     processes = 4
     for rate in RATES:
         cells = {}
         for library in (*MUTEXES, *ONE_SERVER, POSTGRES):
-            with deploy(library, 1, ROUND_TRIP, processes) as deployment:
+            with deploy([library] * processes, 1, ROUND_TRIP) as deployment:
                 # There are more callers than can wait at once, since a call ends a little after its timeout.
                 deployment.ask_all("prepare", math.ceil(1.2 * rate * TIMEOUT / processes), "loaded", TIMEOUT)
                 begin = time.perf_counter() + 0.3  # the threads start meanwhile
@@ -150,4 +173,4 @@ def _rate(calls: list[Call], begin: float) -> Cell:
     return Cell(rate, f"{rate:.0f}/s")
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in (free, scale, outage, contention, load)}
+SCENARIOS = {scenario.__name__: scenario for scenario in (free, scale, outage, contention, rollout, load)}

@@ -32,6 +32,10 @@ TIMED_OUT = ("LockContended", "LockError", "NotAcquired", "LockNotAvailable")
 Block = Callable[[], Any]  # makes the context manager of one block
 
 
+class LockError(Exception):
+    """`lock()` has returned `False`. The name is one of `TIMED_OUT`."""
+
+
 def mutex(urls: list[str], name: str, timeout: float, manager: str = "Redlock") -> Block:
     """Use `with dlm.mutex(name)`. The managers of a process share their connections."""
     return partial(getattr(import_module("redlock"), manager)(urls).mutex, name, timeout=timeout)
@@ -43,7 +47,9 @@ def lock(urls: list[str], name: str, _timeout: float) -> Block:
 
     @contextlib.contextmanager
     def block() -> Iterator[None]:
-        held = dlm.lock(name, TTL * 1000) or sys.exit(f"{name} was not granted")
+        held = dlm.lock(name, TTL * 1000)
+        if not held:
+            raise LockError(name)
         yield
         dlm.unlock(held)
 
@@ -147,6 +153,12 @@ class Worker:
         end = perf_counter() + seconds
         hold = partial(random.uniform, shortest, max(shortest, longest))
         return await self._run(takewhile(lambda now: now < end, iter(perf_counter, None)), hold)
+
+    async def loop_with_gaps(self, seconds: float, hold: float, gap: float) -> list[list[Call]]:
+        """Make each caller hold the lock for ``hold`` seconds repeatedly, with ``gap`` seconds between its calls."""
+        end = perf_counter() + seconds
+        times = iter(lambda: perf_counter() + gap, None)
+        return await self._run(takewhile(lambda due: due < end, times), lambda: hold)
 
     async def offer(self, times: list[float]) -> list[list[Call]]:
         """Have an idle caller ask at each of these times, whether or not the earlier ones were served."""
